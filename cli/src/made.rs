@@ -4,7 +4,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 /// When it is dropped, the directories that are empty go, and before them the files, unless
 /// [`MadePaths::keep_files`] was called.
@@ -22,29 +23,25 @@ impl MadePaths {
         let missing = path.ancestors().take_while(is_missing).map(Path::to_owned);
         let missing: Vec<_> = missing.collect();
         fs::create_dir_all(path)?;
-        self.lock().extend(missing.into_iter().rev());
+        self.paths.lock().extend(missing.into_iter().rev());
         Ok(())
     }
 
     /// Notes a new file.
     pub(crate) fn file(&self, path: &Path) {
-        self.lock().push(path.to_owned());
+        self.paths.lock().push(path.to_owned());
     }
 
     /// The files are of use, to this run or to the next.
     pub(crate) fn keep_files(&self) {
         self.keeps_files.store(true, Ordering::Relaxed);
     }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<PathBuf>> {
-        self.paths.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for MadePaths {
     fn drop(&mut self) {
         let keeps_files = self.keeps_files.load(Ordering::Relaxed);
-        for path in self.lock().iter().rev() {
+        for path in self.paths.lock().iter().rev() {
             // A directory that others use by now is not empty, and stays.
             let _ = match path.is_dir() {
                 true => fs::remove_dir(path),

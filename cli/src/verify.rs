@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::process::ExitCode;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use clap::ValueEnum;
 use darner_proto::digest::Digest;
 use futures_util::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
@@ -109,14 +109,14 @@ struct Transfer {
 
 impl Watch for Seen {
     fn see(&self, event: Event<'_>) {
-        let mut blobs = self.blobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blobs = self.blobs.lock();
         let mut with = |digest: &Digest, change: &dyn Fn(&mut Transfer)| {
             let known = blobs.iter_mut().find(|known| known.digest == *digest);
             known.map(change);
         };
         match event {
             Event::Foreign { blob } => {
-                let mut left_out = self.left_out.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut left_out = self.left_out.lock();
                 left_out.insert(blob.digest.to_string());
             }
             Event::Planned { blobs: planned } => {
@@ -188,7 +188,7 @@ struct Holders {
 impl Seen {
     fn told(self, image: &Image, pulled: &Pulled, took: Duration) -> Told {
         let blobs = self.blobs.into_inner();
-        let blobs = blobs.unwrap_or_else(PoisonError::into_inner);
+        let blobs = blobs;
         let blobs = blobs.into_iter().map(|transfer| ToldBlob {
             digest: transfer.digest.to_string(),
             bytes: transfer.size,
@@ -203,10 +203,7 @@ impl Seen {
             bytes: pulled.bytes,
             seconds: took.as_secs_f64(),
             blobs: blobs.collect(),
-            left_out: self
-                .left_out
-                .into_inner()
-                .unwrap_or_else(PoisonError::into_inner),
+            left_out: self.left_out.into_inner(),
         }
     }
 }

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 
 use crate::place;
 use crate::system::System;
@@ -24,7 +24,7 @@ pub async fn record(system: &System, program: &str, runtime: &str, registries: &
     let key = format!("| {runtime} | {} | ", system.release().number());
     let seen = format!(" | yes | yes | {registries} |");
     let path = place::workspace().join(PAGE);
-    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _writing = WRITING.lock();
     let mut page = fs::read_to_string(&path)?;
     if place::setting("DARNER_WRITE_REFERENCE").is_some() {
         page = with_row(&page, &key, &format!("{key}{version}{seen}"))?;

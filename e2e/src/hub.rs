@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -22,6 +22,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use futures_util::StreamExt as _;
 use http::{HeaderMap, Method, StatusCode, header};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::Digest as _;
 use tokio::net::TcpListener;
@@ -88,10 +89,6 @@ pub struct HubRequest {
     pub path: String,
     /// Whether it had a token.
     pub has_token: bool,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Bytes that do not compress. They depend on `seed`.
@@ -167,7 +164,7 @@ impl ModelHub {
 
     /// Answers this many more requests, and later ones with 429.
     pub fn allow(&self, requests: u64) {
-        *lock(&self.state.allowed) = Some(requests);
+        *self.state.allowed.lock() = Some(requests);
     }
 
     /// The content of a file.
@@ -186,12 +183,12 @@ impl ModelHub {
 
     /// The number of sent bytes of a file.
     pub fn sent(&self, path: &str) -> u64 {
-        lock(&self.state.sent).get(path).copied().unwrap_or(0)
+        self.state.sent.lock().get(path).copied().unwrap_or(0)
     }
 
     /// All requests so far.
     pub fn seen(&self) -> Vec<HubRequest> {
-        lock(&self.state.seen).clone()
+        self.state.seen.lock().clone()
     }
 
     /// Checks that each file was sent exactly once.
@@ -389,12 +386,12 @@ fn host(request: &Request) -> &str {
 impl HubState {
     /// Records a request, and refuses it if it exceeds the limit.
     fn note(&self, request: &Request) -> Option<Response> {
-        lock(&self.seen).push(HubRequest {
+        self.seen.lock().push(HubRequest {
             method: request.method().clone(),
             path: request.uri().path().to_owned(),
             has_token: request.headers().contains_key(header::AUTHORIZATION),
         });
-        let mut allowed = lock(&self.allowed);
+        let mut allowed = self.allowed.lock();
         let left = allowed.as_mut()?;
         if *left == 0 {
             return Some(answer(429, &[("retry-after", "30")], "Too many requests"));
@@ -556,7 +553,7 @@ impl HubState {
                     let pause = Duration::from_secs_f64(chunk.len() as f64 / rate as f64);
                     tokio::time::sleep(pause).await;
                 }
-                *lock(&state.sent).entry(file).or_default() += chunk.len() as u64;
+                *state.sent.lock().entry(file).or_default() += chunk.len() as u64;
                 Some((Ok::<_, std::convert::Infallible>(chunk), left))
             }
         });

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::Result;
@@ -17,6 +17,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 use sha2::{Digest as _, Sha256};
@@ -176,12 +177,15 @@ impl ObjectStorage {
     }
 
     pub fn put(&self, key: &str, content: impl Into<Bytes>) {
-        lock(&self.shared.objects).insert(key.to_owned(), content.into());
+        self.shared
+            .objects
+            .lock()
+            .insert(key.to_owned(), content.into());
     }
 
     /// The number of bytes sent of an object.
     pub fn sent(&self, key: &str) -> u64 {
-        lock(&self.shared.sent).get(key).copied().unwrap_or(0)
+        self.shared.sent.lock().get(key).copied().unwrap_or(0)
     }
 }
 
@@ -204,7 +208,7 @@ async fn answer(State(shared): State<Arc<StorageState>>, request: Request) -> Re
     if !shared.service.is_signed(&asked) {
         return refusal(StatusCode::FORBIDDEN, denied);
     }
-    let content = lock(&shared.objects).get(key).cloned();
+    let content = shared.objects.lock().get(key).cloned();
     match content {
         Some(content) => object(&shared, key, &content, &asked),
         None => refusal(StatusCode::NOT_FOUND, missing),
@@ -237,7 +241,7 @@ fn object(shared: &StorageState, key: &str, content: &Bytes, asked: &StorageRequ
     let part = part(asked, content.len());
     let (first, last) = part.unwrap_or((0, content.len() - 1));
     let bytes = content.slice(first..=last);
-    *lock(&shared.sent).entry(key.to_owned()).or_default() += bytes.len() as u64;
+    *shared.sent.lock().entry(key.to_owned()).or_default() += bytes.len() as u64;
     if part.is_none() {
         return (version, bytes).into_response();
     }
@@ -255,7 +259,7 @@ fn part(asked: &StorageRequest, size: usize) -> Option<(usize, usize)> {
 }
 
 fn list(shared: &StorageState, asked: &StorageRequest) -> Response {
-    let objects = lock(&shared.objects);
+    let objects = shared.objects.lock();
     let listed = objects.iter().map(|(key, content)| (&**key, content.len()));
     let listed: Vec<_> = listed
         .filter(|(key, _)| key.starts_with(asked.said("prefix")))
@@ -287,8 +291,4 @@ fn is_now(from: &str, to: &str) -> bool {
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

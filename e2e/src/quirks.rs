@@ -10,13 +10,14 @@ mod list;
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Result;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use http::header::USER_AGENT;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -136,7 +137,7 @@ async fn answer(State(host): State<QuirkHost>, request: Request) -> Response {
     let program = parts.headers.get(USER_AGENT);
     let this = format!("{} {} {program:?}", parts.method, parts.uri.path());
     let is_new = {
-        let mut seen = served.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = served.seen.lock();
         seen.insert(this)
     };
     let asked = QuirkRequest {

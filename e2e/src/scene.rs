@@ -3,11 +3,12 @@
 use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use memchr::memmem;
+use parking_lot::Mutex;
 
 use crate::image::{Images, images};
 use crate::place;
@@ -76,7 +77,7 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
 fn prepare(name: &str) -> Result<PathBuf> {
     // Tests run in parallel. Two with the same name would use the same directory.
     static NAMES: Mutex<Option<HashSet<String>>> = Mutex::new(None);
-    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut names = NAMES.lock();
     let is_new = names.get_or_insert_default().insert(name.to_owned());
     ensure!(is_new, "two scenes are called {name}");
     drop(names);

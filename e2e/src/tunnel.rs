@@ -1,9 +1,10 @@
 //! A forward proxy that only tunnels (`CONNECT`), and only to one host.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -54,8 +55,7 @@ impl Tunnel {
 
     /// The request lines and headers of all requests.
     pub fn asked(&self) -> Vec<String> {
-        let heads = self.heads.lock().unwrap_or_else(PoisonError::into_inner);
-        heads.clone()
+        self.heads.lock().clone()
     }
 }
 
@@ -68,10 +68,7 @@ async fn serve(
     let mut stream = BufReader::new(stream);
     let head = head(&mut stream).await?;
     let known = head.starts_with(host);
-    heads
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .push(head);
+    heads.lock().push(head);
     if !known {
         let refusal = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n";
         return Ok(stream.write_all(refusal).await?);

@@ -10,7 +10,7 @@ mod ledger;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -19,6 +19,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -127,16 +128,16 @@ impl Upstream {
 
     /// Adds a rule. The first matching rule applies.
     pub fn rule(&self, rule: Rule) {
-        lock(&self.state.rules).push(rule);
+        self.state.rules.lock().push(rule);
     }
 
     pub fn clear_rules(&self) {
-        lock(&self.state.rules).clear();
+        self.state.rules.lock().clear();
     }
 
     /// Requires credentials from now on.
     pub fn guard(&self, guard: Guard) {
-        *lock(&self.state.guard) = guard;
+        *self.state.guard.lock() = guard;
     }
 
     /// The bandwidth of all bodies together; `None` is unlimited.
@@ -224,14 +225,14 @@ async fn front(
     request: &Request<Incoming>,
     logged: usize,
 ) -> Result<Response<Body>> {
-    let early = fault::take(&mut lock(&state.rules), request, true);
-    let guard = lock(&state.guard).clone();
+    let early = fault::take(&mut state.rules.lock(), request, true);
+    let guard = state.guard.lock().clone();
     if early.is_none()
         && let Some(refusal) = guard.answer(request, state.front)
     {
         return Ok(refusal);
     }
-    let fault = early.or_else(|| fault::take(&mut lock(&state.rules), request, false));
+    let fault = early.or_else(|| fault::take(&mut state.rules.lock(), request, false));
     match fault {
         Some(Fault::Status(status)) => {
             let mut response = Response::new(Body::from(fault::error_body(status)));
@@ -270,7 +271,7 @@ async fn forward(
 ) -> Result<Response<Body>> {
     let path = request.uri().path_and_query().context("no path")?;
     let url = format!("http://{}{path}", state.registry);
-    let open = matches!(*lock(&state.guard), Guard::Open);
+    let open = matches!(*state.guard.lock(), Guard::Open);
     let mut asked = state.http.request(request.method().clone(), url);
     for (name, value) in request.headers() {
         let dropped = name == header::HOST
@@ -293,8 +294,4 @@ async fn forward(
     let counter = state.ledger.counter(logged);
     let body = body::send(answer, fault, state.link.clone(), counter);
     Ok(response.body(Body::from_stream(body))?)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

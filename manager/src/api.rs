@@ -6,7 +6,7 @@
 //! table is refused. Lists are paged: at most `limit` items, with `next` as the value of `after`
 //! for the following page, or null on the last.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::DefaultBodyLimit;
@@ -17,6 +17,7 @@ use axum::routing::get;
 use axum::serve::IncomingStream;
 use axum::{Router, middleware};
 use darner_service::shutdown::Shutdown;
+use parking_lot::Mutex;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -331,8 +332,4 @@ async fn nothing_here(uri: Uri) -> Problem {
 
 async fn not_that_way(method: Method) -> Problem {
     Problem::method_not_allowed(&method)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

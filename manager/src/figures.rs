@@ -8,7 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::figures::{BytesBySource, Figures, UpstreamFigures};
@@ -16,6 +16,7 @@ use darner_proto::id::Role;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::shortcoming::Shortcoming;
 use darner_service::shutdown::Shutdown;
+use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::members::Members;
@@ -445,22 +446,22 @@ impl CounterTotals {
 impl Tallies {
     /// Takes in a node's report.
     pub fn report(&self, key: MemberKey, figures: Figures) {
-        self.lock().report(key, figures);
+        self.board.lock().report(key, figures);
     }
 
     /// Replaces the shortcomings that a member reports.
     pub fn report_shortcomings(&self, key: MemberKey, shortcomings: Vec<Shortcoming>) {
-        self.lock().report_shortcomings(key, shortcomings);
+        self.board.lock().report_shortcomings(key, shortcomings);
     }
 
     /// Notes that a member shuts down.
     pub fn stops(&self, key: &MemberKey) {
-        self.lock().stops(key);
+        self.board.lock().stops(key);
     }
 
     /// Reads the counters under their lock: `read` must be quick.
     pub fn look<T>(&self, read: impl FnOnce(&CounterBoard) -> T) -> T {
-        read(&self.lock())
+        read(&self.board.lock())
     }
 
     /// Checks for members that have left until the process drains.
@@ -478,11 +479,7 @@ impl Tallies {
     /// Notes members that have left, and adds to the history.
     pub fn step(&self, now: i64, members: &Members) {
         let present = members.keys();
-        self.lock().step(now, |key| present.contains(key));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CounterBoard> {
-        self.board.lock().unwrap_or_else(PoisonError::into_inner)
+        self.board.lock().step(now, |key| present.contains(key));
     }
 }
 

@@ -3,11 +3,12 @@
 //! hears. [`catalog`] is the state machine; [`Images`] shares it and drops nodes that have left the
 //! cluster.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::holdings::{HoldingsReply, HoldingsReport};
 use darner_service::shutdown::Shutdown;
+use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::members::Members;
@@ -35,17 +36,17 @@ pub struct Images {
 impl Images {
     /// Takes in a node's report.
     pub fn report(&self, key: &MemberKey, report: HoldingsReport) -> HoldingsReply {
-        self.lock().apply(key, report)
+        self.catalog.lock().apply(key, report)
     }
 
     /// The sequence number of a node's last report.
     pub fn sequence(&self, key: &MemberKey) -> u64 {
-        self.lock().sequence(key)
+        self.catalog.lock().sequence(key)
     }
 
     /// Reads the catalog under its lock: `read` must be quick.
     pub fn look<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
-        read(&self.lock())
+        read(&self.catalog.lock())
     }
 
     /// Drops nodes that have left the cluster, until the process drains.
@@ -56,14 +57,10 @@ impl Images {
             tokio::select! {
                 _ = ticks.tick() => {
                     let present = members.keys();
-                    self.lock().only(|key| present.contains(key));
+                    self.catalog.lock().only(|key| present.contains(key));
                 }
                 () = shutdown.draining() => return,
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Catalog> {
-        self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -8,12 +8,13 @@
 //! database exchange their progress through it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use darner_proto::id::{Host, Role};
 use darner_proto::invalid::Invalid;
 use darner_proto::preheat::{Order, OrderReport};
+use parking_lot::Mutex;
 
 use crate::database::{Database, DatabaseError};
 use crate::members::Members;
@@ -193,7 +194,7 @@ impl Jobs {
         wanted.limits.check()?;
         within(
             "jobs under way",
-            lock(&self.shared.board).count() + 1,
+            self.shared.board.lock().count() + 1,
             MAX_RUNNING,
         )?;
         let nodes = self.nodes(&wanted.to);
@@ -238,7 +239,7 @@ impl Jobs {
 
     /// The number of unfinished jobs.
     pub fn running(&self) -> usize {
-        lock(&self.shared.board).count()
+        self.shared.board.lock().count()
     }
 
     /// Reads a job.
@@ -251,7 +252,7 @@ impl Jobs {
             return Ok(None);
         };
         let was_ended = job.is_ended();
-        if let Some(known) = lock(&self.shared.board).get(id) {
+        if let Some(known) = self.shared.board.lock().get(id) {
             job.merge(known);
         }
         if job.is_ended() && !was_ended {
@@ -280,7 +281,7 @@ impl Jobs {
         action: &'static str,
         change: fn(&mut Job),
     ) -> Result<Job, JobError> {
-        let known = lock(&self.shared.board).get(id).cloned();
+        let known = self.shared.board.lock().get(id).cloned();
         let change = Some((Audited { actor, action }, change));
         let written = rows::write(&self.shared.database, id, known.as_ref(), change).await?;
         let job = written.ok_or(JobError::Absent)?;
@@ -309,13 +310,13 @@ impl Jobs {
 
     /// Applies an event; returns the orders for the node whose keep-alive it was.
     fn apply(&self, event: BoardEvent) -> Vec<Order> {
-        let actions = lock(&self.shared.board).apply(now(), event);
+        let actions = self.shared.board.lock().apply(now(), event);
         let mut orders = Vec::new();
         for action in actions {
             match action {
                 BoardAction::Order(given) => orders = given,
                 BoardAction::Store(id) => {
-                    lock(&self.shared.changed).insert(id);
+                    self.shared.changed.lock().insert(id);
                 }
             }
         }
@@ -341,8 +342,4 @@ fn within(what: &'static str, count: usize, most: usize) -> Result<(), JobError>
 fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

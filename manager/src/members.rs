@@ -5,13 +5,14 @@
 //! stores [`Members::snapshot`] when [`Members::changes`] changes.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use darner_proto::id::Host;
 use darner_proto::manager::Configuration;
 use darner_proto::trust::Trust;
 use darner_service::shutdown::Shutdown;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -177,8 +178,7 @@ impl Members {
     }
 
     fn read(&self) -> MutexGuard<'_, Membership> {
-        let membership = self.shared.membership.lock();
-        membership.unwrap_or_else(PoisonError::into_inner)
+        self.shared.membership.lock()
     }
 
     fn apply(&self, event: MembershipEvent) -> Vec<MembershipAction> {

@@ -6,13 +6,14 @@
 //! Of several managers over one database, each knows the progress of the nodes that it hears.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::removal::{MAX_REMOVALS, Removal};
 use darner_service::shutdown::Shutdown;
+use parking_lot::Mutex;
 
 use crate::database::poll::poll_every;
 use crate::database::{Database, DatabaseError};
@@ -154,7 +155,7 @@ impl Removals {
     pub fn keep_alive(&self, key: &MemberKey, done: u64) -> Vec<Removal> {
         match key.role {
             Role::Scheduler => Vec::new(),
-            Role::Mirror | Role::Seed => self.lock().keep_alive(key, done, now()),
+            Role::Mirror | Role::Seed => self.shared.board.lock().keep_alive(key, done, now()),
         }
     }
 
@@ -167,13 +168,13 @@ impl Removals {
         wanted: &RemovalRequest,
         actor: &str,
     ) -> Result<RequestedRemoval, RemovalError> {
-        if self.lock().standing.len() >= MAX_STANDING {
+        if self.shared.board.lock().standing.len() >= MAX_STANDING {
             return Err(RemovalError::Full);
         }
         for _ in 0..MAX_TRIES {
             // A database restored from a backup may lack removals that nodes have carried out:
             // number above those.
-            let above = self.lock().above();
+            let above = self.shared.board.lock().above();
             let at = (now(), above);
             let written = rows::add(&self.shared.database, wanted, actor, at).await;
             match written {
@@ -191,7 +192,7 @@ impl Removals {
     /// All active removals with their progress, latest first.
     pub fn standing(&self) -> Vec<(RequestedRemoval, RemovalProgress)> {
         let present = self.present();
-        let board = self.lock();
+        let board = self.shared.board.lock();
         let latest = board.standing.iter().rev();
         let with_progress = latest.map(|asked| {
             let progress = board.progress(asked.number, &present);
@@ -203,7 +204,7 @@ impl Removals {
     /// An active removal with its progress.
     pub fn get(&self, number: u64) -> Option<(RequestedRemoval, RemovalProgress)> {
         let present = self.present();
-        let board = self.lock();
+        let board = self.shared.board.lock();
         let asked = board.standing.iter().find(|asked| asked.number == number)?;
         Some((asked.clone(), board.progress(number, &present)))
     }
@@ -219,7 +220,7 @@ impl Removals {
         let since = now().saturating_sub(rows::life_ms());
         let standing = rows::read(&self.shared.database, since).await?;
         let present = self.present();
-        let mut board = self.lock();
+        let mut board = self.shared.board.lock();
         board.standing = standing;
         board.done.retain(|key, _| present.contains(key));
         Ok(())
@@ -231,10 +232,5 @@ impl Removals {
             let records = roles.flat_map(|role| membership.of_role(*role, None));
             records.map(|record| MemberKey::of(&record.host)).collect()
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RemovalBoard> {
-        let board = self.shared.board.lock();
-        board.unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,12 +5,13 @@
 //! the pieces listeners of other members, and [`join`] finds the first members. This file drives them.
 //! The owner of the pieces listener passes the packets that it receives to [`Gossip::receive`].
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use darner_proto::gossip::{Member, MemberPlace};
 use darner_proto::id::HostId;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -153,13 +154,12 @@ impl Gossip {
 
     /// Why this process has found no other member, though it is configured to join some.
     pub fn problem(&self) -> Option<String> {
-        let problem = self.problem.lock();
-        problem.unwrap_or_else(PoisonError::into_inner).clone()
+        self.problem.lock().clone()
     }
 
     /// Logs it once, when it begins.
     fn set_problem(&self, why: Option<String>) {
-        let mut problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut problem = self.problem.lock();
         if problem.is_none()
             && let Some(why) = &why
         {

@@ -12,11 +12,12 @@
 //! start, or keeps using the previous one.
 
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::id::HostId;
 use darner_proto::trust::Trust;
+use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::net::TcpStream;
@@ -334,8 +335,7 @@ impl ActiveCredentials {
 
 impl TlsIdentity {
     fn current(&self) -> Arc<ActiveCredentials> {
-        let current = self.current.read();
-        current.unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 
     /// Switches to another certificate or trust; on an error the previous ones stay in use. Returns how
@@ -343,7 +343,7 @@ impl TlsIdentity {
     fn replace(&self, material: Material, trust: Trust) -> Result<usize, MaterialError> {
         let current = Arc::new(ActiveCredentials::new(material, trust, &self.provider)?);
         self.metrics.holds(&current.material.peer);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = current;
+        *self.current.write() = current;
         self.changed.notify_one();
         Ok(self.sweep())
     }

@@ -1,8 +1,9 @@
 //! The metrics of the process, in the Prometheus text format.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::family::Family;
@@ -58,7 +59,7 @@ const THIS_BUILD: BuildLabels = BuildLabels {
 impl Metrics {
     /// Registers metrics with `add`.
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
-        add(&mut lock(&self.registry))
+        add(&mut self.registry.lock())
     }
 
     /// All metrics in the format of [`Metrics::CONTENT_TYPE`].
@@ -67,15 +68,11 @@ impl Metrics {
     /// A metric cannot be encoded.
     pub fn encode(&self) -> Result<String, fmt::Error> {
         let mut open_metrics = String::new();
-        encode_registry(&mut open_metrics, &lock(&self.registry))?;
-        encode_registry(&mut open_metrics, &lock(&self.process))?;
+        encode_registry(&mut open_metrics, &self.registry.lock())?;
+        encode_registry(&mut open_metrics, &self.process.lock())?;
         Ok(classic::from_open_metrics(&open_metrics))
     }
 
     /// The classic text format, which all versions of Prometheus and `promtool` read.
     pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-}
-
-fn lock(registry: &Mutex<Registry>) -> std::sync::MutexGuard<'_, Registry> {
-    registry.lock().unwrap_or_else(PoisonError::into_inner)
 }

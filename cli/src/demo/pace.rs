@@ -1,8 +1,8 @@
 //! A rate that several senders share.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// What was not sent in this time may be made up for: timers are not exact.
@@ -34,7 +34,7 @@ impl Pace {
     }
 
     fn admit(&self, bytes: usize, now: Instant) -> Instant {
-        let mut free = self.free.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free = self.free.lock();
         let earliest = now.checked_sub(SLACK).unwrap_or(now);
         let takes = Duration::from_secs_f64(bytes as f64 / self.rate as f64);
         *free = (*free).max(earliest) + takes;
@@ -50,7 +50,7 @@ mod tests {
     async fn senders_share_one_rate() {
         let pace = Pace::new(1000);
         let start = Instant::now() + SLACK;
-        *pace.free.lock().unwrap() = start;
+        *pace.free.lock() = start;
         let ends: Vec<_> = (0..4).map(|_| pace.admit(500, start)).collect();
         assert_eq!(ends[3], start + Duration::from_secs(2));
         // What was not used long ago is gone.

@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
 use indicatif::{BinaryBytes, MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use parking_lot::Mutex;
 
 use super::manifests::Blob;
 use super::{Image, PullError, Pulled};
@@ -125,7 +125,7 @@ impl Bars {
     }
 
     fn plan(&self, planned: &[Blob]) {
-        lock(&self.blobs).planned = planned.len();
+        self.blobs.lock().planned = planned.len();
         self.image
             .set_length(planned.iter().map(|blob| blob.size).sum());
         self.image.reset_eta();
@@ -134,14 +134,14 @@ impl Bars {
 
     /// Adds blobs that are done.
     fn count(&self, more: usize) {
-        let mut blobs = lock(&self.blobs);
+        let mut blobs = self.blobs.lock();
         blobs.done += more;
         let (done, planned) = (blobs.done, blobs.planned);
         self.image.set_message(format!("{done} of {planned} blobs"));
     }
 
     fn opened(&self, blob: &Blob, at: u64, source: Option<&str>) {
-        let mut blobs = lock(&self.blobs);
+        let mut blobs = self.blobs.lock();
         let bar = blobs.running.entry(blob.digest).or_insert_with(|| {
             self.image.inc(at);
             let bar = ProgressBar::new(blob.size).with_style(style());
@@ -156,13 +156,13 @@ impl Bars {
     }
 
     fn with(&self, blob: &Blob, change: impl FnOnce(&ProgressBar)) {
-        if let Some(bar) = lock(&self.blobs).running.get(&blob.digest) {
+        if let Some(bar) = self.blobs.lock().running.get(&blob.digest) {
             change(bar);
         }
     }
 
     fn finished(&self, blob: &Blob) {
-        let bar = lock(&self.blobs).running.remove(&blob.digest);
+        let bar = self.blobs.lock().running.remove(&blob.digest);
         if let Some(bar) = bar {
             bar.finish_and_clear();
         }
@@ -170,7 +170,7 @@ impl Bars {
     }
 
     fn clear(&self) {
-        for (_, bar) in lock(&self.blobs).running.drain() {
+        for (_, bar) in self.blobs.lock().running.drain() {
             bar.finish_and_clear();
         }
         self.image.finish_and_clear();
@@ -220,7 +220,7 @@ impl Lines {
 
     fn opened(&self, blob: &Blob, at: u64, source: Option<&str>) {
         let now = Instant::now();
-        let mut transfers = lock(&self.transfers);
+        let mut transfers = self.transfers.lock();
         // The first attempt's time and source are the blob's.
         transfers.entry(blob.digest).or_insert(Transfer {
             began: now,
@@ -239,7 +239,7 @@ impl Lines {
     }
 
     fn received(&self, blob: &Blob, bytes: u64) {
-        let mut transfers = lock(&self.transfers);
+        let mut transfers = self.transfers.lock();
         let Some(transfer) = transfers.get_mut(&blob.digest) else {
             return;
         };
@@ -251,7 +251,7 @@ impl Lines {
     }
 
     fn finished(&self, blob: &Blob) {
-        match lock(&self.transfers).remove(&blob.digest) {
+        match self.transfers.lock().remove(&blob.digest) {
             Some(transfer) => say(format_args!("{}, done", transfer.line(blob))),
             // Nothing was missing of it but its name.
             None => say(format_args!("{}  done", short(&blob.digest))),
@@ -323,10 +323,6 @@ fn done(pulled: &Pulled, began: Instant) -> String {
     format!("{fetched} of {bytes} fetched in {seconds:.1} s; every digest is right")
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use std::io;
@@ -342,18 +338,18 @@ mod tests {
 
     impl Screen {
         fn text(&self) -> String {
-            let lines = lock(&self.0).0.join("\n");
+            let lines = self.0.lock().0.join("\n");
             lines.trim().to_owned()
         }
 
         fn write(&self, text: &str) {
-            let (lines, row) = &mut *lock(&self.0);
+            let (lines, row) = &mut *self.0.lock();
             lines.resize(lines.len().max(*row + 1), String::new());
             lines[*row].push_str(text);
         }
 
         fn go(&self, to: impl FnOnce(usize) -> usize) -> io::Result<()> {
-            let row = &mut lock(&self.0).1;
+            let row = &mut self.0.lock().1;
             *row = to(*row);
             Ok(())
         }
@@ -391,7 +387,7 @@ mod tests {
         }
 
         fn clear_line(&self) -> io::Result<()> {
-            let (lines, row) = &mut *lock(&self.0);
+            let (lines, row) = &mut *self.0.lock();
             if let Some(line) = lines.get_mut(*row) {
                 line.clear();
             }

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_service::health::Health;
@@ -16,6 +16,7 @@ use darner_service::kubernetes::{KubernetesApi, NodeStatus, node_status};
 use darner_service::settings::Settings;
 use darner_service::shutdown::Shutdown;
 use darner_service::telemetry::with_causes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::apply::{ApplyError, HostEditor};
@@ -87,9 +88,9 @@ pub(crate) fn start(
     let mut watch = RuntimeWatch::new(settings, registry);
     let told: Arc<Mutex<Missing>> = Arc::default();
     let asked = told.clone();
-    health.add_check("runtime", move || lock(&asked).runtime.clone());
+    health.add_check("runtime", move || asked.lock().runtime.clone());
     let asked = told.clone();
-    health.add_check("registries", move || lock(&asked).registries.clone());
+    health.add_check("registries", move || asked.lock().registries.clone());
     let ending = shutdown.clone();
     shutdown.spawn(async move {
         tokio::select! {
@@ -97,10 +98,6 @@ pub(crate) fn start(
             () = ending.draining() => {}
         }
     });
-}
-
-fn lock(told: &Mutex<Missing>) -> MutexGuard<'_, Missing> {
-    told.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RuntimeWatch {
@@ -130,13 +127,13 @@ impl RuntimeWatch {
             {
                 let images = node.status.as_ref().map(|status| &status.images[..]);
                 let found = unmirrored(&self.mirror, images.unwrap_or_default()).await;
-                if let Some(found) = found.as_ref().filter(|_| lock(told).registries != found) {
+                if let Some(found) = found.as_ref().filter(|_| told.lock().registries != found) {
                     tracing::warn!(found, "images are not mirrored");
                 }
-                lock(told).registries = found;
+                told.lock().registries = found;
             }
             let found = self.look();
-            let is_new = lock(told).runtime != found;
+            let is_new = told.lock().runtime != found;
             if is_new && found == before {
                 match &found {
                     Some(found) => {
@@ -144,7 +141,7 @@ impl RuntimeWatch {
                     }
                     None => tracing::info!("the container runtimes pull through the mirror again"),
                 }
-                lock(told).runtime.clone_from(&found);
+                told.lock().runtime.clone_from(&found);
             }
             before = found;
             tokio::time::sleep(CHECK_INTERVAL).await;

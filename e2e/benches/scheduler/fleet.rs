@@ -1,8 +1,8 @@
 //! Many nodes, as a scheduler sees them: each with a connection and a stream of its own.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,6 +13,7 @@ use darner_proto::scheduler::{Join, MAX_RATES, NodeMessage, Outcome, ParentRate,
 use darner_proto::wire;
 use darner_proto::wire::scheduler_client::SchedulerClient;
 use darner_proto::wire::scheduler_message::Body;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -241,7 +242,7 @@ impl Fleet {
 
     /// What a node says of every parent it has.
     fn rates(&self, node: usize) -> Vec<ParentRate> {
-        let heard = lock(&self.nodes[node].heard);
+        let heard = self.nodes[node].heard.lock();
         let rates = heard.parents.iter().filter_map(|parent| {
             Some(ParentRate {
                 parent: parent.parse().ok()?,
@@ -262,7 +263,7 @@ impl Fleet {
                 outcome: Outcome::Abandoned,
             };
             self.say(node, &leave).await?;
-            lock(&self.nodes[node].heard).asked = Some(Instant::now());
+            self.nodes[node].heard.lock().asked = Some(Instant::now());
             self.join(node, number, self.nodes[node].pieces).await?;
         }
         Ok(())
@@ -289,7 +290,7 @@ impl Fleet {
 
     /// How long answers have taken since this was last asked for.
     pub(crate) fn take_latencies(&self) -> Option<Latencies> {
-        let mut all = std::mem::take(&mut *lock(&self.counts.latencies));
+        let mut all = std::mem::take(&mut *self.counts.latencies.lock());
         all.sort_unstable();
         Some(Latencies(all))
     }
@@ -324,11 +325,11 @@ async fn open(
                 continue;
             };
             told.answered.fetch_add(1, Ordering::Relaxed);
-            let mut heard = lock(&hears);
+            let mut heard = hears.lock();
             let parents = parents.parents.into_iter();
             heard.parents = parents.filter_map(|one| Some(one.host?.id)).collect();
             if let Some(since) = heard.asked.take() {
-                lock(&told.latencies).push(since.elapsed());
+                told.latencies.lock().push(since.elapsed());
             }
         }
     };
@@ -369,8 +370,4 @@ fn host(number: usize) -> Result<Host> {
         signing_key: Some(SigningKey(key)),
         upload_slots: 16,
     })
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,12 +1,13 @@
 //! The bodies of upstream's answers: counted, throttled or damaged.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::fault::Fault;
@@ -31,13 +32,13 @@ struct LinkUse {
 
 impl ProxyLink {
     pub(super) fn throttle(&self, bytes_per_second: Option<u64>) {
-        let mut pace = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pace = self.state.lock();
         pace.bytes_per_second = bytes_per_second;
     }
 
     /// The number of bytes to send at once.
     fn step(&self) -> usize {
-        let pace = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let pace = self.state.lock();
         let rate = pace.bytes_per_second.unwrap_or(u64::MAX);
         let step = usize::try_from(rate / STEPS_PER_SECOND).unwrap_or(STEP);
         step.clamp(1, STEP)
@@ -45,7 +46,7 @@ impl ProxyLink {
 
     /// The time at which `bytes` more may be sent.
     fn take(&self, bytes: usize) -> Option<Instant> {
-        let mut pace = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pace = self.state.lock();
         let rate = pace.bytes_per_second?;
         let now = Instant::now();
         let start = pace.free_at.map_or(now, |free| free.max(now));

@@ -1,10 +1,11 @@
 //! The requests to upstream and the bytes that it sent.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use darner_proto::digest::Digest;
 use http::{Method, StatusCode, header};
+use parking_lot::Mutex;
 
 use crate::image::Image;
 
@@ -49,7 +50,7 @@ impl RequestLog {
             status: 0,
             bytes: 0,
         };
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         entries.push(LogEntry {
             request,
             bytes: Arc::default(),
@@ -58,20 +59,20 @@ impl RequestLog {
     }
 
     pub(super) fn answered(&self, index: usize, status: StatusCode) {
-        if let Some(entry) = self.lock().get_mut(index) {
+        if let Some(entry) = self.entries.lock().get_mut(index) {
             entry.request.status = status.as_u16();
         }
     }
 
     pub(super) fn counter(&self, index: usize) -> Arc<AtomicU64> {
-        let entries = self.lock();
+        let entries = self.entries.lock();
         let entry = entries.get(index);
         entry.map(|entry| entry.bytes.clone()).unwrap_or_default()
     }
 
     /// All requests, in the order of their arrival.
     pub fn requests(&self) -> Vec<ProxiedRequest> {
-        let entries = self.lock();
+        let entries = self.entries.lock();
         let with_bytes = entries.iter().map(|entry| ProxiedRequest {
             bytes: entry.bytes.load(Ordering::Relaxed),
             ..entry.request.clone()
@@ -81,7 +82,7 @@ impl RequestLog {
 
     /// The number of requests so far.
     pub fn count(&self) -> usize {
-        self.lock().len()
+        self.entries.lock().len()
     }
 
     /// The requests for the blob `digest`.
@@ -116,9 +117,5 @@ impl RequestLog {
             format!("  {host}{method} {path} {range} -> {status}, {bytes} bytes\n")
         });
         lines.collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<LogEntry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::up_settings;
@@ -17,6 +17,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
 use darner_e2e::upstream::Upstream;
 use darner_e2e::{after_setup, place, process, tree, wait};
+use parking_lot::Mutex;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -49,7 +50,7 @@ fn forward(listener: TcpListener, target: Arc<Mutex<SocketAddr>>) -> JoinSet<()>
     tasks.spawn(async move {
         let mut connections = JoinSet::new();
         while let Ok((mut stream, _)) = listener.accept().await {
-            let target = *target.lock().unwrap_or_else(PoisonError::into_inner);
+            let target = *target.lock();
             connections.spawn(async move {
                 if let Ok(mut onward) = TcpStream::connect(target).await {
                     // Both ends see how it ended.
@@ -122,10 +123,7 @@ impl DockerHost {
     }
 
     fn lead_hub_to(&self, hub: &DockerHub) {
-        *self
-            .hub_target
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = hub.address();
+        *self.hub_target.lock() = hub.address();
     }
 
     /// Waits until dockerd has read its settings again.

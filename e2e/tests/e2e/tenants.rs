@@ -2,7 +2,7 @@
 //! and a right that is taken away upstream ends here.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use axum::body::Body;
@@ -17,6 +17,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::NAME;
 use darner_proto::digest::Digest;
 use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -58,17 +59,17 @@ impl Door {
     }
 
     fn revoke(&self, user: &str) {
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.users.lock();
         users.remove(user);
     }
 
     fn may(&self, user: &str, password: &str) -> bool {
-        let users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let users = self.users.lock();
         users.get(user).is_some_and(|known| known == password)
     }
 
     fn blobs_sent(&self) -> u64 {
-        *self.bodies.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.bodies.lock()
     }
 
     /// A token for a user's own repositories, as a client gets it from the challenge's realm.
@@ -165,7 +166,7 @@ async fn pass(door: &Door, request: Request, blob: bool) -> Result<Response> {
     *response.headers_mut() = answer.headers().clone();
     let body = answer.bytes().await?;
     if blob {
-        let mut bodies = door.bodies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bodies = door.bodies.lock();
         *bodies += body.len() as u64;
     }
     if request.method() == http::Method::GET {

@@ -1,7 +1,7 @@
 //! Between a mirror and the registries behind it: a proxy on the way, a cache that keeps them apart by
 //! path, a mirror of the registry, and limits that the registry sets.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::ensure;
 use axum::body::Body;
@@ -12,6 +12,7 @@ use darner_e2e::cluster::{Cluster, seeds, up_settings, up_settings_at};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene;
 use darner_e2e::upstream::{Fault, NAME, Rule, Upstream};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 /// A host that only the proxy knows.
@@ -50,19 +51,14 @@ impl Proxy {
     }
 
     fn seen(&self) -> Vec<String> {
-        let seen = self.seen.lock();
-        seen.unwrap_or_else(PoisonError::into_inner).clone()
+        self.seen.lock().clone()
     }
 }
 
 async fn proxied(State(proxy): State<Proxy>, request: Request) -> Response {
     let (parts, _) = request.into_parts();
     let asked = parts.uri.to_string();
-    proxy
-        .seen
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .push(asked.clone());
+    proxy.seen.lock().push(asked.clone());
     let answer = async {
         let rest = asked.strip_prefix(proxy.known)?;
         let url = format!("{}{rest}", proxy.target);

@@ -220,7 +220,7 @@ fn with_cookie(mut response: Response, cookie: &str) -> Response {
 /// count for the name "".
 fn may_try(api: &Api, name: &str, Visitor(from): Visitor) -> Result<(), Problem> {
     let now = api.began.elapsed();
-    let mut throttle = super::lock(&api.throttle);
+    let mut throttle = api.throttle.lock();
     if let Err(wait) = throttle.may_try(now, (name, from)) {
         let seconds = wait.as_secs() + 1;
         let why = format!("too many failed attempts; try again in {seconds} s");
@@ -232,5 +232,5 @@ fn may_try(api: &Api, name: &str, Visitor(from): Visitor) -> Result<(), Problem>
 }
 
 fn succeeded(api: &Api, name: &str, Visitor(from): Visitor) {
-    super::lock(&api.throttle).succeeded((name, from));
+    api.throttle.lock().succeeded((name, from));
 }

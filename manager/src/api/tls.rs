@@ -4,7 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_service::listener::{Connection, Listener};
@@ -12,6 +12,7 @@ use darner_service::pem::{self, PemError};
 use darner_service::shutdown::Shutdown;
 use darner_service::telemetry::with_causes;
 use darner_service::text_file::TextFileError;
+use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -69,7 +70,7 @@ struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
 impl ResolvesServerCert for CurrentCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let shown = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let shown = self.0.read();
         Some(shown.clone())
     }
 }
@@ -159,7 +160,7 @@ impl Tls {
             return Ok(());
         }
         let key = parse(&self.files, &found)?;
-        *self.shown.0.write().unwrap_or_else(PoisonError::into_inner) = key;
+        *self.shown.0.write() = key;
         self.held = found;
         tracing::info!("the API uses its new certificate");
         Ok(())
@@ -270,7 +271,7 @@ mod tests {
         assert!(is_no_pair(Tls::open(files.clone()).map(drop)));
         write(&files, &certificate, &key);
         let mut tls = Tls::open(files.clone()).unwrap();
-        let shown = |tls: &Tls| tls.shown.0.read().unwrap().cert[0].to_vec();
+        let shown = |tls: &Tls| tls.shown.0.read().cert[0].to_vec();
         let first = shown(&tls);
         // A renewal: first between its two files, then complete.
         write(&files, &newer, &key);

@@ -2,7 +2,6 @@
 //! file, a Kubernetes Secret or both, and are read again while the manager runs.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use darner_proto::id::Role;
@@ -11,6 +10,7 @@ use darner_service::kubernetes::{KubernetesApi, KubernetesError, KubernetesSecre
 use darner_service::settings::Settings;
 use darner_service::shutdown::Shutdown;
 use darner_service::telemetry::with_causes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::AuthorityError;
@@ -133,7 +133,7 @@ impl StandingTokens {
     }
 
     fn known(&self) -> MutexGuard<'_, ReadTokens> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }
 

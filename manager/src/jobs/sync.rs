@@ -8,7 +8,7 @@ use darner_service::shutdown::Shutdown;
 use darner_service::telemetry::with_causes;
 
 use super::board::BoardEvent;
-use super::{Jobs, TargetNodes, lock, now, rows};
+use super::{Jobs, TargetNodes, now, rows};
 use crate::database::DatabaseError;
 use crate::database::poll::poll_every;
 
@@ -33,7 +33,7 @@ impl Jobs {
     pub(super) async fn learn_of(&self, reports: &[OrderReport]) {
         let jobs: BTreeSet<_> = reports.iter().map(|report| &report.id.job).collect();
         for id in jobs {
-            if lock(&self.shared.board).get(id).is_some() {
+            if self.shared.board.lock().get(id).is_some() {
                 continue;
             }
             match rows::get(&self.shared.database, id).await {
@@ -56,10 +56,10 @@ impl Jobs {
     pub(super) async fn step(&self) -> Result<(), DatabaseError> {
         let database = &self.shared.database;
         let looked_ms = now();
-        if !lock(&self.shared.board).has_looked() || database.is_shared() {
+        if !self.shared.board.lock().has_looked() || database.is_shared() {
             let mut jobs = rows::running(database).await?;
             let found: BTreeSet<_> = jobs.iter().map(|job| job.id.clone()).collect();
-            let known = lock(&self.shared.board).ids();
+            let known = self.shared.board.lock().ids();
             for id in known.iter().filter(|id| !found.contains(*id)) {
                 match rows::get(database, id).await? {
                     Some(job) => jobs.push(job),
@@ -70,12 +70,12 @@ impl Jobs {
                 let (id, ended) = (job.id.clone(), job.is_ended());
                 self.apply(BoardEvent::Take(job));
                 if ended {
-                    lock(&self.shared.board).forget_ended(&id);
+                    self.shared.board.lock().forget_ended(&id);
                 }
             }
         }
         // Skipped without jobs: the list has all nodes of the cluster.
-        let jobs = lock(&self.shared.board).count();
+        let jobs = self.shared.board.lock().count();
         let present = (jobs > 0).then(|| self.nodes(&TargetNodes::Nodes));
         let present = present.into_iter().flatten().map(|(id, _)| id).collect();
         self.apply(BoardEvent::Tick { present, looked_ms });
@@ -85,15 +85,15 @@ impl Jobs {
     async fn write(&self) -> Result<(), DatabaseError> {
         let unwritten = {
             // `unwritten` still has the jobs of a round that was cancelled.
-            let mut unwritten = lock(&self.shared.unwritten);
-            unwritten.append(&mut lock(&self.shared.changed));
+            let mut unwritten = self.shared.unwritten.lock();
+            unwritten.append(&mut self.shared.changed.lock());
             unwritten.clone()
         };
         let mut ended = Ok(());
         for id in unwritten {
             let remembered = self.store(&id).await;
             if remembered.is_ok() {
-                lock(&self.shared.unwritten).remove(&id);
+                self.shared.unwritten.lock().remove(&id);
             }
             ended = ended.and(remembered);
         }
@@ -102,7 +102,7 @@ impl Jobs {
 
     /// Merges the board's copy of a job into the database.
     async fn store(&self, id: &str) -> Result<(), DatabaseError> {
-        let known = lock(&self.shared.board).get(id).cloned();
+        let known = self.shared.board.lock().get(id).cloned();
         let Some(known) = known else {
             return Ok(());
         };
@@ -114,7 +114,7 @@ impl Jobs {
         let ended = job.is_ended();
         self.apply(BoardEvent::Take(job));
         if ended {
-            lock(&self.shared.board).forget_ended(id);
+            self.shared.board.lock().forget_ended(id);
         }
         Ok(())
     }
@@ -126,7 +126,7 @@ impl Jobs {
             job = id,
             "a job is missing from the database and is dropped"
         );
-        lock(&self.shared.board).forget(id);
+        self.shared.board.lock().forget(id);
     }
 
     /// Stores the end of a job before it is shown, so that every manager's lists agree with it. If

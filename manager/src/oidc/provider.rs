@@ -2,10 +2,10 @@
 //! keys, a token for a code (RFC 6749, with RFC 7636), and further claims of a user (UserInfo). Redirects are not followed, and the size
 //! of responses is limited.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use darner_service::secret::Secret;
+use parking_lot::Mutex;
 use reqwest::header::ACCEPT;
 use reqwest::{Client, RequestBuilder, redirect};
 use serde::Deserialize;
@@ -177,7 +177,7 @@ impl Provider {
     }
 
     async fn known(&self, keeps: Duration) -> Result<CachedProvider, ProviderError> {
-        let known = self.lock().clone();
+        let known = self.known.lock().clone();
         if let Some(known) = known.filter(|known| known.when.elapsed() < keeps) {
             return Ok(known);
         }
@@ -188,7 +188,7 @@ impl Provider {
             keys: answer("its keys", keys).await?,
             about,
         };
-        *self.lock() = Some(known.clone());
+        *self.known.lock() = Some(known.clone());
         Ok(known)
     }
 
@@ -217,10 +217,6 @@ impl Provider {
             userinfo_endpoint: said.userinfo_endpoint.as_deref().map(place).transpose()?,
             secret_in_form: takes("client_secret_post") && !takes("client_secret_basic"),
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<CachedProvider>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

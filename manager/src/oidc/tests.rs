@@ -1,7 +1,6 @@
 //! Logins with a mock provider, over each kind of database.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -11,6 +10,7 @@ use axum::{Json, Router};
 use darner_service::listener::Listener;
 use darner_service::secret::Secret;
 use darner_service::shutdown::Shutdown;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use url::Url;
 
@@ -64,14 +64,14 @@ impl Fake {
         assert_eq!(asked["code_challenge_method"], "S256");
         assert_eq!(asked["redirect_uri"], "https://darner.test/oidc/callback");
         let now = now() / 1000;
-        *self.0.says.lock().unwrap() = json!({
+        *self.0.says.lock() = json!({
             "iss": self.0.issuer, "aud": "darner", "sub": format!("id of {who}"),
             "preferred_username": who, "groups": groups, "nonce": asked["nonce"],
             "iat": now, "exp": now + 60,
         });
         let code = random::hexadecimal::<8>();
         let challenge = asked["code_challenge"].clone();
-        self.0.codes.lock().unwrap().insert(code.clone(), challenge);
+        self.0.codes.lock().insert(code.clone(), challenge);
         (code, asked["state"].clone())
     }
 }
@@ -82,7 +82,7 @@ async fn about(State(fake): State<Fake>) -> Json<Value> {
         "issuer": issuer, "authorization_endpoint": format!("{issuer}/login?tenant=1"),
         "token_endpoint": format!("{issuer}/token"), "jwks_uri": format!("{issuer}/keys"),
     });
-    if fake.0.info.lock().unwrap().is_some() {
+    if fake.0.info.lock().is_some() {
         told["userinfo_endpoint"] = json!(format!("{issuer}/userinfo"));
     }
     Json(told)
@@ -90,15 +90,13 @@ async fn about(State(fake): State<Fake>) -> Json<Value> {
 
 async fn user_info(State(fake): State<Fake>, headers: HeaderMap) -> axum::response::Response {
     match headers.get("authorization") {
-        Some(given) if given == "Bearer x" => {
-            Json(fake.0.info.lock().unwrap().clone()).into_response()
-        }
+        Some(given) if given == "Bearer x" => Json(fake.0.info.lock().clone()).into_response(),
         _ => StatusCode::UNAUTHORIZED.into_response(),
     }
 }
 
 async fn keys(State(fake): State<Fake>) -> Json<Value> {
-    let signer = fake.0.signer.lock().unwrap().clone();
+    let signer = fake.0.signer.lock().clone();
     Json(signer.keys())
 }
 
@@ -113,13 +111,13 @@ async fn grant(
     let knows = headers
         .get("authorization")
         .is_some_and(|given| given == "Basic ZGFybmVyOnBhc3MlMkJ3b3Jk");
-    let challenge = fake.0.codes.lock().unwrap().remove(&form["code"]);
+    let challenge = fake.0.codes.lock().remove(&form["code"]);
     let verifier = Sha256::digest(form["code_verifier"].as_bytes());
     if !knows || challenge != Some(URL_SAFE_NO_PAD.encode(verifier)) {
         return StatusCode::BAD_REQUEST.into_response();
     }
-    let says = fake.0.says.lock().unwrap().clone();
-    let signer = fake.0.signer.lock().unwrap().clone();
+    let says = fake.0.says.lock().clone();
+    let signer = fake.0.signer.lock().clone();
     let token = signer.sign(&json!({ "alg": "ES256", "kid": "one" }), &says);
     Json(json!({ "access_token": "x", "token_type": "Bearer", "id_token": token })).into_response()
 }
@@ -219,7 +217,7 @@ async fn groups_and_names_may_be_told_at_the_userinfo_endpoint_only() {
     let fake = Fake::start(&shutdown).await;
     let info = |sub: &str| {
         let claims = json!({ "sub": sub, "preferred_username": "eve", "groups": ["admins"] });
-        *fake.0.info.lock().unwrap() = Some(claims);
+        *fake.0.info.lock() = Some(claims);
     };
     info("id of eve");
     let oidc = oidc(&fake, &database);
@@ -227,7 +225,7 @@ async fn groups_and_names_may_be_told_at_the_userinfo_endpoint_only() {
         let begun = oidc.begin("").await.unwrap();
         let (code, state) = fake.log_in(&begun.url, "eve", &["staff"]);
         for claim in lacking {
-            let mut says = fake.0.says.lock().unwrap();
+            let mut says = fake.0.says.lock();
             says.as_object_mut().unwrap().remove(*claim);
         }
         let browser = &*begun.browser;
@@ -276,7 +274,7 @@ async fn a_local_account_is_nobody_elses_whatever_it_is_called() {
     // Another user with the same name at the provider is refused.
     let begun = oidc.begin("").await.unwrap();
     let (code, state) = fake.log_in(&begun.url, "eve", &["admins"]);
-    fake.0.says.lock().unwrap()["sub"] = json!("another");
+    fake.0.says.lock()["sub"] = json!("another");
     let answer = LoginCallback {
         code: &code,
         state: &state,
@@ -314,9 +312,9 @@ async fn a_login_ends_once_in_the_browser_it_was_begun_in() {
         // A token of another login has the wrong nonce.
         let (one, other) = (oidc.begin("").await.unwrap(), oidc.begin("").await.unwrap());
         let (code, state) = fake.log_in(&one.url, "eve", &["staff"]);
-        let says = fake.0.says.lock().unwrap().clone();
+        let says = fake.0.says.lock().clone();
         let _ = fake.log_in(&other.url, "eve", &["staff"]);
-        fake.0.says.lock().unwrap()["sub"] = says["sub"].clone();
+        fake.0.says.lock()["sub"] = says["sub"].clone();
         let mixed = end(&code, &state, &one.browser).await;
         assert!(
             matches!(mixed, Err(OidcError::Token(TokenError::Claim("nonce")))),
@@ -346,7 +344,7 @@ async fn a_provider_that_is_another_or_away_lets_nobody_in() {
     logged_in(&oidc, &fake, &database, "eve", &["staff"])
         .await
         .unwrap();
-    *fake.0.signer.lock().unwrap() = Arc::new(Signer::new());
+    *fake.0.signer.lock() = Arc::new(Signer::new());
     let forged = logged_in(&oidc, &fake, &database, "eve", &["staff"]).await;
     assert!(
         matches!(forged, Err(OidcError::Token(TokenError::Signature))),

@@ -1,10 +1,11 @@
 //! The repositories and blobs that operators have blocked.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
 use darner_proto::rules::Rules;
+use parking_lot::RwLock;
 
 /// What this node refuses to serve. Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -22,11 +23,10 @@ impl Blocked {
     }
 
     fn rules(&self) -> Arc<Rules> {
-        let rules = self.0.read();
-        rules.unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     pub(crate) fn set(&self, rules: Arc<Rules>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = rules;
+        *self.0.write() = rules;
     }
 }

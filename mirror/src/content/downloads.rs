@@ -22,8 +22,8 @@ pub mod state;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use darner_proto::digest::Digest;
 use darner_proto::file::Supply;
@@ -32,6 +32,7 @@ use darner_proto::name::Source;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
 use darner_service::shutdown::Shutdown;
+use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeLabelValue, LabelValueEncoder};
 use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
@@ -272,7 +273,7 @@ impl Tasks {
 
     /// What is visible of a download under way.
     pub fn running(&self, digest: &Digest) -> Option<Arc<Shared>> {
-        let cell = lock(&self.inner.live).get(digest).cloned()?;
+        let cell = self.inner.live.lock().get(digest).cloned()?;
         Some(cell.get()?.shared.clone())
     }
 
@@ -293,7 +294,7 @@ impl Tasks {
 
     /// A download under way can read at `supply`, too.
     pub async fn supply(&self, digest: &Digest, supply: Supply) {
-        let cell = lock(&self.inner.live).get(digest).cloned();
+        let cell = self.inner.live.lock().get(digest).cloned();
         if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
             // One that has ended needs none.
             let _ = live.events.send(Event::Supplied(supply)).await;
@@ -302,7 +303,7 @@ impl Tasks {
 
     /// What only steers a download, and does no harm when it is lost because too much happens.
     fn note(&self, digest: &Digest, event: Event) {
-        let cell = lock(&self.inner.live).get(digest).cloned();
+        let cell = self.inner.live.lock().get(digest).cloned();
         if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
             let _ = live.events.try_send(event);
         }
@@ -336,7 +337,7 @@ impl Tasks {
             lease: (!lease.ranges.is_empty()).then(|| (scheduler.clone(), lease.clone())),
             clean: false,
         };
-        let fresh = !lock(&self.inner.live).contains_key(&lease.task);
+        let fresh = !self.inner.live.lock().contains_key(&lease.task);
         match self.live(&lease.task, lease.size, beginning).await {
             Ok(live) if !fresh && !lease.ranges.is_empty() => {
                 let _ = live
@@ -367,7 +368,7 @@ impl Tasks {
         size: u64,
         beginning: Beginning,
     ) -> Result<Live, StoreError> {
-        let cell = lock(&self.inner.live).entry(*digest).or_default().clone();
+        let cell = self.inner.live.lock().entry(*digest).or_default().clone();
         let live = cell
             .get_or_try_init(|| self.begin(digest, size, beginning))
             .await
@@ -382,7 +383,7 @@ impl Tasks {
     fn forget(&self, digest: &Digest, cell: &Arc<OnceCell<Live>>) {
         /// The map's and the caller's.
         const OURS: usize = 2;
-        let mut live = lock(&self.inner.live);
+        let mut live = self.inner.live.lock();
         let present = live.get(digest);
         if present.is_some_and(|present| Arc::ptr_eq(present, cell))
             && Arc::strong_count(cell) == OURS
@@ -403,7 +404,7 @@ impl Tasks {
         let tasks = self.clone();
         let download = async move {
             let sources = driver::run(context.clone(), beginning, events, stops).await;
-            let cell = lock(&tasks.inner.live).remove(&context.shared.task);
+            let cell = tasks.inner.live.lock().remove(&context.shared.task);
             drop(cell);
             let Some(sources) = to_read_again(&context.shared, sources) else {
                 return;
@@ -421,7 +422,7 @@ impl Tasks {
             return;
         };
         let (live, context, events, stops) = self.prepare(digest, partial);
-        match lock(&self.inner.live).entry(*digest) {
+        match self.inner.live.lock().entry(*digest) {
             // A client came first: its download is as good as this one would be.
             Entry::Occupied(_) => return,
             Entry::Vacant(place) => place.insert(Arc::new(OnceCell::new_with(Some(live)))),
@@ -433,7 +434,7 @@ impl Tasks {
             clean: true,
         };
         driver::run(context, beginning, events, stops).await;
-        lock(&self.inner.live).remove(digest);
+        self.inner.live.lock().remove(digest);
     }
 
     /// A download into `partial`: what others see of it, and what its driver runs on.
@@ -483,10 +484,6 @@ fn to_read_again(shared: &Shared, sources: Vec<Supply>) -> Option<Vec<Supply>> {
         .partition(|source| view.read_at.contains(source));
     others.extend(read);
     Some(others)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ mod terms;
 mod write_back;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -169,7 +169,7 @@ impl Store {
     }
 
     pub fn size_of(&self, digest: &Digest) -> Option<u64> {
-        lock(&self.inner.ledger).size_of(digest)
+        self.inner.ledger.lock().size_of(digest)
     }
 
     /// The digest of the bytes stored as `key`. For files it may be unknown.
@@ -179,7 +179,7 @@ impl Store {
 
     /// The digests of all content.
     pub fn keys(&self) -> Vec<Digest> {
-        lock(&self.inner.ledger).keys()
+        self.inner.ledger.lock().keys()
     }
 
     /// Subscribes to changes.
@@ -236,12 +236,12 @@ impl Store {
 
     /// The repositories with records.
     pub fn sources(&self) -> Vec<Source> {
-        lock(&self.inner.records).sources()
+        self.inner.records.lock().sources()
     }
 
     /// What upstream last resolved a tag to.
     pub fn tag(&self, source: &Source, tag: &Tag) -> Option<TagRecord> {
-        lock(&self.inner.records).tag(source, tag, now_ms())
+        self.inner.records.lock().tag(source, tag, now_ms())
     }
 
     /// Stores what upstream resolved a tag to. Like all methods that store records, it fails with
@@ -258,12 +258,12 @@ impl Store {
 
     /// The repositories of which the content is known to be part.
     pub fn links_to(&self, digest: &Digest) -> Vec<(Source, LinkRecord)> {
-        lock(&self.inner.records).links_to(digest)
+        self.inner.records.lock().links_to(digest)
     }
 
     /// `None` unless the content is known to be part of the repository.
     pub fn link(&self, source: &Source, digest: &Digest) -> Option<LinkRecord> {
-        lock(&self.inner.records).link(source, digest, now_ms())
+        self.inner.records.lock().link(source, digest, now_ms())
     }
 
     /// Records that contents are part of a repository. Fails like [`Store::set_tag`].
@@ -278,7 +278,7 @@ impl Store {
 
     /// Unix milliseconds at which upstream last allowed anonymous access to the repository.
     pub fn public_since(&self, source: &Source) -> Option<u64> {
-        lock(&self.inner.records).public_since(source)
+        self.inner.records.lock().public_since(source)
     }
 
     /// Records that upstream allows anonymous access. Fails like [`Store::set_tag`].
@@ -309,20 +309,6 @@ fn done<T>(ended: Result<T, tokio::task::JoinError>) -> Result<T, StoreError> {
             Ok(panic) => std::panic::resume_unwind(panic),
             Err(_) => Err(StoreError::Stopping),
         },
-    }
-}
-
-/// The data is consistent even after a panic, since no step of a change can panic halfway.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// `None` if another thread holds the lock.
-fn try_lock<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
-    match mutex.try_lock() {
-        Ok(guard) => Some(guard),
-        Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
-        Err(TryLockError::WouldBlock) => None,
     }
 }
 

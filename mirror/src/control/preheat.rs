@@ -14,7 +14,7 @@ mod wanted;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::preheat::{
@@ -25,6 +25,7 @@ use darner_service::shutdown::Shutdown;
 use darner_service::telemetry::with_causes;
 use failure::PreheatError;
 use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use wanted::not_kept;
@@ -77,17 +78,17 @@ impl Preheat {
                 () = shutdown.draining() => break,
             }
             let now = given.borrow_and_update().clone();
-            let fresh = lock(&board).only(&now);
+            let fresh = board.lock().only(&now);
             for order in fresh {
                 let id = order.id.clone();
-                let limit = lock(&board).limit(&order);
+                let limit = board.lock().limit(&order);
                 let given = (order, limit);
                 let running = self.begin(given, board.clone(), orders.clone(), &shutdown);
-                lock(&board).running.insert(id, running);
+                board.lock().running.insert(id, running);
             }
-            orders.tell(lock(&board).reports.values().cloned().collect());
+            orders.tell(board.lock().reports.values().cloned().collect());
         }
-        for running in lock(&board).running.values() {
+        for running in board.lock().running.values() {
             running.abort();
         }
     }
@@ -104,7 +105,7 @@ impl Preheat {
         let preheat = self.clone();
         let carried_out = async move {
             let note = |progress, outcome| {
-                let mut board = lock(&board);
+                let mut board = board.lock();
                 board.note(&order.id, progress, outcome);
                 orders.tell(board.reports.values().cloned().collect());
             };
@@ -242,10 +243,6 @@ impl OrderBoard {
             report.outcome = outcome;
         }
     }
-}
-
-fn lock(board: &Mutex<OrderBoard>) -> MutexGuard<'_, OrderBoard> {
-    board.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -3,10 +3,11 @@
 //! cache when they are encrypted.
 
 use std::io::{self, IoSliceMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _, stream};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use crate::content::store::Span;
@@ -29,7 +30,7 @@ struct PooledBuffer {
 
 impl BufferPool {
     fn free(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn lend(&self) -> PooledBuffer {

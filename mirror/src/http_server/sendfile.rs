@@ -29,11 +29,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
@@ -98,7 +99,7 @@ impl Outlet {
     ) -> BoxStream<'static, io::Result<Bytes>> {
         self.used.store(true, Ordering::Relaxed);
         match self.kind {
-            OutletKind::File(queue) => spans.map(move |span| lock(&queue).push(span?)).boxed(),
+            OutletKind::File(queue) => spans.map(move |span| queue.lock().push(span?)).boxed(),
             OutletKind::Copied(pool) => pool.bytes(spans).boxed(),
         }
     }
@@ -232,7 +233,7 @@ impl PlainConnection {
         length: usize,
     ) -> Poll<io::Result<usize>> {
         let queue = self.queue.clone();
-        let mut queue = lock(&queue);
+        let mut queue = queue.lock();
         let span = &queue.front(place, length)?.span;
         let (file, start) = (span.file(), span.start());
         let sent = self.poll_send(context, |stream| {
@@ -258,7 +259,7 @@ impl AsyncWrite for PlainConnection {
         if let Some(place) = place_of(bytes) {
             return self.poll_send_file(context, place, bytes.len());
         }
-        if !lock(&self.queue).promised.is_empty() {
+        if !self.queue.lock().promised.is_empty() {
             return Poll::Ready(Err(out_of_step("blanks may have been copied")));
         }
         Pin::new(&mut self.stream).poll_write(context, bytes)
@@ -310,11 +311,6 @@ impl AsyncRead for PlainConnection {
     }
 }
 
-/// The data is consistent even after a panic, since no step of a change can panic halfway.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -347,7 +343,7 @@ mod tests {
     #[tokio::test]
     async fn a_server_that_copies_is_found_out() {
         let (mut plain, mut client, span, _directory) = connection().await;
-        let blank = lock(&plain.queue).push(span).unwrap();
+        let blank = plain.queue.lock().push(span).unwrap();
         let copied = [b"HTTP/1.1 200 OK\r\n\r\n", &blank[..]].concat();
         assert!(plain.write_all(&copied).await.is_err());
         drop(plain);
@@ -359,21 +355,21 @@ mod tests {
     #[tokio::test]
     async fn blanks_out_of_turn_are_refused() {
         let (mut plain, _client, span, _directory) = connection().await;
-        let first = lock(&plain.queue).push(span.clone()).unwrap();
-        let second = lock(&plain.queue).push(span).unwrap();
+        let first = plain.queue.lock().push(span.clone()).unwrap();
+        let second = plain.queue.lock().push(span).unwrap();
         assert!(plain.write(&second).await.is_err());
         assert!(plain.write(&first[1..]).await.is_err());
         assert_eq!(plain.write(&first).await.unwrap(), 5000);
         assert!(plain.write(&first).await.is_err());
         assert_eq!(plain.write(&second[..10]).await.unwrap(), 10);
         assert_eq!(plain.write(&second[10..]).await.unwrap(), 4990);
-        assert!(lock(&plain.queue).promised.is_empty());
+        assert!(plain.queue.lock().promised.is_empty());
     }
 
     #[tokio::test]
     async fn promises_are_bounded() {
         let (plain, _client, span, _directory) = connection().await;
-        let mut queue = lock(&plain.queue);
+        let mut queue = plain.queue.lock();
         let mut taken = 0;
         while queue.push(span.clone()).is_ok() {
             taken += 1;

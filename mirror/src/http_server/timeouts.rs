@@ -4,11 +4,12 @@
 use std::any::Any;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
@@ -47,10 +48,7 @@ impl ConnectionActivity {
     }
 
     fn change(&self, next: Option<HeldResource>) {
-        let last = {
-            let leaving = self.0.leaving.lock();
-            std::mem::replace(&mut *leaving.unwrap_or_else(PoisonError::into_inner), next)
-        };
+        let last = std::mem::replace(&mut *self.0.leaving.lock(), next);
         // Outside the lock, since dropping it may run other code.
         drop(last);
     }

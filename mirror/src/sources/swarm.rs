@@ -12,8 +12,8 @@ pub mod peers;
 pub mod sessions;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
@@ -23,6 +23,7 @@ use darner_proto::scheduler::{Join, Lease, NodeMessage};
 use darner_service::directory::Membership;
 use darner_service::identity::{Connector, Identity, PeerRole, Protocol};
 use darner_service::shutdown::Shutdown;
+use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -135,11 +136,11 @@ impl Swarm {
 
     /// Whether another machine has this node's id, or none of the schedulers can be reached, and which those are.
     pub fn trouble(&self) -> Option<String> {
-        let twin = lock(&self.twin).clone();
+        let twin = self.twin.lock().clone();
         if let Some((_, words)) = twin.filter(|(heard, _)| heard.elapsed() < TWIN_FOR) {
             return Some(words);
         }
-        let silent = lock(&self.silent);
+        let silent = self.silent.lock();
         let all = silent.join(", ");
         (!silent.is_empty()).then(|| format!("no scheduler can be reached: {all}"))
     }
@@ -159,10 +160,10 @@ impl Swarm {
     pub async fn find(&self, key: &Digest) -> Vec<Host> {
         let request = self.next_find.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
-        lock(&self.finds).insert(request, answer);
+        self.finds.lock().insert(request, answer);
         self.tell(Input::Find { request, key: *key }).await;
         let found = tokio::time::timeout(FIND_TIMEOUT, answered).await;
-        lock(&self.finds).remove(&request);
+        self.finds.lock().remove(&request);
         found.ok().and_then(Result::ok).unwrap_or_default()
     }
 
@@ -177,7 +178,7 @@ impl Swarm {
     /// Registers a task; what its scheduler says comes out of the receiver.
     pub async fn join(&self, join: Join) -> mpsc::Receiver<TaskEvent> {
         let (events, received) = mpsc::channel(TASK_EVENTS);
-        lock(&self.tasks).insert(join.task, events);
+        self.tasks.lock().insert(join.task, events);
         self.tell(Input::Join(join)).await;
         received
     }
@@ -185,7 +186,7 @@ impl Swarm {
     /// Passes on what happened to a task.
     pub async fn tell(&self, input: Input) {
         if let Input::Leave(task, _) = &input {
-            lock(&self.tasks).remove(task);
+            self.tasks.lock().remove(task);
         }
         // The driver ends only with the process.
         let _ = self.inputs.send(input).await;
@@ -274,7 +275,7 @@ impl Driver {
     fn tell_silence(&self) {
         let is_heard = self.links.values().any(|link| link.session.is_some());
         let urls = self.links.values().map(|link| link.url.clone());
-        *lock(&self.swarm.silent) = match is_heard {
+        *self.swarm.silent.lock() = match is_heard {
             true => Vec::new(),
             false => urls.collect(),
         };
@@ -379,7 +380,7 @@ impl Driver {
                 self.send(&scheduler, answer);
             }
             Output::Found(request, holders) => {
-                if let Some(answer) = lock(&self.swarm.finds).remove(&request) {
+                if let Some(answer) = self.swarm.finds.lock().remove(&request) {
                     let _ = answer.send(holders);
                 }
             }
@@ -411,7 +412,7 @@ impl Driver {
     }
 
     fn notify(&self, task: &TaskId, event: TaskEvent) {
-        let tasks = lock(&self.swarm.tasks);
+        let tasks = self.swarm.tasks.lock();
         // One that has just ended hears nothing, and need not.
         if let Some(events) = tasks.get(task)
             && let Err(TrySendError::Full(_)) = events.try_send(event)
@@ -419,10 +420,6 @@ impl Driver {
             tracing::warn!(%task, "a task does not take what its scheduler says");
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl std::fmt::Debug for Inventory {

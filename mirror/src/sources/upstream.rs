@@ -54,7 +54,7 @@ mod wire;
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{ConstantBuilder, Retryable as _};
@@ -66,6 +66,7 @@ use darner_service::metrics::Metrics;
 use darner_service::settings;
 use darner_service::shutdown::Shutdown;
 use http::HeaderValue;
+use parking_lot::RwLock;
 use url::Url;
 
 use crate::cache::LazyCache;
@@ -225,12 +226,11 @@ impl Upstreams {
     }
 
     fn table(&self) -> Arc<Table> {
-        let table = self.table.read();
-        table.unwrap_or_else(PoisonError::into_inner).clone()
+        self.table.read().clone()
     }
 
     fn put(&self, table: Table) {
-        *self.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
+        *self.table.write() = Arc::new(table);
     }
 
     /// The client for what is no registry.

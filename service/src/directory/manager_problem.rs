@@ -2,8 +2,9 @@
 
 use std::error::Error as _;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tonic::Status;
 
 /// Clones share the current problem.
@@ -25,7 +26,7 @@ impl ManagerProblem {
     pub(super) fn set(&self, what: &str, status: &Status) {
         let status = StatusSummary(status).to_string();
         let problem = format!("{what}: {}: {status}", self.manager);
-        let mut current = self.lock();
+        let mut current = self.problem.lock();
         if current.as_ref() != Some(&problem) {
             tracing::warn!(manager = %self.manager, status, "{what}");
             *current = Some(problem);
@@ -33,15 +34,11 @@ impl ManagerProblem {
     }
 
     pub(super) fn clear(&self) {
-        *self.lock() = None;
+        *self.problem.lock() = None;
     }
 
     pub(super) fn current(&self) -> Option<String> {
-        self.lock().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<String>> {
-        self.problem.lock().unwrap_or_else(PoisonError::into_inner)
+        self.problem.lock().clone()
     }
 }
 

@@ -3,10 +3,11 @@
 //! manager refused.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use darner_proto::trust::Trust;
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::peer::{Peer, PeerRole};
@@ -36,7 +37,7 @@ impl OpenConnections {
         let number = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let token = CancellationToken::new();
         let entry = (peer.clone(), token.clone());
-        self.lock().insert(number, entry);
+        self.shared.connections.lock().insert(number, entry);
         ConnectionEntry {
             number,
             token,
@@ -46,7 +47,7 @@ impl OpenConnections {
 
     /// Closes the connections that `trust` does not allow at `now`, and returns how many.
     pub(super) fn close_untrusted(&self, trust: &Trust, now: u64) -> usize {
-        let connections = self.lock();
+        let connections = self.shared.connections.lock();
         let ended = connections
             .values()
             .filter(|(peer, token)| !token.is_cancelled() && !is_trusted(peer, trust, now));
@@ -55,14 +56,9 @@ impl OpenConnections {
 
     /// Closes the connections to peers of `role`.
     pub(super) fn close_role(&self, role: PeerRole) {
-        let connections = self.lock();
+        let connections = self.shared.connections.lock();
         let ended = connections.values().filter(|(peer, _)| peer.role == role);
         ended.for_each(|(_, token)| token.cancel());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, (Peer, CancellationToken)>> {
-        let connections = self.shared.connections.lock();
-        connections.unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -86,7 +82,11 @@ impl ConnectionEntry {
 
 impl Drop for ConnectionEntry {
     fn drop(&mut self) {
-        self.connections.lock().remove(&self.number);
+        self.connections
+            .shared
+            .connections
+            .lock()
+            .remove(&self.number);
     }
 }
 
@@ -119,6 +119,6 @@ mod tests {
         assert_eq!(connections.close_untrusted(&revoked, 201), 1);
         assert!(two.is_closed());
         drop((one, two));
-        assert!(connections.lock().is_empty());
+        assert!(connections.shared.connections.lock().is_empty());
     }
 }

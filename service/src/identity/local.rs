@@ -9,9 +9,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -144,7 +145,7 @@ impl Local {
 
     /// The TLS configuration, with a new certificate if the last one is older than [`RENEWED`].
     fn config(&self, now: SystemTime) -> Result<Arc<ServerConfig>, LocalError> {
-        let mut made = self.0.made.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut made = self.0.made.lock();
         // `duration_since` fails if the clock was set back.
         let is_new = now.duration_since(made.0).is_ok_and(|age| age < RENEWED);
         if !is_new {

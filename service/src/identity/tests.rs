@@ -1,12 +1,12 @@
 //! Connections between processes with certificates of a test authority.
 
 use std::fs;
-use std::sync::Mutex;
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use darner_proto::id::Role;
 use http::Uri;
+use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType,
 };
@@ -444,7 +444,7 @@ impl Issuer for Renewer {
     fn issue(&self, request: Vec<u8>) -> IssueFuture<'_> {
         Box::pin(async move {
             let asked = {
-                let mut asked = self.asked.lock().unwrap();
+                let mut asked = self.asked.lock();
                 *asked += 1;
                 *asked
             };
@@ -452,7 +452,7 @@ impl Issuer for Renewer {
                 let message = "away".to_owned();
                 return Err(IssueError { message });
             }
-            self.keys.lock().unwrap().push(request.clone());
+            self.keys.lock().push(request.clone());
             let key = KeyPair::from_pkcs8_der_and_sign_algo(
                 &self.authority.serialize_der().into(),
                 &rcgen::PKCS_ECDSA_P256_SHA256,
@@ -497,7 +497,7 @@ async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again(
     let after = begun.elapsed().as_secs();
     // A hundredth of the two hours after the failed attempt.
     assert!((72..=74).contains(&after), "{after}");
-    assert_eq!(*renewer.asked.lock().unwrap(), 3);
-    let keys = renewer.keys.lock().unwrap();
+    assert_eq!(*renewer.asked.lock(), 3);
+    let keys = renewer.keys.lock();
     assert_ne!(keys[0], keys[1]);
 }

@@ -3,9 +3,10 @@
 //! requests to such an address fail at once until its back-off is over.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
@@ -54,7 +55,7 @@ impl UnreachableHosts {
     }
 
     fn hosts(&self) -> MutexGuard<'_, HashMap<String, Backoff>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

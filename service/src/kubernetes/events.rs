@@ -172,7 +172,8 @@ pub async fn node_status(api: &KubernetesApi, node: &str) -> Result<NodeStatus, 
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use parking_lot::Mutex;
+    use std::sync::Arc;
 
     use super::super::testing::serve;
     use super::*;
@@ -182,7 +183,7 @@ mod tests {
         let asked = Arc::new(Mutex::new(Vec::new()));
         let shared = asked.clone();
         let fake = serve(move |request| {
-            shared.lock().expect("no panic").push(request);
+            shared.lock().push(request);
             (201, "{}".to_owned())
         })
         .await;
@@ -193,7 +194,7 @@ mod tests {
             refused: false,
         };
         let degraded = [("runtime", "has no host file".to_owned())];
-        let count = || asked.lock().expect("no panic").len();
+        let count = || asked.lock().len();
         events.tell(&degraded).await;
         assert_eq!(count(), 0, "it may pass");
         let lasting = events.lasting.get_mut("runtime").expect("is known");
@@ -202,7 +203,7 @@ mod tests {
         events.tell(&degraded).await;
         assert_eq!(count(), 1);
         {
-            let asked = asked.lock().expect("no panic");
+            let asked = asked.lock();
             assert_eq!(asked[0].path, "api/v1/namespaces/default/events");
             let event = &asked[0].body;
             assert_eq!(event["involvedObject"]["name"], "node-1");

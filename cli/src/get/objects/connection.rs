@@ -2,13 +2,14 @@
 //! only as text, and removes names from listings that the library rejects.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
     ReqwestConnector,
 };
+use parking_lot::Mutex;
 use reqwest::StatusCode;
 use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE};
 
@@ -28,17 +29,13 @@ struct Answers {
 impl Heard {
     /// The last response, if it was an error of the client.
     pub(super) fn refusal(&self) -> Option<(String, StatusCode)> {
-        let last = self.lock().last.clone();
+        let last = self.0.lock().last.clone();
         last.filter(|(_, status)| status.is_client_error())
     }
 
     /// Returns the rejected names that were listed since the last call.
     pub(super) fn take_odd(&self) -> Vec<String> {
-        std::mem::take(&mut self.lock().odd)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Answers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut self.0.lock().odd)
     }
 }
 
@@ -64,7 +61,7 @@ impl Listening {
         let host = request.uri().host().unwrap_or_default().to_owned();
         let answer = self.client.execute(request).await;
         let status = answer.as_ref().ok().map(|answer| answer.status());
-        self.heard.lock().last = status.map(|status| (host, status));
+        self.heard.0.lock().last = status.map(|status| (host, status));
         let answer = answer?;
         let media_type = answer.headers().get(CONTENT_TYPE);
         let media_type = media_type.and_then(|value| value.to_str().ok());
@@ -81,7 +78,7 @@ impl Listening {
         let separated = odd::separate(&text);
         let (rest, odd) =
             separated.map_err(|error| HttpError::new(HttpErrorKind::Decode, error))?;
-        self.heard.lock().odd.extend(odd);
+        self.heard.0.lock().odd.extend(odd);
         parts.headers.remove(CONTENT_LENGTH);
         Ok(HttpResponse::from_parts(parts, rest.into()))
     }

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
@@ -17,6 +17,7 @@ use darner_proto::digest::Digest;
 use darner_service::shutdown::Shutdown;
 use futures_util::StreamExt as _;
 use futures_util::stream;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -92,7 +93,7 @@ impl Registry {
             "digest": digest,
             "size": bytes.len(),
         });
-        self.script.lock().unwrap().blobs.insert(digest, bytes);
+        self.script.lock().blobs.insert(digest, bytes);
         descriptor
     }
 
@@ -107,7 +108,7 @@ impl Registry {
         let descriptor = json!({
             "mediaType": media_type, "digest": digest, "size": bytes.len(),
         });
-        let mut script = self.script.lock().unwrap();
+        let mut script = self.script.lock();
         for reference in tag.into_iter().chain([digest.as_str()]) {
             let answer = (media_type, bytes.clone());
             script.manifests.insert(reference.to_owned(), answer);
@@ -128,13 +129,13 @@ impl Registry {
     pub(super) fn fault(&self, descriptor: &Value, faults: &[Fault]) {
         let digest = descriptor["digest"].as_str().unwrap().to_owned();
         let faults = faults.iter().cloned().collect();
-        self.script.lock().unwrap().faults.insert(digest, faults);
+        self.script.lock().faults.insert(digest, faults);
     }
 
     /// What was asked for about `descriptor` since the last time.
     pub(super) fn asked(&self, descriptor: &Value) -> Vec<String> {
         let digest = descriptor["digest"].as_str().unwrap();
-        let mut script = self.script.lock().unwrap();
+        let mut script = self.script.lock();
         let of_it = |line: &mut String| line.starts_with(digest);
         let asked = script.asked.extract_if(.., of_it);
         asked.map(|line| line[digest.len()..].to_owned()).collect()
@@ -157,12 +158,12 @@ impl Registry {
             choice,
         };
         let watched = Watched {
-            received: self.script.lock().unwrap().received.clone(),
+            received: self.script.lock().received.clone(),
             ..Watched::default()
         };
         let pulled = pull(&request, &watched).await;
         if let Ok(pulled) = &pulled {
-            assert_eq!(*watched.sum.lock().unwrap(), pulled.bytes, "bytes told of");
+            assert_eq!(*watched.sum.lock(), pulled.bytes, "bytes told of");
         }
         pulled
     }
@@ -178,7 +179,7 @@ struct Watched {
 
 impl Watch for Watched {
     fn see(&self, event: Event<'_>) {
-        let mut blobs = self.blobs.lock().unwrap();
+        let mut blobs = self.blobs.lock();
         match event {
             Event::Kept { blob } => drop(blobs.insert(blob.digest, blob.size)),
             Event::Opened { blob, at, source } => {
@@ -191,7 +192,7 @@ impl Watch for Watched {
                 self.received
                     .send_modify(|received| *received.entry(digest).or_default() += bytes);
             }
-            Event::Done { .. } => *self.sum.lock().unwrap() = blobs.values().sum(),
+            Event::Done { .. } => *self.sum.lock() = blobs.values().sum(),
             _ => {}
         }
     }
@@ -211,7 +212,7 @@ async fn manifest(
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Response {
-    let mut script = script.lock().unwrap();
+    let mut script = script.lock();
     note(&mut script, &reference, query, &headers);
     match script
         .faults
@@ -234,7 +235,7 @@ async fn blob(
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Response {
-    let mut script = script.lock().unwrap();
+    let mut script = script.lock();
     note(&mut script, &digest, query, &headers);
     let Some(bytes) = script.blobs.get(&digest).cloned() else {
         return refusal(404);

@@ -89,9 +89,9 @@ async fn another_manager_takes_a_job_up_and_both_hear_of_its_end() {
         assert_eq!(job.phase(), JobPhase::Done);
         if database.is_shared() {
             one.step().await.unwrap();
-            assert_eq!(lock(&one.shared.board).count(), 0, "it heard of the end");
+            assert_eq!(one.shared.board.lock().count(), 0, "it heard of the end");
         }
-        assert_eq!(lock(&other.shared.board).count(), 0);
+        assert_eq!(other.shared.board.lock().count(), 0);
         let listed = one.list(JobFilter::default(), None, 10).await.unwrap();
         assert_eq!((listed[0].done, listed[0].items), (2, 2));
     }

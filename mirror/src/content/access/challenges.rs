@@ -3,10 +3,10 @@
 //! with a grant could not use it.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use darner_proto::name::RegistryName;
 use http::HeaderValue;
+use parking_lot::Mutex;
 
 use super::is_basic;
 
@@ -22,7 +22,7 @@ impl Challenges {
     /// repeated, since clients would come with a new token, for which there is no grant.
     pub fn heard(&self, registry: &RegistryName, challenge: &HeaderValue) {
         if is_basic(challenge) {
-            let mut challenges = self.lock();
+            let mut challenges = self.0.lock();
             // Registries in use will send their challenge again.
             if challenges.len() >= MAX_REGISTRIES && !challenges.contains_key(registry) {
                 challenges.clear();
@@ -33,11 +33,7 @@ impl Challenges {
 
     /// The registry's demand for a password, if there was one.
     pub fn of(&self, registry: &RegistryName) -> Option<HeaderValue> {
-        self.lock().get(registry).cloned()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<RegistryName, HeaderValue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().get(registry).cloned()
     }
 }
 
@@ -54,6 +50,6 @@ mod tests {
             challenges.heard(&registry, &basic);
             assert_eq!(challenges.of(&registry), Some(basic.clone()));
         }
-        assert!(challenges.lock().len() <= MAX_REGISTRIES);
+        assert!(challenges.0.lock().len() <= MAX_REGISTRIES);
     }
 }

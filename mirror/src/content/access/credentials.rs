@@ -4,12 +4,13 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
 use http::{HeaderMap, HeaderValue};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long the credentials for a repository are kept after they were last accepted or used: a
@@ -51,7 +52,7 @@ impl CredentialCache {
 
     /// Drops credentials that upstream refused.
     pub fn drop_refused(&self, source: &Source, shown: &HeaderValue) {
-        let mut all = self.repositories.lock();
+        let mut all = self.repositories.0.lock();
         if all.get(source).is_some_and(|held| held.value == shown) {
             all.remove(source);
         }
@@ -96,7 +97,7 @@ impl<K: Clone + Eq + Hash, V: Clone> ExpiringMap<K, V> {
             counts_until: now + life,
             until: now + held_for,
         };
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         if all.len() >= MAX_HELD && !all.contains_key(&key) {
             all.retain(|_, held| held.until > now);
             let first = all.iter().min_by_key(|(_, held)| held.until);
@@ -115,7 +116,7 @@ impl<K: Clone + Eq + Hash, V: Clone> ExpiringMap<K, V> {
 
     /// Extends the entry to `on` from now.
     fn get(&self, key: &K, on: Duration) -> Option<V> {
-        let (mut all, now) = (self.lock(), Instant::now());
+        let (mut all, now) = (self.0.lock(), Instant::now());
         let held = all.get_mut(key)?;
         if held.until <= now {
             all.remove(key);
@@ -123,10 +124,6 @@ impl<K: Clone + Eq + Hash, V: Clone> ExpiringMap<K, V> {
         }
         held.until = held.until.max(now + on);
         Some(held.value.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<K, ExpiringEntry<V>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -182,7 +179,7 @@ mod tests {
             let life = IN_USE_FOR + Duration::from_secs(number);
             credentials.put(&source(&format!("r{number}")), &shown, life);
         }
-        assert_eq!(credentials.repositories.lock().len(), MAX_HELD);
+        assert_eq!(credentials.repositories.0.lock().len(), MAX_HELD);
         assert_eq!(credentials.get(&source("r4")), None);
         assert!(credentials.get(&source("r5")).is_some());
     }

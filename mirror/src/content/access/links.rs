@@ -9,10 +9,11 @@
 //! private store need an [`Opening`].
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Source};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::kept;
 use crate::content::store::{Forgotten, LinkRecord, Store};
@@ -106,7 +107,7 @@ impl Links {
     }
 
     fn opened(&self) -> MutexGuard<'_, HashMap<Digest, usize>> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+        self.opened.lock()
     }
 }
 

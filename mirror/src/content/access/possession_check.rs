@@ -3,13 +3,14 @@
 //! responses are passed on.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
 use darner_service::shutdown::Shutdown;
 use futures_util::StreamExt as _;
 use http::HeaderValue;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::links::{LinkEvidence, Links};
 use crate::content::store::LinkRecord;
@@ -79,6 +80,6 @@ impl PossessionCheck {
     }
 
     fn reading(&self) -> MutexGuard<'_, HashSet<Digest>> {
-        self.reading.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reading.lock()
     }
 }

@@ -2,11 +2,12 @@
 //! once takes bytes from the network no faster than it can hash and write them; and they are used
 //! again, because memory that is touched for the first time costs more than what it is filled with.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use darner_service::metrics::Metrics;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -81,7 +82,7 @@ impl Buffers {
 
 impl Pool {
     fn free(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+        self.free.lock()
     }
 
     /// While pieces come in, as much may be free as is not in use: given back to the allocator and taken from

@@ -2,7 +2,7 @@
 //! and does it. No decision is made here.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::file::Supply;
@@ -13,6 +13,7 @@ use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
 use darner_service::shutdown::Shutdown;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -138,16 +139,13 @@ impl Context {
     }
 
     pub(super) fn signers(&self) -> TrustedSigners {
-        self.signers
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.signers.read().clone()
     }
 
     /// The trusted statement that says the same as `run`, if there is one.
     pub(super) fn known(&self, run: &PieceRun) -> Option<Arc<PieceRun>> {
-        let vouched = self.vouched.lock().unwrap_or_else(PoisonError::into_inner);
-        vouched
+        self.vouched
+            .lock()
             .get(&run.first)
             .filter(|known| known.hashes == run.hashes)
             .cloned()
@@ -155,7 +153,7 @@ impl Context {
 
     /// Keeps a trusted statement for [`Context::known`].
     pub(super) fn remember(&self, run: &Arc<PieceRun>) {
-        let mut vouched = self.vouched.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut vouched = self.vouched.lock();
         vouched.insert(run.first, run.clone());
     }
 }
@@ -355,11 +353,7 @@ impl Driver {
     /// Whoever the scheduler names as a signer counts; without a scheduler, whoever it named before
     /// and the seeds themselves.
     fn note_signers(&self, event: &TaskEvent) {
-        let mut trusted = self
-            .context
-            .signers
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut trusted = self.context.signers.write();
         match event {
             TaskEvent::Parents { signers, .. } => {
                 trusted.0.extend(signers.iter().cloned());

@@ -1,7 +1,7 @@
 //! How fast a download may come that nobody waits for: as fast as who ordered it says, and as fast as
 //! it can from the moment on when a client wants the same content.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use crate::sources::bandwidth::Limit;
 
@@ -23,12 +23,12 @@ enum Wanted {
 impl Pace {
     /// Somebody waits for the content.
     pub(super) fn hurry(&self) {
-        *self.lock() = Wanted::Awaited;
+        *self.0.lock() = Wanted::Awaited;
     }
 
     /// The content is wanted no faster than `limit`, unless somebody waits for it.
     pub(super) fn slow_down(&self, limit: Limit) {
-        let mut wanted = self.lock();
+        let mut wanted = self.0.lock();
         if !matches!(*wanted, Wanted::Awaited) {
             *wanted = Wanted::Limited(limit);
         }
@@ -36,15 +36,11 @@ impl Pace {
 
     /// Waits until `bytes` more may come.
     pub(super) async fn take(&self, bytes: u64) {
-        let limit = match &*self.lock() {
+        let limit = match &*self.0.lock() {
             Wanted::Limited(limit) => limit.clone(),
             Wanted::Open | Wanted::Awaited => return,
         };
         limit.take(bytes).await;
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Wanted> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

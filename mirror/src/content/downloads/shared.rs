@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use darner_proto::file::Supply;
@@ -11,6 +11,7 @@ use darner_proto::id::TaskId;
 use darner_proto::peer::Waiting;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::ServedFrom;
@@ -129,7 +130,7 @@ impl Shared {
 
     /// The view as it is now.
     pub fn view(&self) -> MutexGuard<'_, View> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+        self.view.lock()
     }
 
     /// Bytes of the verified pieces.

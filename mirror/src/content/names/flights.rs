@@ -6,12 +6,13 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_service::shutdown::Shutdown;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -59,7 +60,7 @@ where
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let mut live = lock(&self.live);
+        let mut live = self.live.lock();
         let known = live.flights.get(&key);
         if let Some(flight) = known.and_then(|(_, flight)| flight.upgrade()) {
             return flight;
@@ -110,7 +111,7 @@ struct Landing<K: Hash + Eq, T: Clone> {
 
 impl<K: Hash + Eq, T: Clone> Drop for Landing<K, T> {
     fn drop(&mut self) {
-        let mut live = lock(&self.live);
+        let mut live = self.live.lock();
         let Live { flights, .. } = &mut *live;
         // Another may have begun between the last caller's leaving and this.
         if flights
@@ -120,10 +121,6 @@ impl<K: Hash + Eq, T: Clone> Drop for Landing<K, T> {
             flights.remove(&self.key);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -153,7 +150,7 @@ mod tests {
             assert_eq!(other.await, 7);
         }
         assert_eq!(flights.join(1, || async { 8 }).await, 8);
-        assert!(lock(&flights.live).flights.is_empty());
+        assert!(flights.live.lock().flights.is_empty());
     }
 
     #[tokio::test]
@@ -182,7 +179,7 @@ mod tests {
         assert_eq!(flights.join(1, || async { unreachable!() }).await, 7);
         drop(flights.join(1, std::future::pending));
         tokio::time::sleep(LONGEST + Duration::from_secs(1)).await;
-        assert!(lock(&flights.live).flights.is_empty());
+        assert!(flights.live.lock().flights.is_empty());
         assert_eq!(flights.join(1, || async { 8 }).await, 8);
     }
 }

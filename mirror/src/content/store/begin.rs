@@ -2,7 +2,7 @@
 //! new one. Everything here blocks.
 
 use std::fs::File;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
@@ -14,7 +14,7 @@ use super::error::StoreError;
 use super::journal::{Noted, PieceJournal};
 use super::ledger::DownloadPhase;
 use super::partial::{Partial, PartialShared};
-use super::{StoreInner, lock, now_ms};
+use super::{StoreInner, now_ms};
 
 /// Time limit for hashing the pieces of an interrupted download, since a client waits. The
 /// remaining pieces are downloaded again.
@@ -58,7 +58,7 @@ pub(super) fn begin(
     match open(store, digest, size, left) {
         Ok(shared) => {
             let shared = Arc::new(shared);
-            let mut ledger = lock(&store.ledger);
+            let mut ledger = store.ledger.lock();
             if let Some(entry) = ledger.partial(digest) {
                 entry.phase = DownloadPhase::Live(Arc::downgrade(&shared));
             }
@@ -71,7 +71,7 @@ pub(super) fn begin(
         }
         Err(error) => {
             if !left {
-                lock(&store.ledger).allocated(size);
+                store.ledger.lock().allocated(size);
             }
             store.drop_partial(digest);
             Err(store.write_failed(error, size))
@@ -85,7 +85,7 @@ fn settle_unverified(
     digest: &Digest,
     size: u64,
 ) -> Result<(), StoreError> {
-    let found = lock(&store.ledger).unverified(digest);
+    let found = store.ledger.lock().unverified(digest);
     match found {
         Some(found) if found == size && size <= VERIFY_AT_ONCE => {
             store.verify_file(digest, size, || false);
@@ -93,7 +93,7 @@ fn settle_unverified(
         Some(_) => store.drop_unverified(digest),
         None => {}
     }
-    if lock(&store.ledger).size_of(digest).is_some() {
+    if store.ledger.lock().size_of(digest).is_some() {
         return Err(StoreError::Held(*digest));
     }
     Ok(())
@@ -104,7 +104,7 @@ fn stand(
     digest: &Digest,
     size: u64,
 ) -> Result<ExistingDownload, StoreError> {
-    let mut ledger = lock(&store.ledger);
+    let mut ledger = store.ledger.lock();
     loop {
         let Some(partial) = ledger.partial(digest) else {
             return Ok(ExistingDownload::Nothing);
@@ -139,10 +139,7 @@ fn stand(
             }
             DownloadPhase::Beginning => {}
         }
-        ledger = store
-            .partials_changed
-            .wait(ledger)
-            .unwrap_or_else(PoisonError::into_inner);
+        store.partials_changed.wait(&mut ledger);
     }
 }
 
@@ -154,7 +151,7 @@ fn reserve(
     size: u64,
 ) -> Result<Option<Partial>, StoreError> {
     store.make_room(size)?;
-    let mut ledger = lock(&store.ledger);
+    let mut ledger = store.ledger.lock();
     let taken = ledger.partial(digest).is_some() || ledger.size_of(digest).is_some();
     if taken {
         ledger.allocated(size);

@@ -5,7 +5,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Source, Tag};
 
 use super::records::StoreRecords;
-use super::{Store, TagRecord, disk, lock};
+use super::{Store, TagRecord, disk};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RepositoryRecords {
@@ -20,7 +20,7 @@ pub struct RepositoryRecords {
 impl Store {
     /// The public repositories of a registry, and when upstream last allowed anonymous access.
     pub fn public_repositories(&self, registry: &RegistryName) -> Vec<(Source, u64)> {
-        let records = lock(&self.inner.records);
+        let records = self.inner.records.lock();
         let repositories = records.repositories.iter();
         let of_registry = repositories.filter(|(source, _)| source.registry == *registry);
         let public = of_registry
@@ -30,7 +30,7 @@ impl Store {
 
     /// All repositories, the most recently used first.
     pub fn repositories(&self) -> Vec<RepositoryRecords> {
-        let mut found = lock(&self.inner.records).catalog();
+        let mut found = self.inner.records.lock().catalog();
         found.sort_by_key(|(used_ms, _)| std::cmp::Reverse(*used_ms));
         found.into_iter().map(|(_, records)| records).collect()
     }

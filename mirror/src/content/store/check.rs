@@ -2,14 +2,15 @@
 //! is right.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::{StoreInner, blocking, disk, lock};
+use super::{StoreInner, blocking, disk};
 
 /// A limit on parallel checks, so that reports do not slow the disk down.
 const AT_ONCE: usize = 2;
@@ -36,7 +37,7 @@ impl Default for Checks {
 impl Checks {
     /// Whether a check may run now; if so, records it.
     fn begin(&self, digest: &Digest) -> bool {
-        let mut recent = lock(&self.recent);
+        let mut recent = self.recent.lock();
         if recent.len() >= REMEMBERED {
             recent.retain(|_, begun| begun.elapsed() < NOT_AGAIN_WITHIN);
         }
@@ -51,12 +52,12 @@ impl Checks {
     }
 
     fn forget(&self, digest: &Digest) {
-        lock(&self.recent).remove(digest);
+        self.recent.lock().remove(digest);
     }
 }
 
 pub(super) async fn check(store: &Arc<StoreInner>, digest: &Digest) {
-    if lock(&store.ledger).size_of(digest).is_none() || !store.checks.begin(digest) {
+    if store.ledger.lock().size_of(digest).is_none() || !store.checks.begin(digest) {
         return;
     }
     let Ok(_slot) = store.checks.slots.acquire().await else {
@@ -98,6 +99,6 @@ fn check_now(store: &Arc<StoreInner>, digest: &Digest, stop: &CancellationToken)
 #[cfg(test)]
 impl Checks {
     pub(super) fn clone_recent(&self) -> HashMap<Digest, Instant> {
-        lock(&self.recent).clone()
+        self.recent.lock().clone()
     }
 }

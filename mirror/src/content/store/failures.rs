@@ -1,12 +1,13 @@
 //! Counts the disk's failures, and stops writing to a disk that fails repeatedly.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+
+use super::StoreError;
 use super::inner::StoreInner;
-use super::{StoreError, lock};
 
 /// After this many failed writes within [`FAULT_WINDOW`], nothing is written until the window has passed.
 const MAX_FAULTS: usize = 3;
@@ -22,7 +23,7 @@ pub(super) struct Failures {
 
 impl Failures {
     fn write(&self) {
-        let mut writes = lock(&self.writes);
+        let mut writes = self.writes.lock();
         writes.push_back(Instant::now());
         if writes.len() > MAX_FAULTS {
             writes.pop_front();
@@ -31,7 +32,7 @@ impl Failures {
 
     /// Whether writing is suspended.
     fn are_many(&self) -> bool {
-        let writes = lock(&self.writes);
+        let writes = self.writes.lock();
         let first = writes.front().filter(|_| writes.len() == MAX_FAULTS);
         first.is_some_and(|first| first.elapsed() < FAULT_WINDOW)
     }
@@ -44,7 +45,7 @@ impl StoreInner {
     }
 
     pub(super) fn full(&self, needed: u64) -> StoreError {
-        let capacity = lock(&self.ledger).limits().capacity;
+        let capacity = self.ledger.lock().limits().capacity;
         self.counted(StoreError::Full { needed, capacity })
     }
 

@@ -7,12 +7,13 @@
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Condvar, Mutex};
 use std::time::Instant;
 
 use darner_proto::digest::Digest;
 use darner_service::metrics::Metrics;
+use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
 use tokio::sync::broadcast;
 
@@ -25,9 +26,7 @@ use super::layout::{self, StoreLayout};
 use super::ledger::{BlobFile, Ledger, Room, Victim};
 use super::metrics::StoreMetrics;
 use super::records::StoreRecords;
-use super::{
-    Content, Options, StoreError, StoreEvent, disk, lock, maintenance, now_ms, recover, scrub,
-};
+use super::{Content, Options, StoreError, StoreEvent, disk, maintenance, now_ms, recover, scrub};
 
 /// A listener that is further behind has to list all content again.
 const EVENTS: usize = 4096;
@@ -102,7 +101,7 @@ impl StoreInner {
             layout,
         });
         inner.submit(recovered.changes)?;
-        let totals = lock(&inner.ledger).totals();
+        let totals = inner.ledger.lock().totals();
         tracing::info!(
             path = %options.path.display(),
             blobs = totals.blobs,
@@ -128,7 +127,7 @@ impl StoreInner {
         change: impl FnOnce(&mut StoreRecords) -> Vec<Change>,
     ) -> Result<(), StoreError> {
         // Locked, so that the index gets changes of a record in their order.
-        let mut records = lock(&self.records);
+        let mut records = self.records.lock();
         let changes = change(&mut records);
         self.submit(changes)
     }
@@ -143,7 +142,7 @@ impl StoreInner {
     // Reading.
 
     pub(super) fn open_content(self: &Arc<Self>, digest: &Digest) -> Option<Content> {
-        let (record, file) = lock(&self.ledger).touch(digest, now_ms())?;
+        let (record, file) = self.ledger.lock().touch(digest, now_ms())?;
         let opened = match file.open() {
             Some(open) => open,
             None => self.open_blob(digest, record.size)?,
@@ -157,7 +156,7 @@ impl StoreInner {
 
     /// The file of a blob that is held. Looking at it is no use of it.
     pub(super) fn blob_file(&self, digest: &Digest) -> io::Result<Arc<File>> {
-        match lock(&self.ledger).runtime_blob(digest) {
+        match self.ledger.lock().runtime_blob(digest) {
             Some(blob) => Ok(blob.file),
             None => disk::open(&self.layout.blob(digest)).map(Arc::new),
         }
@@ -169,7 +168,7 @@ impl StoreInner {
         match opened {
             Ok((length, file)) if length == size => {
                 let file = Arc::new(file);
-                lock(&self.ledger).share(digest, Arc::downgrade(&file));
+                self.ledger.lock().share(digest, Arc::downgrade(&file));
                 Some(file)
             }
             // The content itself is intact.
@@ -201,7 +200,7 @@ impl StoreInner {
         let Ok(Some(found)) = self.layout.size_of_blob(digest) else {
             return;
         };
-        let known = lock(&self.ledger).size_of(digest);
+        let known = self.ledger.lock().size_of(digest);
         if known.is_some_and(|size| size != found) {
             tracing::error!(%digest, found, "withdrawing content whose file has a wrong size");
             self.quarantine(digest);
@@ -210,7 +209,7 @@ impl StoreInner {
 
     /// Withdraws content and moves its file to the quarantine.
     pub(super) fn quarantine(&self, digest: &Digest) {
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         let is_of_runtime = ledger.runtime_blob(digest).is_some();
         let Some(size) = ledger.remove(digest) else {
             return;
@@ -268,7 +267,7 @@ impl StoreInner {
         }
         for round in 0..=MAX_ROUNDS {
             let free = self.free()?;
-            let mut ledger = lock(&self.ledger);
+            let mut ledger = self.ledger.lock();
             match ledger.reserve(size, free, round >= relieve_rounds) {
                 Room::Granted => {
                     self.metrics.totals(ledger.totals());
@@ -352,7 +351,7 @@ impl StoreInner {
         self.tell_trouble();
         let Ok(space) = self.space() else { return };
         let ended = self.ended_terms();
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         if self.by_disk {
             ledger.grow(space);
             self.metrics.capacity(ledger.limits().capacity);
@@ -397,7 +396,7 @@ impl StoreInner {
     /// Adds the file to the store or quarantines it, depending on the result of hashing.
     pub(super) fn settle_file(&self, digest: &Digest, found: io::Result<bool>) {
         let good = matches!(found, Ok(true));
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         // Another call may have settled it first.
         let Some(size) = ledger.settle(digest, good) else {
             return;
@@ -422,7 +421,7 @@ impl StoreInner {
 
     /// Removes a file that is not in the index without checking it.
     pub(super) fn drop_unverified(&self, digest: &Digest) {
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         if let Some(size) = ledger.settle(digest, false) {
             let aside = self.set_aside(&ledger, [Victim::Unverified(*digest, size)]);
             drop(ledger);
@@ -434,14 +433,14 @@ impl StoreInner {
 
     /// The download's file has become a blob.
     pub(super) fn partial_is_blob(&self, digest: &Digest) {
-        lock(&self.ledger).end(digest, true);
+        self.ledger.lock().end(digest, true);
         self.partials_changed.notify_all();
     }
 
     /// Removes a download in progress.
     pub(super) fn drop_partial(&self, digest: &Digest) {
         let mut aside = Aside::default();
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         ledger.end(digest, false);
         self.set_partial_aside(digest, &mut aside);
         self.metrics.totals(ledger.totals());
@@ -452,13 +451,13 @@ impl StoreInner {
 
     /// Releases a download, and keeps its file for later.
     pub(super) fn rest_partial(&self, digest: &Digest) {
-        lock(&self.ledger).rest(digest, now_ms());
+        self.ledger.lock().rest(digest, now_ms());
         self.partials_changed.notify_all();
     }
 
     pub(super) fn flush(&self) {
-        let changes = lock(&self.records).unsaved_uses();
-        let live = lock(&self.ledger).live();
+        let changes = self.records.lock().unsaved_uses();
+        let live = self.ledger.lock().live();
         for partial in live {
             if let Some(partial) = partial.upgrade() {
                 partial.sync();
@@ -472,7 +471,7 @@ impl StoreInner {
 
 impl Drop for StoreInner {
     fn drop(&mut self) {
-        let changes = lock(&self.records).unsaved_uses();
+        let changes = self.records.lock().unsaved_uses();
         self.submit_or_lag(changes);
     }
 }

@@ -5,8 +5,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use super::StoreInner;
 use super::error::StoreError;
-use super::{StoreInner, lock};
 
 /// The interval of maintenance: well within the half minute in which a full disk should be relieved.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ fn maintain(store: &Weak<StoreInner>, stop: &Receiver<()>) {
 /// Checks the size of every file once after the start.
 fn check_sizes(store: &Weak<StoreInner>, stop: &Receiver<()>) {
     let digests = match store.upgrade() {
-        Some(held) => lock(&held.ledger).keys(),
+        Some(held) => held.ledger.lock().keys(),
         None => return,
     };
     for digest in digests {
@@ -62,7 +62,7 @@ fn verify_unknown(store: &Weak<StoreInner>, stop: &Receiver<()>) -> bool {
         let Some(held) = store.upgrade() else {
             return false;
         };
-        let next = lock(&held.ledger).next_unverified();
+        let next = held.ledger.lock().next_unverified();
         let Some((digest, size)) = next else {
             return false;
         };

@@ -16,7 +16,7 @@ mod write;
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -25,6 +25,7 @@ use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use futures_util::Stream;
 use hashing::Hashing;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 pub use write::WrittenPieces;
 
 use super::content::Content;
@@ -34,7 +35,7 @@ use super::index::{Change, IndexTable};
 use super::journal::{Noted, PieceJournal};
 use super::span::{self, Span};
 use super::write_back::WriteBack;
-use super::{StoreInner, blocking, disk, encoding, layout, lock};
+use super::{StoreInner, blocking, disk, encoding, layout};
 
 /// Clones share the download.
 #[derive(Clone)]
@@ -129,7 +130,7 @@ impl PartialShared {
     }
 
     fn state(&self) -> MutexGuard<'_, PartialState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     fn missing(&self, range: Range<u64>) -> StoreError {
@@ -180,7 +181,7 @@ impl PartialShared {
             PartialStage::Discarded => return Err(StoreError::Gone(self.digest)),
         }
         self.hash_to(self.geometry.pieces())?;
-        let found = lock(&self.hashing).found();
+        let found = self.hashing.lock().found();
         if !self.digest.admits(&found) {
             self.discard();
             return Err(StoreError::Mismatch(self.digest));
@@ -231,7 +232,7 @@ impl PartialShared {
         if self.digest.is_of_content() {
             return;
         }
-        let found = lock(&self.hashing).found();
+        let found = self.hashing.lock().found();
         let change = Change::set(IndexTable::Contents, self.digest.to_wire(), found.to_wire());
         if let Err(error) = self.store.submit(vec![change]) {
             tracing::debug!(key = %self.digest, %error, "cannot store the digest of a file in the index");
@@ -249,14 +250,14 @@ impl PartialShared {
             }
             state.stage = PartialStage::Discarded;
         }
-        lock(&self.hot).give_up();
+        self.hot.lock().give_up();
         self.store.drop_partial(&self.digest);
     }
 
     /// Makes the written pieces durable, so that a power failure does not lose them.
     pub(super) fn sync(&self) {
         let Some(journal) = &self.journal else { return };
-        let synced = self.file.sync_data().and_then(|()| lock(journal).sync());
+        let synced = self.file.sync_data().and_then(|()| journal.lock().sync());
         if let Err(error) = synced {
             tracing::warn!(digest = %self.digest, %error, "cannot sync a download");
         }
@@ -351,7 +352,7 @@ impl Partial {
         let shared = self.shared.clone();
         shared.state().unvouched = true;
         let forgotten = blocking(move || match &shared.journal {
-            Some(journal) => lock(journal).forget(),
+            Some(journal) => journal.lock().forget(),
             None => Ok(()),
         });
         let forgotten = forgotten.await?;

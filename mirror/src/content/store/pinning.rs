@@ -4,13 +4,13 @@ use darner_proto::digest::Digest;
 
 use super::index::Change;
 use super::terms::Term;
-use super::{Store, StoreError, StoreInner, lock, now_ms};
+use super::{Store, StoreError, StoreInner, now_ms};
 
 impl Store {
     /// Pins content of `size` bytes for a term, whether it is held yet or not. Terms are never
     /// shortened. Fails with [`StoreError::Pinned`] at the limit, or like [`Store::set_tag`].
     pub fn set_term(&self, digest: &Digest, size: u64, term: Term) -> Result<(), StoreError> {
-        let mut ledger = lock(&self.inner.ledger);
+        let mut ledger = self.inner.ledger.lock();
         let fits = !term.pinned || ledger.may_pin(digest, size);
         if !fits || !ledger.terms().takes(digest) {
             return Err(self.inner.counted(StoreError::Pinned(*digest)));
@@ -22,7 +22,7 @@ impl Store {
 
     /// The term for which content is kept, if there is one.
     pub fn term(&self, digest: &Digest) -> Option<Term> {
-        lock(&self.inner.ledger).terms().get(digest)
+        self.inner.ledger.lock().terms().get(digest)
     }
 }
 
@@ -30,7 +30,7 @@ impl StoreInner {
     /// Removes expired terms, and returns the contents to remove with them. Contents that belong to
     /// a repository stay until they are evicted.
     pub(super) fn ended_terms(&self) -> Vec<Digest> {
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         let ended = ledger.terms().ended(now_ms());
         let terms = ended.iter().map(|digest| ledger.terms().forget(digest));
         let changes: Vec<Change> = terms.collect();
@@ -38,7 +38,7 @@ impl StoreInner {
         if !changes.is_empty() {
             self.submit_or_lag(changes);
         }
-        let records = lock(&self.records);
+        let records = self.records.lock();
         let alone = |digest: &Digest| records.links_to(digest).is_empty();
         ended.into_iter().filter(alone).collect()
     }

@@ -9,7 +9,7 @@ use darner_proto::digest::Digest;
 
 use super::encoding::BlobRecord;
 use super::inner::{StoreInner, blob_change};
-use super::{StoreError, StoreEvent, disk, layout, lock, now_ms};
+use super::{StoreError, StoreEvent, disk, layout, now_ms};
 
 /// Larger content becomes visible only after it is durably in the index. Smaller content, like most
 /// layers, is hashed again within seconds after a crash, which costs less than waiting.
@@ -21,7 +21,7 @@ impl StoreInner {
         if !digest.matches(bytes) {
             return Err(self.counted(StoreError::Mismatch(*digest)));
         }
-        if lock(&self.ledger).size_of(digest).is_some() {
+        if self.ledger.lock().size_of(digest).is_some() {
             return Ok(());
         }
         let size = bytes.len() as u64;
@@ -31,13 +31,13 @@ impl StoreInner {
             file.write_all_at(bytes, 0)?;
             Ok(Arc::new(file))
         });
-        lock(&self.ledger).allocated(size);
+        self.ledger.lock().allocated(size);
         let published = written
             .map_err(|error| self.write_failed(StoreError::io("write", &path, error), size))
             .and_then(|file| self.publish(digest, (&file, &path), size));
         if published.is_err() {
             layout::remove(&path);
-            let mut ledger = lock(&self.ledger);
+            let mut ledger = self.ledger.lock();
             ledger.release(size);
             self.metrics.totals(ledger.totals());
         }
@@ -58,7 +58,7 @@ impl StoreInner {
         disk::seal(file).map_err(|error| failed("sync", from, error))?;
         let path = self.layout.blob(digest);
         let last_use = {
-            let mut ledger = lock(&self.ledger);
+            let mut ledger = self.ledger.lock();
             std::fs::rename(from, &path)
                 .map_err(|error| failed_io("name", &path, error))
                 .map(|()| ledger.stamp(now_ms()))
@@ -71,7 +71,7 @@ impl StoreInner {
         }
         let record = BlobRecord { size, last_use };
         self.tell_index(digest, record);
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         ledger.hold(*digest, record, Arc::downgrade(file));
         let stale = ledger.drop_idle(digest);
         let aside = self.set_aside(&ledger, stale);
@@ -99,7 +99,7 @@ impl StoreInner {
 
     /// Removes the file, unless it is in use as a blob already.
     fn unname(&self, digest: &Digest) {
-        let ledger = lock(&self.ledger);
+        let ledger = self.ledger.lock();
         if ledger.size_of(digest).is_none() {
             layout::remove(&self.layout.blob(digest));
         }

@@ -8,7 +8,7 @@ use darner_proto::name::{Source, Tag};
 use super::index::Change;
 use super::index::IndexTable;
 use super::records::{StoreRecords, link_key, tag_key};
-use super::{Store, StoreError, StoreEvent, lock, recover};
+use super::{Store, StoreError, StoreEvent, recover};
 
 /// Records to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Store {
         let inner = &self.inner;
         let (mut changes, mut paths, mut removed) = (Vec::new(), Vec::new(), 0);
         for digest in contents {
-            let mut ledger = lock(&inner.ledger);
+            let mut ledger = inner.ledger.lock();
             let Some(size) = ledger.remove(digest) else {
                 continue;
             };
@@ -51,7 +51,7 @@ impl Store {
     /// content nor a download. Blocks.
     pub fn clear(&self, digest: &Digest) -> bool {
         let inner = &self.inner;
-        let mut ledger = lock(&inner.ledger);
+        let mut ledger = inner.ledger.lock();
         let left = ledger.drop_idle(digest);
         let aside = inner.set_aside(&ledger, left);
         let is_here = ledger.size_of(digest).is_some()

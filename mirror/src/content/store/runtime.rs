@@ -14,14 +14,14 @@ use darner_proto::digest::Digest;
 use super::index::{Change, IndexTable};
 use super::inner::StoreInner;
 use super::ledger::RuntimeBlob;
-use super::{Store, StoreError, StoreEvent, disk, layout, lock, recover};
+use super::{Store, StoreError, StoreEvent, disk, layout, recover};
 
 impl Store {
     /// Reads the content from the runtime's `file` from now on, in place of the store's own. Returns `false` and changes
     /// nothing if the content is pinned, being downloaded, or of another size. Blocks.
     pub(crate) fn take_from_runtime(&self, digest: &Digest, file: File) -> io::Result<bool> {
         let (inner, size) = (&self.inner, file.metadata()?.len());
-        let mut ledger = lock(&inner.ledger);
+        let mut ledger = inner.ledger.lock();
         let held = ledger.size_of(digest);
         let is_other = held.is_some_and(|held| held != size);
         let is_busy = ledger.partial(digest).is_some() || ledger.unverified(digest).is_some();
@@ -50,7 +50,7 @@ impl Store {
     /// The runtime has removed its file. Blocks.
     pub(crate) fn runtime_removed(&self, digest: &Digest) {
         let inner = &self.inner;
-        let Some(blob) = lock(&inner.ledger).runtime_blob(digest) else {
+        let Some(blob) = inner.ledger.lock().runtime_blob(digest) else {
             return;
         };
         if blob.is_used {
@@ -61,7 +61,7 @@ impl Store {
                 }
             }
         }
-        let mut ledger = lock(&inner.ledger);
+        let mut ledger = inner.ledger.lock();
         if ledger.runtime_blob(digest).is_none() {
             return;
         }
@@ -77,12 +77,12 @@ impl Store {
     /// Whether the content is read from a file of the runtime.
     #[cfg(test)]
     pub(crate) fn is_of_runtime(&self, digest: &Digest) -> bool {
-        lock(&self.inner.ledger).runtime_blob(digest).is_some()
+        self.inner.ledger.lock().runtime_blob(digest).is_some()
     }
 
     /// The contents of repositories that were public at `since_ms` or later, in Unix milliseconds.
     pub(crate) fn public_contents(&self, since_ms: u64) -> HashSet<Digest> {
-        let records = lock(&self.inner.records);
+        let records = self.inner.records.lock();
         let repositories = records.repositories.values();
         let public = repositories.filter(|one| one.public_ms.is_some_and(|ms| ms >= since_ms));
         public.flat_map(|one| one.links.keys().copied()).collect()
@@ -94,7 +94,7 @@ impl StoreInner {
         self.make_room_within_capacity(blob.size)?;
         let path = self.layout.new_file();
         let copied = copy(&blob.file, blob.size, digest, &path);
-        lock(&self.ledger).allocated(blob.size);
+        self.ledger.lock().allocated(blob.size);
         let published = match copied {
             Ok(Some(file)) => self.publish(digest, (&Arc::new(file), &path), blob.size),
             Ok(None) => Err(StoreError::Mismatch(*digest)),
@@ -102,7 +102,7 @@ impl StoreInner {
         };
         if published.is_err() {
             layout::remove(&path);
-            lock(&self.ledger).release(blob.size);
+            self.ledger.lock().release(blob.size);
         }
         published
     }

@@ -19,7 +19,7 @@ use super::disk::CHUNK;
 use super::encoding::ScrubPass;
 use super::error::StoreError;
 use super::index::{Change, IndexTable};
-use super::{StoreInner, disk, lock, now_ms};
+use super::{StoreInner, disk, now_ms};
 
 /// The number of contents between two searches of the ledger.
 const BATCH: usize = 256;
@@ -125,7 +125,11 @@ impl Scrub {
     fn go_on(&self, pass: &mut ScrubPass) -> Result<(), Stopped> {
         let mut buffer = ScrubBuffer::new();
         loop {
-            let batch = lock(&self.store()?.ledger).following(pass.after.as_ref(), BATCH);
+            let batch = self
+                .store()?
+                .ledger
+                .lock()
+                .following(pass.after.as_ref(), BATCH);
             if batch.is_empty() {
                 break;
             }
@@ -180,7 +184,7 @@ impl Scrub {
     /// would notice too.
     fn open(&self, digest: &Digest) -> Result<Option<(ScrubFile, u64)>, Stopped> {
         let store = self.store()?;
-        let Some(size) = lock(&store.ledger).size_of(digest) else {
+        let Some(size) = store.ledger.lock().size_of(digest) else {
             return Ok(None);
         };
         Ok(ScrubFile::open(&store, digest)
@@ -206,7 +210,7 @@ impl Scrub {
 
     /// Waits while there are downloads, unless the pass is late.
     fn give_way(&self, pass: &ScrubPass) -> Result<(), Stopped> {
-        while !self.schedule.is_late(pass, now_ms()) && lock(&self.store()?.ledger).is_busy() {
+        while !self.schedule.is_late(pass, now_ms()) && self.store()?.ledger.lock().is_busy() {
             self.pause(BUSY_LOOK)?;
         }
         Ok(())

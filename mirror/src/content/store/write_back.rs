@@ -6,10 +6,10 @@
 
 use std::fs::File;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
-use super::lock;
+use parking_lot::Mutex;
 
 /// Bytes between two syncs: a tenth of a second for a fast disk. Smaller content is synced once.
 const EVERY: u64 = 32 << 20;
@@ -38,7 +38,7 @@ impl WriteBack {
     }
 
     fn sync(&self, sync: impl FnOnce() -> io::Result<()>) {
-        let mut failed = lock(&self.failed);
+        let mut failed = self.failed.lock();
         if let Err(error) = sync() {
             failed.get_or_insert(error);
         }
@@ -47,7 +47,7 @@ impl WriteBack {
     /// Waits for a running sync. Fails if any sync so far has failed, since earlier writes may be
     /// lost; only the first call returns the error.
     pub(super) fn settled(&self) -> io::Result<()> {
-        match lock(&self.failed).take() {
+        match self.failed.lock().take() {
             Some(error) => Err(error),
             None => Ok(()),
         }
@@ -73,7 +73,7 @@ mod tests {
         let write_back = Arc::new(WriteBack::default());
         write_back.wrote(&file, EVERY - 1);
         assert!(!write_back.running.load(Ordering::Acquire));
-        let syncing = lock(&write_back.failed);
+        let syncing = write_back.failed.lock();
         write_back.wrote(&file, 1);
         assert!(write_back.running.load(Ordering::Acquire));
         write_back.wrote(&file, 2 * EVERY);

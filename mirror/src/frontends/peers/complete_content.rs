@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use darner_proto::digest::Digest;
@@ -12,6 +12,7 @@ use darner_proto::geometry::Geometry;
 use darner_proto::peer::{Availability, Waiting};
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::piece_set::PieceSet;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -30,15 +31,11 @@ pub struct Maps {
 }
 
 impl Maps {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Digest, watch::Receiver<()>>> {
-        self.making.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts to compute the map of `content` unless that is in progress. The returned channel
     /// closes at the end.
     fn make(&self, serving: &Serving, content: &Content) -> watch::Receiver<()> {
         let digest = content.digest();
-        let mut making = self.lock();
+        let mut making = self.making.lock();
         if let Some(other) = making.get(&digest) {
             return other.clone();
         }
@@ -52,7 +49,7 @@ impl Maps {
                 serving.store.check(&digest).await;
             }
             drop(turn);
-            maps.lock().remove(&digest);
+            maps.making.lock().remove(&digest);
             drop(done);
         });
         ending

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
@@ -11,6 +11,7 @@ use darner_proto::id::TaskId;
 use darner_proto::peer::Wait;
 use darner_proto::piece_set::PieceSet;
 use darner_service::shutdown::Shutdown;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use super::uploads::{Action, Child, Event, Holding, Uploads};
@@ -188,8 +189,7 @@ impl UploadQueue {
     }
 
     fn state(&self) -> MutexGuard<'_, QueueState> {
-        let state = self.inner.state.lock();
-        state.unwrap_or_else(PoisonError::into_inner)
+        self.inner.state.lock()
     }
 }
 

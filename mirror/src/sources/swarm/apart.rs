@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::peers::Credential;
 use super::sessions::{Input, TaskEvent};
-use super::{INPUTS, Swarm, lock};
+use super::{INPUTS, Swarm};
 
 /// Leases here last as long as their task does.
 const FOR_EVER: u32 = u32::MAX;
@@ -135,7 +135,7 @@ async fn run(swarm: Swarm, seeds: Seeds, mut inputs: mpsc::Receiver<Input>, shut
 }
 
 fn notify(swarm: &Swarm, task: &TaskId, events: Vec<TaskEvent>) {
-    let tasks = lock(&swarm.tasks);
+    let tasks = swarm.tasks.lock();
     let Some(told) = tasks.get(task) else { return };
     for event in events {
         if told.try_send(event).is_err() {

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
-use super::{Twin, lock};
+use super::Twin;
 
 /// Messages to a scheduler that wait to be sent. One that does not take this many is as good as
 /// gone: the session is ended and a new one begun.
@@ -129,7 +129,7 @@ pub(super) async fn run(
                     beside_twin = BACKOFF_OF_TWINS.0;
                 }
                 tracing::warn!(%scheduler, error = %status.message(), again_in = ?beside_twin, "another machine has this node's id");
-                *lock(&me.twin) = Some((Instant::now(), status.message().to_owned()));
+                *me.twin.lock() = Some((Instant::now(), status.message().to_owned()));
                 pause = beside_twin;
                 beside_twin = (beside_twin * 2).min(BACKOFF_OF_TWINS.1);
             }

@@ -9,9 +9,10 @@
 //! it alone sees addresses, and only those written as such are checked.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hyper_util::client::proxy::matcher::Matcher;
+use parking_lot::{Mutex, MutexGuard};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use url::{Host, Url};
 
@@ -99,7 +100,7 @@ impl Guard {
     }
 
     fn reach(&self) -> MutexGuard<'_, Option<Zone>> {
-        self.0.reach.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.reach.lock()
     }
 
     /// The addresses of `host` that may be dialled, by look-up where it is a name.

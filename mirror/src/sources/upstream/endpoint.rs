@@ -1,7 +1,6 @@
 //! Requests to one place that a registry's content can be had from, and what its answers must be.
 
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
@@ -10,6 +9,7 @@ use darner_service::telemetry::with_causes;
 use http::header::{ACCEPT, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use moka::future::Cache;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::answer::{self, blob_range, content_length, content_range};
@@ -69,19 +69,19 @@ impl Endpoint {
 
     /// Whether it is worth a try.
     pub(super) fn is_up(&self) -> bool {
-        let health = self.health.lock().unwrap_or_else(PoisonError::into_inner);
+        let health = self.health.lock();
         health.is_up(Instant::now())
     }
 
     /// Notes what came of a request.
     pub(super) fn note(&self, failed: bool) {
-        let mut health = self.health.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut health = self.health.lock();
         health.note(Instant::now(), failed);
     }
 
     /// Notes that nobody waits any longer for what was asked then, unless something has come since.
     pub(super) fn given_up(&self, then: Instant) {
-        let mut health = self.health.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut health = self.health.lock();
         if !health.has_answered_since(then) {
             health.note(Instant::now(), true);
         }

@@ -10,7 +10,7 @@ mod client;
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use http::header::{
     ACCEPT_ENCODING, AUTHORIZATION, COOKIE, IF_MATCH, IF_UNMODIFIED_SINCE, LOCATION, RANGE,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use parking_lot::RwLock;
 use reqwest::{Request, Response};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -129,13 +130,12 @@ impl Files {
     /// A route cannot be used, and nothing is changed.
     pub(super) fn reroute(&self, ways: &[(Route, Authorities)]) -> Result<(), UpstreamError> {
         let inner = self.inner().rerouted(ways)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(inner);
+        *self.current.write() = Arc::new(inner);
         Ok(())
     }
 
     fn inner(&self) -> Arc<Inner> {
-        let current = self.current.read();
-        current.unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 
     /// The same, with limits on how fast bodies come.

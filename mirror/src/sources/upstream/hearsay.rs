@@ -2,9 +2,9 @@
 //! would refuse; whether it is true only the registry can say. So it is heeded for a moment, and for a
 //! while after that nobody's word counts but the registry's own: nobody can keep this node from it.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Others are believed for so long at most.
@@ -22,7 +22,7 @@ impl Hearsay {
     /// Another node says that the registry wants to be left alone for so long.
     pub(super) fn hear(&self, wait: Duration) {
         let now = Instant::now();
-        let mut until = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut until = self.0.lock();
         let is_deaf = until.is_some_and(|until| now < until + DEAF_FOR);
         if wait >= LEAST && !is_deaf {
             *until = Some(now + wait.min(HEEDED_FOR));
@@ -31,7 +31,7 @@ impl Hearsay {
 
     /// For how long the registry is left alone because of it.
     pub(super) fn left(&self) -> Duration {
-        let until = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = *self.0.lock();
         until.map_or(Duration::ZERO, |until| {
             until.saturating_duration_since(Instant::now())
         })

@@ -1,11 +1,12 @@
 //! How much is asked of one registry: exchanges at once, and none of a kind while it asks us to wait with these.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderMap;
 use http::header::RETRY_AFTER;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -101,13 +102,9 @@ pub(super) struct Counted {
 pub(super) struct Limits(Mutex<HashMap<Counted, Instant>>);
 
 impl Limits {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Counted, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Fails while the registry wants to be left alone with this.
     pub(super) fn check(&self, counted: Counted) -> Result<(), Fault> {
-        let until = self.lock().get(&counted).copied();
+        let until = self.0.lock().get(&counted).copied();
         let left = until.map_or(Duration::ZERO, |until| {
             until.saturating_duration_since(Instant::now())
         });
@@ -121,7 +118,7 @@ impl Limits {
     /// that is now.
     pub(super) fn keep(&self, counted: Counted, wait: Duration) -> Duration {
         let now = Instant::now();
-        let mut limits = self.lock();
+        let mut limits = self.0.lock();
         let until = limits.entry(counted).or_insert(now);
         *until = (now + wait.min(MAX_WAIT)).max(*until);
         *until - now
@@ -130,7 +127,7 @@ impl Limits {
     /// For how long manifests are not asked for anonymously: registries limit an address, which nodes share.
     pub(super) fn left(&self) -> Duration {
         let now = Instant::now();
-        let limits = self.lock();
+        let limits = self.0.lock();
         let shared = limits
             .iter()
             .filter(|(counted, _)| counted.is_shared() && !counted.is_head);

@@ -2,11 +2,12 @@
 //! were asked last are kept. They share their connections, and are counted as one.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use darner_proto::name::RegistryName;
 use darner_service::settings::Route;
 use darner_service::telemetry::with_causes;
+use parking_lot::Mutex;
 
 use super::Inner;
 use super::clients::Line;
@@ -49,7 +50,7 @@ impl Wildcard {
 
     /// One of its registries.
     pub(super) fn registry(&self, name: &RegistryName, maker: &Maker) -> Option<Arc<Inner>> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         let at = kept.iter().position(|inner| inner.name == *name);
         let inner = match at.and_then(|at| kept.remove(at)) {
             Some(inner) => inner,

@@ -1,5 +1,6 @@
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::super::testing::{Asked, FakeApi, NAMESPACE, serve};
@@ -50,7 +51,7 @@ impl Kept {
 async fn server() -> (FakeApi, Arc<Mutex<Kept>>) {
     let kept = Arc::new(Mutex::new(Kept::default()));
     let shared = kept.clone();
-    let fake = serve(move |asked| shared.lock().expect("no panic").answer(&asked)).await;
+    let fake = serve(move |asked| shared.lock().answer(&asked)).await;
     (fake, kept)
 }
 
@@ -76,7 +77,7 @@ async fn what_a_secret_lacks_is_made_once() {
     assert_eq!(texts(&held), expected);
     let held = secret.with(&["a", "b"], make("third")).await.expect("read");
     assert_eq!(texts(&held), expected);
-    assert_eq!(kept.lock().expect("no panic").0["tokens"].0, 2, "writes");
+    assert_eq!(kept.lock().0["tokens"].0, 2, "writes");
 }
 
 #[tokio::test]
@@ -87,10 +88,7 @@ async fn processes_that_begin_together_get_one_cluster_key() {
     let (one, other) = (one.expect("a key"), other.expect("a key"));
     assert_eq!(one.reveal(), other.reveal());
     let wrong = BTreeMap::from([(CLUSTER_KEY.to_owned(), STANDARD.encode("hunter2"))]);
-    kept.lock()
-        .expect("no panic")
-        .0
-        .insert("key".to_owned(), (1, wrong));
+    kept.lock().0.insert("key".to_owned(), (1, wrong));
     let error = key_in(&secret).await.expect_err("no key").to_string();
     assert!(
         error.contains("64 hexadecimal digits") && !error.contains("hunter2"),

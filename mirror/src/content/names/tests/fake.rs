@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_service::settings;
+use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
@@ -56,7 +57,7 @@ impl Fake {
     }
 
     fn shelf(&self) -> MutexGuard<'_, Shelf> {
-        self.shelf.lock().unwrap()
+        self.shelf.lock()
     }
 
     /// As a mirror is told of it.

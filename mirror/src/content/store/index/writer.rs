@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use redb::{Database, ReadableDatabase as _};
 
 use super::{Change, IndexTable, StoreError, open_database};
@@ -85,7 +86,7 @@ impl IndexShared {
     }
 
     fn queue(&self) -> MutexGuard<'_, WriteQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     pub(super) fn submit(&self, changes: Vec<Change>) -> Result<(), StoreError> {
@@ -106,10 +107,7 @@ impl IndexShared {
         queue.urgent = true;
         self.wake.notify_one();
         while queue.tried <= batch {
-            queue = self
-                .ended
-                .wait(queue)
-                .unwrap_or_else(PoisonError::into_inner);
+            self.ended.wait(&mut queue);
         }
         if queue.durable > batch {
             return Ok(());
@@ -141,7 +139,7 @@ impl IndexShared {
     }
 
     fn read(&self, table: IndexTable, key: &[u8]) -> Result<Option<Vec<u8>>, redb::Error> {
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = self.database.read();
         let Some(database) = database.as_ref() else {
             return Ok(None);
         };
@@ -185,8 +183,7 @@ impl Writer {
             if due {
                 break;
             }
-            let waited = self.0.wake.wait_timeout(queue, left);
-            queue = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.0.wake.wait_for(&mut queue, left);
         }
         queue.writing = std::mem::take(&mut queue.waiting);
         queue.waiting_bytes = 0;
@@ -211,22 +208,14 @@ impl Writer {
             batch.sort_unstable();
             batch
         };
-        let database = self
-            .0
-            .database
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
+        let database = self.0.database.read();
         let database = database.as_ref().ok_or("it is not open")?;
         write_batch(database, &batch).map_err(|error| error.to_string())
     }
 
     /// After a failed write, the database must be reopened.
     fn reopen(&self) -> Result<(), String> {
-        let mut database = self
-            .0
-            .database
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut database = self.0.database.write();
         if database.is_none() {
             let opened = open_database(&self.0.path).map_err(|error| error.to_string())?;
             *database = Some(opened);
@@ -236,11 +225,7 @@ impl Writer {
 
     fn end(&self, result: Result<(), String>) {
         if result.is_err() {
-            let mut database = self
-                .0
-                .database
-                .write()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut database = self.0.database.write();
             // Dropping it writes too, and may fail like the write did.
             let failed = database.take();
             let _ = std::panic::catch_unwind(AssertUnwindSafe(|| drop(failed)));
@@ -295,6 +280,6 @@ fn write_batch(
 #[cfg(test)]
 impl IndexShared {
     pub(super) fn lose_database(&self) {
-        drop(self.database.write().unwrap().take());
+        drop(self.database.write().take());
     }
 }

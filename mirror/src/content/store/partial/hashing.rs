@@ -4,7 +4,7 @@
 
 use darner_proto::digest::{Digest, Hasher};
 
-use super::super::{StoreError, disk, lock, try_lock};
+use super::super::{StoreError, disk};
 use super::{PartialShared, PartialStage};
 
 /// The digest of all pieces before `next`.
@@ -36,12 +36,12 @@ impl PartialShared {
     /// leaves the hashing to its holder.
     #[cfg(test)]
     pub(in crate::content::store) fn hashed(&self) -> u32 {
-        lock(&self.hot).due()
+        self.hot.lock().due()
     }
 
     /// Whether the digest is complete and right, so that no one has to wait for it.
     pub(super) fn is_right(&self) -> bool {
-        let Some(hashing) = try_lock(&self.hashing) else {
+        let Some(hashing) = self.hashing.try_lock() else {
             return false;
         };
         hashing.next == self.geometry.pieces()
@@ -51,7 +51,7 @@ impl PartialShared {
 
     /// Hashes the pieces before `piece`, all of which must be held.
     pub(in crate::content::store) fn hash_to(&self, piece: u32) -> Result<(), StoreError> {
-        let mut hashing = lock(&self.hashing);
+        let mut hashing = self.hashing.lock();
         let first = hashing.next;
         let piece = piece.min(self.geometry.pieces());
         if piece <= first {
@@ -68,13 +68,13 @@ impl PartialShared {
     /// will include the pieces written meanwhile.
     pub(super) fn hash_along(&self) {
         loop {
-            let Some(mut hashing) = try_lock(&self.hashing) else {
+            let Some(mut hashing) = self.hashing.try_lock() else {
                 return;
             };
             let reach = self.state().held.end_of_run(hashing.next);
             // A read error is reported when the content is verified.
             if self.carry_on(&mut hashing, reach).is_err() {
-                lock(&self.hot).give_up();
+                self.hot.lock().give_up();
                 return;
             }
             let next = hashing.next;
@@ -89,7 +89,7 @@ impl PartialShared {
 
     fn carry_on(&self, hashing: &mut Hashing, piece: u32) -> Result<(), StoreError> {
         for index in hashing.next..piece {
-            let hot = lock(&self.hot).take(index);
+            let hot = self.hot.lock().take(index);
             match hot {
                 Some(hot) => hashing.hasher.update(hot.bytes()),
                 None => self.hash_from_disk(hashing, index)?,

@@ -1,14 +1,14 @@
 //! Writes pieces with their signed hashes.
 
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_proto::piece_map::PieceRun;
 use tokio::sync::oneshot;
 
+use super::super::done;
 use super::super::error::StoreError;
-use super::super::{done, lock};
 use super::{Partial, PartialShared, PartialStage};
 
 /// The result of writing several pieces.
@@ -62,7 +62,7 @@ impl PartialShared {
         let written = self.file.write_all_at(&piece, bytes.start);
         if written.is_ok()
             && let Some(journal) = &self.journal
-            && let Err(error) = lock(journal).note(index, run)
+            && let Err(error) = journal.lock().note(index, run)
         {
             // The download does not need it; a restart will download the piece again.
             tracing::debug!(digest = %self.digest, index, %error, "cannot record a piece in the journal");
@@ -74,7 +74,7 @@ impl PartialShared {
             state.held.insert(index);
             state.runs.insert(index, run.clone());
             // Under the lock, so that hashing finds the piece in memory as soon as it is held.
-            let mut hot = lock(&self.hot);
+            let mut hot = self.hot.lock();
             let early = state.held.end_of_run(hot.due()) <= index;
             let place = (index, self.geometry.piece_length());
             hot.keep(place, piece, early.then_some(&self.store.hot));
@@ -98,10 +98,7 @@ impl PartialShared {
             if state.writing.insert(index) {
                 return Ok(true);
             }
-            state = self
-                .settled
-                .wait(state)
-                .unwrap_or_else(PoisonError::into_inner);
+            self.settled.wait(&mut state);
         }
     }
 }
@@ -131,7 +128,7 @@ impl Partial {
             if written.is_err() {
                 // The download has failed. Otherwise its pieces would stay in memory while it has
                 // readers.
-                lock(&shared.hot).give_up();
+                shared.hot.lock().give_up();
             }
             let some = written.as_ref().map_or(0, |written| written.held.len());
             // The caller may have been dropped.

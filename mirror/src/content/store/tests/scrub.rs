@@ -148,7 +148,7 @@ async fn it_stands_still_while_something_is_downloaded() {
     rot(&blob(&path, &digest), 5);
     let sample = Sample::new(9000, 7);
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert!(lock(&store.inner.ledger).is_busy());
+    assert!(store.inner.ledger.lock().is_busy());
     drop(store);
     // The download keeps the store open, so the test starts another scrub itself.
     let inner = partial.shared.store().clone();

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
@@ -13,6 +13,7 @@ use darner_service::identity::{Caller, ConnectError, Connector, Stream};
 use darner_service::shutdown::Shutdown;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Response};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
 
@@ -99,7 +100,7 @@ impl Channels {
     }
 
     fn idle(&self) -> MutexGuard<'_, Idle> {
-        self.0.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.idle.lock()
     }
 
     /// Keeps a connection for whoever asks there next.

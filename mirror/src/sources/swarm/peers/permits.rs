@@ -2,7 +2,7 @@
 //! credential that its client showed here. Nobody but a seed, by its certificate, is shown one.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::id::{Host, HostId, TaskId};
@@ -14,6 +14,7 @@ use darner_proto::peer::{
 use darner_proto::wire;
 use http::{HeaderValue, Method, Response};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -55,12 +56,12 @@ impl Permits {
     }
 
     fn get(&self, key: &(HostId, TaskId)) -> Option<Permit> {
-        let held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.held.lock();
         held.get(key).cloned()
     }
 
     fn put(&self, key: (HostId, TaskId), permit: Permit) {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         if held.len() >= MAX_HELD {
             let now = Instant::now();
             held.retain(|_, permit| permit.until > now);
@@ -71,7 +72,7 @@ impl Permits {
     }
 
     fn forget(&self, key: &(HostId, TaskId)) {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         held.remove(key);
     }
 }

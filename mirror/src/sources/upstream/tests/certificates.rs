@@ -1,9 +1,10 @@
 //! The certificate that is for a registry: it sees it, and nobody else does.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use darner_service::shutdown::Shutdown;
+use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
@@ -89,7 +90,7 @@ impl Host {
     }
 
     fn seen(&self) -> Vec<(String, bool)> {
-        self.seen.lock().unwrap().clone()
+        self.seen.lock().clone()
     }
 }
 
@@ -111,7 +112,7 @@ async fn serve(
     let path = head.split(' ').nth(1).unwrap().to_owned();
     let shown = stream.get_ref().1.peer_certificates().is_some();
     let answer = script(&path);
-    seen.lock().unwrap().push((path, shown));
+    seen.lock().push((path, shown));
     stream.write_all(answer.as_bytes()).await.unwrap();
     stream.shutdown().await.unwrap();
 }
@@ -164,7 +165,7 @@ async fn a_host_that_the_registry_leads_to_is_shown_none() {
     let there = back.clone();
     let storage = Host::start(&authority, move |path| match path {
         "/whole" => sent("200 OK", "", "12345"),
-        _ => sent("307 Temporary Redirect", &there.lock().unwrap(), ""),
+        _ => sent("307 Temporary Redirect", &there.lock(), ""),
     })
     .await;
     let at = storage.address;
@@ -180,7 +181,7 @@ async fn a_host_that_the_registry_leads_to_is_shown_none() {
         sent("307 Temporary Redirect", &location, "")
     })
     .await;
-    *back.lock().unwrap() = format!("Location: https://{}/back\r\n", registry.address);
+    *back.lock() = format!("Location: https://{}/back\r\n", registry.address);
     let upstream = certified(&authority, &registry, &[]);
     assert_eq!(size(&upstream, b"here").await.unwrap(), 4);
     assert_eq!(size(&upstream, b"led").await.unwrap(), 5);

@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use darner_service::shutdown::Shutdown;
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, Method};
+use parking_lot::Mutex;
 
 /// A request as it arrived.
 #[derive(Debug, Clone)]
@@ -63,7 +64,7 @@ impl Scripted {
                     headers: request.headers().clone(),
                 };
                 let before = {
-                    let mut log = log.lock().unwrap();
+                    let mut log = log.lock();
                     log.push(request.clone());
                     log.len() - 1
                 };
@@ -84,7 +85,7 @@ impl Scripted {
     }
 
     pub(super) fn seen(&self) -> Vec<Seen> {
-        self.seen.lock().unwrap().clone()
+        self.seen.lock().clone()
     }
 }
 
