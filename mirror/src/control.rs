@@ -1,4 +1,4 @@
-//! The manager's orders: rules and preheating; and the counters that the manager gets.
+//! Carries out the manager's orders (rules and preheating), and reports counters to the manager.
 
 pub(crate) mod figures;
 pub(crate) mod preheat;

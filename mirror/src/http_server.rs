@@ -117,7 +117,7 @@ pub(crate) async fn accept<F: Front>(
             Ok((stream, _)) => stream,
             Err(error) => {
                 metrics.refused(F::NAME, ConnectionRefusal::Accept);
-                if is_the_clients(&error) {
+                if is_client_error(&error) {
                     continue;
                 }
                 // Log each series of failures once.
@@ -144,7 +144,7 @@ pub(crate) async fn accept<F: Front>(
 }
 
 /// Whether accepting failed because of a single client.
-fn is_the_clients(error: &io::Error) -> bool {
+fn is_client_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset

@@ -57,7 +57,7 @@ mod cluster;
 mod private;
 
 pub use check::start_faults;
-use cluster::{announce, directory, gossip, host, inventory, schedulers, tell_state};
+use cluster::{announce, directory, gossip, host, inventory, schedulers, report_state};
 
 /// A mirror or seed that is bound to its addresses.
 #[derive(Debug)]
@@ -163,7 +163,7 @@ impl Mirror {
             metrics: TaskMetrics::new(metrics),
             shutdown: shutdown.clone(),
         };
-        tell_state((health, metrics), &store, &directory, &gossip, &swarm);
+        report_state((health, metrics), &store, &directory, &gossip, &swarm);
         let private = PrivateServing::open(settings, &identity, &downloads, metrics).await?;
         let tasks = Tasks::new(downloads);
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
@@ -301,7 +301,7 @@ fn shelf(store: &Store, private: Option<&PrivateServing>, directory: &Directory)
     Shelf::new(store.clone(), private, directory.holdings().clone())
 }
 
-/// What the container runtime holds, where the settings say where that is.
+/// Follows the container runtime's content, if the settings name its directory.
 fn runtime(
     settings: &Settings,
     store: &Store,
@@ -394,7 +394,6 @@ async fn models(
     bound.map(Some)
 }
 
-/// What the pieces listener needs.
 fn serving(
     settings: &Settings,
     tasks: &Tasks,

@@ -114,7 +114,7 @@ impl HostEditor {
             self.perform(&[partial])?;
             let before = change.before.as_ref();
             let before = before.map(|kept| self.records.restore(kept)).transpose()?;
-            if !self.is_one_of_both(change)? {
+            if !self.is_old_or_new(change)? {
                 self.set_aside(&change.path, before)?;
                 foreign.get_or_insert(ApplyError::Foreign(change.path.clone()));
                 continue;
@@ -170,7 +170,7 @@ impl HostEditor {
     }
 
     /// Whether the file has its old or its new contents, so that no other program has changed it.
-    fn is_one_of_both(&self, change: &RecordedChange) -> Result<bool, ApplyError> {
+    fn is_old_or_new(&self, change: &RecordedChange) -> Result<bool, ApplyError> {
         let now = self.host.read(&change.path)?;
         let now = now.map(|file| digest(&file.bytes));
         let both = [&change.before, &change.after];

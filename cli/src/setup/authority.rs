@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_no_certificate_is_said_with_what_to_do() {
+    fn missing_or_invalid_authority_fails_with_advice() {
         let directory = tempfile::tempdir().unwrap();
         let host = HostRoot::new(directory.path().to_owned());
         let absent = read(None, &host).unwrap_err();

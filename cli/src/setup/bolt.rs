@@ -1,7 +1,7 @@
-//! Reads databases of bbolt, as containerd keeps its metadata: pages of a tree, in which a value may be a bucket with a
-//! tree of its own.
+//! Reads bbolt databases, in which containerd keeps its metadata: a B+ tree of pages, where a value may be a nested
+//! bucket with its own tree.
 //!
-//! The database may be written while it is read. What does not fit together then is an error, and worth another try.
+//! containerd may write the database during a read. An inconsistent read is an error, and the caller should retry.
 
 use std::fs::File;
 use std::io;
@@ -10,36 +10,34 @@ use std::path::Path;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// Before the elements of a page.
+/// The length of a page's header.
 const HEADER: usize = 16;
 const ELEMENT: usize = 16;
 const BRANCH: u16 = 0x01;
 const LEAF: u16 = 0x02;
 const IS_BUCKET: u32 = 0x01;
-/// Of the page with the root of all, up to its checksum.
+/// The length of a meta page's fields before its checksum.
 const META: usize = 56;
-/// A page larger than this holds no metadata.
+/// Larger pages are refused: containerd's metadata has none.
 const MAX_PAGE: u64 = 64 << 20;
-/// Levels of a tree: each page leads to dozens below it.
+/// Limit on the tree's depth; each page has dozens of children.
 const MAX_DEPTH: u32 = 16;
 
-/// An open database.
 #[derive(Debug)]
 pub(super) struct Database {
     file: File,
     page: u64,
 }
 
-/// Keys and values.
 #[derive(Debug)]
 pub(super) enum Bucket {
-    /// In pages of its own.
+    /// Stored in its own pages; the id of the root page.
     Tree(u64),
-    /// In the value that is the bucket.
+    /// Stored inside the parent's value.
     Inline(Vec<u8>),
 }
 
-/// What a key leads to.
+/// The value of a key.
 #[derive(Debug)]
 pub(super) enum Item {
     Value(Vec<u8>),
@@ -47,10 +45,10 @@ pub(super) enum Item {
 }
 
 impl Database {
-    /// Opens a database, and gives its outermost bucket.
+    /// Opens a database and returns its root bucket.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Bucket)> {
         let file = File::open(path)?;
-        // Of two such pages the one that was written last counts; where the second is, the first says.
+        // The newer of the two meta pages is used. The first one gives the page size, which locates the second.
         let first = meta(&file, 0);
         let page = first.as_ref().map_or(4096, |meta| meta.page);
         let newest = first
@@ -62,7 +60,7 @@ impl Database {
         Ok((Self { file, page }, Bucket::Tree(newest.root)))
     }
 
-    /// What a bucket has, in order.
+    /// The entries of a bucket, in key order.
     pub(super) fn items(&self, bucket: &Bucket) -> io::Result<Vec<(Vec<u8>, Item)>> {
         let mut items = Vec::new();
         match bucket {
@@ -72,7 +70,7 @@ impl Database {
         Ok(items)
     }
 
-    /// The bucket within a bucket, if it is there.
+    /// The nested bucket with this name, if it exists.
     pub(super) fn bucket(&self, of: &Bucket, name: &str) -> io::Result<Option<Bucket>> {
         let mut items = self.items(of)?.into_iter();
         Ok(items.find_map(|(key, item)| match item {
@@ -112,7 +110,7 @@ impl Database {
     }
 }
 
-/// Adds what a leaf has.
+/// Appends the entries of a leaf page to `items`.
 fn leaves(page: &[u8], items: &mut Vec<(Vec<u8>, Item)>) -> io::Result<()> {
     for index in 0..usize::from(number_16(page, 10)?) {
         let at = HEADER + index * ELEMENT;
@@ -138,7 +136,7 @@ struct Meta {
     transaction: u64,
 }
 
-/// The root of all, from a page that says where it is and is whole.
+/// Reads the meta page at `at`; `None` if it is invalid.
 fn meta(file: &File, at: u64) -> Option<Meta> {
     let mut page = [0; HEADER + META + 8];
     file.read_exact_at(&mut page, at).ok()?;
@@ -190,7 +188,7 @@ fn torn(what: &str) -> io::Error {
 pub(super) mod tests {
     use super::*;
 
-    /// The page of a leaf, with buckets in their values.
+    /// A leaf page with inline buckets.
     fn leaf(id: u64, items: &[(&str, Node)]) -> Vec<u8> {
         let mut page = [&id.to_le_bytes()[..], &LEAF.to_le_bytes()].concat();
         page.extend(u16::try_from(items.len()).unwrap().to_le_bytes());
@@ -225,7 +223,7 @@ pub(super) mod tests {
             for number in [MAGIC, VERSION, 4096, 0] {
                 meta.extend(number.to_le_bytes());
             }
-            // The root and its sequence, the free list, the end.
+            // The root page and its sequence, the free list, the high-water mark.
             for number in [transaction + 1, 0, 0, 4, transaction] {
                 meta.extend(number.to_le_bytes());
             }
@@ -234,7 +232,7 @@ pub(super) mod tests {
             file.extend(meta);
             file.resize(file.len().next_multiple_of(PAGE), 0);
         }
-        // What was there before the last transaction.
+        // The state before the last transaction.
         file.extend(leaf(2, &[]));
         file.resize(3 * PAGE, 0);
         file.extend(leaf(3, items));
@@ -261,7 +259,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn buckets_are_read_whatever_the_file_has_become() {
+    fn reads_buckets_and_survives_corruption() {
         let inner = Node::Bucket(vec![("b", Node::Value("2")), ("c", Node::Bucket(vec![]))]);
         let bytes = database(&[("a", Node::Value("1")), ("d", inner)]);
         let directory = tempfile::tempdir().unwrap();

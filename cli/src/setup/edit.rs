@@ -35,7 +35,7 @@ impl EditError {
     pub(crate) fn broken(form: &'static str, why: impl ToString) -> Self {
         let why = why.to_string();
         // Some parsers put an excerpt of the file between the position and the cause.
-        let lines = why.lines().filter(|line| !is_drawing(line));
+        let lines = why.lines().filter(|line| !is_source_excerpt(line));
         Self::Broken {
             form,
             why: lines.collect::<Vec<_>>().join(": "),
@@ -48,7 +48,7 @@ impl EditError {
 }
 
 /// Whether a line belongs to such an excerpt.
-fn is_drawing(line: &str) -> bool {
+fn is_source_excerpt(line: &str) -> bool {
     let numbered = |byte: char| byte == ' ' || byte.is_ascii_digit();
     line.trim_start_matches(numbered).starts_with('|')
 }

@@ -1,5 +1,3 @@
-//! Errors of `darner setup` and `darner teardown`.
-
 use std::io;
 
 use super::apply::ApplyError;

@@ -11,11 +11,8 @@ pub(crate) enum FileKind {
     Own,
     /// A hosts.toml that darner did not create.
     Hosts,
-    /// Docker's daemon.json.
     DaemonJson,
-    /// containerd's config.toml.
     ContainerdConfig,
-    /// registries.yaml of k3s or RKE2.
     RegistriesYaml,
 }
 

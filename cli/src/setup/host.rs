@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_found_in_what_programs_say() {
+    fn versions_are_parsed_from_program_output() {
         for (said, major, minor) in [
             (
                 "containerd github.com/containerd/containerd 1.6.20~ds1 1.6.20~ds1-1+b1",
@@ -370,9 +370,9 @@ mod tests {
         assert_eq!(HostRoot::new(root.path().to_owned()).text("/pipe"), None);
     }
 
-    /// Within a hundredth of a second, the clock's grain.
+    /// The clock's resolution is 10 ms.
     #[test]
-    fn a_process_is_younger_than_what_was_before_it() {
+    fn process_start_time_is_later_than_earlier_events() {
         let before = SystemTime::now() - Duration::from_millis(20);
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let host = HostRoot::new(PathBuf::from("/"));

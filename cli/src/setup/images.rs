@@ -1,5 +1,5 @@
-//! Which repositories containerd has its blobs from: it notes that in the labels of each blob, in its metadata. A mirror
-//! does not read these itself, since they also hold the settings of every container.
+//! Lists the repositories that containerd pulled its blobs from, which it records in each blob's labels. The mirror
+//! does not read this metadata itself, since it also holds the settings of every container.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,7 +12,7 @@ use darner_proto::name::Source;
 
 use super::bolt::{Bucket, Database, Item};
 
-/// What a label's name begins with that has a registry in it, and for its value the repositories there.
+/// The prefix of labels whose name ends in a registry and whose value lists repositories of that registry.
 const SOURCE: &str = "containerd.io/distribution.source.";
 /// containerd may write while this reads.
 const TRIES: u32 = 5;

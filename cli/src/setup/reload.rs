@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_reads_a_file_is_noticed() {
+    fn read_of_a_file_is_detected() {
         let file = tempfile::NamedTempFile::new().unwrap();
         assert!(is_read(file.path(), || std::fs::read(file.path()).is_ok()));
         assert!(!is_read(file.path(), || false));

@@ -1,5 +1,3 @@
-//! The output of a run as text or JSON.
-
 use std::fmt;
 use std::path::PathBuf;
 

@@ -37,7 +37,6 @@ pub(crate) enum Runtime {
     K3s,
 }
 
-/// The options of a run.
 #[derive(Debug, Clone)]
 pub(crate) struct SetupOptions {
     /// `http://host:port`, or `https://host:port` if [`SetupOptions::ca`] is set.

@@ -147,7 +147,7 @@ fn json(report: &SetupReport) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn torn_down_every_host_is_byte_for_byte_what_it_was() {
+async fn teardown_restores_every_host_byte_for_byte() {
     let mut changed = 0;
     for (name, files) in fixtures::HOSTS {
         for options in every_terms() {
@@ -197,7 +197,7 @@ async fn torn_down_every_host_is_byte_for_byte_what_it_was() {
 }
 
 #[tokio::test]
-async fn each_runtime_is_told_in_its_own_form() {
+async fn each_runtime_is_configured_in_its_own_format() {
     let sandbox = Sandbox::new(fixtures::EVERYTHING);
     sandbox.set_up(&options(&[])).await.unwrap();
     let hosts: toml::Table = sandbox
@@ -232,7 +232,7 @@ async fn each_runtime_is_told_in_its_own_form() {
     let theirs = tables
         .iter()
         .any(|table| table["prefix"].as_str() == Some("quay.io"));
-    assert!(!theirs, "quay.io has a table of somebody else's");
+    assert!(!theirs, "quay.io has a foreign table");
     let k3s = sandbox.read("/etc/rancher/k3s/registries.yaml");
     assert!(k3s.contains("\"*\":") && k3s.contains(MIRROR), "{k3s}");
 }
@@ -252,7 +252,7 @@ async fn the_host_file_of_a_mirrors_pod_is_no_obstacle() {
 }
 
 #[tokio::test]
-async fn under_tls_each_runtime_is_told_whom_to_trust() {
+async fn with_tls_each_runtime_trusts_the_mirrors_authority() {
     let sandbox = Sandbox::new(fixtures::EVERYTHING);
     let before = sandbox.snapshot();
     sandbox.set_up(&options(&[])).await.unwrap();
@@ -303,7 +303,7 @@ async fn under_tls_each_runtime_is_told_whom_to_trust() {
 }
 
 #[tokio::test]
-async fn what_is_no_longer_wished_is_taken_back() {
+async fn changes_no_longer_requested_are_reverted() {
     let sandbox = Sandbox::new(fixtures::EVERYTHING);
     let before = sandbox.snapshot();
     sandbox
@@ -329,14 +329,14 @@ async fn what_is_no_longer_wished_is_taken_back() {
     assert!(!sandbox.read("/etc/docker/daemon.json").contains("7999"));
     assert!(
         sandbox.path(&place("docker.io")).exists(),
-        "only Docker's was taken back"
+        "only Docker's change was reverted"
     );
     sandbox.tear_down().unwrap();
     assert_eq!(sandbox.snapshot(), before);
 }
 
 #[tokio::test]
-async fn what_others_change_meanwhile_stays() {
+async fn later_foreign_changes_are_kept() {
     let sandbox = Sandbox::new(fixtures::EVERYTHING);
     sandbox.set_up(&options(&[])).await.unwrap();
     let config = "/etc/containerd/config.toml";
@@ -363,7 +363,7 @@ async fn what_others_change_meanwhile_stays() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_edited_is_refused_and_the_other_runtimes_are_set_up() {
+async fn uneditable_runtime_is_refused_and_the_rest_are_set_up() {
     for (path, text, said) in fixtures::REFUSED {
         let sandbox = Sandbox::new(fixtures::EVERYTHING);
         sandbox.write(path, text);
@@ -390,7 +390,7 @@ async fn what_cannot_be_edited_is_refused_and_the_other_runtimes_are_set_up() {
 }
 
 #[tokio::test]
-async fn a_mirror_that_does_not_answer_takes_all_of_it_back() {
+async fn unreachable_mirror_rolls_back_all_changes() {
     let sandbox = Sandbox::new(fixtures::EVERYTHING);
     let before = sandbox.snapshot();
     // The port of a listener that was just closed.
@@ -415,7 +415,7 @@ async fn a_mirror_that_does_not_answer_takes_all_of_it_back() {
 }
 
 #[tokio::test]
-async fn a_host_without_runtimes_is_told_so() {
+async fn host_without_runtimes_is_reported() {
     let sandbox = Sandbox::new(&[]);
     let before = sandbox.snapshot();
     let absent = sandbox.set_up(&options(&[])).await.unwrap_err();

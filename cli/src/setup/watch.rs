@@ -30,7 +30,7 @@ use super::session::JOURNAL;
 use crate::pull::Image;
 use crate::up::reachable;
 
-/// The interval of the checks. A result counts once two checks agree: files are replaced in several steps.
+/// The interval of the checks. A result is reported once two checks agree, since files are replaced in several steps.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval of requests to the Kubernetes API.
 const KUBERNETES_INTERVAL: Duration = Duration::from_secs(600);

@@ -36,7 +36,7 @@ use crate::content::store::{Store, StoreError};
 use challenges::Challenges;
 use credentials::CredentialCache;
 use grants::{
-    AccessAttempt, AccessStep, GRANT_FOR, GrantCaller, GrantKey, Grants, UpstreamVerdict,
+    AccessAttempt, AccessStep, GRANT_LIFETIME, GrantCaller, GrantKey, Grants, UpstreamVerdict,
 };
 use links::Links;
 
@@ -83,7 +83,6 @@ impl PrivateAccess {
         &self.challenges
     }
 
-    /// The store for private content.
     pub fn store(&self) -> &Store {
         &self.store
     }
@@ -102,7 +101,7 @@ impl PrivateAccess {
         passwords: bool,
     ) -> GrantCaller {
         let Some(shown) = authorization else {
-            return GrantCaller::Nobody;
+            return GrantCaller::Anonymous;
         };
         if !passwords && is_basic(shown) {
             return GrantCaller::Exposed;
@@ -139,7 +138,7 @@ impl PrivateAccess {
     pub fn left(&self, caller: GrantCaller) -> Duration {
         match caller {
             GrantCaller::Shown(key) => self.grants().left(&key, self.now()),
-            GrantCaller::Nobody | GrantCaller::Exposed => Duration::ZERO,
+            GrantCaller::Anonymous | GrantCaller::Exposed => Duration::ZERO,
         }
     }
 
@@ -147,7 +146,7 @@ impl PrivateAccess {
     fn holds(&self, caller: GrantCaller) -> bool {
         match caller {
             GrantCaller::Shown(key) => self.grants().holds(&key),
-            GrantCaller::Nobody | GrantCaller::Exposed => false,
+            GrantCaller::Anonymous | GrantCaller::Exposed => false,
         }
     }
 
@@ -191,7 +190,7 @@ pub fn life(authorization: Option<&HeaderValue>) -> Duration {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
         Some(Duration::from_secs(claims.exp).saturating_sub(now))
     };
-    ends().map_or(GRANT_FOR, |left| left.min(GRANT_FOR))
+    ends().map_or(GRANT_LIFETIME, |left| left.min(GRANT_LIFETIME))
 }
 
 #[cfg(test)]
@@ -221,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_caller_is_known_by_registry_repository_and_credential_and_by_no_secret() {
+    async fn caller_key_covers_registry_repository_and_credential_and_hides_secrets() {
         let (access, _directory) = access();
         let canary = HeaderValue::from_static("Bearer canary-5ecre7");
         let other = HeaderValue::from_static("Bearer canary-5ecre8");
@@ -235,7 +234,7 @@ mod tests {
             caller: me,
             target: grants::Target::Unlinked,
         };
-        let life = GRANT_FOR;
+        let life = GRANT_LIFETIME;
         access.proved(&ask, UpstreamVerdict::Granted { life });
         assert_eq!(access.held(), 1);
         let shown = format!("{access:?} {me:?}");
@@ -243,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn passwords_are_taken_only_where_nobody_can_listen() {
+    async fn passwords_are_accepted_only_on_confidential_connections() {
         let (access, _directory) = access();
         let source = source("a.test", "b");
         for (text, passwords, exposed) in [
@@ -260,11 +259,11 @@ mod tests {
                 "{text} {passwords}"
             );
         }
-        assert_eq!(access.caller(&source, None, false), GrantCaller::Nobody);
+        assert_eq!(access.caller(&source, None, false), GrantCaller::Anonymous);
     }
 
     #[tokio::test]
-    async fn a_password_is_for_seeds_where_that_is_set_and_nobody_else_can_be_one() {
+    async fn passwords_go_to_seeds_only_if_enabled_and_seeds_are_authenticated() {
         let (access, _directory) = access();
         let (access, source) = (Arc::new(access), source("a.test", "b"));
         let [password, token] = ["Basic YTpi", "Bearer t"].map(HeaderValue::from_static);
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_ends_sooner_is_a_shorter_grant() {
+    fn token_that_expires_sooner_shortens_the_grant() {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         let token = |exp: u64| {
             let claims = URL_SAFE_NO_PAD.encode(format!(r#"{{"exp":{exp},"sub":"me"}}"#));
@@ -290,11 +289,11 @@ mod tests {
         };
         let soon = life(Some(&token(now.as_secs() + 60)));
         assert!(soon <= Duration::from_secs(60) && soon > Duration::from_secs(50));
-        assert_eq!(life(Some(&token(now.as_secs() + 9999))), GRANT_FOR);
+        assert_eq!(life(Some(&token(now.as_secs() + 9999))), GRANT_LIFETIME);
         assert_eq!(life(Some(&token(5))), Duration::ZERO);
         for opaque in ["Bearer opaque", "Basic YTpi", "Bearer a.b.c", "x"] {
             let shown = HeaderValue::from_static(opaque);
-            assert_eq!(life(Some(&shown)), GRANT_FOR, "{opaque}");
+            assert_eq!(life(Some(&shown)), GRANT_LIFETIME, "{opaque}");
         }
     }
 }

@@ -24,9 +24,9 @@ use crate::content::store::Store;
 
 const BLOBS: &str = "blobs/sha256";
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// A runtime that drops layers once they are unpacked (`discard_unpacked_layers`) has done so by then.
+/// By this time, a runtime with `discard_unpacked_layers` has removed the layers that it unpacked.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
-/// At most one in this many of the process's open files is one of the runtime's.
+/// The runtime's files may take at most 1/N of the process's file descriptors.
 const SHARE_OF_FILES: u64 = 4;
 
 /// The folder, and the stores that read from it.
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_runtime_has_is_offered_once_anybody_may_read_it() {
+    async fn runtime_content_is_offered_once_known_to_be_public() {
         let mut fixture = fixture();
         let (public, other) = (fixture.put(b"one"), fixture.put(b"two"));
         fixture.look(Duration::ZERO);
@@ -248,7 +248,7 @@ mod tests {
         let content = store.get(&public).unwrap();
         assert_eq!(content.read(0..3).await.unwrap(), "one");
         assert!(store.get(&other).is_none());
-        // What has been read stays; what has not goes with the runtime's file.
+        // Content that was read here is kept; unread content is removed with the runtime's file.
         let third = fixture.put(b"sea");
         publish(&store, &third);
         fixture.look(Duration::ZERO);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn there_is_one_copy_of_what_both_have() {
+    async fn content_in_store_and_runtime_is_deduplicated() {
         let mut fixture = fixture();
         let digest = fixture.put(b"one");
         for store in [
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_been_removed_here_is_not_offered_again() {
+    async fn removed_content_is_not_offered_again() {
         let mut fixture = fixture();
         let digest = fixture.put(b"one");
         let store = fixture.content.public.clone();

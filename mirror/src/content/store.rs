@@ -63,7 +63,6 @@ pub use scrub::ScrubSchedule;
 pub use span::{MAX_SPAN, Span};
 pub use terms::Term;
 
-/// The options with which a store is opened.
 #[derive(Debug, Clone)]
 pub struct Options {
     path: PathBuf,
@@ -88,7 +87,6 @@ impl Options {
         &self.path
     }
 
-    /// Enables scrubbing.
     pub fn scrubbed(mut self, schedule: ScrubSchedule) -> Self {
         self.scrub = Some(schedule);
         self
@@ -177,12 +175,10 @@ impl Store {
         self.inner.content_digest(key)
     }
 
-    /// The digests of all content.
     pub fn keys(&self) -> Vec<Digest> {
         self.inner.ledger.lock().keys()
     }
 
-    /// Subscribes to changes.
     pub fn events(&self) -> broadcast::Receiver<StoreEvent> {
         self.inner.events.subscribe()
     }

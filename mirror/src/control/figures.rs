@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nodes_numbers_are_those_of_its_metrics() {
+    fn figures_match_the_nodes_metrics() {
         let text = "\
 darner_served_bytes_total{source=\"store\"} 10
 darner_served_bytes_total{source=\"seed\"} 5

@@ -45,7 +45,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// An order without progress for this long fails, and is retried later.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The parts of the mirror that preheating needs.
 #[derive(Debug, Clone)]
 pub(crate) struct Preheat {
     pub resolver: Resolver,
@@ -131,7 +130,7 @@ impl Preheat {
             Err(failure) => {
                 let why = with_causes(&failure);
                 tracing::warn!(what = %order.target, why, "preheating failed");
-                let for_good = failure.is_for_good();
+                let for_good = failure.is_permanent();
                 note(
                     OrderProgress::default(),
                     OrderOutcome::Failed { why, for_good },
@@ -251,7 +250,7 @@ mod tests {
     use darner_proto::preheat::Target;
 
     #[test]
-    fn an_order_is_begun_once_and_dropped_when_it_is_not_given_any_more() {
+    fn order_starts_once_and_is_dropped_when_withdrawn() {
         let order = |attempt| Order {
             id: OrderId {
                 job: "a".to_owned(),
@@ -272,7 +271,7 @@ mod tests {
         assert_eq!(
             board.only(&[order(1)]),
             [],
-            "what is done is told until it is heard"
+            "a finished order is reported until the manager withdraws it"
         );
         assert_eq!(board.only(&[order(2)]), [order(2)]);
         board.note(&order(1).id, OrderProgress::default(), OrderOutcome::Done);

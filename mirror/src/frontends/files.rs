@@ -66,7 +66,6 @@ pub struct FileFront {
 pub(crate) struct FileRequest<'a> {
     pub(crate) method: &'a Method,
     pub(crate) url: &'a Url,
-    /// The client's headers.
     pub(crate) headers: &'a HeaderMap,
     /// The digest that the file must have, if the client gives one.
     pub(crate) digest: Option<Digest>,
@@ -110,7 +109,6 @@ impl FileFront {
         }
     }
 
-    /// The client for the hosts of files.
     pub(crate) fn hosts(&self) -> &Files {
         self.tasks.parts().upstreams.files()
     }
@@ -139,7 +137,6 @@ impl FileFront {
         shared.unwrap_or_else(|refusal| self.refused(request, refusal))
     }
 
-    /// Passes the request on to the host.
     pub(crate) async fn forward(
         &self,
         request: &FileRequest<'_>,

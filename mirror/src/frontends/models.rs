@@ -83,7 +83,6 @@ struct KnownRevision {
     is_public: bool,
 }
 
-/// A request with its context.
 struct ModelCall<'a> {
     models: &'a ModelsFront,
     images: &'a Images,
@@ -466,7 +465,7 @@ impl ModelCall<'_> {
         let here = host.filter(|_| self.images.is_plain());
         let here = here.map(|host| format!("http://{host}{PATH}/"));
         if let Some(hub) = self.hub.at_hub("") {
-            answers::lead_here(answer.headers_mut(), &hub, here.as_deref());
+            answers::rewrite_hub_links(answer.headers_mut(), &hub, here.as_deref());
         }
         answer
     }

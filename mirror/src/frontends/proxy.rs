@@ -196,7 +196,6 @@ impl ProxyFront {
             .await)
     }
 
-    /// Handles CONNECT.
     async fn connect(
         self: &Arc<Self>,
         mut request: Request<Incoming>,
@@ -220,7 +219,7 @@ impl ProxyFront {
             let acceptor = interceptor.acceptor(host).await.map_err(|error| {
                 FileRefusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
             })?;
-            self.look_into(acceptor, url, (request, place));
+            self.serve_intercepted(acceptor, url, (request, place));
             return Ok(Response::new(Body::empty()));
         }
         let deadline = Instant::now() + ANSWER_TIMEOUT;
@@ -241,7 +240,7 @@ impl ProxyFront {
     }
 
     /// Answers requests within the connection in place of its host.
-    fn look_into(
+    fn serve_intercepted(
         self: &Arc<Self>,
         acceptor: TlsAcceptor,
         base: Url,

@@ -69,7 +69,6 @@ const NOT_PUBLIC_FOR: Duration = Duration::from_secs(60);
 /// The number of such repositories.
 const NOT_PUBLIC: u64 = 10_000;
 
-/// What the front end needs of the mirror.
 #[derive(Debug)]
 pub struct RegistryParts {
     pub resolver: Resolver,

@@ -21,7 +21,6 @@ const MAX_FREE: usize = 16;
 #[derive(Debug, Clone, Default)]
 pub(super) struct BufferPool(Arc<Mutex<Vec<Vec<u8>>>>);
 
-/// A buffer in use.
 #[derive(Debug)]
 struct PooledBuffer {
     bytes: Vec<u8>,

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_what_is_open_and_what_was_refused() {
+    fn counts_open_and_refused_connections() {
         let metrics = Metrics::default();
         let counted = ListenMetrics::new(&metrics);
         let text = || {

@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_copies_is_found_out() {
+    async fn server_that_copies_bodies_is_detected() {
         let (mut plain, mut client, span, _directory) = connection().await;
         let blank = plain.queue.lock().push(span).unwrap();
         let copied = [b"HTTP/1.1 200 OK\r\n\r\n", &blank[..]].concat();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blanks_out_of_turn_are_refused() {
+    async fn blanks_out_of_order_are_refused() {
         let (mut plain, _client, span, _directory) = connection().await;
         let first = plain.queue.lock().push(span.clone()).unwrap();
         let second = plain.queue.lock().push(span).unwrap();
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn promises_are_bounded() {
+    async fn span_queue_is_bounded() {
         let (plain, _client, span, _directory) = connection().await;
         let mut queue = plain.queue.lock();
         let mut taken = 0;

@@ -232,7 +232,7 @@ async fn requests_sent_at_once_get_their_bytes_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_goes_with_an_answer_is_held_until_its_last_byte_has_left() {
+async fn response_resource_is_held_until_the_last_byte_is_sent() {
     let rig = Rig::start(false).await;
     let nobodys = Arc::strong_count(&rig.until_sent);
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -282,7 +282,7 @@ async fn a_body_that_is_longer_than_promised_ends_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_on_a_plain_port_is_told_so() {
+async fn tls_on_a_plain_port_gets_an_http_error() {
     let rig = Rig::start(false).await;
     let mut stream = rig.connect().await;
     stream

@@ -199,7 +199,7 @@ mod tests {
     const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test(start_paused = true)]
-    async fn a_head_that_trickles_is_cut_after_its_time() {
+    async fn slow_request_head_times_out() {
         let (mut client, server) = tokio::io::duplex(64);
         let mut server = TimedStream::new(server, ConnectionActivity::default(), STALL_TIMEOUT);
         let started = Instant::now();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn between_requests_it_may_be_idle_longer_and_while_answering_for_ever() {
+    async fn idle_timeout_is_longer_and_does_not_apply_while_responding() {
         let (mut client, server) = tokio::io::duplex(64);
         let activity = ConnectionActivity::default();
         let mut server = TimedStream::new(server, activity.clone(), STALL_TIMEOUT);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_an_answer_holds_is_let_go_once_all_has_left() {
+    async fn response_resource_is_released_after_flush() {
         let (mut client, server) = tokio::io::duplex(8);
         let activity = ConnectionActivity::default();
         let mut server = TimedStream::new(
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_nothing_is_cut() {
+    async fn client_that_reads_nothing_times_out() {
         let (_client, server) = tokio::io::duplex(8);
         let mut server = TimedStream::new(server, ConnectionActivity::default(), STALL_TIMEOUT);
         let started = Instant::now();

@@ -105,7 +105,7 @@ pub(super) fn schedulers(directory: &Directory, gossip: Option<&Gossip>) -> Sche
 
 /// Reports this node's counters to the manager, and its problems to the manager and the admin
 /// listener.
-pub(super) fn tell_state(
+pub(super) fn report_state(
     (health, metrics): (&Health, &Metrics),
     store: &Store,
     directory: &Directory,

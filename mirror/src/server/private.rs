@@ -78,7 +78,6 @@ impl PrivateServing {
         self.tasks.clone()
     }
 
-    /// The parts for the registry front end.
     pub(crate) fn for_clients(&self) -> registry::PrivateImages {
         registry::PrivateImages {
             checker: self.checker.clone(),

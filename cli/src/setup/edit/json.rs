@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_stays_byte_for_byte() {
+    fn foreign_settings_stay_byte_for_byte() {
         for (text, wanted) in [
             (
                 "",
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_time_nothing_changes() {
+    fn adding_twice_changes_nothing() {
         for text in ["{}", "{ \"registry-mirrors\": [ \"https://a.example\" ] }"] {
             let once = added(text);
             assert_eq!(added(&once), once);
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_is_told_of_no_mirrors_where_the_text_is_silent() {
+    fn missing_key_becomes_an_empty_mirror_list() {
         for (text, wanted) in [
             (None, Some("{\"registry-mirrors\":[]}\n")),
             (Some(" "), Some("{\"registry-mirrors\":[]}\n")),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_could_not_read_is_refused() {
+    fn invalid_daemon_json_is_refused() {
         for text in [
             "{",
             "[]",

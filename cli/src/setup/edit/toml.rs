@@ -163,7 +163,7 @@ version = 2
     }
 
     #[test]
-    fn a_value_that_was_there_comes_back() {
+    fn previous_value_is_restored() {
         let header = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n";
         for line in [
             "config_path = \"\"",
@@ -177,7 +177,7 @@ version = 2
     }
 
     #[test]
-    fn what_earlier_versions_wrote_is_removed() {
+    fn key_written_by_earlier_versions_is_removed() {
         let text = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n  \
             config_path = \"/etc/containerd/certs.d\"\n  a = 1\n[other]\nconfig_path = \"/etc/containerd/certs.d\"\n";
         let left = unset(text).unwrap();

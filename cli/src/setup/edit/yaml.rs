@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_programs_write_is_kept_as_it_is() {
+    fn generated_yaml_keeps_its_format() {
         let quoted = "\"configs\":\n  \"a.example\":\n    \"auth\":\n      \"username\": \"u\"\n\
             \"mirrors\":\n  \"docker.io\":\n    \"endpoint\":\n    - \"https://a.example\"\n";
         let one_line =
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_edited_safely_is_refused() {
+    fn yaml_that_is_unsafe_to_edit_is_refused() {
         for text in [
             "mirrors:\n  \"*\":\n    endpoint: [a]\n",
             "mirrors:\n  \"*\":\n    rewrite: {a: b}\n",

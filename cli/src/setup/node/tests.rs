@@ -43,7 +43,7 @@ fn containerd_is_pointed_at_the_mirror_and_a_second_run_changes_nothing() {
 }
 
 #[test]
-fn what_somebody_else_wrote_is_left_as_it_is() {
+fn foreign_host_file_is_not_changed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("_default/hosts.toml");
     fs::create_dir(dir.path().join("_default")).unwrap();
@@ -154,7 +154,7 @@ fn an_owner_is_two_numbers() {
 }
 
 #[test]
-fn files_of_others_get_the_mirror_first_and_lose_it_again() {
+fn adopt_adds_the_mirror_first_and_remove_reverts_it() {
     let dir = tempfile::tempdir().unwrap();
     let theirs = "server = \"https://ghcr.io\"\r\n[host.\"https://proxy.example\"]\r\n";
     let path = |name: &str| dir.path().join(name).join(FILE);

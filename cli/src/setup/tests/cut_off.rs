@@ -64,7 +64,7 @@ fn walk(sandbox: &Sandbox, plan: impl Fn(&HostEditor) -> FilePlan) -> usize {
 }
 
 #[tokio::test]
-async fn a_run_cut_off_at_any_step_is_taken_back_by_the_next() {
+async fn run_killed_at_any_step_is_rolled_back_by_the_next() {
     let mut steps = 0;
     for (name, files) in fixtures::HOSTS {
         let options = options(&[]);
@@ -88,7 +88,7 @@ async fn a_run_cut_off_at_any_step_is_taken_back_by_the_next() {
 }
 
 #[test]
-fn a_change_of_what_was_set_up_is_taken_back_too() {
+fn killed_update_is_rolled_back() {
     let sandbox = Sandbox::new(fixtures::EVERYTHING);
     let before = sandbox.snapshot();
     walk(&sandbox, setting_up(&options(&["docker.io", "ghcr.io"])));
@@ -100,7 +100,7 @@ fn a_change_of_what_was_set_up_is_taken_back_too() {
 }
 
 #[test]
-fn taking_back_can_be_cut_off_as_well() {
+fn rollback_can_be_killed_too() {
     // Few files, since the test kills every step in combination with every other.
     let options = options(&["docker.io"]);
     let setting_up = setting_up(&options);
@@ -122,7 +122,7 @@ fn taking_back_can_be_cut_off_as_well() {
 }
 
 #[test]
-fn a_file_that_somebody_else_changes_in_between_is_left() {
+fn file_changed_by_another_program_is_not_rolled_back() {
     let sandbox = Sandbox::new(fixtures::EVERYTHING);
     let options = options(&[]);
     let setting_up = setting_up(&options);
@@ -151,6 +151,6 @@ fn a_file_that_somebody_else_changes_in_between_is_left() {
     assert_eq!(sandbox.read(&format!("{path}.darner-before")), before);
     assert!(
         !sandbox.path("/etc/containerd/certs.d").exists(),
-        "the rest is taken back"
+        "the rest is rolled back"
     );
 }

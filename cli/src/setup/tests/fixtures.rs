@@ -122,7 +122,7 @@ pub(super) const HOSTS: &[(&str, Files)] = &[
         )],
     ),
     (
-        "containerd, a drop-in counts",
+        "containerd, a drop-in applies",
         &[
             (
                 CONFIG,

@@ -65,7 +65,7 @@ async fn comes_back(path: &str, text: &str) {
 }
 
 #[tokio::test]
-async fn every_form_comes_back_and_is_kept_in_between() {
+async fn every_file_format_is_kept_and_restored() {
     for (path, original) in EVERYTHING {
         for (name, text) in forms(original) {
             // Printed if the test fails.
@@ -97,7 +97,7 @@ async fn a_link_stays_and_the_file_that_it_leads_to_is_edited() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_file_is_said_with_its_place() {
+async fn syntax_errors_are_reported_with_their_position() {
     for (path, text, said) in [
         (
             "/etc/containerd/config.toml",

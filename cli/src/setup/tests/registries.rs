@@ -32,7 +32,7 @@ fn unasked(sandbox: &Sandbox, options: &SetupOptions, names: &[&str]) -> Vec<Str
 }
 
 #[tokio::test]
-async fn files_of_others_are_adopted_beside_the_one_for_every_registry() {
+async fn foreign_host_files_are_adopted_beside_the_default_one() {
     let sandbox = Sandbox::new(CACHED);
     let before = sandbox.snapshot();
     let plain = options(&[]);
@@ -66,7 +66,7 @@ async fn files_of_others_are_adopted_beside_the_one_for_every_registry() {
 }
 
 #[tokio::test]
-async fn a_registry_that_is_named_comes_to_all_others() {
+async fn named_registry_is_added_to_the_defaults() {
     let sandbox = Sandbox::new(EVERYTHING);
     let named = SetupOptions {
         only: false,

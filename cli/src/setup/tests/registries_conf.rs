@@ -268,7 +268,7 @@ fn outcome(sandbox: &Sandbox, registry: &str) -> Option<Outcome> {
 }
 
 #[tokio::test]
-async fn what_a_host_says_of_a_registry_stays_in_force() {
+async fn existing_registry_settings_stay_in_force() {
     for (files, registry, expected) in SAMPLES {
         let sandbox = Sandbox::new(files);
         sandbox.write("/usr/bin/podman", "");
@@ -303,7 +303,7 @@ async fn programs_that_read_none_of_the_files_of_the_system_are_named() {
 }
 
 #[tokio::test]
-async fn the_next_run_takes_back_a_table_that_overrules_the_host() {
+async fn next_run_removes_a_table_that_overrides_host_settings() {
     let sandbox = Sandbox::new(&[("/usr/bin/podman", ""), (MAIN, "")]);
     sandbox.set_up(&options(&[])).await.unwrap();
     assert!(outdated(&sandbox).is_empty());

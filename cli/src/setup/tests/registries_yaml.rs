@@ -55,7 +55,7 @@ fn directories(text: &str) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn every_registry_goes_through_the_mirror_or_to_the_endpoints_of_others() {
+async fn every_registry_uses_the_mirror_or_its_existing_endpoints() {
     for (text, expected) in SAMPLES {
         let sandbox = Sandbox::new(&[("/usr/local/bin/k3s", ""), (FILE, text)]);
         let before = sandbox.snapshot();
@@ -93,7 +93,7 @@ async fn registries_with_settings_are_named_and_the_others_are_not() {
 }
 
 #[tokio::test]
-async fn a_host_that_would_lose_something_is_left_alone() {
+async fn host_with_incompatible_settings_is_not_changed() {
     for (path, text, why) in [
         (
             "/etc/rancher/k3s/config.yaml",

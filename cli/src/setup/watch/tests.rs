@@ -22,7 +22,7 @@ fn host(files: &[(&str, &str)]) -> (TempDir, HostRoot) {
 }
 
 #[test]
-fn a_node_that_misses_its_mirror_says_why_and_what_to_do() {
+fn node_that_bypasses_its_mirror_reports_cause_and_advice() {
     let own = "etc/containerd/certs.d/ghcr.io/hosts.toml";
     let k3s = "etc/rancher/k3s/registries.yaml";
     let containerd = "containerd://2.1.4";
@@ -121,7 +121,7 @@ async fn registries_of_images_that_the_mirror_does_not_know_are_named() {
 }
 
 #[tokio::test]
-async fn files_of_setup_are_written_again_until_they_are_taken_back() {
+async fn setup_files_are_restored_until_teardown() {
     use crate::setup::runtimes::{Runtime, SetupOptions};
     use crate::setup::session::SetupRun;
     let (root, host) = host(&[(CONFIG, WITH_HOSTS)]);

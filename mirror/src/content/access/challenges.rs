@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_so_many_are_remembered() {
+    fn remembered_challenges_are_bounded() {
         let challenges = Challenges::default();
         let basic = HeaderValue::from_static("Basic realm=\"r\"");
         for number in 0..=MAX_REGISTRIES {

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_counts_longest_is_held_until_it_is_refused() {
+    async fn longest_lived_credential_is_kept_until_refused() {
         let credentials = CredentialCache::default();
         let [long, short] = ["Bearer long", "Bearer short"].map(HeaderValue::from_static);
         credentials.put(&source("b"), &long, Duration::from_secs(60));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_credential_is_held_for_as_long_as_it_is_read_with() {
+    async fn credential_is_kept_while_in_use() {
         let credentials = CredentialCache::default();
         // The credential has expired by this machine's clock, but upstream has just accepted it.
         credentials.put(&source("b"), &HeaderValue::from_static("a"), Duration::ZERO);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_more_than_a_bound_is_held() {
+    async fn cached_credentials_are_bounded() {
         let credentials = CredentialCache::default();
         let shown = HeaderValue::from_static("Bearer a");
         for number in 0..MAX_HELD as u64 + 5 {

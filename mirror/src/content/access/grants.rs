@@ -2,12 +2,12 @@
 //! step; if that is to ask upstream with the client's credentials, `proved` returns the next.
 //!
 //! - A client gets content only if it sends credentials that upstream accepted for the same
-//!   repository at most [`GRANT_FOR`] ago.
+//!   repository at most [`GRANT_LIFETIME`] ago.
 //! - Upstream is asked for each request by tag. For digests it is asked only if the content is not
 //!   linked to the repository yet, or the client has no valid grant.
 //! - A refusal revokes the grant immediately. A 404 does so only if the content existed before:
 //!   clients request signatures and tags that do not exist, and may still read everything else.
-//! - While upstream is unreachable, a grant is extended to [`STRETCH_FOR`] after it was given, for
+//! - While upstream is unreachable, a grant is extended to [`OUTAGE_GRANT_LIFETIME`] after it was given, for
 //!   content that is known already. Clients without a grant fall back to the registry. If upstream
 //!   was unreachable a moment ago, `without_upstream` replaces `begin`.
 
@@ -16,9 +16,9 @@ use std::fmt;
 use std::time::Duration;
 
 /// The lifetime of a grant.
-pub const GRANT_FOR: Duration = Duration::from_secs(5 * 60);
+pub const GRANT_LIFETIME: Duration = Duration::from_secs(5 * 60);
 /// The extended lifetime while upstream is unreachable.
-pub const STRETCH_FOR: Duration = Duration::from_secs(60 * 60);
+pub const OUTAGE_GRANT_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// The oldest grants above this number are dropped. A grant takes about a hundred bytes.
 const MAX_GRANTS: usize = 100_000;
 
@@ -35,7 +35,7 @@ impl fmt::Debug for GrantKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum GrantCaller {
     /// A client without credentials.
-    Nobody,
+    Anonymous,
     /// A client that sent a password over a connection on which passwords are not allowed.
     Exposed,
     Shown(GrantKey),
@@ -111,7 +111,7 @@ impl Grants {
     /// The first step for a request.
     pub fn begin(&self, now: Duration, ask: &AccessAttempt) -> AccessStep {
         match (ask.caller, ask.target) {
-            (GrantCaller::Nobody, _) => AccessStep::Relay,
+            (GrantCaller::Anonymous, _) => AccessStep::Relay,
             (GrantCaller::Exposed, _) => AccessStep::StepAside,
             (GrantCaller::Shown(key), Target::Linked) if self.is_live(&key, now) => {
                 AccessStep::Serve { stale: false }
@@ -129,12 +129,12 @@ impl Grants {
     ) -> AccessStep {
         let key = match ask.caller {
             GrantCaller::Shown(key) => key,
-            GrantCaller::Nobody => return AccessStep::Relay,
+            GrantCaller::Anonymous => return AccessStep::Relay,
             GrantCaller::Exposed => return AccessStep::StepAside,
         };
         match proof {
             UpstreamVerdict::Granted { life } => {
-                self.give(key, now, life.min(GRANT_FOR));
+                self.give(key, now, life.min(GRANT_LIFETIME));
                 AccessStep::Serve { stale: false }
             }
             UpstreamVerdict::Absent if !ask.target.is_known() => AccessStep::Relay,
@@ -163,7 +163,7 @@ impl Grants {
     /// Whether the grant is extended for this target while upstream is unreachable.
     fn goes_on(&self, key: &GrantKey, now: Duration, target: Target) -> bool {
         let grant = self.live.get(key);
-        target.is_known() && grant.is_some_and(|grant| now < grant.given + STRETCH_FOR)
+        target.is_known() && grant.is_some_and(|grant| now < grant.given + OUTAGE_GRANT_LIFETIME)
     }
 
     /// The remaining lifetime of a grant.
@@ -201,7 +201,7 @@ impl Grants {
                 .live
                 .get(&key)
                 .is_some_and(|grant| grant.given == given);
-            let over = given + STRETCH_FOR <= now;
+            let over = given + OUTAGE_GRANT_LIFETIME <= now;
             let crowded = self.live.len() > MAX_GRANTS || self.order.len() > 2 * MAX_GRANTS;
             if is_it && !over && !crowded {
                 break;

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_word_of_a_registry_opens_nothing_that_came_from_another() {
+    async fn claim_of_a_registry_gives_no_access_to_content_from_another() {
         let (links, _directory) = links();
         let (digest, link, bytes) = content();
         let (alices, same, hostile) = (
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn registries_that_have_sent_it_share_it_from_then_on() {
+    async fn registries_that_sent_the_content_share_it() {
         let (links, _directory) = links();
         let (digest, link, bytes) = content();
         let (old, new) = (source("old.test", "app"), source("new.test", "app"));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_download_has_left_is_not_for_another_registry() {
+    async fn leftovers_of_a_download_are_not_shared_with_another_registry() {
         let (links, _directory) = links();
         let (digest, mut link, _) = content();
         link.size = 3 << 20;

@@ -36,7 +36,6 @@ pub const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, \
      */*";
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
-/// A request for private content.
 #[derive(Debug)]
 pub struct AccessRequest<'a> {
     pub source: &'a Source,

@@ -82,7 +82,6 @@ impl SharedLayers {
     }
 }
 
-/// Processes the queue.
 pub(super) struct SharedLayersTask(mpsc::Receiver<PulledManifest>);
 
 impl SharedLayersTask {

@@ -41,7 +41,6 @@ pub enum TicketError {
 }
 
 impl Tickets {
-    /// Creates a new key.
     pub fn new() -> Result<Self, NoRandom> {
         let mut key = [0; 32];
         SystemRandom::new().fill(&mut key).map_err(|_| NoRandom)?;
@@ -154,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_is_good_for_its_node_its_content_and_its_issuer() {
+    fn ticket_is_bound_to_node_content_and_issuer() {
         let (mine, others) = (Tickets::new().unwrap(), Tickets::new().unwrap());
         let (a, b) = (node("a"), node("b"));
         let (one, two) = (Digest::sha256(b"1"), Digest::sha256(b"2"));
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_ends() {
+    fn ticket_expires() {
         let tickets = Tickets::new().unwrap();
         let (a, digest) = (node("a"), Digest::sha256(b"1"));
         let over = tickets.issue_until(&a, &digest, &source(), now());
@@ -187,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_change_of_a_ticket_is_honoured(place in 0usize..400, bit in 0u8..8, more in 0usize..3) {
+        fn modified_ticket_is_refused(place in 0usize..400, bit in 0u8..8, more in 0usize..3) {
             let tickets = Tickets::new().unwrap();
             let (a, digest) = (node("a"), Digest::sha256(b"1"));
             let ticket = tickets.issue(&a, &digest, &source(), TICKET_FOR);

@@ -19,8 +19,8 @@ const LIST: &str = "runtime-images";
 const MAX_ENTRIES: usize = 100_000;
 /// Between requests, since all nodes of a new cluster start at the same time.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The first and the longest delay before a retry of the requests without a response.
-const AGAIN_AFTER: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+/// The minimum and maximum backoff for requests that got no response.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 
 #[derive(Debug)]
 pub(crate) struct RuntimeImages {
@@ -52,7 +52,7 @@ impl RuntimeImages {
             return;
         };
         let mut pending: Vec<_> = list.lines().filter_map(entry).take(MAX_ENTRIES).collect();
-        let mut pause = AGAIN_AFTER.0;
+        let mut pause = RETRY_BACKOFF.0;
         loop {
             let mut unanswered = Vec::new();
             for (digest, source) in pending {
@@ -70,7 +70,7 @@ impl RuntimeImages {
             }
             pending = unanswered;
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(AGAIN_AFTER.1);
+            pause = (pause * 2).min(RETRY_BACKOFF.1);
         }
     }
 }
@@ -85,7 +85,7 @@ fn entry(line: &str) -> Option<(Digest, Source)> {
     Some((digest.parse().ok()?, source))
 }
 
-/// The runtime's file, if it may be a manifest.
+/// Reads the runtime's file if it could be a manifest.
 async fn manifest(folder: &Path, digest: Digest) -> Option<Bytes> {
     let path = folder.join(digest.hex());
     let read = tokio::task::spawn_blocking(move || {
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_read_and_nonsense_is_passed_over() {
+    fn invalid_entries_are_skipped() {
         let digest = Digest::sha256(b"");
         let (found, source) = entry(&format!("{digest} r.example:5000/team/app")).unwrap();
         assert_eq!(

@@ -18,7 +18,7 @@ use super::{StoreInner, now_ms};
 
 /// Time limit for hashing the pieces of an interrupted download, since a client waits. The
 /// remaining pieces are downloaded again.
-const RESTORE_FOR: Duration = Duration::from_secs(3);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A file that is not in the index is verified immediately if it has at most this many bytes, which
 /// takes a second or two even on a slow disk. Larger ones are downloaded again.
 const VERIFY_AT_ONCE: u64 = 256 << 20;
@@ -191,7 +191,7 @@ fn open(
     let (path, journal_path) = (store.layout.partial(digest), store.layout.journal(digest));
     let file = disk::create(&path).map_err(|error| StoreError::io("make", &path, error))?;
     disk::allocate(&file, size).map_err(|error| StoreError::io("allocate", &path, error))?;
-    let journal = can_go_on(size).then(|| {
+    let journal = is_resumable(size).then(|| {
         let journal = disk::create(&journal_path);
         journal.and_then(|file| PieceJournal::begin(file, digest, size))
     });
@@ -208,7 +208,7 @@ fn open(
 }
 
 /// Whether an interrupted download of this size can be continued.
-fn can_go_on(size: u64) -> bool {
+fn is_resumable(size: u64) -> bool {
     size > MIN_JOURNALED
 }
 
@@ -220,7 +220,7 @@ fn take_up(
     digest: &Digest,
     size: u64,
 ) -> std::io::Result<Option<(DownloadFiles, Noted)>> {
-    if !can_go_on(size) {
+    if !is_resumable(size) {
         return Ok(None);
     }
     let file = disk::open_writable(&store.layout.partial(digest))?;
@@ -235,7 +235,7 @@ fn take_up(
     let geometry = Geometry::of(size);
     let runs = &noted.runs;
     let is_good = |index: u32, number: u32| {
-        if begun.elapsed() > RESTORE_FOR {
+        if begun.elapsed() > RESTORE_TIMEOUT {
             return false;
         }
         let run = usize::try_from(number)

@@ -15,7 +15,7 @@ use super::{StoreInner, blocking, disk};
 /// A limit on parallel checks, so that reports do not slow the disk down.
 const AT_ONCE: usize = 2;
 /// Content that was found intact is not checked again for this long.
-const NOT_AGAIN_WITHIN: Duration = Duration::from_secs(10 * 60);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The number of recent checks that are remembered; further reports are ignored.
 const REMEMBERED: usize = 1024;
 
@@ -39,11 +39,11 @@ impl Checks {
     fn begin(&self, digest: &Digest) -> bool {
         let mut recent = self.recent.lock();
         if recent.len() >= REMEMBERED {
-            recent.retain(|_, begun| begun.elapsed() < NOT_AGAIN_WITHIN);
+            recent.retain(|_, begun| begun.elapsed() < RECHECK_INTERVAL);
         }
         let is_due = recent
             .get(digest)
-            .is_none_or(|begun| begun.elapsed() >= NOT_AGAIN_WITHIN);
+            .is_none_or(|begun| begun.elapsed() >= RECHECK_INTERVAL);
         let runs = is_due && recent.len() < REMEMBERED;
         if runs {
             recent.insert(*digest, Instant::now());

@@ -41,7 +41,7 @@ pub(super) fn open_direct(path: &Path) -> io::Result<File> {
 }
 
 /// Uses the page cache from now on.
-pub(super) fn read_through_memory(file: &File) -> io::Result<()> {
+pub(super) fn disable_direct_io(file: &File) -> io::Result<()> {
     let flags = rustix::fs::fcntl_getfl(file)?;
     Ok(rustix::fs::fcntl_setfl(file, flags - OFlags::DIRECT)?)
 }

@@ -299,7 +299,7 @@ mod tests {
         }
 
         #[test]
-        fn other_versions_and_cut_values_count_as_absent(runs in runs(), at in any::<prop::sample::Index>()) {
+        fn other_versions_and_truncated_values_count_as_absent(runs in runs(), at in any::<prop::sample::Index>()) {
             let mut value = encode_runs(&runs);
             let cut = at.index(value.len());
             prop_assert_eq!(decode_runs(&value[..cut], 120), None);
@@ -308,7 +308,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_taken_calmly(value in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(value in prop::collection::vec(any::<u8>(), 0..200)) {
             let mut value = value;
             if let Some(version) = value.first_mut() {
                 *version = VERSION;

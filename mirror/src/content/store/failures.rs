@@ -69,7 +69,7 @@ impl StoreInner {
     }
 
     /// Logs once that nothing can be stored.
-    pub(super) fn tell_trouble(&self) {
+    pub(super) fn log_trouble(&self) {
         let trouble = self.trouble();
         let logged = self
             .failures

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_only_so_much_room() {
+    fn hot_piece_memory_is_bounded() {
         let room = HotRoom::default();
         let most = usize::try_from(MAX_HOT).unwrap();
         let all = room.take(most);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_the_processor_alone_is_kept_without_room() {
+    fn next_piece_to_hash_is_kept_without_a_permit() {
         let (room, mut hot) = (HotRoom::default(), HotPieces::default());
         let keep = |hot: &mut HotPieces, index, early| {
             let piece = Bytes::from_static(b"a piece");

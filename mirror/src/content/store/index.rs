@@ -75,7 +75,6 @@ impl IndexTable {
     }
 }
 
-/// The new value of a key, or its removal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Change {
     pub(super) table: IndexTable,

@@ -35,9 +35,8 @@ const EVENTS: usize = 4096;
 const MAX_ROUNDS: u32 = 8;
 /// The number of corrupt files that are kept for diagnosis.
 const MAX_QUARANTINED: usize = 8;
-/// They may take one part in this many of the capacity.
+/// Quarantined files may take at most 1/N of the capacity.
 const QUARANTINE_SHARE: u64 = 20;
-/// The state that all handles of a store share.
 pub(super) struct StoreInner {
     // Fields are dropped in this order: the index writes its queue before the lock is released.
     pub(super) index: StoreIndex,
@@ -133,7 +132,7 @@ impl StoreInner {
     }
 
     /// Failure is harmless: content that the index does not know is verified after a restart.
-    pub(super) fn submit_or_lag(&self, changes: Vec<Change>) {
+    pub(super) fn submit_best_effort(&self, changes: Vec<Change>) {
         if let Err(error) = self.submit(changes) {
             tracing::debug!(%error, "the index could not be updated");
         }
@@ -148,13 +147,13 @@ impl StoreInner {
             None => self.open_blob(digest, record.size)?,
         };
         if let BlobFile::Own(_) = file {
-            self.submit_or_lag(vec![blob_change(digest, record)]);
+            self.submit_best_effort(vec![blob_change(digest, record)]);
         }
         let store = Arc::downgrade(self);
         Some(Content::new(*digest, record.size, opened, store))
     }
 
-    /// The file of a blob that is held. Looking at it is no use of it.
+    /// The file of a stored blob. Opening it here does not count as a use.
     pub(super) fn blob_file(&self, digest: &Digest) -> io::Result<Arc<File>> {
         match self.ledger.lock().runtime_blob(digest) {
             Some(blob) => Ok(blob.file),
@@ -228,7 +227,7 @@ impl StoreInner {
         drop(ledger);
         let mut changes = Vec::new();
         recover::forget(digest, &mut changes);
-        self.submit_or_lag(changes);
+        self.submit_best_effort(changes);
         self.prune_quarantine(most);
     }
 
@@ -256,7 +255,7 @@ impl StoreInner {
         self.reserve_room(size, MAX_ROUNDS)
     }
 
-    /// The same where nothing is evicted for the disk's sake, on which others may have written.
+    /// Like `make_room`, but evicts only to stay within the capacity, and not for disk space that other programs took.
     pub(super) fn make_room_within_capacity(&self, size: u64) -> Result<(), StoreError> {
         self.reserve_room(size, 0)
     }
@@ -318,14 +317,14 @@ impl StoreInner {
                         .paths
                         .extend(self.layout.set_aside(&self.layout.blob(&digest)));
                 }
-                Victim::Partial(digest, _) => self.set_partial_aside(&digest, &mut aside),
+                Victim::Partial(digest, _) => self.retire_partial(&digest, &mut aside),
             }
         }
         self.metrics.totals(ledger.totals());
         aside
     }
 
-    fn set_partial_aside(&self, digest: &Digest, aside: &mut Aside) {
+    fn retire_partial(&self, digest: &Digest, aside: &mut Aside) {
         for path in [self.layout.partial(digest), self.layout.journal(digest)] {
             aside.paths.extend(self.layout.set_aside(&path));
         }
@@ -339,7 +338,7 @@ impl StoreInner {
     /// Removes renamed files and their entries in the index.
     pub(super) fn remove_files(&self, changes: Vec<Change>, paths: Vec<PathBuf>) {
         if !changes.is_empty() {
-            self.submit_or_lag(changes);
+            self.submit_best_effort(changes);
         }
         for path in paths {
             layout::remove(&path);
@@ -348,7 +347,7 @@ impl StoreInner {
 
     /// Keeps the reserve on the disk free, and removes abandoned downloads.
     pub(super) fn tidy(&self) {
-        self.tell_trouble();
+        self.log_trouble();
         let Ok(space) = self.space() else { return };
         let ended = self.ended_terms();
         let mut ledger = self.ledger.lock();
@@ -409,7 +408,7 @@ impl StoreInner {
             let _ = self.events.send(StoreEvent::Held(*digest));
             drop(ledger);
             tracing::debug!(%digest, size, "verified a file that was not in the index");
-            self.submit_or_lag(vec![blob_change(digest, record)]);
+            self.submit_best_effort(vec![blob_change(digest, record)]);
         } else {
             self.move_to_quarantine(digest);
             self.metrics.totals(ledger.totals());
@@ -437,12 +436,11 @@ impl StoreInner {
         self.partials_changed.notify_all();
     }
 
-    /// Removes a download in progress.
     pub(super) fn drop_partial(&self, digest: &Digest) {
         let mut aside = Aside::default();
         let mut ledger = self.ledger.lock();
         ledger.end(digest, false);
-        self.set_partial_aside(digest, &mut aside);
+        self.retire_partial(digest, &mut aside);
         self.metrics.totals(ledger.totals());
         drop(ledger);
         self.partials_changed.notify_all();
@@ -450,7 +448,7 @@ impl StoreInner {
     }
 
     /// Releases a download, and keeps its file for later.
-    pub(super) fn rest_partial(&self, digest: &Digest) {
+    pub(super) fn release_partial(&self, digest: &Digest) {
         self.ledger.lock().rest(digest, now_ms());
         self.partials_changed.notify_all();
     }
@@ -472,7 +470,7 @@ impl StoreInner {
 impl Drop for StoreInner {
     fn drop(&mut self) {
         let changes = self.records.lock().unsaved_uses();
-        self.submit_or_lag(changes);
+        self.submit_best_effort(changes);
     }
 }
 
@@ -482,7 +480,6 @@ impl std::fmt::Debug for StoreInner {
     }
 }
 
-/// A blob's entry for the index.
 pub(super) fn blob_change(digest: &Digest, record: BlobRecord) -> Change {
     Change::set(IndexTable::Blobs, digest.to_wire(), record.encode())
 }

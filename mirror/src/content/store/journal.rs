@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_about_many_pieces_is_written_once() {
+    fn signed_run_of_many_pieces_is_written_once() {
         let long = run(0, 40, 1);
         let notes: Vec<_> = (0..40).map(|index| (index, long.clone())).collect();
         let (bytes, digest) = written(&notes);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn another_content_or_version_is_worth_nothing() {
+    fn journal_of_another_content_or_version_is_ignored() {
         let (mut bytes, digest) = written(&[(3, run(3, 1, 1))]);
         assert_eq!(parse(&bytes, &digest, SIZE + 1), None);
         assert_eq!(parse(&bytes, &Digest::sha256(b"other"), SIZE), None);
@@ -257,7 +257,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_torn_tail_costs_only_itself(
+        fn torn_tail_loses_only_the_last_record(
             notes in prop::collection::vec((0u32..40, any::<u8>()), 1..30),
             cut in any::<prop::sample::Index>(),
             garbage in prop::collection::vec(any::<u8>(), 0..40),

@@ -34,7 +34,7 @@ pub(super) struct Totals {
 #[derive(Debug)]
 struct LedgerBlob {
     size: u64,
-    /// 0 before the first.
+    /// 0 before the first use.
     last_use: u64,
     file: BlobFile,
 }
@@ -44,7 +44,7 @@ struct LedgerBlob {
 pub(super) enum BlobFile {
     /// In the store; the file while it is open.
     Own(Weak<File>),
-    /// In the content folder of the container runtime. It stays open, since the runtime may remove it at any time.
+    /// In the container runtime's content directory. The file stays open, since the runtime may remove it at any time.
     OfRuntime(Arc<File>),
 }
 
@@ -73,7 +73,7 @@ impl LedgerBlob {
 pub(super) struct RuntimeBlob {
     pub(super) file: Arc<File>,
     pub(super) size: u64,
-    /// It was read here.
+    /// Whether the mirror has read it.
     pub(super) is_used: bool,
 }
 
@@ -97,7 +97,6 @@ pub(super) enum DownloadPhase {
     Live(Weak<partial::PartialShared>),
 }
 
-/// What was selected for eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Victim {
     Blob(Digest, u64),
@@ -115,7 +114,6 @@ impl Victim {
     }
 }
 
-/// The result of a reservation.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Room {
     Granted,
@@ -362,7 +360,6 @@ impl Ledger {
         self.partials.values().any(busy)
     }
 
-    /// The downloads in use.
     pub(super) fn live(&self) -> Vec<Weak<partial::PartialShared>> {
         let live = |unfinished: &Unfinished| match &unfinished.phase {
             DownloadPhase::Live(shared) => Some(shared.clone()),
@@ -537,7 +534,7 @@ impl Ledger {
             self.settle(&digest, false);
             return Some(Victim::Unverified(digest, size));
         }
-        let digest = self.longest_unused()?;
+        let digest = self.least_recently_used()?;
         let size = self.remove(&digest)?;
         Some(Victim::Blob(digest, size))
     }

@@ -268,7 +268,7 @@ impl Drop for PartialShared {
     fn drop(&mut self) {
         let stage = self.state().stage;
         if matches!(stage, PartialStage::Open | PartialStage::Verified) {
-            self.store.rest_partial(&self.digest);
+            self.store.release_partial(&self.digest);
         }
     }
 }

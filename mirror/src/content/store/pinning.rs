@@ -36,7 +36,7 @@ impl StoreInner {
         let changes: Vec<Change> = terms.collect();
         drop(ledger);
         if !changes.is_empty() {
-            self.submit_or_lag(changes);
+            self.submit_best_effort(changes);
         }
         let records = self.records.lock();
         let alone = |digest: &Digest| records.links_to(digest).is_empty();

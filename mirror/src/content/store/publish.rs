@@ -66,11 +66,11 @@ impl StoreInner {
         let last_use = last_use.map_err(|error| self.write_failed(error, size))?;
         let directory = self.layout.blobs(digest);
         if let Err(error) = disk::sync_directory(&directory) {
-            self.unname(digest);
+            self.remove_unless_blob(digest);
             return Err(failed("sync", &directory, error));
         }
         let record = BlobRecord { size, last_use };
-        self.tell_index(digest, record);
+        self.update_index(digest, record);
         let mut ledger = self.ledger.lock();
         ledger.hold(*digest, record, Arc::downgrade(file));
         let stale = ledger.drop_idle(digest);
@@ -83,7 +83,7 @@ impl StoreInner {
 
     /// Failure is not an error: without an entry in the index, the content is hashed after a
     /// restart.
-    fn tell_index(&self, digest: &Digest, record: BlobRecord) {
+    fn update_index(&self, digest: &Digest, record: BlobRecord) {
         let changes = vec![blob_change(digest, record)];
         // Files without a digest cannot be verified by hashing.
         let told = if record.size <= SMALL && digest.is_of_content() {
@@ -98,7 +98,7 @@ impl StoreInner {
     }
 
     /// Removes the file, unless it is in use as a blob already.
-    fn unname(&self, digest: &Digest) {
+    fn remove_unless_blob(&self, digest: &Digest) {
         let ledger = self.ledger.lock();
         if ledger.size_of(digest).is_none() {
             layout::remove(&self.layout.blob(digest));

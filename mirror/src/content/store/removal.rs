@@ -10,7 +10,6 @@ use super::index::IndexTable;
 use super::records::{StoreRecords, link_key, tag_key};
 use super::{Store, StoreError, StoreEvent, recover};
 
-/// Records to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Forgotten {
     pub tags: Vec<(Source, Tag)>,

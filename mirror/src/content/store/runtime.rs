@@ -1,6 +1,5 @@
-//! Content of which the container runtime of this node has a file too: that file is read, and the store keeps no
-//! copy. When the runtime removes it, the store copies the file that is still open, if it was read here and there is
-//! room.
+//! Serves content from the container runtime's file if the runtime has it too; the store then keeps no copy. When the
+//! runtime removes the file, the store copies it from the open descriptor, if the mirror has read it and there is room.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -71,7 +70,7 @@ impl Store {
         drop(ledger);
         let mut changes = Vec::new();
         recover::forget(digest, &mut changes);
-        inner.submit_or_lag(changes);
+        inner.submit_best_effort(changes);
     }
 
     /// Whether the content is read from a file of the runtime.
@@ -108,7 +107,7 @@ impl StoreInner {
     }
 }
 
-/// A copy that has the digest; `None` if `file` has another. On XFS and btrfs both files share their blocks.
+/// Copies `file` to `path`; `None` if the digest does not match. On XFS and btrfs both files share their blocks.
 fn copy(file: &File, size: u64, digest: &Digest, path: &Path) -> io::Result<Option<File>> {
     let copy = disk::create(path)?;
     let has_blocks = rustix::fs::ioctl_ficlone(&copy, file).is_ok();

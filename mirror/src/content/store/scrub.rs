@@ -24,7 +24,7 @@ use super::{StoreInner, disk, now_ms};
 /// The number of contents between two searches of the ledger.
 const BATCH: usize = 256;
 /// The interval at which the thread checks whether downloads have ended.
-const BUSY_LOOK: Duration = Duration::from_millis(500);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The alignment for direct reads: position, length and buffer address.
 const ALIGNMENT: usize = 4096;
 /// The key of the progress in the index.
@@ -55,7 +55,7 @@ impl ScrubSchedule {
     }
 
     /// The pause after this much work.
-    fn rest_after(&self, work: Duration) -> Duration {
+    fn pause_after(&self, work: Duration) -> Duration {
         let share = self.share.clamp(1, 100);
         work * (100 - share) / share
     }
@@ -171,7 +171,7 @@ impl Scrub {
             }
             at += length as u64;
             self.store()?.metrics.scrubbed(length as u64);
-            self.pause(self.schedule.rest_after(begun.elapsed()))?;
+            self.pause(self.schedule.pause_after(begun.elapsed()))?;
         }
         // Without a known digest, only read errors can be found.
         let expected = self.store()?.content_digest(digest);
@@ -211,7 +211,7 @@ impl Scrub {
     /// Waits while there are downloads, unless the pass is late.
     fn give_way(&self, pass: &ScrubPass) -> Result<(), Stopped> {
         while !self.schedule.is_late(pass, now_ms()) && self.store()?.ledger.lock().is_busy() {
-            self.pause(BUSY_LOOK)?;
+            self.pause(BUSY_POLL_INTERVAL)?;
         }
         Ok(())
     }
@@ -286,7 +286,7 @@ impl ScrubFile {
         match self.fill(at, length, chunk) {
             Err(error) if self.direct && is_invalid(&error) => {
                 // For example, because the file system's blocks are larger than pages.
-                disk::read_through_memory(&self.file)?;
+                disk::disable_direct_io(&self.file)?;
                 self.direct = false;
                 self.fill(at, length, chunk)?;
             }
@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(until(&pass(now, true)), HOUR);
         assert_eq!(until(&pass(now - 3_000_000, true)), HOUR / 6);
         assert_eq!(until(&pass(now - 4_000_000, true)), Duration::ZERO);
-        assert_eq!(until(&pass(now, false)), Duration::ZERO, "it goes on");
+        assert_eq!(until(&pass(now, false)), Duration::ZERO, "the pass continues");
         assert_eq!(until(&pass(now * 2, true)), HOUR, "the clock was set back");
     }
 
@@ -352,11 +352,11 @@ mod tests {
     }
 
     #[test]
-    fn rests_leave_others_their_share() {
+    fn pauses_keep_scrubbing_within_its_time_share() {
         let work = Duration::from_millis(10);
         for (share, rest) in [(100, 0), (50, 10), (5, 190), (1, 990), (0, 990)] {
             assert_eq!(
-                schedule(share).rest_after(work),
+                schedule(share).pause_after(work),
                 Duration::from_millis(rest),
                 "{share}"
             );

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_between_is_found_at_the_end() {
+    fn background_sync_error_is_reported_at_the_end() {
         let write_back = WriteBack::default();
         write_back.sync(|| Err(io::ErrorKind::StorageFull.into()));
         write_back.sync(|| Ok(()));
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sync_runs_now_and_then_and_one_at_a_time() {
+    async fn syncs_run_periodically_and_one_at_a_time() {
         let file = Arc::new(tempfile::tempfile().unwrap());
         let write_back = Arc::new(WriteBack::default());
         write_back.wrote(&file, EVERY - 1);

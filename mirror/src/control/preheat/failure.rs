@@ -56,7 +56,7 @@ pub(super) enum PreheatError {
 
 impl PreheatError {
     /// Whether the cause does not go away by itself.
-    pub(super) fn is_for_good(&self) -> bool {
+    pub(super) fn is_permanent(&self) -> bool {
         matches!(
             self,
             Self::Unknown(_)

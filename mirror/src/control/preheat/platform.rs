@@ -100,7 +100,7 @@ mod tests {
             assert_eq!(found, digests[expected], "{platform}");
         }
         let none = chosen(&index, "windows/amd64".parse().unwrap()).unwrap_err();
-        assert!(none.is_for_good());
+        assert!(none.is_permanent());
         assert!(
             none.to_string()
                 .ends_with("linux/arm, linux/arm, linux/amd64"),

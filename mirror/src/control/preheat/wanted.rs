@@ -26,16 +26,13 @@ use crate::frontends::models::{TAG, small_files};
 use crate::sources::bandwidth::Limit;
 use crate::sources::upstream::hub::listing::Listing;
 
-/// The content of an order.
 #[derive(Debug)]
 pub(super) struct PreheatContent {
-    /// The sources of the blobs.
     pub(super) sources: Vec<Supply>,
-    /// The sources of blobs that have others.
+    /// Sources for single blobs, where these differ from `sources`.
     pub(super) elsewhere: HashMap<Digest, Vec<Supply>>,
     pub(super) manifests: Vec<Digest>,
     pub(super) blobs: BTreeMap<Digest, u64>,
-    /// The downloads to use.
     pub(super) tasks: Tasks,
     /// Set if the image is private.
     pub(super) operator: Option<Operator>,

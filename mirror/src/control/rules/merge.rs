@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_own_file_counts_more_and_the_rules_more_than_what_everybody_knows() {
+    fn node_settings_override_rules_and_rules_override_built_ins() {
         let own = [
             ("own.example", "https://own.example"),
             ("quay.io", "https://here.example"),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_the_node_itself_stay() {
+    fn node_limits_override_rules() {
         let own = Limits {
             upload: Some(1),
             ..Limits::default()

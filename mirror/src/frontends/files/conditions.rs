@@ -61,7 +61,7 @@ mod tests {
     use crate::sources::upstream::headers;
 
     #[test]
-    fn a_client_that_has_the_version_is_told_so() {
+    fn detects_that_the_client_has_the_version() {
         const OLD: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
         const NEW: &str = "Mon, 07 Nov 1994 08:49:37 GMT";
         let told = headers(&[("etag", "\"a\""), ("last-modified", OLD)]);

@@ -174,13 +174,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_names_are_ours() {
+    fn only_exact_path_names_match() {
         assert!(is_ours("/file") && is_ours("/file/") && is_ours("/file/sha256:x"));
         assert!(!is_ours("/files") && !is_ours("/v2/file") && !is_ours("/"));
     }
 
     #[test]
-    fn a_site_whose_name_leads_here_is_told_nothing() {
+    fn dns_rebinding_is_refused() {
         let request = |host: &str| {
             let host = (header::HOST, host.parse().unwrap());
             is_to_this_machine(&HeaderMap::from_iter([host]))
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_file_is_refused() {
+    fn invalid_file_requests_are_refused() {
         let mut headers = HeaderMap::new();
         assert!(url(&headers).is_err() && length(&headers).is_err());
         headers.insert(URL, "not a url".parse().unwrap());

@@ -10,7 +10,7 @@ use super::metrics::FileOutcome;
 use super::{FileFront, FileRefusal, FileRequest};
 
 /// Headers for one connection (RFC 9110, section 7.6.1), or for this node only.
-const OF_A_CONNECTION: [HeaderName; 8] = [
+const HOP_BY_HOP_HEADERS: [HeaderName; 8] = [
     header::CONNECTION,
     header::PROXY_AUTHENTICATE,
     header::PROXY_AUTHORIZATION,
@@ -21,7 +21,7 @@ const OF_A_CONNECTION: [HeaderName; 8] = [
     header::HOST,
 ];
 /// Headers about the bytes of one response, not about the file.
-const OF_THE_BYTES_SENT: [HeaderName; 2] = [
+const PER_RESPONSE_HEADERS: [HeaderName; 2] = [
     HeaderName::from_static("content-md5"),
     HeaderName::from_static("content-digest"),
 ];
@@ -79,7 +79,7 @@ pub(super) fn end_to_end(headers: &HeaderMap) -> HeaderMap {
         .map(|name| name.trim().to_ascii_lowercase())
         .collect();
     let goes_on = |name: &HeaderName| {
-        !OF_A_CONNECTION.contains(name)
+        !HOP_BY_HOP_HEADERS.contains(name)
             && *name != "keep-alive"
             && *name != "proxy-connection"
             && !name.as_str().starts_with(OURS)
@@ -99,7 +99,7 @@ pub(super) fn of_the_file(told: &HeaderMap, is_part: bool) -> HeaderMap {
     let of_part = headers.remove(header::CONTENT_RANGE).is_some();
     headers.remove(header::CONTENT_LENGTH);
     if is_part || of_part {
-        for name in OF_THE_BYTES_SENT {
+        for name in PER_RESPONSE_HEADERS {
             headers.remove(name);
         }
     }
@@ -112,7 +112,7 @@ mod tests {
     use crate::sources::upstream::headers;
 
     #[test]
-    fn what_is_about_a_connection_stays_behind() {
+    fn hop_by_hop_headers_are_removed() {
         let given = headers(&[
             ("host", "a"),
             ("connection", "close, X-Mine"),
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_host_tells_of_a_file_goes_on_but_for_what_is_about_one_answer() {
+    fn file_headers_are_forwarded_except_per_response_ones() {
         let told = [
             ("etag", "\"a\""),
             ("x-repo-commit", "1"),

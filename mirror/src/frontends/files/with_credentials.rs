@@ -20,9 +20,9 @@ use super::{FileFront, FileRequest};
 use crate::content::downloads::Tasks;
 
 /// How long a download may use a client's credentials.
-const SHOWN_FOR: Duration = Duration::from_secs(300);
+const CREDENTIAL_LIFETIME: Duration = Duration::from_secs(300);
 /// Headers that say which bytes are requested, and nothing about the client.
-const OF_THE_BYTES: [header::HeaderName; 8] = [
+const BYTE_SELECTION_HEADERS: [header::HeaderName; 8] = [
     header::RANGE,
     header::IF_RANGE,
     header::IF_MATCH,
@@ -53,7 +53,7 @@ impl FileFront {
             return None;
         }
         let version = FileVersion::of(head, self.hosts(), (request.url, None))?;
-        credentials.put_file(version.key, shown, SHOWN_FOR);
+        credentials.put_file(version.key, shown, CREDENTIAL_LIFETIME);
         Some((version, own))
     }
 }
@@ -65,7 +65,7 @@ fn is_plain(url: &Url) -> bool {
 /// The headers that may identify the client.
 fn shown(headers: &HeaderMap) -> HeaderMap {
     let mut shown = end_to_end(headers);
-    for name in OF_THE_BYTES {
+    for name in BYTE_SELECTION_HEADERS {
         shown.remove(name);
     }
     for value in shown.values_mut() {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_is_shown_and_what_for_is_not() {
+    fn identity_headers_are_kept_and_range_headers_dropped() {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("authorization", "Bearer x"),

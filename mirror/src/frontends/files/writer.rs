@@ -38,7 +38,6 @@ impl FileWriter {
         })
     }
 
-    /// Adds the next bytes.
     pub(super) async fn push(&mut self, mut bytes: Bytes) -> Result<(), StoreError> {
         let geometry = self.partial.geometry();
         while !bytes.is_empty() && self.index < geometry.pieces() {

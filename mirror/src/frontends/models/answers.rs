@@ -14,7 +14,7 @@ const MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
 /// Prefix of headers for the hub's own transfer protocol, whose downloads cannot be shared.
 const TRANSFER: &str = "x-xet-";
 /// A registry's headers for a blob.
-const OF_REGISTRIES: [HeaderName; 2] = [
+const REGISTRY_HEADERS: [HeaderName; 2] = [
     HeaderName::from_static("docker-content-digest"),
     HeaderName::from_static("docker-distribution-api-version"),
 ];
@@ -60,7 +60,7 @@ pub(super) fn of_file(commit: &str, file: &File) -> HeaderMap {
 
 /// Replaces the headers of a blob by those of a file.
 pub(super) fn describe(headers: &mut HeaderMap, told: HeaderMap) {
-    for name in OF_REGISTRIES {
+    for name in REGISTRY_HEADERS {
         headers.remove(name);
     }
     for (name, value) in told {
@@ -107,7 +107,7 @@ fn path(entry: &Value) -> &str {
 
 /// Makes links to `hub` lead to `here`. Clients tell the hub from its file storage by whether a
 /// redirect contains a host name, so a redirect without one stays without.
-pub(super) fn lead_here(headers: &mut HeaderMap, hub: &Url, here: Option<&str>) {
+pub(super) fn rewrite_hub_links(headers: &mut HeaderMap, hub: &Url, here: Option<&str>) {
     let names = headers.keys();
     let transfer = names.filter(|name| name.as_str().starts_with(TRANSFER));
     let transfer: Vec<_> = transfer.cloned().collect();
@@ -185,18 +185,18 @@ mod tests {
             ("//cdn.example/a", here, "//cdn.example/a"),
         ] {
             let mut headers = headers(&[("location", location), ("x-xet-hash", "1")]);
-            lead_here(&mut headers, &hub, here);
+            rewrite_hub_links(&mut headers, &hub, here);
             assert_eq!(headers["location"], expected, "{location}");
             assert_eq!(headers.len(), 1);
         }
         let next = "<https://hub.example/api/x?cursor=1>; rel=\"next\"";
         let mut paged = headers(&[("link", next)]);
-        lead_here(&mut paged, &hub, here);
+        rewrite_hub_links(&mut paged, &hub, here);
         let moved = "<http://127.0.0.1:7420/hf/api/x?cursor=1>; rel=\"next\"";
         assert_eq!(paged["link"], moved);
         let transfer = "<https://hub.example/api/x/xet-read-token/1>; rel=\"xet-auth\"";
         let mut headers = headers(&[("link", transfer)]);
-        lead_here(&mut headers, &hub, here);
+        rewrite_hub_links(&mut headers, &hub, here);
         assert!(headers.is_empty());
     }
 }

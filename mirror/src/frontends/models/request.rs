@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_clients_of_the_hub_ask_for_is_understood() {
+    fn hub_client_requests_are_parsed() {
         for (path, expected) in [
             ("/api/models/team/model", "hf://team/model@main Info"),
             ("/api/models/gpt2", "hf://gpt2@main Info"),

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_could_be_anybody_is_refused() {
+    fn unconstrained_authority_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let unlimited = authority(directory.path(), None, true);
         let refused = Interceptor::new(&unlimited).unwrap_err();

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_asked_for_at_the_front_end() {
+    fn image_requests_go_to_the_registry_front_end() {
         let url = Url::parse("http://r.example:5000/v2/a/b/manifests/latest?x=1").unwrap();
         assert!(is_of_image(&url));
         let uri = at_front(&url, &"r.example:5000".parse().unwrap()).unwrap();

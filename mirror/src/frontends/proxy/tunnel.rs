@@ -17,7 +17,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Clients keep idle connections for later, which servers close after a few minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// While the process drains, idle connections are closed after this time.
-const IDLE_AT_END: Duration = Duration::from_secs(1);
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Connects to the first address that accepts.
 pub(super) async fn dial(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
@@ -71,11 +71,11 @@ async fn still(moved: &AtomicU64, shutdown: &Shutdown) {
         if now != seen {
             (seen, since) = (now, Instant::now());
         }
-        let patience = match shutdown.is_draining() {
-            true => IDLE_AT_END,
+        let idle_timeout = match shutdown.is_draining() {
+            true => DRAIN_IDLE_TIMEOUT,
             false => IDLE_TIMEOUT,
         };
-        if since.elapsed() >= patience {
+        if since.elapsed() >= idle_timeout {
             return;
         }
     }

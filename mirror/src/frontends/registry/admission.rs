@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_comes_too_late_is_turned_away_in_time() {
+    async fn queued_request_is_rejected_at_its_deadline() {
         let admission = Admission::new(1);
         let first = admission.enter(later()).await;
         assert!(first.is_some());
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_queue_turns_away_at_once() {
+    async fn full_queue_rejects_at_once() {
         let admission = Admission::new(1);
         let _first = admission.enter(later()).await;
         let waiting = futures_util::future::join_all((0..QUEUE).map(|_| admission.enter(later())));

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_link_to_a_next_page_is_dropped() {
+    fn links_other_than_next_are_dropped() {
         for header in [
             "",
             "<",

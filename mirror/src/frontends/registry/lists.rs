@@ -19,7 +19,6 @@ const MAX_HELD: u64 = 32 << 20;
 /// Longer lists are not cached.
 const MAX_LIST: usize = 2 << 20;
 
-/// The key of a cached list.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct ListKey {
     source: Source,

@@ -60,10 +60,9 @@ struct RegistryGrant {
     until: Instant,
 }
 
-/// The contents of a token.
 #[derive(Debug, PartialEq, Eq)]
 enum TokenHolder {
-    Nobody,
+    Anonymous,
     /// The `Authorization` header that the client sent for this registry.
     Account(RegistryName, HeaderValue),
 }
@@ -117,7 +116,7 @@ impl Logins {
             // A registry's own token, or a password that a registry demanded.
             None if shown.is_some() || !is_ping => {}
             None | Some(None) => return Some(challenge(parts)),
-            Some(Some(TokenHolder::Nobody)) => {
+            Some(Some(TokenHolder::Anonymous)) => {
                 parts.headers.remove(header::AUTHORIZATION);
             }
             Some(Some(TokenHolder::Account(registry, account))) => {
@@ -215,7 +214,7 @@ impl Logins {
                 Ok(holder) => holder,
                 Err(refusal) => return refusal.into_response(),
             },
-            (None, _) | (_, TokenScope::Elsewhere) => TokenHolder::Nobody,
+            (None, _) | (_, TokenScope::Elsewhere) => TokenHolder::Anonymous,
         };
         match self.seal(&holder, self.began.elapsed()) {
             Some(token) => {
@@ -241,10 +240,10 @@ impl Logins {
         deadline: Instant,
     ) -> Result<TokenHolder, RegistryRefusal> {
         let ([registry], Some(read)) = (&*self.registries, Account::of_basic(account)) else {
-            return Ok(TokenHolder::Nobody);
+            return Ok(TokenHolder::Anonymous);
         };
         let Some(upstream) = self.upstreams.get(registry) else {
-            return Ok(TokenHolder::Nobody);
+            return Ok(TokenHolder::Anonymous);
         };
         match timeout_at(deadline, upstream.sign_in(None, &read)).await {
             Ok(Ok(_)) => Ok(TokenHolder::Account(registry.clone(), account.clone())),
@@ -306,7 +305,7 @@ impl Logins {
             return None;
         }
         if rest.is_empty() {
-            return Some(TokenHolder::Nobody);
+            return Some(TokenHolder::Anonymous);
         }
         let (registry, account) = std::str::from_utf8(rest).ok()?.split_once(' ')?;
         let mut account = HeaderValue::try_from(account).ok()?;

@@ -10,7 +10,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use crate::content::access::grants::AccessStep;
 use crate::content::downloads::ServedFrom;
 
-/// From a response out of memory to the latest possible response.
+/// The buckets range from a response served from memory to the first-byte timeout.
 const FIRST_BYTE_BUCKETS: [f64; 12] = [
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 3.0, 10.0,
 ];
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_what_was_served() {
+    fn counts_served_requests() {
         let metrics = Metrics::default();
         let counted = RegistryMetrics::new(&metrics);
         counted.answered(

@@ -41,7 +41,7 @@ impl OutgoingBody {
     }
 
     /// Sets the access log entry, which is written when the body is dropped.
-    pub(super) fn told_by(self, line: Option<Box<AccessLogEntry>>) -> Self {
+    pub(super) fn with_access_log(self, line: Option<Box<AccessLogEntry>>) -> Self {
         Self { line, ..self }
     }
 }

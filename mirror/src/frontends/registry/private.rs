@@ -37,7 +37,6 @@ pub struct PrivateImages {
     pub tasks: Tasks,
     /// The seeds to ask for manifests.
     pub seeds: Seeds,
-    /// The client for these requests.
     pub peers: Peers,
 }
 

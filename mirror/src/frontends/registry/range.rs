@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_are_not_there() {
+    fn unsatisfiable_ranges() {
         for range in [
             "bytes=100-",
             "bytes=100-200",
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_answered_with_the_whole() {
+    fn range_headers_that_get_the_whole_content() {
         assert_eq!(wanted(&HeaderMap::new(), 100, ""), WantedRange::Whole);
         assert_eq!(of("lines=0-1", 100), WantedRange::Whole);
         assert_eq!(of("bytes=0-", 0), WantedRange::Whole);

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_is_no_list_of_what_refers_to_it() {
+    fn index_is_not_mistaken_for_its_own_referrers() {
         let index = Bytes::from_static(br#"{"manifests":[{"digest":"sha256:00"}]}"#);
         let (itself, other) = (Digest::sha256(&index), Digest::sha256(b"other"));
         assert_eq!(without_subject(index.clone(), &itself), NONE);

@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn only_errors_of_the_specification_are_its_words() {
+    fn only_specified_error_codes_are_passed_on() {
         let error = |code: &str| format!(r#"{{"errors":[{{"code":"{code}","message":"m"}}]}}"#);
         for code in ["MANIFEST_UNKNOWN", "DENIED", "UNAUTHORIZED"] {
             assert!(is_of_specification(error(code).as_bytes()), "{code}");

@@ -46,7 +46,6 @@ pub(super) const STALE: &str =
     r#"299 - "the registry cannot be reached; this is its last known answer""#;
 const REMOVED: &str = r#"299 - "the registry has removed this; it is the last known version""#;
 
-/// The front end's state.
 #[derive(Debug)]
 pub(super) struct RegistryFront {
     pub(super) resolver: Resolver,
@@ -83,7 +82,6 @@ pub(super) struct ManifestReply<'a> {
     pub(super) stale: bool,
 }
 
-/// A request with its context.
 #[derive(Debug)]
 pub(super) struct RegistryCall<'a> {
     pub(super) request: &'a ContentRequest,
@@ -254,7 +252,7 @@ impl RegistryFront {
         let line = AccessLogEntry::new(&parts, &asked, started, (response.status(), source));
         let sent = source.map(|source| self.metrics.bytes(source));
         let metrics = self.metrics.clone();
-        response.map(|body| OutgoingBody::new(body, sent, metrics).told_by(line))
+        response.map(|body| OutgoingBody::new(body, sent, metrics).with_access_log(line))
     }
 
     fn registries(&self) -> KnownRegistries<'_, impl Fn(&RegistryName) -> bool> {

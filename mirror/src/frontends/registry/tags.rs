@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_upstream_has_cut_stays_as_it_is() {
+    fn list_paginated_by_upstream_is_unchanged() {
         assert_eq!(cut("n=2", &["a", "b"], true), (vec!["a", "b"], false));
         assert_eq!(cut("n=2&last=b", &["c"], false), (vec!["c"], false));
         // Lexical order, which some registries use.
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_it_has_not_is_cut_here() {
+    fn unpaginated_list_is_paginated_here() {
         assert_eq!(cut("n=1", &["b", "a"], false), (vec!["a"], true));
         assert_eq!(cut("n=0", &["a", "b"], true), (vec![], false));
         assert_eq!(cut("last=a", &["a", "b"], false), (vec!["b"], false));

@@ -54,12 +54,12 @@ impl Through {
         }
     }
 
-    /// The first bytes and their source: other nodes if they respond within `patience`, otherwise
+    /// The first bytes and their source: other nodes if they respond within `peer_timeout`, otherwise
     /// upstream.
     pub(super) async fn first(
         &mut self,
         tasks: &Tasks,
-        patience: Duration,
+        peer_timeout: Duration,
     ) -> io::Result<(Bytes, ServedFrom)> {
         let ends = self.ranges.as_slice().iter().map(|range| range.end);
         let starts = self.ranges.as_slice().iter().map(|range| range.start);
@@ -71,7 +71,7 @@ impl Through {
             let first = others.next(left).await?;
             Some((first, others))
         };
-        if let Ok(Some((first, others))) = timeout(patience, others).await {
+        if let Ok(Some((first, others))) = timeout(peer_timeout, others).await {
             self.others = Some(others);
             self.left.start += first.0.len() as u64;
             return Ok(first);

@@ -63,7 +63,7 @@ async fn on_loopback_one_port_takes_both() {
 }
 
 #[tokio::test]
-async fn where_others_can_listen_plain_http_is_refused_in_words() {
+async fn plain_http_is_refused_with_a_message_off_loopback() {
     let (address, client, shutdown, _directory) = start(false).await;
     let answer = client.get(format!("https://{address}/")).send().await;
     assert_eq!(answer.unwrap().status(), 200);
@@ -81,7 +81,7 @@ async fn where_others_can_listen_plain_http_is_refused_in_words() {
 }
 
 #[tokio::test]
-async fn who_stops_in_a_handshake_is_let_go() {
+async fn stalled_handshake_times_out() {
     let (address, client, shutdown, _directory) = start(true).await;
     let mut stream = TcpStream::connect(address).await.unwrap();
     // Only the beginning of a TLS record.

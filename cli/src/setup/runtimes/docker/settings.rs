@@ -19,7 +19,6 @@ pub(super) struct DockerSettings {
 }
 
 impl DockerSettings {
-    /// Reads `daemon.json`.
     pub(super) fn read(text: &str) -> Result<Self, EditError> {
         let value = json::read(text)?;
         let store = value.get("features");

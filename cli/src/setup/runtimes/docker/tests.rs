@@ -112,7 +112,7 @@ fn registries_that_may_speak_plain_http_have_no_host_file() {
 }
 
 #[test]
-fn what_docker_asked_and_trusted_before_stands_in_the_host_file() {
+fn host_file_keeps_dockers_previous_mirrors_and_certificates() {
     let settings = "{\"insecure-registries\": [\"b.example\"], \"registry-mirrors\": \
         [\"https://a.example/hub/\", \"https://b.example\", \"http://127.0.0.1:7420/\"]}";
     let (_root, host) = host(&[
@@ -178,7 +178,7 @@ fn a_foreign_host_file_is_left_unless_it_is_adopted() {
 }
 
 #[test]
-fn mirrors_that_take_the_checks_from_docker_hub_are_seen() {
+fn detects_mirrors_that_disable_tls_checks_for_docker_hub() {
     let hosts = (HUB_FILE, "[host.\"http://127.0.0.1:7420\"]\n");
     for (mirror, version, file, trusts) in [
         (MIRROR, "28.5.2", None, true),

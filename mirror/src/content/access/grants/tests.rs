@@ -10,7 +10,6 @@ mod tickets;
 const MINUTE: Duration = Duration::from_secs(60);
 const TENANTS: usize = 2;
 
-/// The result of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Content,
@@ -54,7 +53,6 @@ struct Request {
     target: Target,
 }
 
-/// The state of the registry.
 struct World {
     registry: Registry,
     /// Whether the mirror knows that it was unavailable a moment ago.
@@ -79,12 +77,12 @@ impl World {
     }
 
     fn proof(&self, request: &Request) -> UpstreamVerdict {
-        let credential = request.credential.expect("only who shows one is proved");
+        let credential = request.credential.expect("only clients with a credential are checked");
         match self.registry {
             Registry::Down | Registry::Limiting => UpstreamVerdict::Unreachable,
             Registry::Empty => UpstreamVerdict::Absent,
             Registry::Up if self.admits(request.repository, credential) => {
-                UpstreamVerdict::Granted { life: GRANT_FOR }
+                UpstreamVerdict::Granted { life: GRANT_LIFETIME }
             }
             Registry::Up => UpstreamVerdict::Refused,
         }
@@ -102,7 +100,7 @@ fn key(request: &Request, (tenant, edition): Credential) -> GrantKey {
 /// Uses [`Grants`] in the same way as the front end.
 fn decide(grants: &mut Grants, world: &World, now: Duration, request: &Request) -> Outcome {
     let caller = match (request.client, request.credential) {
-        (Client::Docker, _) | (_, None) => GrantCaller::Nobody,
+        (Client::Docker, _) | (_, None) => GrantCaller::Anonymous,
         (Client::Distant, Some(_)) => GrantCaller::Exposed,
         (_, Some(credential)) => GrantCaller::Shown(key(request, credential)),
     };
@@ -185,7 +183,7 @@ impl Model {
     }
 
     fn left(&self, now: Duration, request: &Request) -> Duration {
-        let credential = request.credential.expect("only who shows one has a grant");
+        let credential = request.credential.expect("only clients with a credential have a grant");
         let yes = self.last_yes(request.repository, credential);
         yes.map_or(Duration::ZERO, |when| {
             (when + 5 * MINUTE).saturating_sub(now)
@@ -429,7 +427,7 @@ fn random_histories_are_decided_as_the_model_says() {
 }
 
 #[test]
-fn grants_are_bounded_and_the_first_go_first() {
+fn grants_are_bounded_and_the_oldest_are_dropped() {
     let mut grants = Grants::default();
     let key = |number: u32| {
         let mut key = [0; 32];
@@ -438,17 +436,17 @@ fn grants_are_bounded_and_the_first_go_first() {
     };
     let now = Duration::from_secs(1);
     for number in 0..MAX_GRANTS as u32 + 10 {
-        grants.give(key(number), now, GRANT_FOR);
+        grants.give(key(number), now, GRANT_LIFETIME);
     }
     assert_eq!(grants.len(), MAX_GRANTS);
     assert!(!grants.is_live(&key(9), now) && grants.is_live(&key(10), now));
     // Repeated grants for one client take no additional space.
     for second in 0..3 * MAX_GRANTS as u64 {
-        grants.give(key(7), now + Duration::from_micros(second), GRANT_FOR);
+        grants.give(key(7), now + Duration::from_micros(second), GRANT_LIFETIME);
     }
     assert!(grants.order.len() <= 2 * MAX_GRANTS);
     assert!(grants.is_live(&key(7), now + Duration::from_secs(1)));
     // Expired grants are removed when the next one is added.
-    grants.give(key(1), now + STRETCH_FOR + MINUTE, GRANT_FOR);
+    grants.give(key(1), now + OUTAGE_GRANT_LIFETIME + MINUTE, GRANT_LIFETIME);
     assert_eq!(grants.len(), 1);
 }

@@ -10,7 +10,7 @@ fn open(directory: &Path) -> (StoreIndex, Loaded) {
 }
 
 #[test]
-fn changes_are_seen_at_once_and_last() {
+fn changes_are_visible_at_once_and_persist() {
     let directory = tempfile::tempdir().unwrap();
     let (index, _) = open(directory.path());
     let get = |index: &StoreIndex, key: &[u8]| index.get(IndexTable::PieceMaps, key);
@@ -31,7 +31,7 @@ fn changes_are_seen_at_once_and_last() {
 }
 
 #[test]
-fn what_was_committed_by_many_at_once_is_all_there() {
+fn concurrent_commits_all_persist() {
     let directory = tempfile::tempdir().unwrap();
     let (index, _) = open(directory.path());
     std::thread::scope(|scope| {
@@ -54,7 +54,7 @@ fn what_was_committed_by_many_at_once_is_all_there() {
 }
 
 #[test]
-fn an_index_that_cannot_be_written_remembers_and_catches_up() {
+fn failed_index_writes_are_queued_and_retried() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("index.redb");
     let (index, _) = open(directory.path());

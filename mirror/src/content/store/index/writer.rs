@@ -20,7 +20,6 @@ const MAX_WAITING: usize = 8 << 20;
 type TableKey = (IndexTable, Vec<u8>);
 type Changes = HashMap<TableKey, Option<Vec<u8>>>;
 
-/// The state shared by the writer and its callers.
 #[derive(Debug)]
 pub(super) struct IndexShared {
     queue: Mutex<WriteQueue>,

@@ -1,11 +1,9 @@
-//! Pinned contents in the ledger.
-
 use darner_proto::digest::Digest;
 
 use super::{Ledger, LedgerBlob, footprint};
 use crate::content::store::terms::Terms;
 
-/// The fraction of the store that may be pinned: one part in this many. The rest is for pulls.
+/// At most 1/N of the store may be pinned. The rest is for pulls.
 const PINNED_SHARE: u64 = 2;
 
 impl Ledger {
@@ -37,7 +35,7 @@ impl Ledger {
 
     /// The least recently used blob that may be evicted. Pinned blobs that are passed over are
     /// moved to the end, so that they are not looked at each time.
-    pub(super) fn longest_unused(&mut self) -> Option<Digest> {
+    pub(super) fn least_recently_used(&mut self) -> Option<Digest> {
         for _ in 0..self.by_use.len() {
             let (_, digest) = *self.by_use.first()?;
             if !self.terms.is_pinned(&digest) {

@@ -44,7 +44,7 @@ fn a_store_that_began_on_a_full_disk_grows_when_there_is_room() {
 }
 
 #[test]
-fn a_disk_that_others_fill_is_relieved() {
+fn evicts_when_other_programs_fill_the_disk() {
     let mut ledger = Ledger::new();
     ledger.limit(StoreLimits {
         capacity: GIB,
@@ -166,7 +166,7 @@ fn apply(ledger: &mut Ledger, step: &Step) {
 
 proptest! {
     #[test]
-    fn what_is_used_is_the_sum_of_what_is_there(steps in steps()) {
+    fn used_space_equals_the_sum_of_entries(steps in steps()) {
         let mut ledger = Ledger::new();
         ledger.limit(StoreLimits { capacity: MIB, reserve: 0 });
         for step in &steps {

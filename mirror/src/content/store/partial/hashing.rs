@@ -39,7 +39,7 @@ impl PartialShared {
         self.hot.lock().due()
     }
 
-    /// Whether the digest is complete and right, so that no one has to wait for it.
+    /// Whether the digest is complete and matches, so that verification need not wait.
     pub(super) fn is_right(&self) -> bool {
         let Some(hashing) = self.hashing.try_lock() else {
             return false;
@@ -61,19 +61,19 @@ impl PartialShared {
         if self.state().held.end_of_run(first) < piece {
             return Err(self.missing(range));
         }
-        self.carry_on(&mut hashing, piece)
+        self.continue_hashing(&mut hashing, piece)
     }
 
     /// Hashes the held pieces up to the first gap, unless another thread does so already: that one
     /// will include the pieces written meanwhile.
-    pub(super) fn hash_along(&self) {
+    pub(super) fn hash_available(&self) {
         loop {
             let Some(mut hashing) = self.hashing.try_lock() else {
                 return;
             };
             let reach = self.state().held.end_of_run(hashing.next);
             // A read error is reported when the content is verified.
-            if self.carry_on(&mut hashing, reach).is_err() {
+            if self.continue_hashing(&mut hashing, reach).is_err() {
                 self.hot.lock().give_up();
                 return;
             }
@@ -87,7 +87,7 @@ impl PartialShared {
         }
     }
 
-    fn carry_on(&self, hashing: &mut Hashing, piece: u32) -> Result<(), StoreError> {
+    fn continue_hashing(&self, hashing: &mut Hashing, piece: u32) -> Result<(), StoreError> {
         for index in hashing.next..piece {
             let hot = self.hot.lock().take(index);
             match hot {

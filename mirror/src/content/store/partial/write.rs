@@ -11,7 +11,6 @@ use super::super::done;
 use super::super::error::StoreError;
 use super::{Partial, PartialShared, PartialStage};
 
-/// The result of writing several pieces.
 #[derive(Debug)]
 pub struct WrittenPieces<E> {
     /// The written pieces with their signed hashes.
@@ -134,7 +133,7 @@ impl Partial {
             // The caller may have been dropped.
             let _ = tell.send(written);
             if some > 0 {
-                shared.hash_along();
+                shared.hash_available();
             }
         });
         match told.await {

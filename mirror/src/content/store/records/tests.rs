@@ -46,7 +46,7 @@ fn index(changes: &[Change]) -> Loaded {
 }
 
 #[test]
-fn the_least_recently_used_repository_goes() {
+fn least_recently_used_repository_is_evicted() {
     let mut records = records(Bounds {
         repositories: 3,
         per_repository: 100,
@@ -80,7 +80,7 @@ fn the_least_recently_used_repository_goes() {
 }
 
 #[test]
-fn a_repository_of_too_many_records_loses_those_not_set_for_longest() {
+fn repository_over_its_limit_drops_its_oldest_records() {
     let mut records = records(Bounds {
         repositories: 3,
         per_repository: 10,
@@ -103,7 +103,7 @@ fn a_repository_of_too_many_records_loses_those_not_set_for_longest() {
 }
 
 #[test]
-fn too_many_records_in_all_cost_other_repositories() {
+fn total_record_limit_evicts_other_repositories() {
     let mut records = records(Bounds {
         repositories: 10,
         per_repository: 10,
@@ -120,7 +120,7 @@ fn too_many_records_in_all_cost_other_repositories() {
 }
 
 #[test]
-fn what_does_not_change_is_not_written() {
+fn unchanged_records_are_not_written() {
     let mut records = records(BOUNDS);
     let now = 10 * USE_GRAIN_MS;
     assert_eq!(
@@ -144,7 +144,7 @@ fn what_does_not_change_is_not_written() {
 }
 
 #[test]
-fn rows_that_make_no_sense_are_passed_over() {
+fn invalid_rows_are_skipped() {
     let loaded = Loaded {
         repositories: vec![(b"no slash".to_vec(), vec![1]), (vec![0xff], vec![])],
         tags: vec![

@@ -11,7 +11,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[tokio::test]
-async fn what_is_put_is_there_until_and_after_a_restart() {
+async fn stored_content_survives_a_restart() {
     let fixture = fixture(1 << 30);
     let store = fixture.store;
     let mut events = store.events();
@@ -45,7 +45,7 @@ async fn what_is_put_is_there_until_and_after_a_restart() {
 }
 
 #[tokio::test]
-async fn the_directory_is_an_image_layout_for_its_owner_alone() {
+async fn directory_is_an_owner_only_image_layout() {
     let fixture = fixture(1 << 30);
     let digest = put(&fixture.store, 10, 1).await;
     let text = |name| std::fs::read_to_string(fixture.path.join(name)).unwrap();
@@ -64,7 +64,7 @@ async fn the_directory_is_an_image_layout_for_its_owner_alone() {
 }
 
 #[tokio::test]
-async fn bytes_without_their_digest_never_show() {
+async fn bytes_with_a_wrong_digest_never_become_visible() {
     let fixture = fixture(1 << 30);
     let mut events = fixture.store.events();
     let digest = Digest::sha256(b"right");
@@ -101,7 +101,7 @@ async fn ranges_are_streamed_whole_and_in_order() {
 }
 
 #[tokio::test]
-async fn doubted_content_is_set_aside_only_if_it_is_wrong() {
+async fn reported_content_is_quarantined_only_if_corrupt() {
     let fixture = fixture(1 << 30);
     let store = &fixture.store;
     let (good, bad) = (put(store, 9000, 1).await, put(store, 9000, 2).await);

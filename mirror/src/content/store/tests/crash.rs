@@ -24,7 +24,7 @@ fn everything(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[tokio::test]
-async fn a_directory_that_vanishes_under_it_is_named() {
+async fn vanished_store_directory_is_reported() {
     let fixture = fixture(1 << 30);
     let sample = Sample::new(5, 1);
     assert!(fixture.store.trouble().is_none());
@@ -56,7 +56,7 @@ async fn large_content_is_there_at_once_after_a_crash() {
 }
 
 #[tokio::test]
-async fn whenever_it_is_killed_the_store_has_verified_content_or_goes_on() {
+async fn crash_at_any_point_leaves_verified_or_resumable_content() {
     let sample = Sample::new(LARGE, 1);
     for steps in [0, 1, 2, MANY, MANY + 1, MANY + 2] {
         let fixture = fixture(1 << 30);
@@ -87,7 +87,7 @@ async fn whenever_it_is_killed_the_store_has_verified_content_or_goes_on() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_not_in_the_index_counts_once_it_has_been_hashed() {
+async fn unindexed_file_is_served_once_hashed() {
     let fixture = fixture(1 << 30);
     fixture.store.flush().await;
     let crashed = fixture.crash();
@@ -114,7 +114,7 @@ async fn a_file_that_is_not_in_the_index_counts_once_it_has_been_hashed() {
 }
 
 #[tokio::test]
-async fn who_wants_a_file_that_is_not_in_the_index_need_not_wait_its_turn() {
+async fn requested_unindexed_file_is_verified_at_once() {
     let fixture = fixture(1 << 30);
     fixture.store.flush().await;
     let crashed = fixture.crash();
@@ -166,7 +166,7 @@ async fn a_damaged_index_costs_hashing_and_no_content() {
 }
 
 #[tokio::test]
-async fn blobs_that_went_or_shrank_while_nobody_looked_are_forgotten() {
+async fn blobs_removed_or_truncated_while_closed_are_dropped() {
     let fixture = fixture(1 << 30);
     let mut digests = Vec::new();
     for seed in 0..3 {
@@ -211,7 +211,7 @@ fn a_newer_format_is_left_as_it_is() {
 }
 
 #[test]
-fn a_directory_of_something_else_is_left_as_it_is() {
+fn foreign_directory_is_not_changed() {
     for (name, text) in [
         ("format", "something else"),
         ("format", ""),

@@ -13,7 +13,7 @@ fn withdrawn(events: &mut broadcast::Receiver<StoreEvent>) -> Vec<Digest> {
 }
 
 #[tokio::test]
-async fn the_longest_unused_goes_and_whoever_reads_it_reads_on() {
+async fn least_recently_used_blob_is_evicted_and_stays_readable_while_open() {
     let fixture = fixture(10 * PIECE);
     let store = &fixture.store;
     let mut digests = Vec::new();
@@ -61,7 +61,7 @@ async fn the_order_of_use_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn what_cannot_fit_is_full_and_evicts_nothing() {
+async fn oversized_content_fails_and_evicts_nothing() {
     let fixture = fixture(10 * PIECE);
     let store = &fixture.store;
     let held = put(store, PIECE, 1).await;
@@ -83,7 +83,7 @@ async fn what_cannot_fit_is_full_and_evicts_nothing() {
 }
 
 #[tokio::test]
-async fn downloads_take_room_and_those_left_alone_go_first() {
+async fn downloads_take_space_and_abandoned_ones_are_evicted_first() {
     let fixture = fixture(10 * PIECE);
     let store = &fixture.store;
     let held = put(store, PIECE, 1).await;
@@ -108,7 +108,7 @@ async fn downloads_take_room_and_those_left_alone_go_first() {
 }
 
 #[tokio::test]
-async fn a_disk_that_fails_again_and_again_is_left_alone() {
+async fn repeated_disk_failures_suspend_writes() {
     let fixture = fixture(10 * PIECE);
     let store = &fixture.store;
     let held = put(store, 5000, 1).await;
@@ -130,7 +130,7 @@ async fn a_disk_that_fails_again_and_again_is_left_alone() {
 }
 
 #[tokio::test]
-async fn what_is_counted_is_what_happened() {
+async fn metrics_match_events() {
     let directory = tempfile::tempdir().unwrap();
     let metrics = Metrics::default();
     let store = Store::open(options(directory.path(), 2 * PIECE), &metrics).unwrap();

@@ -40,7 +40,7 @@ async fn a_file_is_kept_under_its_key_and_its_digest_is_learnt() {
 }
 
 #[tokio::test]
-async fn a_file_that_rots_is_set_aside_when_somebody_doubts_it() {
+async fn corrupt_file_is_quarantined_when_reported() {
     let fixture = fixture(1 << 30);
     let sample = file(2 * PIECE, 2);
     sample.download(&fixture.store).await;
@@ -54,7 +54,7 @@ async fn a_file_that_rots_is_set_aside_when_somebody_doubts_it() {
 }
 
 #[tokio::test]
-async fn a_download_of_a_file_goes_on_after_a_restart() {
+async fn file_download_resumes_after_a_restart() {
     let fixture = fixture(1 << 30);
     let sample = file(LARGE, 3);
     let partial = fixture.store.begin(&sample.digest, sample.size()).await;

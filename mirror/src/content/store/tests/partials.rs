@@ -65,7 +65,7 @@ async fn pieces_in_any_order_become_content() {
 }
 
 #[tokio::test]
-async fn a_wrong_whole_is_discarded_and_begun_anew() {
+async fn download_with_a_wrong_digest_is_discarded_and_restarted() {
     let fixture = fixture(1 << 30);
     let store = &fixture.store;
     let mut sample = Sample::new(2 * PIECE, 1);
@@ -125,7 +125,7 @@ async fn writing_ends_with_a_piece_that_is_refused() {
 }
 
 #[tokio::test]
-async fn of_small_content_nothing_is_noted() {
+async fn small_content_has_no_journal() {
     let fixture = fixture(1 << 30);
     let store = &fixture.store;
     let files = || std::fs::read_dir(fixture.path.join("partial")).unwrap();
@@ -142,7 +142,7 @@ async fn of_small_content_nothing_is_noted() {
 }
 
 #[tokio::test]
-async fn what_a_stranger_vouched_for_is_not_taken_for_good_later() {
+async fn pieces_from_untrusted_signers_are_not_resumed() {
     let fixture = fixture(1 << 30);
     let store = &fixture.store;
     let sample = Sample::new(LARGE, 1);
@@ -180,7 +180,7 @@ async fn the_map_is_there_as_soon_as_the_content_is() {
 }
 
 #[tokio::test]
-async fn all_who_ask_share_one_download() {
+async fn concurrent_callers_share_one_download() {
     let fixture = fixture(1 << 30);
     let store = &fixture.store;
     let sample = Sample::new(LARGE, 1);
@@ -203,7 +203,7 @@ async fn all_who_ask_share_one_download() {
 }
 
 #[tokio::test]
-async fn after_a_crash_a_download_goes_on_with_the_pieces_that_are_right() {
+async fn download_resumes_with_intact_pieces_after_a_crash() {
     let fixture = fixture(1 << 30);
     let sample = Sample::new(LARGE, 1);
     let partial = fixture
@@ -231,7 +231,7 @@ async fn after_a_crash_a_download_goes_on_with_the_pieces_that_are_right() {
 }
 
 #[tokio::test]
-async fn a_torn_journal_costs_what_was_torn() {
+async fn torn_journal_loses_only_the_torn_records() {
     let fixture = fixture(1 << 30);
     let sample = Sample::new(LARGE, 1);
     let partial = fixture
@@ -260,7 +260,7 @@ async fn a_torn_journal_costs_what_was_torn() {
 }
 
 #[tokio::test]
-async fn a_partial_that_makes_no_sense_is_begun_anew() {
+async fn invalid_partial_is_restarted() {
     let fixture = fixture(1 << 30);
     let sample = Sample::new(2 * PIECE, 1);
     let other = Sample::new(2 * PIECE, 2);
@@ -299,7 +299,7 @@ async fn a_partial_that_makes_no_sense_is_begun_anew() {
 }
 
 #[tokio::test]
-async fn the_beginning_of_a_piece_can_be_had_before_it_is_whole() {
+async fn start_of_a_piece_is_readable_before_it_is_complete() {
     let fixture = fixture(1 << 30);
     let sample = Sample::new(2 * PIECE, 1);
     let store = &fixture.store;
@@ -332,7 +332,7 @@ async fn the_beginning_of_a_piece_can_be_had_before_it_is_whole() {
 }
 
 #[tokio::test]
-async fn a_piece_that_differs_from_what_was_given_out_of_it_is_refused() {
+async fn piece_that_differs_from_bytes_already_sent_is_refused() {
     let fixture = fixture(1 << 30);
     let sample = Sample::new(2 * PIECE, 1);
     let store = &fixture.store;
@@ -351,7 +351,7 @@ async fn a_piece_that_differs_from_what_was_given_out_of_it_is_refused() {
 }
 
 #[tokio::test]
-async fn the_beginning_of_a_piece_can_be_had_all_the_while_it_becomes_whole() {
+async fn start_of_a_piece_stays_readable_while_it_completes() {
     let fixture = fixture(1 << 30);
     let store = &fixture.store;
     for number in 0..100 {
@@ -378,7 +378,7 @@ async fn the_beginning_of_a_piece_can_be_had_all_the_while_it_becomes_whole() {
 /// The thread that has written a piece continues the digest, unless another thread does so already.
 /// That thread must not miss the new pieces.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_digest_of_the_whole_follows_what_is_written_in_whatever_order() {
+async fn digest_keeps_up_with_writes_in_any_order() {
     let fixture = fixture(1 << 30);
     let sample = Sample::new(12 * PIECE, 5);
     for round in 0..20_u32 {

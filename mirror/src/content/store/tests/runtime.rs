@@ -11,7 +11,7 @@ fn outside(fixture: &Fixture, content: &[u8]) -> File {
 }
 
 #[tokio::test]
-async fn a_file_of_the_runtime_takes_no_room_and_is_no_victim() {
+async fn runtime_file_takes_no_space_and_is_not_evicted() {
     let fixture = fixture(4 * MIB);
     let store = &fixture.store;
     let shared = put(store, 2 * MIB, 1).await;
@@ -20,7 +20,7 @@ async fn a_file_of_the_runtime_takes_no_room_and_is_no_victim() {
     assert!(!fixture.blob(&shared).exists());
     let others = [put(store, 2 * MIB, 2).await, put(store, MIB, 3).await];
     assert!(others.iter().all(|other| store.size_of(other).is_some()));
-    // More than fits: the store's own files go, and not the runtime's.
+    // Over capacity: the store evicts its own files, not the runtime's.
     put(store, 3 * MIB, 4).await;
     assert_eq!(read(&store.get(&shared).unwrap()).await, bytes(2 * MIB, 1));
     assert!(others.iter().any(|other| store.size_of(other).is_none()));
@@ -30,7 +30,7 @@ async fn a_file_of_the_runtime_takes_no_room_and_is_no_victim() {
 }
 
 #[tokio::test]
-async fn what_is_pinned_or_of_another_size_keeps_its_copy() {
+async fn pinned_or_differently_sized_content_keeps_its_copy() {
     let fixture = fixture(4 * MIB);
     let store = &fixture.store;
     let digest = put(store, MIB, 1).await;
@@ -44,7 +44,7 @@ async fn what_is_pinned_or_of_another_size_keeps_its_copy() {
 }
 
 #[tokio::test]
-async fn a_restart_knows_only_what_the_store_itself_has() {
+async fn restart_forgets_runtime_files() {
     let Fixture {
         store,
         path,

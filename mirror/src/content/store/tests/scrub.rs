@@ -8,7 +8,7 @@ use crate::content::store::encoding::ScrubPass;
 
 const SOON: Duration = Duration::from_millis(50);
 /// Enough for every step on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn scrubbed(path: &Path, every: Duration) -> Store {
     let schedule = ScrubSchedule { every, share: 100 };
@@ -38,13 +38,13 @@ async fn until_damaged(events: &mut broadcast::Receiver<StoreEvent>) -> (Digest,
             }
         }
     };
-    tokio::time::timeout(PATIENCE, heard).await.unwrap()
+    tokio::time::timeout(TIMEOUT, heard).await.unwrap()
 }
 
 async fn until(what: &str, is_so: impl Fn() -> bool) {
     let begun = std::time::Instant::now();
     while !is_so() {
-        assert!(begun.elapsed() < PATIENCE, "{what}");
+        assert!(begun.elapsed() < TIMEOUT, "{what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -55,7 +55,7 @@ fn pass(store: &Store) -> Option<ScrubPass> {
 }
 
 #[tokio::test]
-async fn content_that_rots_is_found_set_aside_and_told() {
+async fn corrupt_content_is_quarantined_and_reported() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
     let store = scrubbed(&path, SOON);
@@ -90,7 +90,7 @@ async fn content_that_rots_is_found_set_aside_and_told() {
 }
 
 #[tokio::test]
-async fn a_pass_goes_on_where_the_last_process_left_it() {
+async fn pass_resumes_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
     let store = open(&path).unwrap();
@@ -133,7 +133,7 @@ async fn a_store_that_was_never_scrubbed_waits_for_its_time() {
 }
 
 #[tokio::test]
-async fn it_stands_still_while_something_is_downloaded() {
+async fn scrubbing_pauses_during_downloads() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
     let store = open(&path).unwrap();

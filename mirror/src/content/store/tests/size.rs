@@ -56,7 +56,7 @@ fn open_large(path: &Path) -> (Duration, Store) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_of_two_tebibytes_is_soon_open_and_makes_room_beside_its_readers() {
+async fn two_tebibyte_store_opens_fast_and_evicts_without_blocking_readers() {
     // Without optimisation and with other tests in parallel, everything is much slower. Then the
     // test finds only mistakes such as reading all contents.
     let bound = Duration::from_millis(if cfg!(debug_assertions) { 20_000 } else { 200 });

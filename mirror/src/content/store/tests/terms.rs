@@ -7,7 +7,7 @@ fn term(until_ms: u64, pinned: bool) -> Term {
 }
 
 #[tokio::test]
-async fn what_is_pinned_is_not_evicted_before_its_term_ends() {
+async fn pinned_content_is_not_evicted_before_its_term_ends() {
     let fixture = fixture(10 * MIB);
     let store = &fixture.store;
     let pinned = put(store, MIB, 0).await;
@@ -53,7 +53,7 @@ async fn half_of_the_store_can_be_pinned() {
 }
 
 #[tokio::test]
-async fn content_goes_when_its_term_ends_but_not_from_a_repository() {
+async fn expired_content_is_removed_unless_a_repository_links_it() {
     let fixture = fixture(100 * MIB);
     let store = &fixture.store;
     let mut digests = Vec::new();

@@ -46,10 +46,10 @@ async fn met(logins: &Logins, parts: &mut Parts) -> Option<Response<Body>> {
 }
 
 #[tokio::test]
-async fn a_token_says_who_shows_it_for_as_long_as_it_lives_and_to_nobody_else() {
+async fn token_identifies_its_holder_until_expiry_and_only_to_its_issuer() {
     let logins = logins();
     let now = Duration::from_secs(100);
-    for holder in [TokenHolder::Nobody, account()] {
+    for holder in [TokenHolder::Anonymous, account()] {
         let token = logins.seal(&holder, now).unwrap();
         assert!(!token.contains("YWxpY2U"), "{token}");
         let token = token.strip_prefix(MARK).unwrap();
@@ -63,7 +63,7 @@ async fn a_token_says_who_shows_it_for_as_long_as_it_lives_and_to_nobody_else() 
 
 proptest! {
     #[test]
-    fn what_is_no_token_opens_nothing(at in 0usize..60, bit in 0u8..8, text in ".{0,80}") {
+    fn invalid_token_gives_no_access(at in 0usize..60, bit in 0u8..8, text in ".{0,80}") {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let _entered = runtime.enter();
         let logins = logins();
@@ -76,7 +76,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn a_ping_without_a_token_is_told_where_to_get_one() {
+async fn ping_without_a_token_gets_a_challenge() {
     let logins = logins();
     let response = met(&logins, &mut parts("/v2/", None)).await.unwrap();
     assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
@@ -110,12 +110,12 @@ async fn a_ping_without_a_token_is_told_where_to_get_one() {
 }
 
 #[tokio::test]
-async fn a_token_is_replaced_by_what_is_in_it_and_others_tokens_are_left() {
+async fn own_token_is_replaced_by_its_account_and_foreign_tokens_are_kept() {
     let logins = logins();
     let now = logins.began.elapsed();
     let path = "/v2/one.test/a/manifests/b";
     let shown = |token: &str| format!("Bearer {token}");
-    let nobody = shown(&logins.seal(&TokenHolder::Nobody, now).unwrap());
+    let nobody = shown(&logins.seal(&TokenHolder::Anonymous, now).unwrap());
     let mut asked = parts(path, Some(&nobody));
     assert!(met(&logins, &mut asked).await.is_none());
     assert!(!asked.headers.contains_key(header::AUTHORIZATION));
@@ -160,10 +160,10 @@ async fn an_account_is_put_into_tokens_for_the_registries_named_alone() {
             "scope=repository%3Aone.test%2Fa%3Apull&account=alice",
             account(),
         ),
-        ("scope=repository:other.test/a/b:pull", TokenHolder::Nobody),
+        ("scope=repository:other.test/a/b:pull", TokenHolder::Anonymous),
         // For the default registry.
-        ("scope=repository:library/a:pull", TokenHolder::Nobody),
-        ("scope=registry:catalog:*", TokenHolder::Nobody),
+        ("scope=repository:library/a:pull", TokenHolder::Anonymous),
+        ("scope=registry:catalog:*", TokenHolder::Anonymous),
     ] {
         let asked = parts(&format!("/token?{query}"), Some(BASIC));
         let response = logins.give(&asked, Instant::now()).await;

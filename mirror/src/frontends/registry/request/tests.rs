@@ -139,7 +139,7 @@ fn objects() {
 }
 
 #[test]
-fn other_parameters_are_kept_and_encoded_anew() {
+fn other_parameters_are_kept_and_reencoded() {
     let request = request("/v2/a/tags/list?n=10&ns=reg.test&last=a%26b");
     assert_eq!(request.query.as_deref(), Some("n=10&last=a%26b"));
     assert_eq!(request.namespace.as_deref(), Some("reg.test"));
@@ -177,7 +177,7 @@ fn registries_that_are_not_configured() {
 }
 
 #[test]
-fn names_that_cannot_be() {
+fn invalid_names() {
     let long = format!("/v2/{}/manifests/v1", "a".repeat(256));
     for path in [
         "/v2/A/manifests/v1",
@@ -197,7 +197,7 @@ fn names_that_cannot_be() {
 }
 
 #[test]
-fn references_that_cannot_be() {
+fn invalid_references() {
     let long = format!("/v2/a/manifests/{}", "a".repeat(129));
     for path in [
         "/v2/a/manifests/.x",
@@ -224,7 +224,7 @@ fn references_that_cannot_be() {
 }
 
 #[test]
-fn paths_that_are_not_there() {
+fn unknown_paths() {
     for path in [
         "/",
         "/v1/_ping",

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_the_content_is_told_so_and_nothing_is_fetched() {
+async fn conditional_request_gets_not_modified_without_a_download() {
     let fake = Fake::start().await;
     let image = fake.image("a", 5000);
     let front = RegistryFront::start(&fake).await;

@@ -178,7 +178,7 @@ async fn a_blob_that_the_store_cannot_take_passes_through() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_bytes_never_make_a_whole_answer() {
+async fn corrupt_bytes_never_make_a_complete_response() {
     let fake = Fake::start().await;
     let image = fake.image("a", 300_000);
     fake.corrupt("a", &image.layer);
@@ -195,7 +195,7 @@ async fn wrong_bytes_never_make_a_whole_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_layer_whose_size_a_manifest_has_wrong_comes_all_the_same() {
+async fn layer_is_served_despite_a_wrong_size_in_the_manifest() {
     let fake = Fake::start().await;
     let image = fake.image("a", 5000);
     let wrong = format!(

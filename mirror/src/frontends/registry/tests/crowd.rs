@@ -36,7 +36,7 @@ fn long_manifest(fake: &Fake) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_take_their_time_with_content_hold_nobody_up() {
+async fn slow_clients_do_not_block_other_clients() {
     let fake = Fake::start().await;
     let image = fake.image("a", LARGE);
     let front = RegistryFront::with(&fake, |settings| settings.registry.max_requests = 1).await;

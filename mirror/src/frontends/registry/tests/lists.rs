@@ -16,7 +16,7 @@ async fn tag_lists_are_upstreams_and_page_on_this_mirror() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lists_that_everybody_may_see_go_on_while_their_registry_is_away() {
+async fn public_lists_are_served_while_the_registry_is_down() {
     let fake = Fake::start().await;
     let image = fake.image("a", 10);
     fake.image("b", 10);

@@ -58,7 +58,7 @@ pub(super) async fn pull(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn neither_tenant_reads_the_others_and_refusals_do_not_tell_what_is_held() {
+async fn tenants_are_isolated_and_refusals_do_not_reveal_cached_content() {
     let (_fake, front, [image, other]) = tenants().await;
     // Both images have this layer, so knowing its digest proves nothing.
     assert_eq!(image.layer, other.layer);
@@ -91,7 +91,7 @@ async fn neither_tenant_reads_the_others_and_refusals_do_not_tell_what_is_held()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_may_read_comes_from_here_the_second_time() {
+async fn authorised_content_is_served_from_the_store_the_second_time() {
     let (fake, front, [image, _]) = tenants().await;
     pull(&front, "alice/app", &image.layer, ALICE).await;
     let bodies = fake.asked("GET /v2/alice/app/blobs/");
@@ -118,7 +118,7 @@ async fn what_one_may_read_comes_from_here_the_second_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_right_that_is_taken_away_ends_with_the_next_proof() {
+async fn revoked_access_ends_at_the_next_check() {
     let (fake, front, [image, _]) = tenants().await;
     pull(&front, "alice/app", &image.layer, ALICE).await;
     fake.allow("alice/app", &[]);
@@ -132,7 +132,7 @@ async fn a_right_that_is_taken_away_ends_with_the_next_proof() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_upstream_those_who_were_granted_go_on_and_new_ones_are_sent_there() {
+async fn during_an_outage_grants_continue_and_new_clients_fall_back() {
     for status in [StatusCode::BAD_GATEWAY, StatusCode::TOO_MANY_REQUESTS] {
         let (fake, front, [image, _]) = tenants().await;
         pull(&front, "alice/app", &image.layer, ALICE).await;
@@ -157,7 +157,7 @@ async fn without_upstream_those_who_were_granted_go_on_and_new_ones_are_sent_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_password_is_asked_for_in_the_place_of_a_registry_that_is_away() {
+async fn password_challenge_is_repeated_while_the_registry_is_down() {
     let fake = Fake::start().await;
     let image = fake.image("alice/app", 5000);
     let alice = ("authorization", "Basic YWxpY2U6Y2FuYXJ5");
@@ -188,7 +188,7 @@ async fn a_password_is_asked_for_in_the_place_of_a_registry_that_is_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_does_not_exist_ends_no_grant() {
+async fn missing_content_revokes_no_grant() {
     let (fake, front, [image, _]) = tenants().await;
     pull(&front, "alice/app", &image.layer, ALICE).await;
     // Like programs that look for signatures.
@@ -214,7 +214,7 @@ fn token(seconds_from_now: i64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_upstream_takes_counts_though_it_is_over_by_this_clock() {
+async fn token_accepted_upstream_is_valid_despite_clock_skew() {
     let (fake, front, [image, _]) = tenants().await;
     let token = token(-60);
     fake.allow("alice/app", &[&token]);
@@ -223,7 +223,7 @@ async fn a_token_that_upstream_takes_counts_though_it_is_over_by_this_clock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_credential_that_was_revoked_does_not_stand_before_a_new_one() {
+async fn revoked_credential_does_not_shadow_a_new_one() {
     let (fake, front, [image, _]) = tenants().await;
     let new = token(60);
     pull(&front, "alice/app", &image.layer, ALICE).await;
@@ -237,7 +237,7 @@ async fn a_credential_that_was_revoked_does_not_stand_before_a_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_granted_does_not_wait_again_for_a_registry_that_is_away() {
+async fn client_with_a_grant_does_not_wait_again_for_a_registry_that_is_down() {
     let (fake, front, [image, _]) = tenants().await;
     pull(&front, "alice/app", &image.layer, ALICE).await;
     fake.fail(Some(StatusCode::BAD_GATEWAY));
@@ -264,7 +264,7 @@ async fn who_was_granted_does_not_wait_again_for_a_registry_that_is_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_peer_is_sent_what_is_private() {
+async fn private_content_is_not_sent_to_peers() {
     let (_fake, front, [image, _]) = tenants().await;
     pull(&front, "alice/app", &image.layer, ALICE).await;
     for path in [
@@ -278,7 +278,7 @@ async fn no_peer_is_sent_what_is_private() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_credential_is_in_no_file() {
+async fn credentials_are_not_written_to_disk() {
     let (_fake, front, [image, _]) = tenants().await;
     pull(&front, "alice/app", &image.layer, ALICE).await;
     let secret = b"canary-5ecre7";
@@ -389,7 +389,7 @@ pub(super) async fn thief() -> (
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_that_lists_a_digest_opens_nothing() {
+async fn listing_a_digest_in_a_manifest_gives_no_access() {
     let (front, image, others) = thief().await;
     let (layer, manifest) = (image.layer, image.manifest);
     let text = format!(
@@ -409,7 +409,7 @@ async fn a_manifest_that_lists_a_digest_opens_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_says_yes_to_anything_gets_its_readers_only_what_it_has() {
+async fn registry_that_confirms_everything_gives_access_only_to_its_own_content() {
     let (front, image, others) = thief().await;
     others.put("x", "application/octet-stream", &image.layer_bytes);
     others.corrupt("x", &image.layer);

@@ -1,9 +1,7 @@
-//! Refused requests and their errors.
-
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_of_upstream_are_in_the_specifications_words() {
+async fn upstream_refusals_use_the_specifications_format() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     fake.make_private("a");
@@ -54,7 +52,7 @@ async fn failures_send_clients_to_the_registry_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_makes_no_sense_is_refused_without_a_connection_to_anywhere() {
+async fn invalid_requests_are_refused_without_contacting_upstream() {
     let fake = Fake::start().await;
     let front = RegistryFront::start(&fake).await;
     for (path, status, expected) in [

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_served_as_it_was_to_who_gets_nothing_else() {
+async fn removed_content_is_served_to_clients_that_upstream_no_longer_serves() {
     let fake = Fake::start().await;
     let old = fake.image("a", 1000).manifest.to_string();
     let front = RegistryFront::with(&fake, |settings| {

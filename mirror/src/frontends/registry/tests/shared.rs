@@ -77,7 +77,7 @@ async fn an_image_under_a_second_name_is_served_while_the_registry_is_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_part_that_the_registry_denies_is_not_opened_and_ends_the_asking() {
+async fn denied_layer_is_not_linked_and_stops_the_checks() {
     let (fake, front, base) = base().await;
     image_of(&fake, "bob/app", &[&base.layer, &base.manifest]);
     let had = front.send(Method::GET, "/v2/bob/app/manifests/v1", &[BOB]);
@@ -90,7 +90,7 @@ async fn a_part_that_the_registry_denies_is_not_opened_and_ends_the_asking() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_registry_is_asked_about_what_is_here_from_another() {
+async fn registry_is_not_asked_about_content_cached_from_another() {
     let (front, alices, others) = thief().await;
     others.allow("y", &[MALLORY.1]);
     let own = others.put("y", "a/b", b"own");

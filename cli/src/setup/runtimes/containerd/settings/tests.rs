@@ -45,7 +45,7 @@ fn a_drop_in_replaces_the_section_in_1_x_and_is_merged_in_2_x() {
 }
 
 #[test]
-fn old_mirrors_count_where_they_are_merged() {
+fn legacy_mirrors_apply_where_they_are_merged() {
     let main = main(
         "[plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors.\"docker.io\"]\nendpoint = []\n",
     );

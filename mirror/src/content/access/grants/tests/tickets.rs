@@ -28,7 +28,6 @@ pub(super) struct Seed {
     pub(super) refused: u64,
 }
 
-/// A ticket and additional facts about it.
 struct Given {
     ticket: String,
     node: usize,
