@@ -12,8 +12,8 @@
 //!
 //! The host gets a HEAD request each time, with the client's own URL and credentials. So a cached file is
 //! served only to clients that could read it from the host, and with the host's current headers, which are
-//! not stored. What was read with credentials stays on this node, see [`with_credentials`]. The key of a file is made of its
-//! URL, size and validator (see [`darner_proto::file`]), so that versions never mix. Files that were put into
+//! not stored. What was read with credentials stays on this node, see [`with_credentials`]. The key of a file is made
+//! of its URL, size and validator (see [`darner_proto::file`]), so that versions never mix. Files that were put into
 //! the cluster, and files for which a client gives the digest, are stored by digest, like blobs.
 
 mod by_digest;
