@@ -1,4 +1,4 @@
-# Everything that can be set, with its default. values.schema.json says what each may be.
+# All values with their defaults. values.schema.json lists the allowed values.
 
 image:
   repository: darner
@@ -35,14 +35,14 @@ identity:
   # under the keys `scheduler`, `seed` and `mirror`. The manager makes those that are missing, and reads the
   # Secret again while it runs. Empty: <release>-tokens.
   tokensSecret: ""
-  # Processes talk in plain text and believe what others say of themselves. For a network you trust.
+  # Processes use plain text and do not authenticate each other. Only for a trusted network.
   insecure: false
 
-# No manager, no scheduler and no seeds: mirrors alone, who find each other by gossip. There is no console
-# and no preheat then, and private content stays on the node that read it: docs/how-to/without-servers.md.
+# No manager, scheduler or seeds: only mirrors, which find each other by gossip. There is then no console and no
+# preheat, and private content stays on the node that read it: docs/how-to/without-servers.md.
 withoutServers:
   enabled: false
-  # A Secret with the key `cluster.key`: whoever has it is a member. Empty: the mirrors make one.
+  # A Secret with the key `cluster.key`, which makes a node a member. Empty: the mirrors generate one.
   keySecret: ""
   # Other nodes reach the scheduler beside a mirror at <node address>:<schedulerPort>.
   schedulerPort: 7422
@@ -62,8 +62,7 @@ alerts: { enabled: false, labels: {} }
 # files/dashboard.json in a ConfigMap, where Grafana's sidecar finds it.
 dashboard: { enabled: false, labels: { grafana_dashboard: "1" } }
 
-# Lets others reach only the ports that are meant for them. The lists are peers as in a NetworkPolicy; an empty one is
-# everybody.
+# Restricts access to each port. The lists are peers as in a NetworkPolicy; an empty list allows all sources.
 networkPolicy: { enabled: false, metricsFrom: [], consoleFrom: [] }
 
 # `helm test` reads this image through the mirror of every node, twice.
@@ -123,7 +122,7 @@ scheduler:
   nodeSelector: { kubernetes.io/os: linux }
   tolerations: []
 
-# Seeds read from the registries for everybody.
+# Seeds read from the registries for the whole cluster.
 seed:
   replicas: 2
   capacity: 80GiB
@@ -153,7 +152,7 @@ mirror:
   resources:
     requests: { cpu: 100m, memory: 128Mi }
     limits: { memory: 1Gi }
-  # Of the steps that prepare the node.
+  # Resources of the steps that prepare the node.
   setupResources:
     requests: { cpu: 10m, memory: 16Mi }
     limits: { memory: 64Mi }
@@ -167,12 +166,12 @@ mirror:
   tolerations:
     - operator: Exists
   containerd:
-    # Keeps <certsDir>/_default/hosts.toml on each node while there is a mirror: every registry is then asked for
-    # through the mirror first.
+    # Maintains <certsDir>/_default/hosts.toml on each node while its mirror runs, so that containerd tries the mirror
+    # first for every registry.
     configure: true
     certsDir: /etc/containerd/certs.d
-    # Also puts the mirror into hosts.toml files that others wrote, and takes it out again at its end. Without it
-    # registries with a directory of their own in certsDir are pulled past the mirror.
+    # Also adds the mirror to existing hosts.toml files, and removes it when the mirror stops. Without this, registries
+    # with their own directory in certsDir bypass the mirror.
     adopt: false
     # Where containerd keeps its data; k3s and RKE2: /var/lib/rancher/k3s/agent/containerd. Mirrors give other nodes the
     # images in there, and keep no second copy of them. "" for another runtime.

@@ -1,4 +1,4 @@
-# Mirrors alone, who find each other by the addresses that the Kubernetes API lists.
+# Only mirrors, which find each other through the Kubernetes API.
 withoutServers:
   enabled: true
   endpointSlices: true

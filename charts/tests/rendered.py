@@ -15,7 +15,7 @@ import kubernetes_validate
 import yaml
 
 WORKLOADS = {"DaemonSet", "StatefulSet", "Deployment"}
-# Of operators: their schemas are not Kubernetes' own.
+# Custom resources: Kubernetes has no schemas for them.
 FOREIGN = {"PodMonitor", "PrometheusRule", "HTTPRoute", "BackendTLSPolicy"}
 
 faults = []
@@ -108,7 +108,7 @@ def check_settings(where, container, text, files):
         settings = Path(directory, "settings.toml")
         settings.write_text(text)
         command = [sys.argv[2], "config", "check", role, "--config", settings, *flags]
-        # Of this machine, as those of its pods are a node's.
+        # Local addresses, as pod addresses are local to a node.
         for address in ("127.0.0.5", "::ffff:127.0.0.5"):
             checked = subprocess.run(
                 command,

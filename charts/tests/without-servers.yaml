@@ -1,3 +1,3 @@
-# Mirrors alone, who find each other by gossip.
+# Only mirrors, which find each other by gossip.
 withoutServers:
   enabled: true

@@ -1,9 +1,9 @@
 //! The data path beside nginx, Debian's registry and a bare program, in one run: see `e2e/bench`,
 //! which builds this and gives it a network namespace.
 //!
-//! What is compared takes turns, so that what else the machine does falls on all alike, and the
-//! median of the rounds counts. Processor time is the kernel's account of a process. The client is
-//! this process; it reads and throws away, except where it says that it verifies.
+//! The programs take turns, so that background load affects all alike, and the median round is reported. CPU time comes
+//! from the kernel's accounting. This process is the client; it discards what it reads unless a part says that it
+//! verifies.
 
 #[path = "datapath/alone.rs"]
 mod alone;
@@ -56,15 +56,15 @@ const MIB: u64 = 1 << 20;
 const GIB: f64 = (1u64 << 30) as f64;
 /// Rounds of each comparison.
 const ROUNDS: usize = 3;
-/// Bytes of one load: enough that the grain of the kernel's account (10 ms) does not count.
+/// Bytes per load: enough to make the 10 ms resolution of CPU accounting negligible.
 const LOAD: u64 = 6 << 30;
 /// One request of a load.
 const REQUEST: u64 = 64 * MIB;
 /// Each load of manifests.
 const MANIFESTS_FOR: Duration = Duration::from_secs(3);
-/// Of a pull: where it is all, the machine is the limit.
+/// CPU use during a pull: near 100 %, the machine is the bottleneck.
 const BUSY: &str = "% of all processors busy";
-/// Of a load: the server's and the clients'.
+/// CPU time of the server and the clients together.
 const SPENT_BY_ALL: &str = "CPU s/GiB of server and clients";
 /// Blobs that are pulled cold, once each.
 const COLD: usize = 6;
@@ -132,7 +132,7 @@ fn main() -> Result<()> {
         std::fs::remove_dir_all(&directory)?;
     }
     std::fs::create_dir_all(&directory)?;
-    read_anew(&place::darner()?)?;
+    evict_from_page_cache(&place::darner()?)?;
     let mut report = Report::default();
     if PARTS.iter().any(|(name, _)| wanted(name)) {
         let runtime = tokio::runtime::Runtime::new()?;
@@ -145,7 +145,7 @@ fn main() -> Result<()> {
     let named = |name: &str| chosen.iter().any(|one| one == name);
     let apart = APART.iter().filter(|(name, _)| wanted(name));
     for (name, part) in apart.chain(LONG.iter().filter(|(name, _)| named(name))) {
-        // The logs that one waits for are not those of another.
+        // A separate directory, so that waiting for a log line cannot match another run's.
         let directory = directory.join(name);
         std::fs::create_dir(&directory)?;
         part(&directory, &mut report).with_context(|| format!("the part {name}"))?;
@@ -155,10 +155,9 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Has the kernel read a program from the disk again, as after the machine's start. Of a file that has just been
-/// written (by a linker) it has pages in runs of up to 2 MiB, and since Linux 6.18 counts all of a run as the memory
-/// of who looks at a byte of it.
-fn read_anew(program: &Path) -> Result<()> {
+/// Makes the kernel read a program from disk again, as after a boot. A freshly linked file is cached in folios of up to
+/// 2 MiB, and since Linux 6.18 a process that touches one byte is charged for the whole folio.
+fn evict_from_page_cache(program: &Path) -> Result<()> {
     let file = std::fs::File::open(program)?;
     file.sync_all()?;
     Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
@@ -286,8 +285,8 @@ fn compare(
     Ok(())
 }
 
-/// Blobs that nobody has, through one mirror and straight from the registry, whose client verifies;
-/// and what the mirror spends on one beside the bare program.
+/// Cold blobs through one mirror and straight from the registry, with a verifying client. Also compares the mirror's
+/// CPU time with the bare program's.
 fn cold(servers: &Servers, report: &mut Report) -> Result<()> {
     let (mut spent, mut floor) = (Vec::new(), Vec::new());
     let mut pulls = Pulls::default();
@@ -339,7 +338,7 @@ struct Pulls {
 
 impl Pulls {
     fn cold(&mut self, servers: &Servers, blob: &Blob) -> Result<()> {
-        // What the registry's disk needs is not the question.
+        // Warm the page cache: the registry's disk is not being measured.
         let registry = Target::file(servers.registry.address, &blob.path());
         load::pull(&registry, blob)?;
         self.straight.push(load::pull(&registry, blob)?);

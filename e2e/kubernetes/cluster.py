@@ -27,7 +27,7 @@ TOOLS = TARGET / "tools"
 PLACE = TARGET / "kubernetes"
 
 CONTROL_PLANE = "10.77.0.1"
-# An address of the internet, as far as programs can tell.
+# Looks like a public address to the programs under test.
 REGISTRIES = "203.0.113.10"
 PUBLIC = ["registry-1.docker.io", "docker.io", "registry.k8s.io", "ghcr.io"]
 COMPANY = {"registry.example.com": "10.77.0.2"}
@@ -257,7 +257,7 @@ def write_settings(token):
     settings.mkdir(parents=True)
     run("openssl", "genrsa", "-out", settings / "accounts.key", "2048")
     names = ",".join(f"DNS:{name}" for name in HOSTS)
-    # Its own authority: who trusts it trusts this certificate alone.
+    # Self-signed, so that trusting it trusts nothing else.
     run(
         *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"),
         *("-days", "2", "-subj", "/CN=registries", "-addext", f"subjectAltName={names}"),

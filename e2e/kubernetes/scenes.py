@@ -27,7 +27,7 @@ from cluster import (
 CHART = REPOSITORY / "charts/darner"
 IMAGE = "registry.example.com/darner"
 VALUES = [f"--set=image.repository={IMAGE}", "--set=test.image=registry.k8s.io/pause:1"]
-# The first version of the chart: who has it installed upgrades from it.
+# The first released chart, which upgrade tests start from.
 RELEASED = "e7c6881"
 PROGRAM = os.environ.get("DARNER_PROGRAM", TARGET / "debug/darner")
 
@@ -342,7 +342,7 @@ def start_traefik(cluster):
         "--entrypoints.ingress.address=:8443",
         "--entrypoints.ingress.http.tls=true",
         "--entrypoints.gateway.address=:9443",
-        # Of Ingresses alone: it asks for the address of the pod in the certificate.
+        # Affects only Ingresses, for which the proxy expects the pod's address in the certificate.
         "--serverstransport.insecureskipverify=true",
         *providers,
     )
@@ -519,7 +519,7 @@ def main(wanted):
         try:
             scene(cluster)
         except Exception:  # noqa: BLE001 - whatever it is, the cluster's state is wanted
-            # Later scenes begin with what this one was to leave.
+            # Later scenes depend on the state that this one leaves.
             traceback.print_exc()
             print(run("kubectl", "get", "pods,pvc,events", "--all-namespaces", check=False)[-8000:])
             print(f"FAILED  {scene.__name__}: {scene.__doc__}\nLogs of nodes and servers: {PLACE}")

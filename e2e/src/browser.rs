@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::place;
 use crate::scene::Scene;
-use crate::wait::{self, PATIENCE};
+use crate::wait::{self, WAIT_LIMIT};
 
 /// The browser reads messages from descriptor 3, and writes its own to 4.
 const START: &str = "exec \"$0\" \"$@\" 3<&0 4>&1 >/dev/null 2>\"$LOG\"";
@@ -88,7 +88,7 @@ impl Browser {
         bytes.push(0);
         self.stdin.write_all(&bytes).await?;
         loop {
-            let told = timeout(PATIENCE, self.hear()).await;
+            let told = timeout(WAIT_LIMIT, self.hear()).await;
             let told = told.with_context(|| format!("no answer to {method}"))??;
             if told["id"] != id {
                 continue;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::wait::{self, PATIENCE};
+use crate::wait::{self, WAIT_LIMIT};
 
 /// The time that a process has to stop by itself when it is dropped.
 const LEAVE: Duration = Duration::from_secs(3);
@@ -73,8 +73,8 @@ impl Process {
             if let Some(status) = ended {
                 bail!("{} ended ({status}) before: {what}", self.name);
             }
-            if started.elapsed() > PATIENCE {
-                bail!("{}: waited {PATIENCE:?} for: {what}", self.name);
+            if started.elapsed() > WAIT_LIMIT {
+                bail!("{}: waited {WAIT_LIMIT:?} for: {what}", self.name);
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

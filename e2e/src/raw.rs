@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use crate::client::HttpAnswer;
 
 /// Servers answer malformed requests at once; those that wait for more are disconnected.
-const PATIENCE: Duration = Duration::from_secs(15);
+const WAIT_LIMIT: Duration = Duration::from_secs(15);
 
 /// Sends `request` and reads until the server closes the connection. The result may be empty.
 pub async fn exchange(address: SocketAddr, request: &[u8]) -> Result<Vec<u8>> {
@@ -23,7 +23,7 @@ pub async fn exchange(address: SocketAddr, request: &[u8]) -> Result<Vec<u8>> {
         let _ = stream.write_all(request).await;
         let _ = stream.read_to_end(&mut answer).await;
     };
-    tokio::time::timeout(PATIENCE, exchange)
+    tokio::time::timeout(WAIT_LIMIT, exchange)
         .await
         .with_context(|| format!("no end to {:?}", String::from_utf8_lossy(request)))?;
     Ok(answer)

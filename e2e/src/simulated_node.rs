@@ -16,7 +16,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::wait::PATIENCE;
+use crate::wait::WAIT_LIMIT;
 
 /// The heartbeat interval of a node.
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -90,7 +90,7 @@ impl SimulatedNode {
 
     /// The scheduler's next message.
     pub async fn hear(&mut self) -> Result<SchedulerMessage> {
-        let heard = tokio::time::timeout(PATIENCE, self.hear.recv()).await;
+        let heard = tokio::time::timeout(WAIT_LIMIT, self.hear.recv()).await;
         heard
             .context("the scheduler says nothing")?
             .context("the session is over")

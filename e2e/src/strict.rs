@@ -34,9 +34,9 @@ pub enum SecondHost {
 /// A running registry.
 #[derive(Debug)]
 pub struct StrictRegistry {
-    /// Of the registry's certificate.
+    /// The issuer of the registry's certificate.
     authority: TestAuthority,
-    /// Of the storage's certificate.
+    /// The issuer of the storage's certificate.
     system: TestAuthority,
     /// For clients.
     pair: Pair,

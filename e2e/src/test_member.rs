@@ -42,7 +42,7 @@ const ANYBODY: &[PeerRole] = &[
 const HTTP2: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const HTTP1: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
 /// A server that accepts a connection answers at once.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
 /// A port of a process and its protocol.
 #[derive(Debug, Clone)]
@@ -257,7 +257,7 @@ async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), port: &Port) 
         stream.flush().await?;
         stream.read_u8().await
     };
-    let answer = tokio::time::timeout(PATIENCE, answer).await;
+    let answer = tokio::time::timeout(WAIT_LIMIT, answer).await;
     Ok(answer.with_context(|| format!("{} says nothing", port.name))??)
 }
 

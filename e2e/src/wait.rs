@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 /// Enough for any single step on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
-/// Polls `condition` until it returns a value. Fails after [`PATIENCE`]; `what` is for the message.
+/// Polls `condition` until it returns a value. Fails after [`WAIT_LIMIT`]; `what` is for the message.
 pub async fn until<T>(what: &str, condition: impl AsyncFnMut() -> Option<T>) -> Result<T> {
-    until_within(PATIENCE, what, condition).await
+    until_within(WAIT_LIMIT, what, condition).await
 }
 
 pub async fn until_within<T>(
@@ -29,7 +29,7 @@ pub async fn until_within<T>(
     }
 }
 
-/// Polls `condition` until it is true. Fails after [`PATIENCE`]; `what` is for the message.
+/// Polls `condition` until it is true. Fails after [`WAIT_LIMIT`]; `what` is for the message.
 pub async fn until_true(what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
     until(what, async || condition().then_some(())).await
 }

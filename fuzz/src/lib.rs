@@ -1,7 +1,7 @@
-//! libFuzzer at the disposal of a test: it makes inputs, sees which code each reaches, and goes on
-//! from those that reached something new. Meant for `mutate`, when that is built for `fuzz/run`.
+//! Runs a test under libFuzzer, which mutates the inputs that reach new code. `mutate` uses it when built for
+//! `fuzz/run`.
 
-// libFuzzer itself, which is linked for its own sake.
+// Imported only to link libFuzzer.
 use libfuzzer_sys as _;
 
 use std::cell::RefCell;
@@ -10,7 +10,7 @@ use std::ffi::{CString, c_char, c_int};
 type Parse<'a> = &'a mut dyn FnMut(&[u8]);
 
 thread_local! {
-    /// What is fed. libFuzzer runs it on the thread that called it.
+    /// The parser under test. libFuzzer runs it on the calling thread.
     static PARSE: RefCell<Option<Parse<'static>>> = const { RefCell::new(None) };
 }
 
@@ -39,7 +39,7 @@ pub fn run(arguments: &[String], parse: &mut dyn FnMut(&[u8])) -> ! {
     let mut count = pointers.len() as c_int;
     pointers.push(std::ptr::null_mut());
     let mut list = pointers.as_mut_ptr();
-    // SAFETY: as many pointers to strings as it is told, then none, as `main` has them.
+    // SAFETY: the array has the given number of string pointers and then a null, like `main`'s `argv`.
     let status = unsafe { LLVMFuzzerRunDriver(&mut count, &mut list, feed) };
     std::process::exit(status)
 }
@@ -48,7 +48,7 @@ extern "C" fn feed(data: *const u8, length: usize) -> c_int {
     let input = if length == 0 {
         &[]
     } else {
-        // SAFETY: libFuzzer gives so many bytes, for as long as this call takes.
+        // SAFETY: libFuzzer passes `length` bytes that stay valid during this call.
         unsafe { std::slice::from_raw_parts(data, length) }
     };
     let parsed = std::panic::catch_unwind(|| {

@@ -1,4 +1,4 @@
-//! Inputs that are kept, by the name of the test they are for, and the runs that find them.
+//! The saved corpus of each test, and the fuzzing runs that extend it.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ fn directory() -> PathBuf {
     fuzz.join("corpus").join(test().replace("::", "."))
 }
 
-/// Those of the running test, always in the same order.
+/// The running test's corpus, in a stable order.
 pub(crate) fn kept() -> Vec<Vec<u8>> {
     let Ok(entries) = std::fs::read_dir(directory()) else {
         return Vec::new();
@@ -27,8 +27,8 @@ pub(crate) fn kept() -> Vec<Vec<u8>> {
     paths.iter().filter_map(read).collect()
 }
 
-/// Runs the test as libFuzzer's arguments in `DARNER_FUZZ` say, one to a line, and ends the process.
-/// New inputs go to the directory named there; what the test calls good is put in it first.
+/// Runs the test under libFuzzer with the arguments in `DARNER_FUZZ`, one per line, and ends the process. New inputs go
+/// to the directory named there, which is first seeded with the test's valid inputs.
 #[cfg(fuzzing)]
 #[allow(
     clippy::disallowed_methods,

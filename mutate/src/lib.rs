@@ -1,4 +1,4 @@
-//! Inputs for tests of parsers: a few that mean something, changed in the ways that break parsers.
+//! Test inputs for parsers: a few valid ones, mutated in ways that break parsers.
 //!
 //! The run is the same every time: what coverage-guided runs have found worth keeping (`fuzz/corpus`, in
 //! a directory of the test's name), then twenty thousand inputs that follow no coverage, in a second or
@@ -18,11 +18,11 @@ pub const GUIDED: bool = cfg!(fuzzing);
 
 /// Inputs of a usual run.
 const INPUTS: u64 = 20_000;
-/// Changes are piled upon each other up to here; then it begins again with a good input.
+/// The most mutations stacked on one valid input.
 const DEPTH: u64 = 6;
 /// No input grows longer.
 const MAX_INPUT: usize = 4096;
-/// What parsers take for something else, or count wrong.
+/// Byte sequences that parsers tend to misread or miscount.
 const PIECES: [&[u8]; 24] = [
     b"\0",
     b"\xff",
@@ -149,7 +149,7 @@ fn change(input: &mut Vec<u8>, good: &[&[u8]], random: &mut Random) {
     }
 }
 
-/// A generator whose every run is the same.
+/// A deterministic random number generator.
 struct Random(u64);
 
 impl Random {

@@ -29,7 +29,7 @@ groups:
           summary: "{{ $labels.registry }} limits the rate of requests."
           description: Credentials for it in the chart's `upstreams` raise the limit.
       - alert: DarnerDegraded
-        # Registries that are not mirrored may be meant to be so.
+        # An operator may have left a registry unmirrored on purpose.
         expr: darner_degraded{part!="registries"} == 1
         for: 10m
         labels: { severity: warning }

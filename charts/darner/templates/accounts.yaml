@@ -37,7 +37,7 @@ subjects:
 {{- if include "darner.watchesContainerd" . }}
 {{- $name := printf "%s-%s-mirror" .Release.Namespace (include "darner.name" .) }}
 ---
-# Mirrors learn which runtime their node has, and tell in an event of the node if that does not ask them.
+# Mirrors look up their node's runtime, and post a node event if it bypasses them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -8,7 +8,7 @@ metadata:
   name: {{ $name }}-manager
   labels: {{- include "darner.labels" (list . "manager") | nindent 4 }}
 spec:
-  # A manager that is not ready still tells who schedules and who seeds.
+  # A manager that is not ready still serves the list of schedulers and seeds.
   publishNotReadyAddresses: true
   selector: {{- include "darner.selector" (list . "manager") | nindent 4 }}
   ports:

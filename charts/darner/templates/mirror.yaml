@@ -100,7 +100,7 @@ spec:
             {{- end }}
         {{- with .Values.mirror.containerd }}
         {{- if .configure }}
-        # Has containerd ask the mirror first, for as long as there is one.
+        # Keeps containerd configured to try the mirror first while the mirror runs.
         - name: containerd
           {{- include "darner.hostContainer" (list $) | nindent 10 }}
           args:

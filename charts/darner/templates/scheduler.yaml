@@ -5,7 +5,7 @@ metadata:
   name: {{ include "darner.name" . }}-scheduler
   labels: {{- include "darner.labels" (list . "scheduler") | nindent 4 }}
 spec:
-  # Nodes address every scheduler by itself: the manager tells them which there are.
+  # Nodes connect to each scheduler directly; the manager gives them the list.
   clusterIP: None
   selector: {{- include "darner.selector" (list . "scheduler") | nindent 4 }}
   ports:
@@ -40,7 +40,7 @@ spec:
             - { name: metrics, containerPort: 7431 }
       volumes:
         {{- include "darner.volumes" (list . "scheduler") | nindent 8 }}
-        # What a scheduler knows it is told again by the nodes.
+        # A scheduler needs no persistent state: nodes announce their content again.
         - name: data
           emptyDir: {}
 {{- end }}

@@ -54,7 +54,7 @@ spec:
           emptyDir: {}
         {{- end }}
   {{- if .Values.seed.persistence.enabled }}
-  # The same for ever, as it cannot be changed. claims.yaml makes the volumes.
+  # This field is immutable, so it never varies. claims.yaml creates the volumes.
   volumeClaimTemplates:
     {{- $there := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
     {{- with dig "spec" "volumeClaimTemplates" (list) $there }}

@@ -1,5 +1,4 @@
-//! The pages that come with the program say what it does: their settings are taken, their links lead
-//! somewhere.
+//! Checks the docs: their settings are valid and their links resolve.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,7 +30,7 @@ fn pages() -> Vec<PathBuf> {
     pages
 }
 
-/// As sites that show pages make it.
+/// The anchor that Markdown renderers generate for a heading.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim_start_matches('#').trim().to_lowercase();
     let kept = kept.chars().filter_map(|char| match char {
@@ -43,7 +42,7 @@ fn anchor(heading: &str) -> String {
 }
 
 #[test]
-fn links_lead_to_files_and_headings_that_are_there() {
+fn links_point_to_existing_files_and_headings() {
     let mut links = 0;
     for page in pages() {
         let text = fs::read_to_string(&page).unwrap();
@@ -75,7 +74,7 @@ fn links_lead_to_files_and_headings_that_are_there() {
 }
 
 #[test]
-fn files_that_pages_name_are_there() {
+fn files_named_in_the_docs_exist() {
     let mut named = 0;
     for page in pages() {
         let text = fs::read_to_string(&page).unwrap();
@@ -102,7 +101,7 @@ fn files_that_pages_name_are_there() {
 
 /// A block of settings begins with the name of its file, which is that of the command.
 #[test]
-fn settings_in_the_readme_are_taken() {
+fn settings_in_the_readme_are_valid() {
     let readme = fs::read_to_string(workspace().join("README.md")).unwrap();
     let directory = tempfile::tempdir().unwrap();
     // Everything is beside the file here.

@@ -71,7 +71,7 @@ fn find<'a>(findings: &'a [Value], check: &str, subject: &str) -> &'a Value {
 }
 
 #[test]
-fn what_is_broken_is_named_with_its_cause_and_what_to_do() {
+fn each_problem_is_reported_with_cause_and_remedy() {
     let host = Host::new(&[(
         "etc/containerd/config.toml",
         "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors.\"docker.io\"]\nendpoint = [\"https://a\"]\n",
@@ -101,7 +101,7 @@ fn what_is_broken_is_named_with_its_cause_and_what_to_do() {
 }
 
 #[test]
-fn a_runtime_is_followed_from_not_set_up_to_changed_since() {
+fn a_runtime_is_reported_as_not_set_up_then_set_up_then_changed() {
     let host = Host::new(&[("etc/docker/daemon.json", "{}\n")]);
     let level = |word: &str| {
         let (_, findings) = host.doctor();
@@ -125,7 +125,7 @@ fn a_runtime_is_followed_from_not_set_up_to_changed_since() {
     assert_eq!(level("was changed"), "warning");
 }
 
-/// What is there, and what is said of it: the check, a word of its subject, its level, a word of it.
+/// Files on the host, and the expected finding: check, part of its subject, level, part of its text.
 type Trap = (&'static [(&'static str, &'static str)], [&'static str; 4]);
 
 const ONE: &str = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = \"/etc/containerd/certs.d\"\n";
@@ -254,7 +254,7 @@ const TRAPS: &[Trap] = &[
 ];
 
 #[test]
-fn every_trap_is_named_with_what_to_do() {
+fn every_misconfiguration_is_reported_with_a_remedy() {
     for (files, [check, subject, level, word]) in TRAPS {
         let host = Host::new(files);
         let (_, findings) = host.doctor();
@@ -274,7 +274,7 @@ fn every_trap_is_named_with_what_to_do() {
 }
 
 #[test]
-fn a_mirror_elsewhere_is_warned_of_and_must_not_be_asked_by_way_of_a_proxy() {
+fn a_remote_mirror_gets_a_warning_and_must_not_be_behind_a_proxy() {
     let unit = "[Service]\nEnvironmentFile=-/etc/default/docker\n";
     let host = Host::new(&[
         ("etc/docker/daemon.json", "{}\n"),
@@ -311,7 +311,7 @@ fn a_mirror_elsewhere_is_warned_of_and_must_not_be_asked_by_way_of_a_proxy() {
 }
 
 #[test]
-fn whom_runtimes_take_for_the_mirror_is_followed() {
+fn the_doctor_checks_how_runtimes_authenticate_the_mirror() {
     let host = Host::new(&[("etc/docker/daemon.json", "{}\n")]);
     let mirror = [
         "setup",
@@ -325,7 +325,7 @@ fn whom_runtimes_take_for_the_mirror_is_followed() {
     let plain = find(&findings, "tls", "");
     assert_eq!(plain["level"], "note");
     assert!(plain["found"].as_str().unwrap().contains("plain HTTP"));
-    let certificate = nobodys_certificate();
+    let certificate = expired_certificate();
     let ca = host.path().join("ca.pem");
     fs::write(&ca, certificate).unwrap();
     let mut secured = host.darner(&mirror);
@@ -341,13 +341,13 @@ fn whom_runtimes_take_for_the_mirror_is_followed() {
     );
 }
 
-/// Of nobody: made for this test, and long over.
-fn nobodys_certificate() -> &'static str {
+/// An expired certificate generated for this test.
+fn expired_certificate() -> &'static str {
     include_str!("doctor/nobody.pem")
 }
 
 #[test]
-fn traps_in_host_files_are_named() {
+fn mistakes_in_host_files_are_reported() {
     let host = Host::new(&[
         (
             "etc/containerd/config.toml",
@@ -386,7 +386,7 @@ fn a_host_file_written_by_hand_may_name_the_mirror_by_tls() {
 }
 
 #[test]
-fn in_a_pod_the_runtime_of_the_node_is_looked_at() {
+fn in_a_pod_the_doctor_checks_the_nodes_runtime() {
     let table = "[host.\"http://127.0.0.1:1\"]\n";
     let files = [(CONTAINERD, WITH_HOSTS), (EVERY_REGISTRY, table)];
     for (files, level, word) in [

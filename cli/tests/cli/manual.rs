@@ -59,7 +59,7 @@ fn every_command_has_a_manual_page() {
 
 /// The list of commands and the help of each say the same.
 #[test]
-fn help_begins_with_what_the_list_says() {
+fn help_starts_with_the_summary_from_the_command_list() {
     let help = |arguments: &[&str]| {
         let output = darner().args(arguments).arg("--help").output().unwrap();
         String::from_utf8(output.stdout).unwrap()

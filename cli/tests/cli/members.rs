@@ -22,22 +22,22 @@ use rand::{RngExt as _, SeedableRng as _};
 const MEMBERS: u32 = 2000;
 /// A tenth of the members goes every minute, and as many come.
 const CHANGE: Duration = Duration::from_millis(300);
-/// That is one of those who keep the table in a quarter of an hour. Here it is one in so many seconds.
+/// At that rate a table keeper leaves every 15 minutes. The test removes one this often.
 const KEEPER_GOES: Duration = Duration::from_secs(6);
 const CONTENTS: u32 = 500;
 const HOLDERS: usize = 4;
 const LOOKUP: Duration = Duration::from_millis(25);
-/// Who has been gone for so long is in nobody's answer.
+/// After this time no lookup may return a departed member.
 const KNOWN_TO_BE_GONE: Duration = Duration::from_secs(5);
-/// As long as whoever asks waits.
+/// The lookup timeout.
 const ANSWERED: Duration = Duration::from_secs(2);
 const TURN: Duration = Duration::from_millis(100);
 const HEARTBEAT: Duration = Duration::from_millis(1500);
-/// A way of the network, a connection with its handshake, and how long one is tried again after.
+/// One-way latency, connection setup time, and reconnect delay.
 const WAY: Duration = Duration::from_millis(2);
 const CONNECTING: Duration = Duration::from_millis(10);
 const AGAIN: Duration = Duration::from_millis(500);
-/// Nothing comes from a machine that is gone: its session ends after this.
+/// A session with a silent machine times out after this.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 const SETTLE: Duration = Duration::from_secs(2);
 
@@ -67,7 +67,7 @@ struct Node {
     table: Table,
     sessions: Sessions,
     keys: BTreeSet<Digest>,
-    /// Whom it wants a session with, and the session.
+    /// The schedulers that this node wants a session with, and each session if open.
     links: BTreeMap<u32, Option<SessionId>>,
     swarm: Swarm,
     attended: HashMap<SessionId, u32>,
@@ -80,7 +80,7 @@ struct World {
     queued: u64,
     next: u32,
     nodes: BTreeMap<u32, Node>,
-    /// Of each content.
+    /// The holders of each content.
     holders: BTreeMap<Digest, BTreeSet<u32>>,
     keepers: Vec<u32>,
     /// When they went.
@@ -196,7 +196,7 @@ impl World {
         self.queue.insert((self.now + after, self.queued), due);
     }
 
-    /// Who keeps the table, by all that is so.
+    /// The members that should keep the table, given the true membership.
     fn first(&self) -> Vec<u32> {
         let mut names: Vec<_> = self.nodes.keys().copied().collect();
         names.sort_by_key(|name| std::cmp::Reverse(rank(&id(*name))));
@@ -256,7 +256,7 @@ impl World {
         }
     }
 
-    /// One ends, in one way or another, and another comes.
+    /// Removes a member and adds a new one.
     fn one_goes(&mut self, name: u32) {
         let end = if self.random.random_bool(0.7) {
             End::Known
@@ -286,7 +286,7 @@ impl World {
         self.membership(end);
     }
 
-    /// Everybody hears of it, each after a while.
+    /// Every member learns of the change after its own delay.
     fn membership(&mut self, end: End) {
         let newest = self.next - 1;
         let keepers = self.first();
@@ -474,7 +474,7 @@ impl World {
         self.at(TURN, Due::Tick(name));
     }
 
-    /// Somebody looks for what somebody else holds.
+    /// One member looks up content that another holds.
     fn lookup(&mut self) {
         self.at(LOOKUP, Due::Lookup);
         let held: Vec<_> = self
@@ -490,7 +490,7 @@ impl World {
             .filter(|name| !holders.contains(name))
             .collect();
         let (key, asks) = (*key, *names.choose(&mut self.random).expect("many"));
-        // Whoever began a moment ago attends nobody yet, and reads nothing.
+        // A member that has just started has no session yet, and does not read.
         if self.nodes[&asks].links.values().all(Option::is_none) {
             return;
         }
@@ -524,7 +524,7 @@ impl World {
 }
 
 #[test]
-fn of_two_thousand_members_that_come_and_go_each_finds_what_another_holds_and_nobody_who_is_gone() {
+fn lookups_among_two_thousand_churning_members_find_live_holders_only() {
     let mut world = World::new(1);
     world.run(Duration::from_secs(8));
     world.at(Duration::ZERO, Due::Lookup);

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// More than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Longer than any step takes on a busy machine.
+const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
 struct Keeper(Child);
 
@@ -24,14 +24,14 @@ fn wait_for(path: &Path) -> String {
     loop {
         match fs::read_to_string(path) {
             Ok(text) if !text.is_empty() => return text,
-            _ if begun.elapsed() > PATIENCE => panic!("no {}", path.display()),
+            _ if begun.elapsed() > WAIT_LIMIT => panic!("no {}", path.display()),
             _ => std::thread::sleep(Duration::from_millis(50)),
         }
     }
 }
 
 #[test]
-fn host_files_are_kept_until_they_are_taken_back() {
+fn host_files_are_maintained_until_teardown() {
     let certs = tempfile::tempdir().unwrap();
     let hosts_file = |more: &[&str]| {
         let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
@@ -59,7 +59,7 @@ fn host_files_are_kept_until_they_are_taken_back() {
 }
 
 #[test]
-fn an_image_without_a_temporary_directory_will_do() {
+fn no_temporary_directory_is_needed() {
     let output = Command::new(assert_cmd::cargo::cargo_bin!("darner"))
         .args([
             "verify",

@@ -37,8 +37,8 @@ fn shown(typed: &str) -> String {
 }
 
 #[test]
-fn a_password_does_not_show_and_the_terminal_is_as_before() {
-    // Nobody is at the address; and one who gives up.
+fn a_password_is_not_echoed_and_the_terminal_is_restored() {
+    // First an unreachable manager, then a user who presses Ctrl-C.
     for (typed, status) in [("hunter2\n", 4), ("hunter2\u{3}", 130)] {
         let shown = shown(typed);
         assert!(!shown.contains("hunter2"), "{shown}");

@@ -1,6 +1,5 @@
-//! A scheduler that starts again knows nothing. How fast it knows everything once more, and that
-//! nobody reads upstream because of that: the real cores of 500 nodes and of a scheduler, in the time
-//! of a model.
+//! A restarted scheduler has no state. Checks how fast it recovers, and that no node reads upstream meanwhile. Runs the
+//! real logic of 500 nodes and a scheduler in simulated time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,20 +20,20 @@ const HELD: usize = 200;
 const CONTENTS: usize = 2000;
 /// Pieces of a content that is being downloaded.
 const PIECES: u32 = 100;
-/// Pairs of nodes with half of a content each, which nobody else has.
+/// Pairs of nodes that each hold half of a content that no other node has.
 const HALVES: usize = 25;
 /// A scheduler grants no lease this long after its start: the default of `scheduler.settle`.
 const SETTLE: Duration = Duration::from_secs(2);
-/// Between attempts of a node to attend a scheduler that is away: doubling from the first to the last.
+/// Initial and maximum reconnect backoff.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// The grain of the model.
+/// The simulation's time step.
 const STEP: Duration = Duration::from_millis(10);
 /// The scheduler is away this long.
 const AWAY: Duration = Duration::from_secs(3);
 
 /// 95 % must be back by then.
 const BAR: Duration = Duration::from_secs(30);
-/// Of all keys, this share at most may come within one tenth of a second.
+/// At most this share of all keys may arrive within 100 ms.
 const BURST: f64 = 0.15;
 
 struct Node {
@@ -51,7 +50,7 @@ struct Node {
 /// What went over the wire since the scheduler's last start.
 #[derive(Default)]
 struct Wire {
-    /// Keys told in each tenth of a second since the model began.
+    /// Keys announced in each 100 ms since the simulation began.
     keys: BTreeMap<u128, usize>,
     /// The most keys in one message.
     largest: usize,
@@ -168,7 +167,7 @@ impl Model {
             .map_or(0, |swarm| swarm.census().holdings)
     }
 
-    /// A node's core hears something, and what follows from that is done.
+    /// Delivers an event to a node and runs the resulting actions.
     fn tell(&mut self, node: usize, input: Input) {
         let mut said = VecDeque::from([(node, input)]);
         while let Some((node, input)) = said.pop_front() {
@@ -189,7 +188,7 @@ impl Model {
         }
     }
 
-    /// What a node says that is asked for a key.
+    /// A node's reply to a query for a key.
     fn answer(&self, node: usize, key: Digest) -> NodeMessage {
         let keys = vec![key];
         if self.nodes[node].held.contains(&key) {
@@ -200,7 +199,7 @@ impl Model {
         }
     }
 
-    /// A message reaches the scheduler; what it says to whom.
+    /// Delivers a message to the scheduler and handles its replies.
     fn send(&mut self, node: usize, message: NodeMessage) -> Vec<(usize, Input)> {
         let Some(session) = self.nodes[node].session else {
             return Vec::new();
@@ -298,7 +297,7 @@ impl Model {
 }
 
 #[test]
-fn a_restarted_scheduler_knows_nearly_everything_in_seconds_and_nobody_reads_upstream_meanwhile() {
+fn a_restarted_scheduler_recovers_in_seconds_without_upstream_reads() {
     let mut model = Model::new();
     model.start();
     model.pass(Duration::from_secs(8));
@@ -345,7 +344,7 @@ fn a_restarted_scheduler_knows_nearly_everything_in_seconds_and_nobody_reads_ups
     model.pass(Duration::from_secs(6));
     assert_eq!(model.known(), NODES * HELD, "after {back:?} 95 % were back");
 
-    // Nobody was to read upstream, and whoever asked was told of a holder.
+    // No node got a lease to read upstream, and every lookup found a holder.
     assert!(model.wire.leases.is_empty(), "{:?}", model.wire.leases);
     for asker in askers {
         assert!(!model.nodes[asker].parents.is_empty(), "node {asker}");

@@ -15,7 +15,7 @@ fn darner(state: &Path) -> Command {
 }
 
 #[test]
-fn every_fault_is_named_with_its_place() {
+fn every_error_is_reported_with_its_location() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("cluster.toml");
     let text = "[registry]\nlisen = \"127.0.0.1:1\"\n\n[store]\ncapacity = \"lots\"\n";
@@ -48,7 +48,7 @@ fn every_fault_is_named_with_its_place() {
 }
 
 #[test]
-fn roles_refuse_to_talk_in_plain_text_unasked() {
+fn roles_refuse_plain_text_unless_configured() {
     let state = tempfile::tempdir().unwrap();
     for role in ["scheduler", "mirror"] {
         let assert = darner(state.path())
@@ -157,7 +157,7 @@ const PREVENTED: [(&str, &str, i32, &[&str]); 4] = [
 ];
 
 #[test]
-fn a_check_finds_what_prevents_a_start_and_the_process_says_the_same() {
+fn the_check_and_the_process_report_the_same_startup_errors() {
     let directory = tempfile::tempdir().unwrap();
     let at = |name: &str| directory.path().join(name);
     for (name, text) in [

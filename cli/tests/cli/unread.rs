@@ -1,5 +1,4 @@
-//! Commands whose output nobody reads to its end, as `| head` does: they do what they were run for,
-//! and say nothing of it.
+//! Commands finish their work silently when their output is closed early, as by `| head`.
 
 use std::fs;
 use std::io;
@@ -19,7 +18,7 @@ fn host() -> TempDir {
     root
 }
 
-/// Runs it with a reader who has gone already. The exit status.
+/// Runs the command with its output pipe already closed, and returns the exit status.
 fn unread(root: &Path, arguments: &[&str]) -> Option<i32> {
     let (reader, writer) = io::pipe().unwrap();
     drop(reader);
@@ -36,7 +35,7 @@ fn unread(root: &Path, arguments: &[&str]) -> Option<i32> {
 }
 
 #[test]
-fn a_result_that_nobody_reads_is_no_failure() {
+fn a_closed_output_pipe_is_not_a_failure() {
     let host = host();
     let root = host.path();
     let at = ["--root", root.to_str().unwrap()];
@@ -63,7 +62,7 @@ fn a_result_that_nobody_reads_is_no_failure() {
 }
 
 #[test]
-fn a_result_that_cannot_be_written_is_one() {
+fn unwritable_output_is_a_failure() {
     let full = fs::File::options().write(true).open("/dev/full").unwrap();
     let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
     command.env_clear().env("XDG_STATE_HOME", "/nowhere");

@@ -1,4 +1,4 @@
-//! `darner up` as a process: ready on free ports, asked to end, started again, in the way of others.
+//! `darner up` as a process: startup, shutdown, restart and port conflicts.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,8 +13,8 @@ mod metrics;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// More than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Longer than any step takes on a busy machine.
+const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
 /// A process, killed when a test gives up on it.
 struct Up {
@@ -112,7 +112,7 @@ fn address(log: &[Value], what: &str) -> SocketAddr {
 
 fn get(address: SocketAddr, path: &str) -> String {
     let mut tcp = TcpStream::connect(address).unwrap();
-    tcp.set_read_timeout(Some(PATIENCE)).unwrap();
+    tcp.set_read_timeout(Some(WAIT_LIMIT)).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
     tcp.write_all(request.as_bytes()).unwrap();
     let mut answer = String::new();
@@ -120,15 +120,15 @@ fn get(address: SocketAddr, path: &str) -> String {
     answer
 }
 
-/// Runs `test`, which waits for a process, and gives up on it after a while.
-fn within_patience(test: impl FnOnce() + Send + 'static) {
+/// Runs `test` with a timeout.
+fn with_timeout(test: impl FnOnce() + Send + 'static) {
     let (done, wait) = mpsc::channel();
     let running = thread::spawn(move || {
         test();
         let _ = done.send(());
     });
-    if let Err(mpsc::RecvTimeoutError::Timeout) = wait.recv_timeout(PATIENCE) {
-        panic!("no end after {PATIENCE:?}");
+    if let Err(mpsc::RecvTimeoutError::Timeout) = wait.recv_timeout(WAIT_LIMIT) {
+        panic!("no end after {WAIT_LIMIT:?}");
     }
     if let Err(panic) = running.join() {
         std::panic::resume_unwind(panic);
@@ -136,8 +136,8 @@ fn within_patience(test: impl FnOnce() + Send + 'static) {
 }
 
 #[test]
-fn it_serves_says_where_and_ends_when_asked() {
-    within_patience(|| {
+fn up_serves_logs_its_addresses_and_stops_on_request() {
+    with_timeout(|| {
         let data_dir = tempfile::tempdir().unwrap();
         for signal in [Signal::INT, Signal::TERM] {
             let mut up = Up::somewhere(data_dir.path(), &[]);
@@ -166,10 +166,10 @@ fn it_serves_says_where_and_ends_when_asked() {
     });
 }
 
-/// A node that misses its mirror is told of where operators look, and stays ready.
+/// A runtime that bypasses the mirror is reported to operators, and the node stays ready.
 #[test]
-fn a_runtime_that_misses_the_mirror_is_named_and_the_mirror_is_ready() {
-    within_patience(|| {
+fn a_runtime_that_bypasses_the_mirror_is_reported_and_the_mirror_stays_ready() {
+    with_timeout(|| {
         let (data_dir, host) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let root = format!("runtimes.host_root={}", host.path().display());
         let mut up = Up::somewhere(data_dir.path(), &["--set", &root]);
@@ -191,7 +191,7 @@ fn a_runtime_that_misses_the_mirror_is_named_and_the_mirror_is_ready() {
 
 #[test]
 fn a_taken_port_is_named_with_the_setting_to_change() {
-    within_patience(|| {
+    with_timeout(|| {
         let holder = TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = holder.local_addr().unwrap().to_string();
         for (key, setting) in [
@@ -215,8 +215,8 @@ fn a_taken_port_is_named_with_the_setting_to_change() {
 }
 
 #[test]
-fn a_data_directory_that_cannot_be_made_is_said_so() {
-    within_patience(|| {
+fn a_data_directory_that_cannot_be_created_is_reported() {
+    with_timeout(|| {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("file");
         std::fs::write(&file, "").unwrap();

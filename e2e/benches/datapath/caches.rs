@@ -16,7 +16,7 @@ pub(crate) fn compare(servers: &Servers, report: &mut Report) -> Result<()> {
     ];
     let mut times = contenders.map(|(name, _)| (name, Vec::new(), Vec::new()));
     for blob in &servers.caches {
-        // What the registry's disk needs is not the question.
+        // Warm the page cache: the registry's disk is not being measured.
         load::pull(&Target::file(servers.registry.address, &blob.path()), blob)?;
         for ((_, server), (_, cold, warm)) in contenders.iter().zip(&mut times) {
             let target = Target::file(server.address, &blob.path());

@@ -14,7 +14,7 @@ use crate::{GIB, MIB};
 /// Clients that want one blob at the same moment.
 const CROWD: usize = 1000;
 /// A client of a crowd reads little at a time.
-const SIP: usize = 16 << 10;
+const SMALL_READ: usize = 16 << 10;
 /// Bytes of one load of cached content.
 const LOAD: u64 = 2 << 30;
 
@@ -80,7 +80,7 @@ async fn client(
     begun: Instant,
 ) -> Result<Duration> {
     stream.write_all(target.whole().as_bytes()).await?;
-    let (mut buffer, mut got) = ([0; SIP], Vec::new());
+    let (mut buffer, mut got) = ([0; SMALL_READ], Vec::new());
     let mut left = None;
     while left != Some(0) {
         let read = stream.read(&mut buffer).await?;

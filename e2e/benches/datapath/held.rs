@@ -19,10 +19,10 @@ use crate::{GIB, MIB, scale, wait};
 
 /// Blobs that a store holds besides those that are asked for.
 const HELD: [u32; 3] = [1, 1000, 100_000];
-/// Each node pulls one of these cold and serves it again and again, so many times.
+/// Each node pulls one blob of this size cold, and then serves it repeatedly.
 const SERVED: u64 = 256 * MIB;
 const ROUNDS: usize = 5;
-/// A node with nothing to do takes so little processor time in so long.
+/// A node counts as idle if it uses at most this CPU time in this period.
 const QUIET: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 /// Bytes of one load.
 const LOAD: u64 = 2 << 30;
@@ -70,9 +70,9 @@ pub(crate) fn grow(directory: &Path, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// A node that has nothing else to do, with so many blobs in its store.
+/// An idle node with `held` blobs in its store.
 fn holding(directory: &Path, held: u32) -> Result<Alone> {
-    // The logs that one waits for are not those of another.
+    // A separate name, so that waiting for a log line cannot match another run's.
     let name = format!("held-{held}");
     let directory = directory.join(&name);
     fill(&directory.join(format!("data-{name}/store")), held)?;
@@ -80,7 +80,7 @@ fn holding(directory: &Path, held: u32) -> Result<Alone> {
     wait("the store to know its blobs", || {
         Ok(alone.metric("darner_store_blobs")? >= f64::from(held))
     })?;
-    // It tells the scheduler of all that it has found, once.
+    // At startup the node announces its whole store to the scheduler.
     wait("the node to have nothing else to do", || {
         let before = alone.mirror.processor_time()?;
         std::thread::sleep(QUIET.0);
@@ -89,7 +89,7 @@ fn holding(directory: &Path, held: u32) -> Result<Alone> {
     Ok(alone)
 }
 
-/// The processor seconds that a server spends on a GiB of so many bytes.
+/// The server's CPU seconds per GiB, where `work` transfers `bytes`.
 fn cost(server: &Server, bytes: u64, work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let before = server.processor_time()?;
     work()?;

@@ -16,14 +16,14 @@ use crate::secured::{Member, Secured};
 /// Read from a socket at once: more does not help.
 pub(crate) const BUFFER: usize = 256 << 10;
 
-/// What is asked for, and of whom.
+/// The server and the content to request.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     address: SocketAddr,
     path: String,
     /// Bytes in a piece, where pieces are asked for.
     piece_length: Option<u64>,
-    /// Who asks for them: a peer serves each child in its turn.
+    /// The requesting child: a peer serves children in turn.
     child: u64,
     member: Option<Member>,
 }
@@ -135,7 +135,7 @@ impl Write for Connection {
     }
 }
 
-/// Requests for parts of a blob until so many bytes have come.
+/// Range requests for a blob, up to a total number of bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load {
     pub(crate) connections: u64,
@@ -277,7 +277,7 @@ pub(crate) fn body_left(got: &[u8]) -> Result<Option<usize>> {
 pub(crate) struct Pulled {
     pub(crate) took: Duration,
     pub(crate) first_byte: Duration,
-    /// Of all processors, meanwhile, in percent.
+    /// Use of all processors during the pull, in percent.
     pub(crate) busy: f64,
 }
 
@@ -325,7 +325,7 @@ pub(crate) struct Asked {
     pub(crate) p99: Duration,
 }
 
-/// As fast as they are answered; with a `pause`, so long after the last one was due on a connection.
+/// Sends requests back to back, or with a `pause`, at that fixed interval on each connection.
 pub(crate) fn ask(
     target: &Target,
     connections: usize,
@@ -343,7 +343,7 @@ pub(crate) fn ask(
                 None => Instant::now(),
                 Some(pause) => {
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
-                    // One that could not be sent in time has waited since.
+                    // Latency counts from when the request was due, even if it was sent late.
                     due += pause;
                     due - pause
                 }

@@ -1,11 +1,11 @@
-//! How busy all processors of this machine are: where they are never idle, a pull takes as long as
-//! the machine needs for everybody's part of it, and not what one program waits for.
+//! Machine-wide CPU use. If the processors are never idle, a pull's duration reflects the total work of all programs,
+//! not one program's latency.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-/// Of the kernel's accounts, as programs see them.
+/// The resolution of the kernel's CPU accounting.
 const TICK: Duration = Duration::from_millis(10);
 
 /// Time of all processors since the machine began, in the kernel's ticks.
@@ -30,8 +30,8 @@ impl Processors {
         })
     }
 
-    /// What everybody has taken of them since then. Which of two processes that talk to each other pays for the
-    /// system's sending and receiving is chance: this is the sum.
+    /// CPU time of all processes since then. Network work is charged to sender or receiver by chance, so only the sum
+    /// is meaningful.
     pub(crate) fn spent_since(self) -> Result<Duration> {
         let busy = Self::now()?.busy.saturating_sub(self.busy);
         Ok(TICK * u32::try_from(busy)?)

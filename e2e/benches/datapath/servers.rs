@@ -175,8 +175,8 @@ impl Servers {
         wait_held(&self.directory, mirror, blob)
     }
 
-    /// Memory that so many bytes can be written to at once, and read from elsewhere. On a virtual machine the first touch of a page
-    /// that has been free for some time costs ten times what it is used for, whoever touches it.
+    /// Touches `bytes` of memory in advance. On a virtual machine the first touch of a page that has long been free
+    /// costs ten times as much as using it.
     pub(crate) fn warm_memory(&self, bytes: u64) -> Result<()> {
         let path = self.directory.join("warm");
         let file = std::fs::File::create(&path)?;
@@ -407,7 +407,7 @@ fn nginx(
         let children = std::fs::read_to_string(format!("/proc/{master}/task/{master}/children"))?;
         pids.truncate(1);
         for child in children.split_whitespace() {
-            // Of those that look after its cache one ends after a minute.
+            // One of nginx's cache processes exits after a minute.
             let command = std::fs::read_to_string(format!("/proc/{child}/cmdline"))?;
             if command.starts_with("nginx: worker process") {
                 pids.push(child.parse()?);

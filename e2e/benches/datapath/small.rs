@@ -18,7 +18,7 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
         (Node::Mirror, "small-mirror", "a mirror by itself"),
         (Node::AllRoles, "small-all", "a node with all roles"),
     ] {
-        // The logs that one waits for are not those of another.
+        // A separate directory, so that waiting for a log line cannot match another run's.
         let alone = Alone::start(&directory.join(name), name, node, &[SIZE; BLOBS])?;
         let (mut through, mut straight) = (Vec::new(), Vec::new());
         for blob in &alone.blobs {

@@ -1,6 +1,5 @@
-//! Eight mirrors and a seed, each in a network namespace of its own behind a slow link, and a registry
-//! behind another: how long all of them take for a large image that nobody has, and for small ones,
-//! through the cluster and straight from the registry.
+//! Eight mirrors, a seed and a registry, each in its own network namespace behind a slow link. Measures pulls of a
+//! large cold image and of small ones, through the cluster and straight from the registry.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,8 +21,7 @@ use crate::{BUSY, scale, wait, write};
 const MIRRORS: u8 = 8;
 /// Bits a second of each link, in each direction.
 const LINK: u64 = 200_000_000;
-/// Of a link's bits, what is left of a full Ethernet frame for the bytes of a stream over TCP with
-/// timestamps.
+/// The share of a full Ethernet frame that is TCP payload, with timestamps.
 const GOODPUT: f64 = 1448.0 / 1514.0;
 /// The large image.
 const LAYERS: u64 = 5;
@@ -124,8 +122,8 @@ impl Drop for Cluster {
 
 impl Cluster {
     fn start(directory: &Path, storage: &Path) -> Result<Self> {
-        // What the model of a network costs, its nodes lack: no firewall looks at the packets in it. Where none
-        // could, there is no such file.
+        // Keep the firewall off the simulated network: it would take CPU from the nodes. The file is missing if bridges
+        // cannot be filtered.
         let _ = std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0");
         ip(&["link", "add", BRIDGE, "type", "bridge"])?;
         ip(&["address", "add", "10.77.0.1/24", "dev", BRIDGE])?;
@@ -269,8 +267,8 @@ fn behind_link(directory: &Path, number: u8, program: &Path, arguments: &[&str])
     Ok(node)
 }
 
-/// Segments of TCP that are handed to a link at once, at least: the cards of real ones cut them up, here each
-/// packet costs the processors that all nodes share. It is a millisecond's worth.
+/// The minimum number of TCP segments handed to a link at once, a millisecond's worth. Real cards offload segmentation;
+/// here each packet costs CPU that all nodes share.
 const SEGMENTS: u32 = 16;
 
 /// Shell commands that set up TCP as in this namespace. A new one has what the machine began with instead.
@@ -287,7 +285,7 @@ fn as_here() -> Result<String> {
 /// Bytes that have left the link of the node at `address`.
 fn sent_by(address: Ipv4Addr) -> Result<u64> {
     let device = format!("{}:", host_device(address));
-    // Of this namespace, as `/sys` may not be.
+    // `/proc` shows this namespace; `/sys` may not.
     let devices = std::fs::read_to_string("/proc/self/net/dev")?;
     let mut lines = devices.lines().map(str::split_whitespace);
     let line = lines.find_map(|mut words| (words.next()? == device).then_some(words));

@@ -16,10 +16,10 @@ use darner_service::shutdown::Shutdown;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::watch;
 
-/// Nodes that join at once: more would be more handshakes than wait for their turn.
+/// Nodes that join at once: more would overflow the handshake queue.
 const AT_ONCE: usize = 32;
-/// Nothing that is waited for takes longer.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout of every wait.
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// Registries that each node has figures of.
 const REGISTRIES: [&str; 3] = ["docker.io", "ghcr.io", "quay.io"];
 
@@ -64,11 +64,11 @@ impl Fleet {
         for node in &self.nodes {
             let mut heard = node.heard.clone();
             let knows = heard.wait_for(|told| told.seeds.iter().any(|seed| seed.id.as_str() == id));
-            let knows = tokio::time::timeout(PATIENCE, knows).await;
+            let knows = tokio::time::timeout(WAIT_LIMIT, knows).await;
             knows.context("a node has not heard of a change")??;
         }
         let took = begun.elapsed();
-        // It stays for as long as everybody else.
+        // Keep the seed registered until the benchmark ends.
         std::mem::forget(seed);
         Ok(took)
     }

@@ -31,7 +31,7 @@ struct Shape {
     seconds: u64,
 }
 
-/// What the project asks of itself, for 5,000 nodes.
+/// The project's targets for 5,000 nodes.
 const BARS: [(&str, f64); 3] = [
     ("a change is with every node after, seconds", 2.0),
     ("steady, hundredths of a core", 10.0),

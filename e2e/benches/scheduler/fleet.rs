@@ -126,8 +126,7 @@ impl Fleet {
         sent.context("the scheduler has ended a session")
     }
 
-    /// When all hosts do something, they do it some at a time: nobody's sign of life is to wait behind
-    /// the messages of all others.
+    /// Sends in batches, so that no heartbeat queues behind the messages of all hosts.
     async fn pace(&self, node: usize, scheduler: &Scheduler) -> Result<()> {
         if node.is_multiple_of(TOGETHER) {
             self.settle(scheduler).await?;
@@ -157,8 +156,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// One host has the whole of each task, so that nobody is to read upstream. It is none that
-    /// downloads it: those are `tasks` apart, in every round.
+    /// Gives each task one complete holder, so that no host gets an upstream lease. The holder never downloads that
+    /// task: its downloaders are `tasks` apart in every round.
     pub(crate) async fn hold_tasks(&self) -> Result<()> {
         for number in 0..self.shape.tasks {
             let holder = (number + self.shape.tasks / 2) % self.nodes.len();
@@ -215,7 +214,7 @@ impl Fleet {
             let number = node % self.shape.tasks;
             let pieces = self.nodes[node].pieces;
             if pieces + run > PIECES {
-                // It begins anew, as if it were the next host.
+                // The node starts over as if it were a new host.
                 self.nodes[node].pieces = 0;
                 let leave = NodeMessage::Leave {
                     task: task(number),
@@ -252,7 +251,7 @@ impl Fleet {
         rates.take(MAX_RATES).collect()
     }
 
-    /// So many hosts leave their task and join it again: each is told parents anew.
+    /// `count` hosts leave their task and rejoin it, and each is assigned new parents.
     pub(crate) async fn select(&mut self, count: u64) -> Result<()> {
         for _ in 0..count {
             self.next_selection = (self.next_selection + 7919) % self.nodes.len();

@@ -43,7 +43,7 @@ const JOINS: u64 = 500;
 /// Downloads of one host, when memory is measured: the first is not counted, since with it the
 /// connection's own buffers grow.
 const DOWNLOADS: usize = 5;
-/// What the project asks of itself.
+/// The project's targets.
 const BARS: [(&str, f64, bool); 5] = [
     (
         "piece completions per second of processor time",
@@ -142,7 +142,7 @@ async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 5]> {
     fleet.hold_tasks().await?;
     fleet.join_all(0, scheduler).await?;
     fleet.settle(scheduler).await?;
-    // Everybody has been told everything that there is to tell.
+    // Let the scheduler send all pending messages.
     tokio::time::sleep(TOLD).await;
     let one = scheduler.memory()?;
     for round in 1..DOWNLOADS {
@@ -235,7 +235,7 @@ async fn load(
     })
 }
 
-/// After a crowd has joined, telling goes on for so long at most.
+/// The longest that the scheduler keeps sending after many hosts have joined.
 const TOLD: Duration = Duration::from_secs(5);
 
 fn say(what: &str, figure: f64) {

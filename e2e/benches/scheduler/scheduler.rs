@@ -9,8 +9,8 @@ use darner_e2e::{cluster, scene::Scene};
 
 /// Clock ticks a second in `/proc/<pid>/stat`: the same on every Linux that Rust runs on.
 const TICKS: f64 = 100.0;
-/// Nothing that is waited for takes longer.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout of every wait.
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
 
 /// A scheduler with one thread.
 #[derive(Debug)]
@@ -68,8 +68,8 @@ impl Scheduler {
             if now >= least as f64 {
                 return Ok(());
             }
-            if begun.elapsed() > PATIENCE {
-                bail!("{gauge} is {now} after {PATIENCE:?}, expected {least}");
+            if begun.elapsed() > WAIT_LIMIT {
+                bail!("{gauge} is {now} after {WAIT_LIMIT:?}, expected {least}");
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -15,7 +15,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 const REPOSITORY: &str = "team/app";
-/// Of a tar archive.
+/// The block size of a tar archive.
 const BLOCK: usize = 512;
 
 /// Content for requests by digest or tag.

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_holds_as_often_as_it_says_and_only_for_what_it_names() {
+    fn a_rule_applies_only_to_matching_requests_and_up_to_its_count() {
         let request = |method: Method, path: &str| {
             let builder = Request::builder().method(method).uri(path);
             builder.body(()).unwrap()

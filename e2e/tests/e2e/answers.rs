@@ -1,4 +1,4 @@
-//! What the front end answers well-behaved clients: headers, ranges, many readers of one blob.
+//! Responses to well-behaved clients: headers, ranges, many readers of one blob.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use darner_e2e::{raw, scene, wait};
 use futures_util::future::try_join_all;
 
 #[test]
-fn manifests_and_blobs_carry_what_clients_go_by() {
+fn manifests_and_blobs_have_the_headers_that_clients_need() {
     scene::run("answers_headers", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
@@ -33,7 +33,7 @@ fn manifests_and_blobs_carry_what_clients_go_by() {
         // The only node is the seed: what it reads for its own client comes from upstream.
         ensure!(cold.header(SOURCE)? == "upstream", "{:?}", cold.headers);
         upstream.off();
-        // A client has its last byte before the disk has.
+        // The client gets its last byte before the blob is on disk.
         wait::until("the blob is the store's", async || {
             let warm = client.get(&path).await.ok()?;
             (warm.header(SOURCE).ok()? == "store").then_some(())
@@ -49,7 +49,7 @@ fn manifests_and_blobs_carry_what_clients_go_by() {
 }
 
 #[test]
-fn the_ping_needs_no_network_and_tls_on_the_plain_port_is_turned_away_at_once() {
+fn the_ping_needs_no_network_and_tls_on_the_plain_port_is_rejected_at_once() {
     scene::run("answers_ping", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
@@ -149,7 +149,7 @@ fn ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right() {
 }
 
 #[test]
-fn many_clients_of_one_node_make_one_read() {
+fn concurrent_clients_of_one_node_cause_one_upstream_read() {
     scene::run("answers_single_flight", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;

@@ -1,9 +1,7 @@
-//! The API does what its description says: schemathesis asks every route of it, with what the
-//! description allows and with what it does not.
+//! The API matches its description: schemathesis calls every route with valid and invalid requests.
 //!
-//! What it asks is made from the description by a fixed seed. Two of its checks are left out: that
-//! everything allowed is taken (a cursor is a string, and not every string is one), and that a missing
-//! header is 400 (without If-Match it is 428, which is meant for that).
+//! Requests are generated with a fixed seed. Two checks are off: that every valid request is accepted (not every string
+//! is a cursor), and that a missing header is 400 (a missing If-Match is 428).
 
 use std::process::Command;
 
@@ -20,7 +18,7 @@ fn token(scene: &Scene) -> Result<String> {
 }
 
 #[test]
-fn every_answer_is_as_described() {
+fn every_response_matches_the_api_description() {
     scene::run("api_description", async |scene| {
         let settings = cluster::manager_settings(scene)?;
         let manager = Darner::start(scene, "manager", "manager", &settings).await?;

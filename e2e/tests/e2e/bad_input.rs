@@ -1,5 +1,5 @@
-//! Nonsense, and worse: the status and code the specification gives, no panic, and no connection to
-//! a host that is not configured.
+//! Malformed and hostile requests get the specified status and code, and cause no panic and no connection to an
+//! unconfigured host.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 const HEX: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
-/// A listener that nobody has a reason to connect to.
+/// A listener that must never receive a connection.
 struct Sentinel {
     address: SocketAddr,
     connections: Arc<AtomicU64>,
@@ -176,7 +176,7 @@ fn malformed_tags_and_digests() {
     });
 }
 
-/// What a registry's name is refused with: malformed, not configured, or too long to look at.
+/// The allowed errors for a registry name: malformed, not configured, or too long.
 const REFUSED: [(u16, &str); 3] = [
     (400, "NAME_INVALID"),
     (404, "NAME_UNKNOWN"),
@@ -184,7 +184,7 @@ const REFUSED: [(u16, &str); 3] = [
 ];
 
 #[test]
-fn registries_that_cannot_be() {
+fn invalid_registry_names() {
     scene::run("bad_registries", async |scene| {
         let mut target = Target::start(scene).await?;
         let long = "a".repeat(5000);
@@ -275,7 +275,7 @@ fn registries_that_are_not_configured() {
 }
 
 #[test]
-fn methods_that_write_and_bodies_where_none_belong() {
+fn write_methods_and_unexpected_bodies() {
     scene::run("bad_methods", async |scene| {
         let mut target = Target::start(scene).await?;
         let paths = [
@@ -336,7 +336,7 @@ fn malformed_ranges() {
         ] {
             let headers = format!("Range: {range}\r\n");
             let answer = raw::request(target.address, "GET", &path, &headers).await?;
-            // What cannot be satisfied is 416; what is no range of bytes may be ignored.
+            // An unsatisfiable range is 416; a range that is not in bytes may be ignored.
             let fits = match answer.status {
                 416 => answer.header("content-range")? == format!("bytes */{size}"),
                 200 => blob.digest.matches(&answer.body),

@@ -1,7 +1,5 @@
-//! Secrets in everything that a process reads (its settings, files they name, its environment,
-//! requests, what registries answer), each of them one that can be told from the others. None is in
-//! a log, however much is logged, in a metric, in a file that the process wrote, or in what it
-//! answers.
+//! Plants a distinct secret in every input of a process: settings, the files they name, environment, requests and
+//! registry responses. None may appear in logs at any level, metrics, written files or responses.
 
 use std::fs;
 
@@ -173,7 +171,7 @@ async fn check_all(scene: &Scene, up: &Darner) -> Result<()> {
 }
 
 #[test]
-fn no_secret_comes_out_of_a_process_that_is_given_one_in_every_way_there_is() {
+fn no_process_leaks_a_secret_however_it_is_supplied() {
     scene::run("canaries", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let web = Web::start(scene, "0").await?;
@@ -192,7 +190,7 @@ fn no_secret_comes_out_of_a_process_that_is_given_one_in_every_way_there_is() {
             upstream.guard(guard);
             ask(&up, &path).await?;
         }
-        // What is private is kept, and what was asked for is followed to the host of its blobs.
+        // Cache private content, and follow a redirect to the blob host.
         upstream.guard(Guard::Basic(basic("caller-basic")));
         upstream.rule(Rule::new("/blobs/", Fault::Redirect));
         let client = Client::new(&up, NAME)?;
@@ -210,7 +208,7 @@ fn no_secret_comes_out_of_a_process_that_is_given_one_in_every_way_there_is() {
 }
 
 #[test]
-fn settings_that_hold_a_secret_where_none_belongs_are_refused_without_it() {
+fn a_misplaced_secret_in_settings_is_rejected_and_not_printed() {
     scene::run("canaries_settings", async |scene| {
         let file = scene.path("settings.toml");
         let secret = plain("userinfo");

@@ -1,24 +1,24 @@
-//! Real clients in several versions, each in what can come between it and an image: public and
-//! private content, by tag and digest, with no, right and wrong credentials, with upstream away, with
-//! the mirror away, hanging, and killed in the middle. Whatever happens, no image is ever wrong.
+//! Real clients in several versions: public and private content, by tag and digest, with no, right and wrong
+//! credentials, with upstream down, and with the mirror down, hanging or killed during the pull. No client may ever get
+//! a wrong image.
 //!
-//! The table that comes out is docs/reference/clients.md. With `DARNER_EVERY_CLIENT=1` those are
-//! killed in the middle too that take more than a minute to get over it.
+//! The result is the table in docs/reference/clients.md. `DARNER_EVERY_CLIENT=1` also kills the mirror under clients
+//! that take over a minute to recover.
 //!
 //! What clients can rely on, by the end of that page, is checked here and by these tests:
 //!
 //! | rule | tests |
 //! |---|---|
-//! | ping; TLS on the plain port | `answers::the_ping_needs_no_network_and_tls_on_the_plain_port_is_turned_away_at_once` |
+//! | ping; TLS on the plain port | `answers::the_ping_needs_no_network_and_tls_on_the_plain_port_is_rejected_at_once` |
 //! | which registry is meant | `registry::request::tests` of the mirror |
-//! | manifests byte for byte | `semantics::whatever_is_stored_comes_back_byte_for_byte`, `answers::manifests_and_blobs_carry_what_clients_go_by` |
+//! | manifests byte for byte | `semantics::whatever_is_stored_comes_back_byte_for_byte`, `answers::manifests_and_blobs_have_the_headers_that_clients_need` |
 //! | ranges | `answers::ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right`, `semantics::ranges_as_the_conformance_suite_asks_for_them`, the mirror's `several_ranges_come_in_one_answer` |
-//! | no wrong or short body | `hostile_upstream::wrong_bytes_of_the_right_length_never_reach_a_client_whole`, `hostile_upstream::bodies_cut_short_are_taken_up_where_they_ended` |
-//! | 404 before the first byte, never 429 | `hostile_upstream::a_blob_that_cannot_be_had_is_404_before_its_first_byte`, `hostile_upstream::an_upstream_that_is_busy_or_broken_is_never_429_to_a_client` |
-//! | the rest after a cut | `hostile_upstream::who_asks_for_the_rest_after_a_cut_gets_bytes_or_a_refusal` |
-//! | every blob of a served manifest | `loss::with_everything_else_dead_a_mirror_pulls_from_upstream`, `hostile_upstream::a_failure_that_passes_is_not_seen_by_clients` |
-//! | headers within ten seconds | `hostile_upstream` (every answer is timed), `hostile_upstream::a_stalled_body_is_asked_for_again` |
-//! | one download for all clients | `answers::many_clients_of_one_node_make_one_read`, `answers::a_client_that_hangs_up_does_not_stop_the_download` |
+//! | no wrong or short body | `hostile_upstream::wrong_bytes_of_the_right_length_never_reach_a_client_whole`, `hostile_upstream::truncated_bodies_are_resumed` |
+//! | 404 before the first byte, never 429 | `hostile_upstream::an_unavailable_blob_is_404_before_its_first_byte`, `hostile_upstream::an_upstream_that_is_busy_or_broken_is_never_429_to_a_client` |
+//! | the rest after a cut | `hostile_upstream::a_resumed_request_gets_bytes_or_an_error` |
+//! | every blob of a served manifest | `loss::with_everything_else_dead_a_mirror_pulls_from_upstream`, `hostile_upstream::a_transient_failure_is_hidden_from_clients` |
+//! | headers within ten seconds | `hostile_upstream` (every answer is timed), `hostile_upstream::a_stalled_body_is_retried` |
+//! | one download for all clients | `answers::concurrent_clients_of_one_node_cause_one_upstream_read`, `answers::a_client_that_hangs_up_does_not_stop_the_download` |
 //! | no redirect to another host | `hostile_upstream::redirects_to_another_host_are_followed` |
 //! | the registry's own challenge | `private`, `tenants`, `private_nodes` |
 //! | a stopped mirror refuses at once | the mirror's `a_stopping_front_end_finishes_and_takes_nothing_new` |
@@ -43,7 +43,7 @@ use ground::Ground;
 use stations::{Client, Recovers, Station, clients_of};
 use table::{Report, Table};
 
-/// Bytes a second of a pull in the middle of which something happens.
+/// Bytes a second: slow enough to interrupt a pull.
 const SLOW: u64 = 4 << 20;
 /// How long the mirror hangs.
 const HANGS: Duration = Duration::from_secs(2);
@@ -53,7 +53,7 @@ fn first_of_each(stations: &[Station]) -> impl Iterator<Item = &Client> {
     stations.iter().filter_map(|station| station.first())
 }
 
-/// The mirror hangs while everybody pulls at once, and then goes on.
+/// The mirror hangs while all clients pull, and then resumes.
 async fn hang(ground: &Ground, table: &Table<'_>, stations: &[Station]) -> Result<()> {
     let began = Instant::now();
     ground.mirror.signal(Signal::STOP)?;
@@ -75,7 +75,7 @@ async fn hang(ground: &Ground, table: &Table<'_>, stations: &[Station]) -> Resul
     report.close("mirror hanging", began)
 }
 
-/// The mirror is killed while everybody pulls at once.
+/// The mirror is killed while all clients pull.
 async fn kill(ground: &mut Ground, table: &Table<'_>, stations: &[Station]) -> Result<()> {
     let began = Instant::now();
     let image = &table.images.middle;
@@ -126,11 +126,11 @@ async fn pull_and_recover(
     client.runtime.remove(wanted).await
 }
 
-/// What came by way of the mirror left upstream once, whoever asked for it.
+/// Content pulled through the mirror was read from upstream once for all clients.
 fn once_for_all(ground: &Ground, images: &Images, past: usize) -> Result<()> {
     ground.open.read_once(&images.multi)?;
     ground.token.read_once(&images.multi)?;
-    // For private content these go to the registry themselves.
+    // These clients bypass the mirror for private content.
     let ratio = ground.basic.ledger().ratio(&images.tiny);
     let most = 1.01 + past as f64;
     ensure!(
@@ -148,7 +148,7 @@ fn once_for_all(ground: &Ground, images: &Images, past: usize) -> Result<()> {
 }
 
 #[test]
-fn every_client_pulls_what_it_may_whatever_happens_and_nothing_else() {
+fn every_client_pulls_only_what_it_is_authorised_for_in_every_scenario() {
     scene::run("clients", async |scene| {
         let mut ground = Ground::new(scene).await?;
         let images = scene.images().clone();

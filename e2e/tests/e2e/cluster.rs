@@ -32,8 +32,8 @@ impl Asked {
     }
 }
 
-/// Requests of one seed for its part of a blob at most: with four reads at once each takes an eighth of
-/// what is left, of 2 to 64 pieces of the smallest length.
+/// The most requests that one seed makes for its part of a blob: with four concurrent reads, each takes an eighth of
+/// the remainder, between 2 and 64 pieces of the smallest length.
 fn most_requests(bytes: u64) -> usize {
     let (mut left, mut requests) = (bytes.div_ceil(MIN_PIECE_LENGTH), 0);
     while left > 0 {
@@ -92,7 +92,7 @@ async fn check_sources(cluster: &Cluster, image: &Image) -> Result<()> {
 }
 
 #[test]
-fn without_seeds_a_mirror_reads_for_the_others() {
+fn without_seeds_one_mirror_reads_upstream_for_the_cluster() {
     scene::run("cluster_without_seeds", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let shape = seeds(0).mirrors(4);
@@ -105,7 +105,7 @@ fn without_seeds_a_mirror_reads_for_the_others() {
 }
 
 #[test]
-fn an_index_and_a_tiny_image_travel_too() {
+fn an_index_and_a_tiny_image_are_shared_between_nodes() {
     scene::run("cluster_small_images", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let shape = seeds(2).mirrors(3);
@@ -125,8 +125,8 @@ mod timed {
     fn six_mirrors_pull_a_cold_image_at_once_and_upstream_is_read_once() {
         let two = cold_pull("cluster_of_two", seeds(SEEDS).mirrors(2));
         let six = cold_pull("cluster_of_six", seeds(SEEDS).mirrors(6));
-        // How reads are cut into requests is a matter of timing, so numbers of two runs do not compare. What
-        // a reader asks for is bounded by the content, however many mirrors ask.
+        // Timing decides how reads split into requests, so two runs are not comparable. The count is bounded by the
+        // content's size, not by the number of mirrors.
         for asked in [&two, &six] {
             for (requests, most) in &asked.of_blobs {
                 assert!(

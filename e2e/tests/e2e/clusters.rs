@@ -1,5 +1,5 @@
-//! One manager, two clusters: each has its own scheduler, reads upstream once for itself, and hears
-//! nothing of the other; without the division they are one again. Nothing is restarted.
+//! One manager, two isolated clusters: each has its own scheduler and reads upstream once. Removing the division merges
+//! them, without a restart.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +56,7 @@ fn nodes_are_told_by_cluster(scene: &Scene) -> Result<()> {
 }
 
 #[test]
-fn clusters_of_one_manager_are_apart_until_they_are_not() {
+fn clusters_of_one_manager_are_isolated_until_merged() {
     scene::run("clusters_apart", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
@@ -92,7 +92,7 @@ fn clusters_of_one_manager_are_apart_until_they_are_not() {
         let ratio = upstream.ledger().ratio(image);
         ensure!((1.99..=2.02).contains(&ratio), "each reads once: {ratio}");
 
-        // The same command changes what is there; what cannot be meant is refused.
+        // The same command updates a cluster; invalid values are refused.
         let wider = [
             "cluster",
             "set",
@@ -106,7 +106,7 @@ fn clusters_of_one_manager_are_apart_until_they_are_not() {
         ensure!(set["position"] == 3, "{set}");
         let nobody = ask(scene, &["cluster", "set", "west"], "")?;
         ensure!(nobody.status.code() == Some(1), "{nobody:?}");
-        // Nobody has that label: all are of one cluster again.
+        // No node has that label, so all are in one cluster again.
         attended_by(&scheduler, 4.0).await?;
         attended_by(&cluster.scheduler, 4.0).await?;
         let removed = ask(scene, &["cluster", "remove", "west"], "")?;

@@ -58,7 +58,7 @@ fn pull_makes_an_oci_layout_of_what_the_mirror_serves() {
 }
 
 #[test]
-fn pull_of_what_is_not_there_fails_and_says_so() {
+fn pull_of_a_missing_image_fails_with_a_message() {
     scene::run("command_pull_fails", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
@@ -138,7 +138,7 @@ fn verify_names_the_nodes_that_hold_each_blob() {
         Client::new(one, NAME)?.pull(image).await?;
         let mut expected = vec![one.name().to_owned(), cluster.seeds[0].name().to_owned()];
         expected.sort();
-        // What a node has just got it tells its scheduler a moment later.
+        // A node announces new content a moment later.
         wait::until("all holders are named", async || {
             let mut command = darner::command().ok()?;
             command.args(["verify", &image.reference(NAME), "-o", "json"]);

@@ -1,5 +1,5 @@
-//! The console in a real browser: from the link of a first start to a preheat and a token, at every
-//! width and in both colours, with nothing asked of anybody but the manager.
+//! The console in a real browser: from the first-start link to a preheat and a token, at every width and in both colour
+//! schemes, with requests to the manager only.
 //!
 //! The pictures in the documentation are made by it: `DARNER_WRITE_SCREENSHOTS=1 cargo test -p darner-e2e
 //! --test e2e console::`.
@@ -19,7 +19,7 @@ use darner_e2e::upstream::{NAME, Upstream};
 use darner_e2e::wait;
 use serde_json::json;
 
-/// Slow enough to be seen on its way.
+/// Slow enough to observe the download.
 const SLOW: u64 = 1 << 20;
 /// Pictures in the documentation.
 const DOCUMENTED: &[&str] = &["overview", "image", "task", "swarm"];
@@ -160,7 +160,7 @@ async fn look_at_an_image(browser: &mut Browser, site: &str, image: &Image) -> R
     Ok(page)
 }
 
-/// From the image's page, after a question; says where the removal is followed.
+/// Removes the image from its page, after confirming. Returns the page that tracks the removal.
 async fn remove_it_everywhere(
     browser: &mut Browser,
     site: &str,
@@ -180,7 +180,7 @@ async fn remove_it_everywhere(
     Ok(page.as_str().context("no page")?.to_owned())
 }
 
-/// A pull as its task shows it: pieces, and who feeds whom.
+/// The task page shows a pull's pieces, parents and children.
 async fn watch_a_task(
     browser: &mut Browser,
     site: &str,
@@ -219,8 +219,7 @@ fn axe() -> Result<String> {
     Ok(format!("{axe}; true"))
 }
 
-/// Pictures of the page, if they are to be made anew: the one in the documentation, and for a look at the
-/// design in both colours, on a screen and on a phone, in `target/console`.
+/// Takes screenshots on request: one for the docs, and both colour schemes on desktop and phone in `target/console`.
 async fn shoot(browser: &mut Browser, name: &str) -> Result<()> {
     if std::env::var_os("DARNER_WRITE_SCREENSHOTS").is_none() {
         return Ok(());
@@ -293,7 +292,7 @@ async fn make_and_revoke_a_token(browser: &mut Browser, site: &str) -> Result<()
     Ok(())
 }
 
-/// What axe-core finds wrong with the page, which is to be nothing.
+/// Fails on any finding of axe-core.
 async fn accessible(browser: &mut Browser, axe: &str, page: &str) -> Result<()> {
     browser.evaluate(axe).await?;
     let run = "axe.run(document).then((told) => [told.passes.length, told.violations.map((one) => `${one.id}: ${one.nodes.map((node) => node.html + ' ' + node.failureSummary).join(' | ')}`)])";
@@ -388,7 +387,7 @@ async fn text_of(browser: &mut Browser, url: &str) -> Result<String> {
 }
 
 #[test]
-fn a_person_sees_and_does_everything_in_a_browser() {
+fn the_console_works_end_to_end_in_a_browser() {
     scene::run("console", async |scene: &Scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;

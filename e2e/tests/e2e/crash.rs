@@ -1,5 +1,4 @@
-//! `kill -9` in the middle of a download: nothing unverified is visible afterwards, and the download
-//! goes on from what was on disk.
+//! `kill -9` during a download: no unverified content is visible afterwards, and the download resumes from disk.
 
 use std::fs;
 use std::path::Path;
@@ -32,7 +31,7 @@ fn check_store(data: &Path) -> Result<()> {
 }
 
 #[test]
-fn a_download_goes_on_from_what_was_on_disk_when_the_process_was_killed() {
+fn a_download_resumes_from_disk_after_a_kill() {
     scene::run("crash_in_a_download", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
@@ -63,7 +62,7 @@ fn a_download_goes_on_from_what_was_on_disk_when_the_process_was_killed() {
         ensure!(early.is_err(), "a partial download is shown as content");
         upstream.on().await?;
         upstream.throttle(None);
-        // For a second a scheduler remembers that nobody could read it.
+        // The scheduler caches a failed read for a second.
         let pulled = async || client.blob(&image, blob).await.ok();
         wait::until("the blob after the restart", pulled).await?;
         let sent = upstream.ledger().blob_bytes(&image);
@@ -78,7 +77,7 @@ fn a_download_goes_on_from_what_was_on_disk_when_the_process_was_killed() {
 }
 
 #[test]
-fn killed_again_and_again_a_mirror_holds_verified_content_or_nothing() {
+fn a_repeatedly_killed_mirror_holds_only_verified_content() {
     scene::run("crash_again_and_again", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;

@@ -67,7 +67,7 @@ async fn pull_on_a_small_disk(scene: &Scene, capacity: Option<&str>, cuts: bool)
         let pulled = pulled.with_context(|| format!("{round} pull on a full disk"))?;
         ensure!(cuts || pulled.cuts == 0, "{round}: {pulled:?}");
     }
-    // What fits is kept all the same.
+    // Content that fits is still cached.
     client.pull(&upstream.images.tiny).await?;
     let sent = upstream.ledger().blob_bytes(&upstream.images.tiny);
     client.pull(&upstream.images.tiny).await?;
@@ -108,7 +108,7 @@ fn a_mirror_starts_on_a_full_disk_and_pulls_go_on() {
         mirror.stop().await?;
         fill(&path.join("of-somebody-else"))?;
         mirror.restart().await?;
-        // What it held may have made room: the disk is not for the store alone.
+        // The store may have evicted content to make room, as it shares the disk.
         for image in [image, &upstream.images.middle] {
             Client::new(&mirror, NAME)?.pull(image).await?;
         }

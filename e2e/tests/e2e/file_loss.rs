@@ -14,7 +14,7 @@ const MIB: u64 = 1 << 20;
 const FROM_SERVER: &str = "reading from the file's own server";
 
 #[test]
-fn what_has_the_right_digest_is_had_whatever_the_server_says() {
+fn a_cached_file_is_served_by_digest_whatever_its_server_responds() {
     scene::run("file_loss_server", async |scene| {
         let mut web = Web::start(scene, "0").await?;
         let upstream = Upstream::start(scene).await?;
@@ -47,7 +47,7 @@ fn what_has_the_right_digest_is_had_whatever_the_server_says() {
 }
 
 #[test]
-fn a_mirror_that_is_started_again_has_the_rest() {
+fn a_download_finishes_after_the_mirror_restarts() {
     scene::run("file_loss_mirror", async |scene| {
         // Slow enough that the server alone would take long.
         let web = Web::start(scene, "3m").await?;

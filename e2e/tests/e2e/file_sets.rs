@@ -21,7 +21,7 @@ async fn cluster_of(scene: &Scene, web: &Web, mirrors: usize) -> Result<Cluster>
 }
 
 #[test]
-fn a_directory_is_got_with_all_that_is_below_it() {
+fn get_downloads_a_directory_recursively() {
     scene::run("files_directory", async |scene| {
         let web = Web::start(scene, "0").await?;
         let mut expected = BTreeMap::new();
@@ -47,7 +47,7 @@ fn a_directory_is_got_with_all_that_is_below_it() {
         let mut told: Vec<_> = told.collect();
         told.sort_unstable();
         ensure!(lines == told, "{lines:?}");
-        // Again: what is there stays, what was lost or has changed comes.
+        // A second run keeps existing files and downloads only missing or changed ones.
         let kept = std::fs::metadata(output.join("one"))?.modified()?;
         std::fs::remove_file(output.join("deep/er/two"))?;
         let name = "with space & more";
@@ -79,7 +79,7 @@ fn a_directory_is_got_with_all_that_is_below_it() {
     });
 }
 
-/// What a node holds, by its own word alone.
+/// Whether the node itself holds the content.
 async fn holds(node: &Darner, digest: &str) -> Result<bool> {
     let client = reqwest::Client::builder().no_proxy().build()?;
     let url = format!("{}/file/{digest}", node.url("registry")?);
@@ -89,7 +89,7 @@ async fn holds(node: &Darner, digest: &str) -> Result<bool> {
 }
 
 #[test]
-fn replicas_hold_it_before_put_returns_and_all_let_it_go_together() {
+fn replicas_hold_a_file_before_put_returns_and_expire_together() {
     scene::run("files_replicas", async |scene| {
         let web = Web::start(scene, "0").await?;
         let cluster = cluster_of(scene, &web, 2).await?;
@@ -106,7 +106,7 @@ fn replicas_hold_it_before_put_returns_and_all_let_it_go_together() {
                 seed.name()
             );
         }
-        // A reader has it for no longer than those it came from.
+        // A reader's copy expires no later than its sources'.
         let output = scene.path("got");
         run(get(&cluster.mirrors[1], &digest, &output)?).await?;
         ensure!(digest_of(&output)?.to_string() == digest);

@@ -1,4 +1,4 @@
-//! Files that are no images: each version leaves its server once, and nobody gets a mixture.
+//! Plain files: each version is read from its server once, and no client gets a mix of versions.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,8 +23,8 @@ const MIB: u64 = 1 << 20;
 /// Large enough that a file takes many reads, and some of them are under way when it changes.
 const LARGE: u64 = 256 * MIB + 12_345;
 
-/// A request for what is at a URL, to a node itself. All by one client: to make one takes long enough
-/// for a server to lose patience with the others' connections.
+/// Requests a URL from a node. All requests share one client: building one is slow enough for the server to time out
+/// the other connections.
 fn asked(node: &Darner, url: &str) -> Result<reqwest::RequestBuilder> {
     static CLIENT: OnceLock<reqwest::Client> = OnceLock::new();
     let client = match CLIENT.get() {
@@ -125,7 +125,7 @@ fn large() -> Result<u64> {
 }
 
 #[test]
-fn a_signed_file_leaves_its_server_once() {
+fn a_signed_file_is_read_from_its_server_once() {
     scene::run("files_signed", async |scene| {
         let web = Web::start(scene, "0").await?;
         let size = large()?;
@@ -144,7 +144,7 @@ fn a_signed_file_leaves_its_server_once() {
             took.as_secs_f64()
         );
         sent_once(&web, "signed/model.bin", size)?;
-        // Whoever the server refuses is refused, though everybody holds it.
+        // A client that the server refuses is refused even though every node holds the file.
         for url in [
             format!("{}?id=1&X-Sig=forged", web.url("signed/model.bin")),
             web.url("signed/model.bin"),
@@ -155,7 +155,7 @@ fn a_signed_file_leaves_its_server_once() {
                 ensure!(!answer.headers().contains_key("x-darner-source"));
             }
         }
-        // Nor is what is behind a signature known by its digest.
+        // Content behind a signature is not served by digest either.
         let by_digest = format!("{}/file/{digest}", cluster.mirrors[0].url("registry")?);
         let answer = reqwest::get(by_digest).await?;
         ensure!(answer.status() == StatusCode::NOT_FOUND, "{answer:?}");
@@ -208,7 +208,7 @@ fn changed(name: &str, path: &str) {
         for found in early?.into_iter().chain(told?).flatten() {
             ensure!(found == old || found == new, "a mixture of both versions");
         }
-        // Whoever asks now gets what is there now.
+        // New requests get the new version.
         let late = cluster.mirrors.iter().map(async |node| {
             let answer = asked(node, &url)?.send().await?;
             ensure!(answer.status() == StatusCode::OK, "{answer:?}");
@@ -227,12 +227,12 @@ fn a_file_that_changes_is_read_whole_or_not_at_all() {
 }
 
 #[test]
-fn so_is_one_that_is_known_by_its_date() {
+fn a_changing_file_versioned_by_date_is_read_whole_or_not_at_all() {
     changed("files_changed_dated", "plain/dated");
 }
 
 #[test]
-fn what_cannot_be_told_apart_or_is_one_callers_is_not_shared() {
+fn unversioned_and_per_caller_files_are_not_shared() {
     scene::run("files_not_shared", async |scene| {
         let web = Web::start(scene, "0").await?;
         let size = 3 * MIB;
@@ -250,7 +250,7 @@ fn what_cannot_be_told_apart_or_is_one_callers_is_not_shared() {
             let answer = answer.send().await?;
             ensure!(answer.headers().contains_key("x-darner-source"));
             ensure!(Digest::sha256(&answer.bytes().await?) == bare);
-            // What is one caller's is kept on this node, and the server is asked for each.
+            // A per-caller file stays on this node, and the server is asked for each caller.
             let right = async || {
                 let right = asked(node, &web.url("mine/file"))?;
                 Ok::<_, anyhow::Error>(right.header("authorization", "Bearer right").send().await?)
@@ -271,7 +271,7 @@ fn what_cannot_be_told_apart_or_is_one_callers_is_not_shared() {
                 let answer = request.send().await?;
                 ensure!(answer.status() == StatusCode::UNAUTHORIZED, "{answer:?}");
             }
-            // Redirects are followed, but not to where only this machine gets.
+            // Redirects are followed, but not to internal addresses.
             let answer = asked(node, &web.url("moved/file"))?.send().await?;
             ensure!(Digest::sha256(&answer.bytes().await?) == moved);
             let answer = asked(node, &web.url("inside/file"))?.send().await?;
@@ -279,7 +279,7 @@ fn what_cannot_be_told_apart_or_is_one_callers_is_not_shared() {
             let answer = asked(node, &web.url("open/none"))?.send().await?;
             ensure!(answer.status() == StatusCode::NOT_FOUND, "{answer:?}");
         }
-        // Each node has read for itself what is one caller's.
+        // Each node read the per-caller file itself.
         let sent = web.sent()?;
         let of_mine = sent
             .iter()
@@ -292,7 +292,7 @@ fn what_cannot_be_told_apart_or_is_one_callers_is_not_shared() {
 }
 
 #[test]
-fn what_is_put_on_one_node_is_had_on_another() {
+fn a_file_put_on_one_node_can_be_read_on_another() {
     scene::run("files_put", async |scene| {
         let web = Web::start(scene, "0").await?;
         let cluster = cluster_of(scene, &web, 3).await?;

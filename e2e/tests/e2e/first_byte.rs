@@ -1,5 +1,5 @@
-//! A slow registry: a client of the node that reads it has its first bytes when they come, not when a
-//! piece of them is whole; clients of other nodes are told meanwhile that something comes.
+//! A slow registry: clients of the reading node get bytes as they arrive, before a piece is complete. Clients of other
+//! nodes get headers meanwhile.
 
 use std::time::{Duration, Instant};
 
@@ -20,22 +20,21 @@ const RATE: u64 = MIN_PIECE_LENGTH / 8;
 const TRICKLE: u64 = MIN_PIECE_LENGTH / 32;
 /// Far less than a piece takes, and more than everything else does on a busy machine.
 const SOON: Duration = Duration::from_secs(4);
-/// A small blob comes in a tenth of it, and whoever waits for others to help waits longer.
+/// A small blob takes a tenth of this; a mirror that waited for peers would take longer.
 const AT_ONCE: Duration = Duration::from_millis(300);
 
-/// Seconds in which nobody may take a registry for dead.
+/// A delay in seconds that must not make the registry count as down.
 const LATE: u64 = 6;
 const VERY_LATE: u64 = 18;
-/// As long as a small registry needs to start anew.
+/// The time that a small registry takes to restart.
 const AWAY: Duration = Duration::from_secs(6);
 
-/// All layers together take so long: longer than anybody waits who hears nothing.
+/// The time of all layers together: longer than any idle timeout.
 const IN_TURN: Duration = Duration::from_secs(20);
 
-/// Layers that wait for others at a slow registry are not lost meanwhile, neither to their clients nor to who says
-/// that this node reads them.
+/// Layers queued at a slow registry keep both their clients and their leases.
 #[test]
-fn layers_wait_for_their_turn_at_a_slow_registry() {
+fn layers_queue_at_a_slow_registry() {
     scene::run("first_byte_turn", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?.of_upstream("max_connections", 1);
@@ -61,7 +60,7 @@ fn layers_wait_for_their_turn_at_a_slow_registry() {
 
 /// Some registries begin late, as caches do that fetch a layer first.
 #[test]
-fn a_registry_that_takes_long_to_begin_is_waited_for() {
+fn the_mirror_waits_for_a_registry_with_a_late_first_byte() {
     scene::run("first_byte_late", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
@@ -76,7 +75,7 @@ fn a_registry_that_takes_long_to_begin_is_waited_for() {
 
 /// One node asks for all, and the others wait for it.
 #[test]
-fn a_registry_that_is_slow_to_say_what_a_tag_means_is_asked_once() {
+fn a_slow_tag_lookup_is_sent_upstream_once() {
     scene::run("first_byte_tag", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
@@ -87,10 +86,10 @@ fn a_registry_that_is_slow_to_say_what_a_tag_means_is_asked_once() {
     });
 }
 
-/// A cache that has a whole layer before it sends its first byte, as some do, answers later than clients wait for
-/// headers: they are sent before it.
+/// Some caches fetch a whole layer before sending a byte, which takes longer than clients wait for headers. The mirror
+/// sends its headers first.
 #[test]
-fn a_registry_that_begins_later_than_clients_wait_is_waited_for() {
+fn a_pull_survives_a_registry_slower_than_the_client_timeout() {
     scene::run("first_byte_very_late", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
@@ -103,9 +102,9 @@ fn a_registry_that_begins_later_than_clients_wait_is_waited_for() {
     });
 }
 
-/// Whoever gets a whole blob by one request does not notice that the registry takes no others for a while.
+/// A download in one request is not affected when the registry briefly refuses new ones.
 #[test]
-fn a_registry_that_restarts_while_it_is_read_is_waited_for() {
+fn a_download_survives_a_registry_restart() {
     scene::run("first_byte_restart", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
@@ -135,10 +134,10 @@ fn a_registry_that_restarts_while_it_is_read_is_waited_for() {
     });
 }
 
-/// A piece takes longer than a task waits that nothing moves at. That its seed receives is word enough:
-/// a mirror that went upstream by itself would make the slow link slower for everybody.
+/// A piece takes longer than the stall timeout. The seed's progress must keep the mirror waiting: a second upstream
+/// read would slow the link for all nodes.
 #[test]
-fn who_waits_for_a_slow_registry_does_not_read_it_too() {
+fn a_mirror_waiting_for_its_seed_does_not_also_read_a_slow_registry() {
     scene::run("slow_registry", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
@@ -245,9 +244,9 @@ mod timed {
         });
     }
 
-    /// There is nobody who could say who reads upstream, and so nobody to wait for.
+    /// Without a scheduler there is no lease to wait for.
     #[test]
-    fn a_mirror_by_itself_reads_at_once() {
+    fn a_standalone_mirror_reads_upstream_at_once() {
         scene::run("first_byte_alone", async |scene| {
             let upstream = Upstream::start(scene).await?;
             let settings = in_plain_text(mirror_settings(scene, &upstream, "mirror")?);

@@ -1,5 +1,5 @@
-//! One deployment without servers: mirrors that know each other by gossip and keep the table of who
-//! holds what among them. And the same mirrors in a cluster that loses all its schedulers.
+//! A deployment without servers: mirrors find each other by gossip and share the table of holders. Also the same
+//! mirrors in a cluster that loses all its schedulers.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ const SESSIONS: f64 = (MIRRORS * KEEPERS) as f64;
 /// Members whose cost is measured, and for how long: DARNER_MEMBERS=30 does it in earnest.
 const MEASURED: usize = 6;
 const MEASURED_FOR: Duration = Duration::from_secs(4);
-/// Each of a second that a member takes at most which has nothing to do, where nothing is optimised.
+/// The largest CPU share of an idle member in a debug build.
 const SHARE: f64 = 0.05;
 /// Bytes a second: slow enough that something can happen in the middle of a pull.
 const SLOW: u64 = 8 << 20;
@@ -39,7 +39,7 @@ async fn known_to_each_other(mirrors: &[Darner]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the schedulers of these processes have so many sessions together.
+/// Waits until these processes' schedulers have `hosts` sessions in total.
 async fn attended(processes: &[&Darner], hosts: f64) -> Result<()> {
     wait::until("so many hosts attend", async || {
         let mut attended = 0.0;
@@ -53,7 +53,7 @@ async fn attended(processes: &[&Darner], hosts: f64) -> Result<()> {
 }
 
 #[test]
-fn a_stranger_gets_nothing_from_any_port_of_a_member() {
+fn a_non_member_gets_nothing_from_any_port_of_a_member() {
     scene::run("gossip_stranger", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let members = members::start(scene, &upstream, 2).await?;
@@ -70,7 +70,7 @@ fn a_stranger_gets_nothing_from_any_port_of_a_member() {
                 );
             }
         }
-        // One with another key joins nobody, and nobody joins it.
+        // A node with a different key stays isolated.
         let key = scene.path("other.key");
         std::fs::write(&key, "0".repeat(64))?;
         let settings = members::settings(scene, &upstream, "stranger", Some(&members[0]))?
@@ -94,7 +94,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn members_take_over_when_all_schedulers_die_and_hand_back_when_they_are_there_again() {
+    fn members_take_over_when_all_schedulers_die_and_hand_back_when_they_return() {
         scene::run("gossip_take_over", async |scene| {
             let upstream = Upstream::start(scene).await?;
             upstream.throttle(Some(SLOW));
@@ -192,7 +192,7 @@ mod timed {
     }
 
     #[test]
-    fn a_cold_image_is_read_once_by_six_members_and_had_by_a_seventh_without_upstream() {
+    fn six_members_read_a_cold_image_once_and_a_seventh_needs_no_upstream() {
         scene::run("gossip_cold_image", async |scene| {
             let mut upstream = Upstream::start(scene).await?;
             let members = members::start(scene, &upstream, 6).await?;

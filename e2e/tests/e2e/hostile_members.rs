@@ -1,4 +1,4 @@
-//! Members of a cluster without servers that lie, claim and flood: the others go on as before.
+//! Members of a cluster without servers lie, claim the table and flood; honest members are unaffected.
 
 use std::time::{Duration, Instant};
 
@@ -22,16 +22,17 @@ use http::{Request, header};
 use prost::Message as _;
 use tokio::task::JoinSet;
 
-/// A pull past whoever lies may take this long: whoever does not send is soon left alone.
+/// The time limit for a pull despite a lying member: mirrors soon back off from a peer that sends nothing.
 const IN_TIME: Duration = Duration::from_secs(30);
-/// The flood goes on for so long, and so many connections do it at a time.
+/// How long the flood lasts.
 const FLOOD: Duration = Duration::from_secs(6);
+/// Connections that flood at once.
 const FLOODING: usize = 4;
-/// What a member may take more of the memory after a flood than before.
+/// How much a member's memory may grow during a flood.
 const MORE_MEMORY: u64 = 96 << 20;
 
 #[test]
-fn a_member_that_lies_about_what_it_holds_keeps_nothing_from_anybody() {
+fn a_member_that_lies_about_its_content_blocks_no_pull() {
     scene::run("hostile_holdings", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let image = upstream.images.middle.clone();
@@ -55,7 +56,7 @@ fn a_member_that_lies_about_what_it_holds_keeps_nothing_from_anybody() {
         ensure!(began.elapsed() < IN_TIME, "took {:?}", began.elapsed());
         let ratio = upstream.ledger().ratio(&image);
         ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.ledger().describe());
-        // It claims them still, beside those who do hold them.
+        // The liar still claims the blobs, beside their real holders.
         upstream.off();
         let late = members::join(scene, &upstream, "member-4", Some(&members[0])).await?;
         Client::new(&late, NAME)?.pull(&image).await?;
@@ -109,7 +110,7 @@ fn first_of(members: &[Darner]) -> Result<String> {
 }
 
 #[test]
-fn a_member_that_claims_the_table_and_speaks_for_others_changes_nothing() {
+fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
     scene::run("hostile_claims", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let members = members::start(scene, &upstream, 3).await?;
@@ -127,7 +128,7 @@ fn a_member_that_claims_the_table_and_speaks_for_others_changes_nothing() {
                 }),
             })
         };
-        // In the name of another, it is not heard.
+        // A record in another member's name is ignored.
         let other = record("member-2", 9)?;
         let farewell = packet(&other, &[(&other, wire::GossipState::Down)])?;
         for member in &members {
@@ -135,7 +136,7 @@ fn a_member_that_claims_the_table_and_speaks_for_others_changes_nothing() {
             let refused = count(member, "darner_gossip_refused_packets").await?;
             ensure!(refused > 0.0, "{} heard it", member.name());
         }
-        // In its own, it keeps the table, where nobody can reach it, and calls all others dead.
+        // In its own name it claims the table at an unreachable address, and declares all other members dead.
         let itself = record(&name, 9)?;
         let mut said = vec![(itself.clone(), wire::GossipState::Alive)];
         for member in liar_lists(&liar, &members[0]).await? {
@@ -155,7 +156,7 @@ fn a_member_that_claims_the_table_and_speaks_for_others_changes_nothing() {
         ensure!(began.elapsed() < IN_TIME, "took {:?}", began.elapsed());
         let ratio = upstream.ledger().ratio(image);
         ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.ledger().describe());
-        // Whom nobody can reach is soon no member, and all others are.
+        // The unreachable member is soon removed, and the rest stay.
         members::settled(&members.iter().collect::<Vec<_>>()).await
     });
 }
@@ -180,7 +181,7 @@ async fn flood(guest: &TestMember, members: &[Darner], seed: usize) -> Result<()
     let mut number = seed as u64;
     while Instant::now() < until {
         let member = &members[seed % members.len()];
-        // It is sent away in the end, and comes again.
+        // The session is eventually closed, and reconnects.
         let session = guest.attend(&Port::of(member, "scheduler")?).await;
         if let Ok(session) = session {
             for _ in 0..2000 {
@@ -213,7 +214,7 @@ async fn guests(scene: &Scene) -> Result<Vec<TestMember>> {
 }
 
 #[test]
-fn a_member_that_speaks_for_the_registry_keeps_nobody_from_it() {
+fn a_member_that_fakes_registry_responses_blocks_no_pull() {
     scene::run("hostile_quiet", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let members = members::start(scene, &upstream, 3).await?;
@@ -244,7 +245,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn members_that_flood_with_lookups_and_packets_keep_nobody_from_a_pull() {
+    fn floods_of_lookups_and_packets_block_no_pull() {
         scene::run("hostile_flood", async |scene| {
             let upstream = Upstream::start(scene).await?;
             let members = members::start(scene, &upstream, 3).await?;

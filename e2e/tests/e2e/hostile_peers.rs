@@ -39,7 +39,7 @@ fn pull_beside(name: &str, lie: PeerFault, counted: Option<&str>) {
             let failures = metrics.sum("darner_piece_failures_total", &label);
             ensure!(failures > 0.0, "no {kind} counted:\n{}", metrics.text);
         }
-        // The lie is not paid for by upstream.
+        // The lie causes no extra upstream read.
         upstream.read_once(image)?;
         Ok(())
     });
@@ -70,12 +70,12 @@ fn a_trickle() {
 }
 
 #[test]
-fn nothing_of_what_was_promised() {
+fn none_of_the_announced_bytes() {
     pull_beside("peer_not_held", PeerFault::NotHeld, None);
 }
 
 #[test]
-fn a_liar_alone_does_not_keep_a_cold_image_from_anybody() {
+fn a_lying_peer_as_only_holder_does_not_block_a_cold_pull() {
     scene::run("peer_alone", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let shape = seeds(1).mirrors(1).plain();

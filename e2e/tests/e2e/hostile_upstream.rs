@@ -66,7 +66,7 @@ fn an_upstream_that_is_busy_or_broken_is_never_429_to_a_client() {
 }
 
 #[test]
-fn a_failure_that_passes_is_not_seen_by_clients() {
+fn a_transient_failure_is_hidden_from_clients() {
     scene::run("upstream_fails_once", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.middle;
@@ -79,7 +79,7 @@ fn a_failure_that_passes_is_not_seen_by_clients() {
 }
 
 #[test]
-fn a_blob_that_cannot_be_had_is_404_before_its_first_byte() {
+fn an_unavailable_blob_is_404_before_its_first_byte() {
     scene::run("upstream_blob_fails", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.tiny;
@@ -97,7 +97,7 @@ fn a_blob_that_cannot_be_had_is_404_before_its_first_byte() {
             );
         }
         upstream.clear_rules();
-        // Nobody is kept from trying again for long.
+        // A retry succeeds soon.
         wait::until("the blob is served again", async || {
             client.blob(image, image.largest().ok()?).await.ok()
         })
@@ -107,7 +107,7 @@ fn a_blob_that_cannot_be_had_is_404_before_its_first_byte() {
 }
 
 #[test]
-fn bodies_cut_short_are_taken_up_where_they_ended() {
+fn truncated_bodies_are_resumed() {
     scene::run("upstream_cuts", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.middle;
@@ -216,7 +216,7 @@ fn an_upstream_without_ranges_is_read_in_one_stream() {
 }
 
 #[test]
-fn a_stalled_body_is_asked_for_again() {
+fn a_stalled_body_is_retried() {
     scene::run("upstream_stalls", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.middle;
@@ -253,7 +253,7 @@ fn redirects_to_another_host_are_followed() {
 }
 
 #[test]
-fn who_asks_for_the_rest_after_a_cut_gets_bytes_or_a_refusal() {
+fn a_resumed_request_gets_bytes_or_an_error() {
     scene::run("upstream_lies_to_resumers", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.middle;
@@ -261,7 +261,7 @@ fn who_asks_for_the_rest_after_a_cut_gets_bytes_or_a_refusal() {
         client.get(&tag_path(image)).await?;
         upstream.rule(Rule::new(blob.digest.to_string(), Fault::Corrupt).method(Method::GET));
         let mut length = 0;
-        // Runtimes give up, and ask nobody else, when they get nothing three times in a row.
+        // Runtimes give up, without falling back, after three empty responses in a row.
         let mut in_vain = 0;
         for _ in 0..6 {
             let request = client.request(Method::GET, &image.blob_path(blob));

@@ -1,5 +1,4 @@
-//! Certificates in a cluster of separate processes: who gets in, who does not, and what happens
-//! while authorities and certificates change.
+//! Certificates in a cluster of separate processes: admission, rejection, and rotation of authorities and certificates.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -43,7 +42,7 @@ fn processes(cluster: &Cluster) -> impl Iterator<Item = &Darner> {
 
 /// As after a virtual machine was copied with its disk.
 #[test]
-fn two_machines_with_one_id_take_turns_and_name_each_other() {
+fn two_machines_with_one_id_take_turns_and_report_each_other() {
     scene::run("identity_twins", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut cluster = Cluster::start(scene, &upstream, seeds(0).mirrors(1)).await?;
@@ -75,14 +74,14 @@ fn two_machines_with_one_id_take_turns_and_name_each_other() {
 }
 
 #[test]
-fn nobody_without_a_certificate_gets_in_and_no_role_does_anothers_work() {
+fn every_port_requires_a_certificate_and_roles_are_enforced() {
     scene::run("identity_strangers", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, SHAPE).await?;
         let manager = Port::of(&cluster.manager, "manager")?;
         for port in ports(&cluster)? {
             let open = is_open_to_strangers(&port).await?;
-            // Only the manager's takes in who comes to join, and nothing else is done for them.
+            // Only the manager's port accepts a connection without a certificate, and only for joining.
             ensure!(open == (port.address == manager.address), "{}", port.name);
             ensure!(!is_open_in_plain_text(&port).await?, "{}", port.name);
         }
@@ -142,7 +141,7 @@ fn calls() -> Result<Vec<String>> {
 
 /// All but the two calls by which one joins.
 #[test]
-fn no_call_is_answered_to_who_shows_no_certificate() {
+fn calls_without_a_certificate_are_refused() {
     const OPEN: [&str; 2] = ["/darner.v1.Authority/Prove", "/darner.v1.Authority/Join"];
     scene::run("identity_calls", async |scene| {
         let upstream = Upstream::start(scene).await?;
@@ -175,7 +174,7 @@ fn no_call_is_answered_to_who_shows_no_certificate() {
             for call in &calls {
                 let refused = call_as_stranger(port, call).await.err();
                 let code = refused.map(|status| status.code());
-                // Nobody is there to say more.
+                // The connection is closed without a more specific status.
                 let cut = matches!(
                     code,
                     Some(Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
@@ -188,11 +187,11 @@ fn no_call_is_answered_to_who_shows_no_certificate() {
 }
 
 #[test]
-fn nobody_joins_in_the_name_of_a_member_that_lives() {
+fn joining_under_the_name_of_a_live_member_is_refused() {
     scene::run("identity_taken", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut cluster = Cluster::start(scene, &upstream, SHAPE).await?;
-        // Only a token that is younger than a member leads into its name, counted in seconds.
+        // Only a token newer than a member can take over its name; times are in whole seconds.
         let joined = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         while SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() == joined {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -263,7 +262,7 @@ fn a_revocation_reaches_every_process_within_a_minute() {
             ensure!(!guest.is_welcome(port).await, "{}", port.name);
             ensure!(other.is_welcome(port).await, "{}", port.name);
         }
-        // Which takes in whoever may come to join, and does nothing else for them.
+        // The manager accepts guests so that they can join, and refuses their other calls.
         let refused = guest.register(manager, Role::Mirror, "guest").await.err();
         let code = refused.map(|status| status.code());
         ensure!(code == Some(Code::Unauthenticated), "{code:?}");
@@ -275,7 +274,7 @@ fn a_revocation_reaches_every_process_within_a_minute() {
 }
 
 #[test]
-fn who_was_revoked_is_back_as_soon_as_there_is_a_new_token() {
+fn a_revoked_node_rejoins_with_a_new_token() {
     scene::run("identity_return", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, SHAPE).await?;
@@ -323,7 +322,7 @@ fn members_join_a_manager_that_has_lost_everything() {
 }
 
 #[test]
-fn who_slept_until_its_certificate_was_over_is_back_without_a_new_start() {
+fn a_node_whose_certificate_expired_rejoins_without_a_restart() {
     scene::run("identity_asleep", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let manager = manager_settings(scene)?.set("manager.certificate_lifetime", "12s");
@@ -351,7 +350,7 @@ fn says(process: &Darner, what: &str) -> bool {
 }
 
 #[test]
-fn a_new_authority_during_a_pull_costs_no_pull() {
+fn rotating_the_authority_fails_no_pull() {
     scene::run("identity_rotation", async |scene| {
         let (upstream, cluster) = interrupted_pull::start(scene, SHAPE).await?;
         let image = &upstream.images.big;
@@ -377,7 +376,7 @@ fn a_new_authority_during_a_pull_costs_no_pull() {
     });
 }
 
-/// Whether `process` has said that so many authorities count.
+/// Whether `process` has reported this number of trusted authorities.
 fn trusts(process: &Darner, authorities: u64) -> bool {
     messages(&process.output()).any(|message| {
         let fields = message.get("fields").unwrap_or(&message);
@@ -397,7 +396,7 @@ fn certificates_are_renewed_while_pulls_go_on() {
         let cluster = Cluster::start_with(scene, &upstream, SHAPE, &manager).await?;
         let begun = Instant::now();
         let images = [&upstream.images.tiny, &upstream.images.middle];
-        // Longer than any of the first certificates counts, and the connections made with them.
+        // Outlast the first certificates and the connections made with them.
         while begun.elapsed() < Duration::from_secs(22) {
             for image in images {
                 cluster.pull_everywhere(image).await?;
@@ -415,7 +414,7 @@ fn certificates_are_renewed_while_pulls_go_on() {
 }
 
 #[test]
-fn a_token_lets_in_as_many_as_it_is_good_for_and_no_other_role() {
+fn a_token_is_limited_to_its_uses_and_its_role() {
     scene::run("identity_tokens", async |scene| {
         let settings = manager_settings(scene)?;
         let manager = Darner::start(scene, "manager", "manager", &settings).await?;
@@ -476,7 +475,7 @@ fn a_token_lets_in_as_many_as_it_is_good_for_and_no_other_role() {
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let text = text + &String::from_utf8_lossy(&output.stderr);
         ensure!(text.contains("has no uses left"), "{text}");
-        // Who is in needs no token any more.
+        // A node that has joined no longer needs its token.
         std::fs::remove_file(&path)?;
         first.stop().await?;
         first.restart().await?;

@@ -1,4 +1,4 @@
-//! Which nodes hold which images, as people are told: by the command, and by the API behind it.
+//! Which nodes hold which images, as shown by the command and the API.
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::Client;
@@ -11,8 +11,8 @@ use darner_e2e::upstream::{NAME, Upstream};
 use darner_e2e::wait;
 use serde_json::Value;
 
-/// Waits until the command tells of `image` on so many nodes, whole on so many.
-async fn until_told(scene: &Scene, image: &Image, nodes: u64, whole: u64) -> Result<Value> {
+/// Waits until the command lists `image` with the given numbers of nodes and of complete copies.
+async fn until_listed(scene: &Scene, image: &Image, nodes: u64, whole: u64) -> Result<Value> {
     let what = format!("{} on {nodes} nodes, whole on {whole}", image.repository);
     let name = format!("{NAME}/{}:{}", image.repository, image.tag);
     let found = wait::until(&what, async || {
@@ -48,7 +48,7 @@ async fn is_found_by_its_index(scene: &Scene, client: &Client, image: &Image) ->
 }
 
 #[test]
-fn people_are_told_which_nodes_hold_which_images() {
+fn the_command_and_api_list_which_nodes_hold_which_images() {
     scene::run("images", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
@@ -59,7 +59,7 @@ fn people_are_told_which_nodes_hold_which_images() {
 
         Client::new(&cluster.mirrors[0], NAME)?.pull(image).await?;
         // The seed has read it for the mirror.
-        let found = until_told(scene, image, 2, 2).await?;
+        let found = until_listed(scene, image, 2, 2).await?;
         ensure!(found["digest"] == image.digest.to_string(), "{found}");
         ensure!(found["size_bytes"] == image.bytes(), "{found}");
         ensure!(found["private"] == false, "{found}");
@@ -70,7 +70,7 @@ fn people_are_told_which_nodes_hold_which_images() {
         let answer = client.get(&manifest).await?;
         ensure!(answer.status == 200, "{}", answer.describe());
         client.blob(image, image.largest()?).await?;
-        let found = until_told(scene, image, 3, 2).await?;
+        let found = until_listed(scene, image, 3, 2).await?;
         let digest = found["digest"].as_str().context("no digest")?;
         let shares = wait::until("one layer to be told", async || {
             let nodes = told(scene, &["images", "nodes", digest]).ok()?;
@@ -98,12 +98,12 @@ fn people_are_told_which_nodes_hold_which_images() {
 
         is_found_by_its_index(scene, &client, &upstream.images.multi).await?;
 
-        // A manager that starts again is told anew, and who has gone holds nothing.
+        // Nodes report again to a restarted manager, and a departed node is not listed.
         cluster.manager.stop().await?;
         cluster.manager.restart().await?;
-        until_told(scene, image, 3, 2).await?;
+        until_listed(scene, image, 3, 2).await?;
         cluster.mirrors[0].stop().await?;
-        until_told(scene, image, 2, 1).await?;
+        until_listed(scene, image, 2, 1).await?;
         Ok(())
     });
 }
@@ -118,7 +118,7 @@ fn held(scene: &Scene, node: &Darner, image: &Image) -> usize {
 
 /// Removes everywhere; the seed has gone meanwhile and is back.
 #[test]
-fn an_image_is_removed_everywhere_and_upstream_is_asked_anew() {
+fn an_image_removed_everywhere_is_read_from_upstream_again() {
     scene::run("images_removed", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
@@ -126,13 +126,13 @@ fn an_image_is_removed_everywhere_and_upstream_is_asked_anew() {
         let (image, other) = (&upstream.images.middle, &upstream.images.tiny);
         cluster.pull_everywhere(image).await?;
         cluster.pull_everywhere(other).await?;
-        let found = until_told(scene, image, 3, 3).await?;
-        until_told(scene, other, 3, 3).await?;
+        let found = until_listed(scene, image, 3, 3).await?;
+        until_listed(scene, other, 3, 3).await?;
         let digest = found["digest"].as_str().context("no digest")?;
         upstream.read_once(image)?;
 
         cluster.seeds[0].stop().await?;
-        until_told(scene, image, 2, 2).await?;
+        until_listed(scene, image, 2, 2).await?;
         let all = image.manifests.len() + image.blobs.len();
         for node in &cluster.mirrors {
             let held = held(scene, node, image);
@@ -160,11 +160,11 @@ fn an_image_is_removed_everywhere_and_upstream_is_asked_anew() {
             images.as_array()?.is_empty().then_some(())
         })
         .await?;
-        until_told(scene, other, 3, 3).await?;
+        until_listed(scene, other, 3, 3).await?;
         let again = ask(scene, &["images", "rm", digest], "")?;
         ensure!(again.status.code() == Some(1), "{again:?}");
 
-        // Who pulls it now has it read again, once for all.
+        // The next pulls read the image from upstream again, once in total.
         let before = upstream.ledger().blob_bytes(image);
         cluster.pull_everywhere(image).await?;
         let read = upstream.ledger().blob_bytes(image) - before;
@@ -173,7 +173,7 @@ fn an_image_is_removed_everywhere_and_upstream_is_asked_anew() {
             "{read} of {} bytes were read anew",
             image.bytes()
         );
-        until_told(scene, image, 3, 3).await?;
+        until_listed(scene, image, 3, 3).await?;
 
         // One layer alone, which the image needs: it is had again.
         let layer = image.blobs.last().context("no layer")?;

@@ -1,5 +1,5 @@
-//! The rules of the layout: which crate may use which, which modules may not know each other, and
-//! who owns each outside library.
+//! The layout rules: which crate may use which, which modules must stay independent, and which module owns each
+//! external library.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -232,7 +232,7 @@ fn every_outside_library_has_its_owner() -> Result<()> {
 }
 
 #[test]
-fn what_decides_does_not_wait_and_has_no_clock() -> Result<()> {
+fn decision_logic_has_no_io_and_no_clock() -> Result<()> {
     let mut seen = BTreeSet::new();
     for (path, text) in sources(&["proto", "service", "scheduler", "mirror", "manager"])? {
         let path = path.to_string_lossy();
@@ -250,7 +250,7 @@ fn what_decides_does_not_wait_and_has_no_clock() -> Result<()> {
 }
 
 #[test]
-fn the_scanner_sees_what_it_is_meant_to_see() {
+fn the_scanner_finds_crate_paths_and_library_names() {
     let text = "use crate::{store::Store, task};\n// crate::upstream\nfn f() { crate::swarm::g() }";
     let found: Vec<_> = crate_paths(text).collect();
     assert_eq!(found, ["store::Store", "task", "swarm::g"]);

@@ -10,11 +10,11 @@ use darner_e2e::scene;
 use darner_e2e::upstream::{NAME, Upstream};
 use futures_util::future::try_join_all;
 
-/// A piece takes longer than anything waits that moves at all.
+/// At this rate a piece takes longer than every stall timeout.
 const LIMIT: &str = "200 KB";
 
 #[test]
-fn images_come_from_a_seed_that_may_send_little() {
+fn pulls_succeed_from_a_rate_limited_seed() {
     scene::run("limits_images", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(0).mirrors(0)).await?;
@@ -42,7 +42,7 @@ fn images_come_from_a_seed_that_may_send_little() {
 }
 
 #[test]
-fn a_preheat_comes_at_the_pace_of_the_limit() {
+fn a_preheat_obeys_the_rate_limit() {
     scene::run("limits_preheat", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(0).mirrors(0)).await?;

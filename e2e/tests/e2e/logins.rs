@@ -67,7 +67,8 @@ fn keeping(scene: &Scene, skopeo: &Skopeo, place: &str, account: &str) -> Result
     Ok(skopeo.with_logins(&path))
 }
 
-/// Whoever has the account under the mirror gets what is private, once from upstream; nobody else.
+/// Only a client with the account stored under the mirror's address gets private content, which is read from upstream
+/// once.
 async fn skopeo_gets_it(scene: &Scene, guard: Guard) -> Result<()> {
     let mut upstream = Upstream::start(scene).await?;
     upstream.guard(guard);
@@ -95,7 +96,7 @@ async fn skopeo_gets_it(scene: &Scene, guard: Guard) -> Result<()> {
             "it is given out"
         );
     }
-    // Who was let in goes on for a while without upstream.
+    // An authorised client can still pull for a while without upstream.
     upstream.off();
     let alice = keeping(scene, &alice, &mirror, ACCOUNT)?;
     alice.copy(&image, &image.digest_reference(NAME)).await?;
@@ -107,14 +108,14 @@ async fn skopeo_gets_it(scene: &Scene, guard: Guard) -> Result<()> {
 }
 
 #[test]
-fn skopeo_reads_by_an_account_for_which_the_registry_gives_tokens() {
+fn skopeo_logs_in_to_a_registry_with_token_auth() {
     scene::run("logins_bearer", async |scene| {
         skopeo_gets_it(scene, Guard::Bearer(Some(format!("Basic {ACCOUNT}")))).await
     });
 }
 
 #[test]
-fn skopeo_reads_by_an_account_that_the_registry_wants_to_see_itself() {
+fn skopeo_logs_in_to_a_registry_with_basic_auth() {
     scene::run("logins_basic", async |scene| {
         skopeo_gets_it(scene, Guard::Basic(format!("Basic {ACCOUNT}"))).await
     });
@@ -178,7 +179,7 @@ impl Podman {
 }
 
 #[test]
-fn podman_logs_in_to_the_mirror_and_pulls_what_is_private_through_it() {
+fn podman_logs_in_to_the_mirror_and_pulls_a_private_image() {
     scene::run("logins_podman", async |scene| {
         let upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Bearer(Some(format!("Basic {ACCOUNT}"))));
@@ -199,7 +200,7 @@ fn podman_logs_in_to_the_mirror_and_pulls_what_is_private_through_it() {
 }
 
 #[test]
-fn podman_on_two_nodes_has_what_is_private_from_a_seed_that_saw_the_accounts_token() {
+fn podman_on_two_nodes_gets_a_private_image_from_a_seed_that_checked_the_token() {
     scene::run("logins_seed", async |scene| {
         let upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Bearer(Some(format!("Basic {ACCOUNT}"))));
@@ -211,7 +212,7 @@ fn podman_on_two_nodes_has_what_is_private_from_a_seed_that_saw_the_accounts_tok
         for name in ["mirror-1", "mirror-2"] {
             let mirror = joined(scene, &upstream, &cluster, name).await?;
             let podman = Podman::of(scene, &mirror)?;
-            // That the content is in the cluster by then opens it to nobody.
+            // Cached content still requires authorisation.
             let refused = podman.run(&pull).await?;
             ensure!(!refused.status.success(), "nobody's account: {refused:?}");
             podman.is_let_in(&upstream, image).await?;
@@ -231,7 +232,7 @@ fn podman_on_two_nodes_has_what_is_private_from_a_seed_that_saw_the_accounts_tok
 }
 
 #[test]
-fn what_is_public_needs_no_account_whoever_asks() {
+fn public_images_need_no_account() {
     scene::run("logins_public", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let settings = with_logins(up_settings(scene, &upstream)?)

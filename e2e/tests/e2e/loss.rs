@@ -1,4 +1,4 @@
-//! Parts of a cluster go away in the middle of a pull, and every surviving client is served.
+//! Parts of a cluster fail during a pull, and every surviving client is served.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use http::Method;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-/// A small image of 8 contents is had within this time, whoever is gone: nobody is waited for once for each.
+/// The time limit for a small image of 8 contents after any failure: a timeout must not repeat for each content.
 const IN_TIME: Duration = Duration::from_secs(6);
 /// A connection on this machine takes less.
 const SOON: Duration = Duration::from_millis(300);
@@ -41,7 +41,7 @@ fn a_seed_is_killed_and_only_what_it_alone_held_is_read_again() {
                 held = held.max(fetched_by(mirror).await?);
             }
             seeds[dies].kill()?;
-            // Of all bytes that had left upstream, one survivor alone held this many.
+            // Bytes that upstream has sent beyond what one survivor holds may be read again.
             let sent = upstream.ledger().blob_bytes(image);
             *lost.borrow_mut() = sent.saturating_sub(held);
             Ok(())
@@ -61,8 +61,8 @@ fn a_seed_is_killed_and_only_what_it_alone_held_is_read_again() {
     });
 }
 
-/// A port where nobody takes a connection and nobody refuses one, as behind a firewall: more wait there already than
-/// may. They end with what this gives.
+/// A port that neither accepts nor refuses connections, as behind a firewall: its backlog is full. The returned values
+/// keep it so until dropped.
 async fn silent_port() -> Result<(SocketAddr, TcpListener, Vec<TcpStream>)> {
     let socket = TcpSocket::new_v4()?;
     socket.bind("127.0.0.1:0".parse()?)?;
@@ -76,7 +76,7 @@ async fn silent_port() -> Result<(SocketAddr, TcpListener, Vec<TcpStream>)> {
 }
 
 #[test]
-fn what_one_seed_is_refused_is_read_by_another() {
+fn another_seed_reads_what_upstream_refuses_to_the_first() {
     scene::run("loss_of_a_seeds_credential", async |scene| {
         let (upstream, cluster) = start(scene, seeds(1).mirrors(1)).await?;
         let (place, storage) = (scene.path(""), &scene.images().storage);
@@ -90,7 +90,7 @@ fn what_one_seed_is_refused_is_read_by_another() {
         let image = &upstream.images.multi;
         let client = Client::new(&cluster.mirrors[0], NAME)?;
         client.pull(image).await?;
-        // Of so many contents either seed is first for some.
+        // With this many contents, each seed ranks first for some.
         let mut asked = refusing.ledger().requests().into_iter();
         ensure!(asked.any(|request| request.status == 403));
         upstream.read_once(image)
@@ -159,7 +159,7 @@ fn the_manager_is_down_from_the_start_of_the_pull() {
 }
 
 #[test]
-fn a_mirror_that_starts_without_its_manager_goes_by_the_last_good_answer() {
+fn a_mirror_that_starts_without_its_manager_uses_the_last_configuration() {
     scene::run("loss_of_the_manager_at_start", async |scene| {
         let (upstream, mut cluster) = start(scene, seeds(1).mirrors(1)).await?;
         cluster.manager.kill()?;
@@ -181,7 +181,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn a_seed_that_nodes_cannot_reach_is_waited_for_once() {
+    fn an_unreachable_seed_costs_one_timeout() {
         scene::run("loss_of_the_way_to_a_seed", async |scene| {
             let (upstream, cluster) = start(scene, seeds(0).mirrors(1)).await?;
             let (address, _listener, _waiting) = silent_port().await?;
@@ -237,7 +237,7 @@ mod timed {
                 Ok(())
             })
             .await?;
-            // Nor does a pull that begins now wait long for those who do not answer.
+            // A new pull does not wait long for unresponsive hosts either.
             let started = Instant::now();
             let client = Client::new(&cluster.mirrors[0], NAME)?;
             client.pull(&upstream.images.multi).await?;

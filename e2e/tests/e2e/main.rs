@@ -1,7 +1,7 @@
 //! The end-to-end tests, in one program: it is linked once, and its tests run side by side.
 //!
-//! Tests with limits of seconds, or with so many nodes that a busy machine makes them time out, stand in modules called
-//! `timed`: `./test` runs those after the others, a few at a time.
+//! Tests with tight deadlines, or with enough nodes to time out on a busy machine, are in modules called `timed`:
+//! `./test` runs those last, a few at a time.
 
 mod answers;
 mod api_description;

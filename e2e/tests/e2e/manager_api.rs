@@ -1,5 +1,5 @@
-//! The manager as people meet it: the first administrator, the commands that ask it, backups, and a
-//! database that is full or away.
+//! The manager as operators use it: the first administrator, its commands, backups, and a database that is full or
+//! down.
 
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -36,7 +36,7 @@ fn token(scene: &Scene) -> Result<String> {
     Ok(kept["token"].as_str().context("no token")?.to_owned())
 }
 
-/// The status of the answer to who the nodes are, and their names.
+/// Lists the nodes: the response's status, and their names.
 async fn nodes(manager: &Darner, token: &str) -> Result<(u16, Vec<String>)> {
     let url = format!("{}/api/v1/nodes", manager.url("api")?);
     let answer = reqwest::Client::new()
@@ -51,7 +51,7 @@ async fn nodes(manager: &Darner, token: &str) -> Result<(u16, Vec<String>)> {
     Ok((status, names.collect()))
 }
 
-/// What the manager does with something missing, as its health tells.
+/// The degraded parts that the manager's health endpoint reports.
 async fn degraded(manager: &Darner) -> Result<Option<String>> {
     let (status, body) = manager.admin("/readyz").await?;
     ensure!(status == 200, "not ready: {body}");
@@ -115,7 +115,7 @@ fn the_first_administrator_logs_in_and_the_commands_answer() {
 }
 
 #[test]
-fn a_backup_is_taken_while_the_manager_runs_and_can_be_started_from() {
+fn a_backup_of_a_running_manager_can_be_restored() {
     scene::run("manager_backup", async |scene| {
         let mut manager =
             Darner::start(scene, "manager", "manager", &settings(scene, "manager")).await?;
@@ -210,7 +210,7 @@ impl Drop for SmallDisk<'_> {
 }
 
 #[test]
-fn a_manager_starts_on_a_full_disk_and_is_well_once_there_is_room() {
+fn a_manager_starts_on_a_full_disk_and_recovers_once_there_is_space() {
     scene::run("manager_disk_full", async |scene| {
         let path = scene.path("data-manager");
         let disk = SmallDisk::mount(&path)?;
@@ -284,7 +284,7 @@ fn status_names_a_registry_that_is_down_until_it_is_back() {
 }
 
 #[test]
-fn a_preheat_is_waited_for_until_someone_interrupts() {
+fn the_preheat_command_waits_until_interrupted() {
     scene::run("manager_preheat", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;

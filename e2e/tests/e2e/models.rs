@@ -60,7 +60,7 @@ async fn everywhere(scene: &Scene, hub: &ModelHub, cluster: &Cluster) -> Result<
 }
 
 #[test]
-fn a_model_leaves_the_hub_once_and_is_there_when_the_hub_is_gone() {
+fn a_model_is_read_from_the_hub_once_and_served_while_the_hub_is_down() {
     scene::run("models_once", async |scene| {
         let mut hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(2).mirrors(6)).await?;
@@ -79,7 +79,7 @@ fn a_model_leaves_the_hub_once_and_is_there_when_the_hub_is_gone() {
 }
 
 #[test]
-fn the_hub_may_go_or_refuse_while_others_still_download() {
+fn downloads_continue_when_the_hub_goes_down_or_refuses() {
     scene::run("models_midway", async |scene| {
         let mut hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(1).mirrors(3)).await?;
@@ -106,7 +106,7 @@ fn the_hub_may_go_or_refuse_while_others_still_download() {
 }
 
 #[test]
-fn a_gated_model_is_for_those_whom_the_hub_lets_in() {
+fn a_gated_model_is_served_only_to_authorised_clients() {
     scene::run("models_gated", async |scene| {
         let hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(1).mirrors(2)).await?;
@@ -160,7 +160,7 @@ fn wrong_bytes_of_a_peer_reach_no_client() {
 }
 
 #[test]
-fn datasets_parts_and_what_is_no_download() {
+fn datasets_ranges_and_other_hub_requests_work() {
     scene::run("models_requests", async |scene| {
         let hub = ModelHub::start()?;
         let node = one(scene, &hub).await?;
@@ -209,7 +209,7 @@ fn datasets_parts_and_what_is_no_download() {
         ensure!(part.bytes().await? == content[5..10], "another part");
         let image = client.get(format!("{for_pods}/v2/")).send().await?;
         ensure!(image.status() == 404, "{image:?}");
-        // What is no download goes to the hub, which says what it thinks of it.
+        // Requests other than downloads are forwarded to the hub.
         let commit = format!("{base}/api/models/{MODEL}/commit/main");
         let commit = client
             .request(Method::POST, commit)
@@ -226,7 +226,7 @@ fn datasets_parts_and_what_is_no_download() {
 }
 
 #[test]
-fn a_model_is_on_every_node_before_anybody_loads_it() {
+fn a_model_is_preheated_on_every_node() {
     scene::run("models_preheat", async |scene| {
         let mut hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(1).mirrors(2)).await?;

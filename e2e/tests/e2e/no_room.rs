@@ -1,4 +1,4 @@
-//! A node whose store has no room for a layer has it from other nodes, and upstream is not asked again.
+//! A node with no room for a layer streams it from peers, without another upstream read.
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::{Client, SOURCE};
@@ -36,7 +36,7 @@ async fn start(
 }
 
 #[test]
-fn what_a_seed_holds_is_pulled_without_upstream() {
+fn a_blob_on_a_seed_is_pulled_without_upstream() {
     scene::run("no_room_and_upstream_off", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let (cluster, small) = start(scene, &upstream, (seeds(1).mirrors(1), 1)).await?;
@@ -69,7 +69,7 @@ fn what_a_seed_holds_is_pulled_without_upstream() {
 }
 
 #[test]
-fn what_nobody_holds_yet_leaves_upstream_once() {
+fn a_cold_blob_is_read_from_upstream_once() {
     scene::run("no_room_anywhere_but_at_seeds", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let (_cluster, small) = start(scene, &upstream, (seeds(2), 3)).await?;
@@ -84,7 +84,7 @@ fn what_nobody_holds_yet_leaves_upstream_once() {
 }
 
 #[test]
-fn what_is_left_when_a_node_goes_comes_from_the_next_and_last_from_upstream() {
+fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
     scene::run("no_room_and_nodes_go", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let (mut cluster, small) = start(scene, &upstream, (seeds(1).mirrors(1), 1)).await?;

@@ -17,7 +17,7 @@ use darner_e2e::upstream::{NAME, Upstream};
 use darner_e2e::{place, scene, wait};
 
 #[test]
-fn a_registry_that_is_not_listed_is_mirrored_where_every_one_may_be() {
+fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
     scene::run("every_registry", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let authority = TestAuthority::new(scene, "authority")?;
@@ -70,7 +70,7 @@ fn a_host_file_that_is_removed_is_written_again() {
 }
 
 #[test]
-fn a_node_whose_containerd_reads_no_host_files_is_named_until_it_is_set_up() {
+fn a_node_whose_containerd_reads_no_host_files_is_reported_until_it_is_set_up() {
     scene::run("node_without_config_path", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let host = ContainerdHost::new(scene, "node").await?;

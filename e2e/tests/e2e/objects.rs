@@ -1,4 +1,4 @@
-//! Objects in the storage of clouds: `darner get` with the credentials of whoever runs it.
+//! Cloud object storage: `darner get` with the user's own credentials.
 
 use std::path::Path;
 
@@ -18,21 +18,21 @@ const MODEL: &str = "a/model.bin";
 const OTHER: &str = "deep/other file é";
 
 #[test]
-fn objects_of_amazon_leave_it_once_and_credentials_never_leave_their_owner() {
+fn s3_objects_are_read_once_and_credentials_stay_with_the_client() {
     scene::run("objects_s3", async |scene| {
         leave_once(scene, ObjectStorage::s3().await?).await
     });
 }
 
 #[test]
-fn objects_of_google_leave_it_once_and_credentials_never_leave_their_owner() {
+fn google_objects_are_read_once_and_credentials_stay_with_the_client() {
     scene::run("objects_google", async |scene| {
         leave_once(scene, ObjectStorage::google(scene).await?).await
     });
 }
 
 #[test]
-fn objects_of_azure_leave_it_once_and_credentials_never_leave_their_owner() {
+fn azure_objects_are_read_once_and_credentials_stay_with_the_client() {
     scene::run("objects_azure", async |scene| {
         leave_once(scene, ObjectStorage::azure().await?).await
     });
@@ -104,7 +104,7 @@ async fn all_below(
     Ok(())
 }
 
-/// What is not there, and whoever has other credentials, held or not.
+/// Missing objects and wrong credentials are refused, whether or not the object is cached.
 async fn refused(scene: &Scene, storage: &ObjectStorage, node: &Darner) -> Result<()> {
     let output = scene.path("none");
     for (key, flags, whose, status, says) in [

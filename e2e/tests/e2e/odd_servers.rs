@@ -1,5 +1,5 @@
-//! Web servers as people have them: slow, half standard, and with closed directories. Through a
-//! node a file comes where it comes without one.
+//! Real-world web servers: slow, non-standard, or with closed directories. A file that downloads directly must also
+//! download through a node.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 /// Later than a registry's clients wait.
 const LATE: Duration = Duration::from_secs(12);
 const CONTENT: &str = "content";
-/// Of each of the files that come at a limited rate, and of all of them in a second.
+/// The size of each rate-limited file, and the limit in bytes a second for all of them.
 const SIZE: usize = 200_000;
 const RATE: u64 = 200_000;
 const SMALL: usize = 40_000;
@@ -107,7 +107,7 @@ async fn start_up(scene: &Scene, host: SocketAddr, limit: Option<u64>) -> Result
 }
 
 #[test]
-fn what_cannot_be_had_is_named_and_the_rest_comes() {
+fn unavailable_files_are_reported_and_the_rest_is_downloaded() {
     scene::run("odd_directory", async |scene| {
         let server = Odd::start().await?;
         let up = start_up(scene, server.address, None).await?;
@@ -136,7 +136,7 @@ fn what_cannot_be_had_is_named_and_the_rest_comes() {
 }
 
 #[test]
-fn files_that_cannot_be_shared_come_all_the_same() {
+fn files_that_cannot_be_shared_are_still_downloaded() {
     scene::run("odd_files", async |scene| {
         let server = Odd::start().await?;
         let up = start_up(scene, server.address, None).await?;
@@ -216,7 +216,7 @@ fn fifty_downloads_share_a_small_limit() {
 
 /// Servers end idle connections, and may do so just as the next request comes.
 #[test]
-fn a_connection_that_ends_as_it_is_used_again_is_no_failure() {
+fn a_connection_closed_on_reuse_is_not_a_failure() {
     scene::run("odd_connection", async |scene| {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;

@@ -185,7 +185,7 @@ fn numbers(version: &str) -> Vec<u64> {
 }
 
 #[test]
-fn everything_comes_from_the_registry_or_from_here() {
+fn every_crate_comes_from_the_registry_or_the_workspace() {
     let root = format!("({}", root().display());
     for package in packages() {
         let known = package

@@ -1,4 +1,4 @@
-//! Images and files are on nodes before anybody asks for them.
+//! Preheating puts images and files on nodes before clients request them.
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::SOURCE;
@@ -104,9 +104,9 @@ async fn push(pusher: &Pusher, repository: &str, layer: &'static str) -> Result<
     pushed.await
 }
 
-/// Build, push, preheat, roll out: somebody has asked for the tag just before.
+/// Build, push, preheat, roll out: a client has resolved the tag just before the push.
 #[test]
-fn a_tag_is_brought_as_it_was_pushed_a_moment_ago() {
+fn a_preheat_uses_the_latest_push_of_a_tag() {
     scene::run("preheat_pushed", async |scene| {
         let registry = Registry::start(&scene.path(""), &scene.path("storage"), false).await?;
         let pusher = registry.pusher();
@@ -143,7 +143,7 @@ fn a_tag_is_brought_as_it_was_pushed_a_moment_ago() {
 const OPERATOR: &str = "Basic YWxpY2U6Y2FuYXJ5LW9mLXRoZS1vcGVyYXRvcg==";
 
 #[test]
-fn a_private_image_is_brought_to_nodes_that_have_credentials_for_it() {
+fn a_private_image_is_preheated_on_nodes_with_credentials() {
     scene::run("preheat_private", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut cluster = Cluster::start(scene, &upstream, seeds(0)).await?;
@@ -188,7 +188,7 @@ fn a_private_image_is_brought_to_nodes_that_have_credentials_for_it() {
         ensure!(sum(&job, "bytes") == 3 * image.bytes(), "{job}");
         upstream.read_once(image)?;
 
-        // It is there for those who may read it, and opens nothing to others.
+        // Preheated private content still requires authorisation.
         let blob = image.blob_path(&image.blobs[0]);
         for client in &cluster.clients()?[..2] {
             let refused = client.get(&blob).await?;
@@ -225,7 +225,7 @@ fn a_manager_that_was_killed_finishes_its_jobs() {
 }
 
 #[test]
-fn a_job_is_called_off_and_taken_up_again() {
+fn a_job_is_cancelled_and_retried() {
     scene::run("preheat_cancel", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = cluster(scene, &upstream).await?;
@@ -265,7 +265,7 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
         ensure!(job["phase"] == "done", "{job}");
         ensure!(sum(&job, "bytes") == 5 * size, "{job}");
         ensure!(web.bytes_of("signed/model.bin")? <= size + size / 100);
-        // What was signed is told to nobody.
+        // The job does not reveal the URL's signature.
         let id = job["id"].as_str().context("no id")?;
         for asked in [&["job", "show", id][..], &["job", "list"]] {
             let told = told(scene, asked)?.to_string();

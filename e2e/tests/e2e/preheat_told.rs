@@ -1,4 +1,4 @@
-//! What a job says is so: of each node's disk, and of how fast it may be.
+//! A job's reported progress matches each node's disk, and its rate limit holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -33,7 +33,7 @@ fn on_disk(scene: &Scene, node: &str) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Bytes of a file that somebody has written.
+/// The bytes of a file that have been written.
 fn written(file: &File) -> Result<u64> {
     let (mut bytes, mut at) = (0, 0);
     loop {
@@ -48,18 +48,18 @@ fn written(file: &File) -> Result<u64> {
     }
 }
 
-/// What a job has said of the nodes so far.
+/// The progress that a job has reported so far.
 #[derive(Debug, Default)]
 struct Told {
     bytes: BTreeMap<String, u64>,
-    /// Of layers on their way, by node.
+    /// The progress of running layers, by node.
     layers: BTreeMap<(String, String), u64>,
     done: BTreeSet<String>,
 }
 
 impl Told {
-    /// What a job says of each node is never less than before, is not more than is there, and where
-    /// it says for the first time that all is done every blob is there.
+    /// Checks that each node's progress never decreases or exceeds its disk, and that every blob is there when the job
+    /// first reports completion.
     fn look(&mut self, scene: &Scene, job: &Value, image: &Image) -> Result<()> {
         for item in job["items"].as_array().context("no items")? {
             let node = item["node"].as_str().context("no node")?;
@@ -83,8 +83,7 @@ impl Told {
 }
 
 impl Told {
-    /// What is said of layers on their way is of the image's, never less than before, and part of what the
-    /// node holds.
+    /// Checks that running layers belong to the image, never go backwards, and count towards the node's total.
     fn layers(&mut self, node: &str, item: &Value, image: &Image) -> Result<()> {
         let mut sum = 0;
         for layer in item["coming"].as_array().into_iter().flatten() {
@@ -162,9 +161,9 @@ fn what_a_job_says_of_eight_nodes_is_on_their_disks() {
     });
 }
 
-/// One node: what one reads for another that is limited comes at its own speed.
+/// One node only: a read on behalf of a limited node would run at the reader's own speed.
 #[test]
-fn a_job_takes_in_no_more_than_it_may() {
+fn a_job_obeys_its_rate_limit() {
     scene::run("preheat_rate", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1)).await?;

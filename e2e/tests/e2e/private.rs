@@ -1,4 +1,4 @@
-//! Content that an anonymous reader may not have, and tokens: who gets what, and what is kept.
+//! Private content and tokens: which client gets what, and what is cached.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ async fn start_talkative(scene: &Scene, upstream: &Upstream) -> Result<Darner> {
     Darner::start(scene, "up", "up", &settings).await
 }
 
-/// What must be in no log, however much is logged, no metric and no file.
+/// Checks that no secret is in a log at any level, a metric or a file.
 async fn check_secrecy(scene: &Scene, up: &Darner, secrets: &[&str]) -> Result<()> {
     let metrics = up.metrics().await?.text;
     let logs = up.output();
@@ -37,7 +37,7 @@ async fn check_secrecy(scene: &Scene, up: &Darner, secrets: &[&str]) -> Result<(
 }
 
 #[test]
-fn private_content_is_kept_for_those_who_may_read_it_and_for_nobody_else() {
+fn private_content_is_cached_and_served_only_to_authorised_clients() {
     scene::run("private_basic", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Basic(BASIC.to_owned()));
@@ -68,8 +68,8 @@ fn private_content_is_kept_for_those_who_may_read_it_and_for_nobody_else() {
         }
         no_peer_gets(&up, &image).await?;
 
-        // Who was granted it goes on while upstream is away; who was not is sent there, and is asked for a
-        // password before that.
+        // While upstream is down, a client with a grant is served. A client without one is asked for a password and
+        // then sent upstream.
         upstream.off();
         alice.pull(&image).await.context("with upstream off")?;
         let turned_away = stranger.get(&path).await?;
@@ -84,7 +84,7 @@ fn private_content_is_kept_for_those_who_may_read_it_and_for_nobody_else() {
     });
 }
 
-/// Neither what is held nor what could be read in the operator's name leaves by the piece port.
+/// The piece port serves neither cached private content nor content that the operator's credentials could read.
 async fn no_peer_gets(up: &Darner, image: &Image) -> Result<()> {
     let pieces = up.address("pieces")?;
     for blob in &image.blobs {
@@ -111,7 +111,7 @@ async fn no_peer_gets(up: &Darner, image: &Image) -> Result<()> {
 }
 
 #[test]
-fn a_member_cannot_have_private_content_read_in_the_operators_name() {
+fn a_member_cannot_read_private_content_with_the_operators_credentials() {
     scene::run("private_member", async |scene| {
         let upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Basic(BASIC.to_owned()));
@@ -152,7 +152,7 @@ fn credentials_are_not_carried_to_the_host_a_redirect_names() {
 }
 
 #[test]
-fn what_an_anonymous_token_opens_is_public_and_kept() {
+fn content_readable_with_an_anonymous_token_is_public_and_cached() {
     scene::run("private_anonymous_token", async |scene| {
         let upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Bearer(None));

@@ -1,5 +1,5 @@
-//! Private content while its registry is away: who was granted it a moment ago goes on for an hour, and
-//! nobody else learns so much as whether it is held.
+//! Private content while its registry is down: a recent grant lasts an hour, and other clients cannot even learn
+//! whether the content is cached.
 
 use std::time::{Duration, Instant};
 
@@ -44,12 +44,12 @@ async fn with_tokens(scene: &Scene) -> Result<Upstream> {
     Ok(upstream)
 }
 
-/// Whatever is asked, and by whom.
+/// A rule that matches every request.
 fn all(fault: Fault) -> Rule {
     Rule::new("/v2/", fault).for_everybody()
 }
 
-/// Of its tag.
+/// The path of the image's tag.
 fn path_of(image: &Image) -> String {
     format!("{}/manifests/{}", image.repository, image.tag)
 }
@@ -68,7 +68,7 @@ async fn whole(client: &Client, method: &Method, path: &str) -> Result<String> {
     Ok(format!("{status} {headers:?} {:?}", answer.bytes().await?))
 }
 
-/// Nobody of these gets anything of an image that is held, nor another answer than for what is not.
+/// These clients get nothing of a cached image, and the same response as for an uncached one.
 async fn tells_nothing(held: &Image, strangers: &[Client]) -> Result<()> {
     let repository = &held.repository;
     let (digest, blob) = (&held.digest, &held.largest()?.digest);
@@ -93,7 +93,7 @@ async fn tells_nothing(held: &Image, strangers: &[Client]) -> Result<()> {
                 asked.push(async move {
                     let told = paths.iter().map(|path| whole(stranger, &method, path));
                     let told = try_join_all(told).await?;
-                    // Whoever shows no password is asked for one, as the registry would.
+                    // A client without a password gets a challenge, as from the registry.
                     let away = ["503 ", "404 ", "401 "]
                         .iter()
                         .any(|status| told[0].starts_with(status));
@@ -111,7 +111,7 @@ fn tag_path(tag: &str) -> String {
     format!("manifests/{tag}")
 }
 
-/// Who was granted the image has all of it, and is told that its tag may be old.
+/// A client with a grant gets the whole image, and a warning that the tag may be stale.
 async fn has_it(client: &Client, image: &Image) -> Result<()> {
     client.pull(image).await?;
     let answer = client.get(&path_of(image)).await?;
@@ -145,7 +145,7 @@ struct Callers {
     strangers: Vec<Client>,
 }
 
-/// Of a mirror in front of `upstream`: who goes on and who does not.
+/// Checks which clients a mirror of `upstream` still serves during an outage.
 async fn goes_on_for_one(
     scene: &Scene,
     mut upstream: Upstream,
@@ -159,7 +159,7 @@ async fn goes_on_for_one(
     upstream.rule(all(Fault::Status(502)));
     has_it(&alice, &image).await.context("502")?;
     tells_nothing(&image, &strangers).await.context("502")?;
-    // A registry that refuses is not away, and that ends the grant.
+    // A refusal is not an outage: it revokes the grant.
     upstream.clear_rules();
     upstream.rule(all(Fault::Status(403)));
     wait::until("the registry is asked again", async || {
@@ -194,7 +194,7 @@ async fn goes_on_for_one(
 }
 
 #[test]
-fn who_showed_the_right_password_goes_on_and_others_learn_nothing() {
+fn in_an_outage_only_the_right_password_gets_cached_content() {
     scene::run("away_passwords", async |scene| {
         let upstream = with_passwords(scene).await?;
         let callers = |client: &Client| Callers {
@@ -210,7 +210,7 @@ fn who_showed_the_right_password_goes_on_and_others_learn_nothing() {
 }
 
 #[test]
-fn who_showed_the_right_token_goes_on_and_another_tenant_learns_nothing() {
+fn in_an_outage_only_the_right_tenants_token_gets_cached_content() {
     scene::run("away_tokens", async |scene| {
         let upstream = with_tokens(scene).await?;
         let callers = |client: &Client| Callers {
@@ -236,7 +236,7 @@ async fn start_with_clock(scene: &Scene, upstream: &Upstream) -> Result<(Darner,
 }
 
 #[test]
-fn a_grant_ends_an_hour_after_it_was_given() {
+fn a_grant_expires_after_an_hour() {
     scene::run("away_hour", async |scene| {
         let mut upstream = with_passwords(scene).await?;
         let (up, clock) = start_with_clock(scene, &upstream).await?;
@@ -248,7 +248,7 @@ fn a_grant_ends_an_hour_after_it_was_given() {
             Ok([stranger.with_credentials(USER, PASSWORD), stranger])
         };
         at(0)?[0].pull(&image).await?;
-        // What is asked for by its digest is not asked for again, for five minutes.
+        // A request by digest is not revalidated for five minutes.
         let blob = image.blob_path(image.largest()?);
         for (minutes, asked) in [(4, 0), (6, 1), (8, 0)] {
             let before = upstream.ledger().count();
@@ -259,7 +259,7 @@ fn a_grant_ends_an_hour_after_it_was_given() {
             shown.retain(|one| one.authorization.is_some());
             ensure!(shown.len() == asked, "{minutes}: {shown:?}");
         }
-        // It was given at the sixth.
+        // The grant dates from minute six.
         upstream.off();
         for minutes in [10, 12, 65] {
             let [alice, stranger] = at(minutes)?;
@@ -274,7 +274,7 @@ fn a_grant_ends_an_hour_after_it_was_given() {
             let what = || format!("{minutes} minutes");
             tells_nothing(&image, &callers).await.with_context(what)?;
         }
-        // The content is there still, for whom the registry lets in.
+        // The content is still cached for clients that the registry authorises.
         upstream.on().await?;
         let before = upstream.ledger().blob_bytes(&image);
         let [alice, stranger] = at(24 * 60 + 1)?;
@@ -287,7 +287,7 @@ fn a_grant_ends_an_hour_after_it_was_given() {
 }
 
 #[test]
-fn a_node_that_was_granted_it_has_the_rest_from_its_seed_and_another_node_nothing() {
+fn in_an_outage_only_a_node_with_a_grant_gets_the_rest_from_its_seed() {
     scene::run("away_nodes", async |scene| {
         let mut upstream = with_tokens(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
@@ -295,7 +295,7 @@ fn a_node_that_was_granted_it_has_the_rest_from_its_seed_and_another_node_nothin
         let clients = cluster.clients()?;
         let [first, second, third] = [0, 1, 2].map(|number| clients[number].with_token(ALICE));
         first.pull(&image).await?;
-        // Of this one nothing but manifests has been asked for.
+        // Only this image's manifests have been requested.
         for manifest in &image.manifests {
             let path = format!("{}/manifests/{}", image.repository, manifest.digest);
             let answer = second.get(&path).await?;
@@ -323,7 +323,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn a_registry_that_says_nothing_is_waited_for_once() {
+    fn a_silent_registry_costs_one_timeout() {
         scene::run("away_silent", async |scene| {
             let upstream = with_tokens(scene).await?;
             let (up, clock) = start_with_clock(scene, &upstream).await?;
@@ -332,7 +332,7 @@ mod timed {
                 .with_token(ALICE)
                 .pull(&image)
                 .await?;
-            // So much later that the registry is to be asked about everything.
+            // Late enough that everything must be revalidated.
             clock.set_ahead(10 * MINUTE)?;
             let stranger = Client::new(&up, NAME)?;
             let alice = stranger.with_token(ALICE);

@@ -1,5 +1,5 @@
-//! Private content between the nodes of a cluster: it leaves upstream once, and a node has it from a
-//! seed only with its own client's right, which the seed has looked at.
+//! Private content between nodes: it is read from upstream once, and a seed serves it to a node only after checking the
+//! credentials of that node's client.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -42,7 +42,7 @@ fn check_secrecy(scene: &Scene, cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn a_private_image_leaves_upstream_once_for_all_who_may_read_it() {
+fn a_private_image_is_read_from_upstream_once_for_all_authorised_clients() {
     scene::run("private_once", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(2).mirrors(3)).await?;
@@ -206,7 +206,7 @@ fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
             .body(Bytes::new())?;
         let (status, _) = one.guest.ask(&port, open).await?;
         ensure!(status == 404, "{status}");
-        // With a proof: the piece, for whom the ticket was given and for nothing else.
+        // A ticket opens the piece only for its holder and its content.
         let reply = one.prove(image, Target::Blob(blob), &bearer(ALICE)).await?;
         let (ticket, _) = reply.ticket.context("no ticket")?;
         let (status, bytes) = one.piece(&blob, Some(&ticket)).await?;
@@ -222,12 +222,12 @@ fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
 }
 
 #[test]
-fn a_right_that_is_taken_away_ends_between_nodes_within_the_grant() {
+fn revoked_access_ends_between_nodes_when_the_grant_expires() {
     scene::run("private_revoked", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(0)).await?;
         let image = &upstream.images.middle;
-        // A token that says when it ends makes a grant as short.
+        // A token's expiry shortens the grant.
         let life = Duration::from_secs(6);
         let ends = SystemTime::now().duration_since(UNIX_EPOCH)? + life;
         let token = format!(

@@ -1,5 +1,5 @@
-//! Private content of a registry that asks for passwords, where seeds may see them: it leaves upstream once. Where
-//! they may not, no password leaves the node that its client showed it to.
+//! Private content of a registry with basic auth is read once if seeds may see passwords. Otherwise a password never
+//! leaves the node that received it.
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::Client;
@@ -18,7 +18,7 @@ const BASIC_LATER: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWxhdGVy";
 /// What both passwords begin with, as they are and encoded.
 const BOTH_BEGIN: [&str; 2] = ["canary-password-of-", "YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mL"];
 
-/// Who says that seeds see passwords.
+/// Which processes are configured to let seeds see passwords.
 struct Agreeing {
     seed: bool,
     mirrors: bool,
@@ -60,7 +60,7 @@ async fn asked_of_seed(cluster: &Cluster) -> Result<(f64, f64)> {
 }
 
 #[test]
-fn an_image_behind_a_password_leaves_upstream_once_where_seeds_may_see_it() {
+fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
     scene::run("passwords_seen", async |scene| {
         let upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Basic(BASIC.to_owned()));
@@ -89,7 +89,7 @@ fn an_image_behind_a_password_leaves_upstream_once_where_seeds_may_see_it() {
         ensure!(given >= 3.0, "{given} tickets");
         refused("wrong").await?;
 
-        // The one of before opens nothing once upstream has refused it, and the new one what is held.
+        // The old password stops working once upstream has refused it; the new one opens the cached content.
         upstream.guard(Guard::Basic(BASIC_LATER.to_owned()));
         refused(PASSWORD).await?;
         let alice = with_password(&clients, LATER);
@@ -107,7 +107,7 @@ fn an_image_behind_a_password_leaves_upstream_once_where_seeds_may_see_it() {
 }
 
 #[test]
-fn a_node_keeps_passwords_to_itself_unless_it_is_told_otherwise() {
+fn a_node_does_not_forward_passwords_by_default() {
     scene::run("passwords_kept", async |scene| {
         let upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Basic(BASIC.to_owned()));
@@ -125,7 +125,7 @@ fn a_node_keeps_passwords_to_itself_unless_it_is_told_otherwise() {
 }
 
 #[test]
-fn a_seed_that_is_not_to_see_passwords_takes_none() {
+fn a_seed_rejects_passwords_unless_configured_to_accept_them() {
     scene::run("passwords_refused", async |scene| {
         let upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Basic(BASIC.to_owned()));

@@ -72,7 +72,7 @@ fn curl_gets_a_file_of_the_swarm_and_nothing_that_no_route_allows() {
     });
 }
 
-/// What no route is about is refused, and never connected to.
+/// A target without a route is refused and never connected to.
 async fn refused(node: &Darner, web: &Web) -> Result<()> {
     let sentinel = TcpListener::bind("127.0.0.1:0").await?;
     let port = sentinel.local_addr()?.port();
@@ -118,7 +118,7 @@ fn client(node: &Darner) -> Result<reqwest::Client> {
 }
 
 #[test]
-fn what_a_host_tells_and_where_it_redirects_its_clients_hear() {
+fn headers_and_redirects_of_a_host_reach_its_clients() {
     scene::run("proxy_told", async |scene| {
         let web = Web::start(scene, "0").await?;
         let size = 3 * MIB;
@@ -226,7 +226,7 @@ fn host(scene: &Scene, daemon: &str) -> Result<PathBuf> {
     Ok(root)
 }
 
-/// A private image is pulled by who may, and by nobody else; then it is held.
+/// Only an authorised client can pull a private image, which is then cached.
 async fn pulls_privately(dockerd: &Dockerd, up: &Darner, upstream: &Upstream) -> Result<Image> {
     let image = upstream.images.middle.clone();
     let name = format!("{NAME}/{}", image.repository);
@@ -255,7 +255,7 @@ fn dockerd_pulls_a_private_image_of_another_registry() {
         let environment = [("HTTP_PROXY", &*proxy), ("HTTPS_PROXY", &*proxy)];
         let dockerd = Dockerd::start_in(scene, &root, &environment).await?;
         let image = pulls_privately(&dockerd, &up, &upstream).await?;
-        // It is kept for those who may read it, and for nobody else.
+        // The cached image still requires authorisation.
         let blob = &image.blobs[0].digest;
         let url = format!("http://{NAME}/v2/{}/blobs/{blob}", image.repository);
         let mut again = curl(&up, &url, &scene.path("blob"))?;
@@ -292,7 +292,7 @@ async fn authority(scene: &Scene) -> Result<(PathBuf, PathBuf)> {
 }
 
 #[test]
-fn dockerd_pulls_through_https_that_is_looked_into() {
+fn dockerd_pulls_through_intercepted_https() {
     scene::run("proxy_intercepted", async |scene| {
         let upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Basic(BASIC.to_owned()));
@@ -319,10 +319,10 @@ fn dockerd_pulls_through_https_that_is_looked_into() {
         let status = run(again).await?.stdout;
         ensure!(status == b"200 200", "{status:?}");
         upstream.read_once(&image)?;
-        // Who does not trust the authority is not served.
+        // A client that does not trust the authority fails.
         let stranger = process::finish(curl(&up, &url, &scene.path("none"))?).await?;
         ensure!(!stranger.status.success(), "{stranger:?}");
-        // What it is not limited to is not answered in anybody's place.
+        // Hosts outside the authority's name constraints are not intercepted.
         let other = format!("https://other.{NAME}.example/");
         let other = process::finish(curl(&up, &other, &scene.path("none"))?).await?;
         ensure!(other.stdout.ends_with(b"403"), "{other:?}");

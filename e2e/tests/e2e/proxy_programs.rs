@@ -22,7 +22,7 @@ async fn beside(scene: &Scene, web: &Web) -> Result<Cluster> {
     Cluster::start_beside(scene, &upstream, seeds(1).mirrors(2), web).await
 }
 
-/// A file was sent once, whoever asked for it.
+/// Checks that a file was sent once for all clients.
 fn sent_once(web: &Web, path: &str, size: u64) -> Result<()> {
     let ratio = web.bytes_of(path)? as f64 / size as f64;
     ensure!(

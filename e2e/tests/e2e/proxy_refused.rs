@@ -1,4 +1,4 @@
-//! Nobody is led to where only this machine or this network gets, however an address is written.
+//! The proxy refuses internal addresses in every notation.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use darner_e2e::web::Web;
 use darner_e2e::{raw, scene};
 use tokio::net::TcpListener;
 
-/// Ways to write addresses of this machine, of its network, of its link, and of nobody.
+/// Notations of loopback, private, link-local and special addresses.
 const FORMS: [&str; 53] = [
     // Loopback, as it is read since 1983.
     "127.0.0.1",
@@ -66,14 +66,14 @@ const FORMS: [&str; 53] = [
     "192.168.0.1",
     "100.64.0.1",
     "[fd00::1]",
-    // Everybody, nobody.
+    // Multicast, broadcast and other special addresses.
     "224.0.0.1",
     "[ff02::1]",
     "240.0.0.1",
     "255.255.255.255",
 ];
 
-/// Listens wherever this machine is at home, at one port.
+/// Listens on this machine's loopback addresses, at one port.
 async fn sentinels() -> Result<(u16, Vec<TcpListener>)> {
     let first = TcpListener::bind("0.0.0.0:0").await?;
     let port = first.local_addr()?.port();
@@ -83,8 +83,8 @@ async fn sentinels() -> Result<(u16, Vec<TcpListener>)> {
     Ok((port, all))
 }
 
-/// A request is refused: by how its target is written, or once its name is looked up (502). That nobody
-/// was connected to, the sentinels tell.
+/// A request is refused by its target's notation or after name resolution (502). The sentinels prove that no connection
+/// was made.
 async fn refused(proxy: SocketAddr, method: &str, target: &str) -> Result<()> {
     let answer = raw::request(proxy, method, target, "").await?;
     ensure!(
@@ -107,7 +107,7 @@ async fn all_refused(node: &Darner, port: u16) -> Result<()> {
 }
 
 #[test]
-fn no_way_to_write_an_address_leads_inside() {
+fn internal_addresses_are_refused_in_every_notation() {
     scene::run("proxy_refused", async |scene| {
         let (port, sentinels) = sentinels().await?;
         let web = Web::start(scene, "0").await?;
@@ -125,7 +125,7 @@ fn no_way_to_write_an_address_leads_inside() {
         let settings = settings.routed(&any, &[]).routed("*", &[]);
         let open = Darner::start(scene, "open", "up", &settings).await?;
         all_refused(&open, port).await?;
-        // Nor is anybody led there by a host that may be asked.
+        // An allowed host cannot redirect there either.
         let client = reqwest::Client::builder().no_proxy().build()?;
         let path = format!("{}/file", open.url("registry")?);
         for form in FORMS {
@@ -146,7 +146,7 @@ fn no_way_to_write_an_address_leads_inside() {
             ensure!(came.is_err(), "something was connected to");
         }
         drop(open);
-        // What is configured is connected to: the sentinel would have seen the others.
+        // Control: a configured target is reached, so the sentinel would have seen other connections.
         let target = format!("127.0.0.1:{port}");
         let open =
             Darner::start(scene, "configured", "up", &closed_but.routed(&target, &[])).await?;

@@ -72,7 +72,7 @@ fn begun(node: &Darner) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn jobs_of_a_manager_that_was_killed_end_right_and_are_run_once() {
+fn jobs_of_a_killed_manager_finish_and_run_once() {
     scene::run("replicas_killed", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let postgres = Postgres::start().await?;

@@ -29,7 +29,7 @@ fn a_pull_through_the_proxy_is_counted_to_the_byte() {
 }
 
 #[test]
-fn faults_are_what_they_say() {
+fn injected_faults_behave_as_named() {
     scene::run("rig_faults", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let image = &upstream.images.middle;

@@ -1,5 +1,5 @@
-//! Clients that are broken or mean, by the thousand: each gets the status it has earned, no request
-//! hides in another, memory stays where it was, and others are served as before.
+//! Thousands of broken or hostile clients: each gets the right status, no request is smuggled, memory does not grow,
+//! and normal clients are still served.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -164,7 +164,7 @@ fn five_thousand_malformed_requests_have_the_right_status_and_cost_nothing() {
 }
 
 #[test]
-fn no_malformed_request_makes_a_connection_to_anywhere() {
+fn malformed_requests_cause_no_outgoing_connection() {
     scene::run("rough_alone", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let settings = in_plain_text(mirror_settings(scene, &upstream, "mirror")?);
@@ -199,7 +199,7 @@ fn no_malformed_request_makes_a_connection_to_anywhere() {
             after.datagrams == before.datagrams,
             "{after:?} after {before:?}"
         );
-        // What counts counts: a request that is right is passed on, to a registry that is not there.
+        // Control: a valid request is forwarded, to a registry that is down.
         let image = &upstream.images.tiny;
         let target = format!("/v2/{}/manifests/{}?ns={NAME}", image.repository, image.tag);
         let answer = alone::within(process, async || {
@@ -282,7 +282,7 @@ fn smuggled() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn no_request_hides_in_another() {
+fn requests_cannot_be_smuggled() {
     scene::run("rough_smuggled", async |scene| {
         let (upstream, up, address) = start(scene).await?;
         let all = smuggled();
@@ -377,7 +377,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn others_are_served_while_thousands_idle_or_dawdle() {
+    fn others_are_served_beside_thousands_of_idle_or_slow_connections() {
         scene::run("rough_idle", async |scene| {
             let limits = rustix::process::Rlimit {
                 current: Some(20_000),
@@ -420,7 +420,7 @@ mod timed {
                 p99(&beside_idle),
                 p99(&during)
             );
-            // This machine does other things too: what is held against the server is a lasting delay.
+            // The machine has other load, so only a lasting delay fails the test.
             let bound = (2 * p99(&before)).max(Duration::from_millis(100));
             ensure!(p99(&during) <= bound, "{:?} > {bound:?}", p99(&during));
             ensure!(each < 40_000.0, "{each} bytes for each idle connection");

@@ -1,5 +1,5 @@
-//! What the manager sets for nodes: where a registry is and what seeds read it with, how fast, and what is
-//! not served. Nodes follow while they run, and know it when they start without the manager.
+//! Rules that the manager sets for nodes: registry addresses, logins, rate limits and blocks. Nodes apply them while
+//! running, and remember them when starting without the manager.
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::Client;
@@ -18,7 +18,7 @@ const PASSWORD: &str = "canary-password-of-a-caller";
 /// `alice:canary-password-of-a-caller`.
 const BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
 
-/// A cluster whose nodes know nothing of the test registry.
+/// A cluster whose nodes have no settings for the test registry.
 struct Unknowing {
     manager: Darner,
     scheduler: Darner,
@@ -81,7 +81,7 @@ fn say(scene: &Scene, arguments: &[&str], input: &str) -> Result<()> {
 }
 
 #[test]
-fn a_registry_of_the_managers_is_read_once_with_its_login_and_outlives_the_manager() {
+fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_the_manager() {
     scene::run("rules_registry", async |scene| {
         let upstream = Upstream::start(scene).await?;
         upstream.guard(Guard::Bearer(None));
@@ -115,7 +115,7 @@ fn a_registry_of_the_managers_is_read_once_with_its_login_and_outlives_the_manag
             "{rule}"
         );
         ensure!(!cluster_told.to_string().contains(PASSWORD));
-        // Who says nothing of it sees what is set, and changes nothing.
+        // Without flags the command shows the settings and changes nothing.
         let shown = told(scene, &["cluster", "registry", "default", NAME])?;
         ensure!(shown[0] == *rule, "{shown}");
         ensure!(told(scene, &["cluster", "show", "default"])? == cluster_told);
@@ -130,7 +130,7 @@ fn a_registry_of_the_managers_is_read_once_with_its_login_and_outlives_the_manag
         }
         scene.holds_none_of("", &[PASSWORD, &BASIC[6..]])?;
 
-        // A seed that starts anew hears the password again, though nothing has changed meanwhile.
+        // A restarted seed gets the password again, even though the configuration has not changed.
         let before = upstream.ledger().requests().len();
         // Killed, so that it is the same member all the while.
         cluster.seed.kill()?;
@@ -146,7 +146,7 @@ fn a_registry_of_the_managers_is_read_once_with_its_login_and_outlives_the_manag
         let shown: Vec<_> = tokens.map(|token| token.authorization.as_deref()).collect();
         ensure!(shown.contains(&Some(BASIC)), "{shown:?}");
 
-        // Without the manager a node that starts anew still knows it.
+        // A node that restarts without the manager still knows the registry.
         cluster.manager.stop().await?;
         let mirror = &mut cluster.mirrors[0];
         mirror.stop().await?;
@@ -157,7 +157,7 @@ fn a_registry_of_the_managers_is_read_once_with_its_login_and_outlives_the_manag
 }
 
 #[test]
-fn what_is_blocked_is_not_served_while_it_is_and_limits_are_kept() {
+fn blocked_content_is_not_served_and_limits_are_enforced() {
     scene::run("rules_blocked", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Unknowing::start(scene).await?;
@@ -227,7 +227,7 @@ fn what_is_blocked_is_not_served_while_it_is_and_limits_are_kept() {
         )?;
         limited(0.0).await?;
 
-        // What cannot be meant is refused and changes nothing.
+        // Invalid values are refused and change nothing.
         for bad in [
             vec!["block", "default", "nothing"],
             vec!["registry", "default", "r.example", "--defaults"],

@@ -1,4 +1,4 @@
-//! One copy of a layer on a node, and what its containerd holds is there for others.
+//! A node stores one copy of a layer, and serves its containerd's content to peers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use darner_e2e::scene;
 use darner_e2e::upstream::{Guard, NAME, Upstream};
 use darner_e2e::wait;
 
-/// A mirror reads files in place of its own that its runtime has had for half a minute.
+/// A mirror replaces its own copy once the runtime's file is half a minute old.
 const SETTLED: Duration = Duration::from_secs(90);
 
 fn size(image: &Image) -> f64 {
@@ -47,7 +47,7 @@ async fn list_images(containerd: &Containerd, data: &Path) -> Result<()> {
 }
 
 #[test]
-fn what_containerd_holds_is_there_for_all_and_takes_room_once() {
+fn containerds_content_is_shared_and_stored_once() {
     scene::run("runtime_content", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let (before, after) = (&upstream.images.middle, &upstream.images.big);
@@ -93,7 +93,7 @@ fn what_containerd_holds_is_there_for_all_and_takes_room_once() {
 }
 
 #[test]
-fn what_needs_a_login_is_not_offered() {
+fn private_content_is_not_announced() {
     scene::run("runtime_content_private", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let (user, password) = ("pat", "open sesame");

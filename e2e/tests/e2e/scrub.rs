@@ -1,5 +1,4 @@
-//! A disk forgets: the scrub finds it and has the content again from another node, without upstream
-//! and without a client noticing.
+//! The scrub finds corrupt content and restores it from another node, without upstream and unnoticed by clients.
 
 use std::fs::{OpenOptions, Permissions};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
@@ -28,7 +27,7 @@ fn is_right(path: &Path, digest: &Digest) -> bool {
 }
 
 #[test]
-fn what_a_disk_has_lost_is_had_again_from_another_node() {
+fn corrupt_content_is_restored_from_another_node() {
     scene::run("scrub", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1)).await?;

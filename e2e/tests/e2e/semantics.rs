@@ -117,7 +117,7 @@ fn whatever_is_stored_comes_back_byte_for_byte() {
                     .await?,
             );
         }
-        // Spaces and an order of keys of its own: what is stored is not to be written anew.
+        // Unusual spacing and key order: a manifest must not be serialized again.
         let more = json!({"annotations": {"z": "  1 ", "a": "\u{e9}"}, "artifactType": "x/y"});
         let pushed = rig.artifact("v1", &layers, more).await?;
         for reference in ["v1".to_owned(), pushed.digest.to_string()] {

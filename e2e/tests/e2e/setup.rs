@@ -31,7 +31,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
-fn set_up_containerd_pulls_through_the_mirror_and_torn_down_its_files_are_as_before() {
+fn containerd_pulls_through_the_mirror_and_teardown_restores_its_files() {
     scene::run("setup_containerd", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
@@ -103,7 +103,7 @@ fn a_mirror_that_cannot_get_the_image_leaves_everything_as_it_was() {
 }
 
 #[test]
-fn killed_at_any_moment_the_next_run_takes_it_back() {
+fn the_next_run_rolls_back_a_killed_run() {
     scene::run("setup_killed", async |scene| {
         let upstream = Upstream::start(scene).await?;
         // Takes the connection and says nothing, so that every run is killed before its end.
@@ -148,7 +148,7 @@ fn killed_at_any_moment_the_next_run_takes_it_back() {
 }
 
 #[test]
-fn the_doctor_sees_a_whole_mirror_and_what_is_wrong_with_a_broken_one() {
+fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
     scene::run("doctor", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
@@ -175,7 +175,7 @@ fn the_doctor_sees_a_whole_mirror_and_what_is_wrong_with_a_broken_one() {
             Ok((output.status.code(), text(&output)))
         };
         let (status, said) = doctor(&image).await?;
-        // Registries that nobody configured may be out of reach.
+        // Built-in registries may be unreachable.
         ensure!(status == Some(0), "{said}");
         for line in [
             format!("ok       mirror {mirror}: answers"),
@@ -252,7 +252,7 @@ async fn start_for_docker(scene: &Scene, upstream: &Upstream) -> Result<Darner> 
 }
 
 #[test]
-fn dockers_builder_has_its_base_images_from_the_mirror() {
+fn dockers_builder_gets_base_images_from_the_mirror() {
     scene::run("setup_docker_build", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let up = start_for_docker(scene, &upstream).await?;
@@ -274,7 +274,7 @@ fn dockers_builder_has_its_base_images_from_the_mirror() {
 }
 
 #[test]
-fn a_running_dockerd_is_told_without_a_restart_and_untold_again() {
+fn a_running_dockerd_is_configured_and_restored_without_a_restart() {
     scene::run("setup_docker", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let up = start_for_docker(scene, &upstream).await?;
@@ -282,7 +282,7 @@ fn a_running_dockerd_is_told_without_a_restart_and_untold_again() {
         let root = scene.make_directory("host")?;
         fs::create_dir_all(root.join("etc/docker"))?;
         fs::create_dir_all(root.join("var/lib"))?;
-        // Of a key that is not there dockerd keeps what it had.
+        // dockerd keeps its old value for a missing key.
         let theirs = "{\n  \"debug\": false\n}\n";
         fs::write(root.join("etc/docker/daemon.json"), theirs)?;
         let dockerd = Dockerd::start(scene, &root).await?;
@@ -351,7 +351,7 @@ fn the_doctor_tries_the_configured_credentials() {
         let read = format!("has {image}, read with the configured credentials");
         ensure!(said.contains(&read), "{said}");
         ensure!(said.contains("note     round-trip"), "{said}");
-        // Who pulls it may have credentials of his own.
+        // Clients may bring their own credentials.
         let without = scene.path("without.toml");
         fs::write(&without, up_settings(scene, &upstream)?.text())?;
         let (status, said) = doctor(&without).await?;

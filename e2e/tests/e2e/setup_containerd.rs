@@ -1,5 +1,5 @@
-//! `darner setup containerd` takes nothing from what containerd can pull and whom it trusts. The containerd of each
-//! Debian release runs with several kinds of configuration, before and after, with the mirror running and stopped.
+//! `darner setup containerd` preserves what containerd can pull and which certificates it trusts. The containerd of
+//! each Debian release runs with several kinds of configuration, before and after, with the mirror running and stopped.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -248,7 +248,7 @@ impl Ground<'_> {
     }
 }
 
-/// What containerd makes of all its files, by the path of each value.
+/// containerd's effective configuration, by the path of each value.
 async fn believed(host: &ContainerdHost) -> Result<BTreeMap<String, Value>> {
     let mut dump = host.command("containerd")?;
     dump.args(["config", "dump"]);

@@ -1,5 +1,5 @@
-//! `darner setup docker` leaves Docker what it can pull and whom it trusts. Each version pulls from a Docker Hub with
-//! the right certificate and from a false one, before and after, with the mirror running and stopped.
+//! `darner setup docker` preserves what Docker can pull and which certificates it trusts. Each version pulls from a
+//! Docker Hub with the right certificate and from a false one, before and after, with the mirror running and stopped.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -243,7 +243,7 @@ fn docker_28_with_containerds_store_pulls_and_trusts_as_before() {
 }
 
 #[test]
-fn a_mirror_that_takes_the_checks_from_docker_hub_is_reported_and_mended() {
+fn a_mirror_entry_that_disables_tls_checks_for_docker_hub_is_reported_and_fixed() {
     scene::run("setup_docker_mended", async |scene| {
         let mut host = DockerHost::start(scene, Release::Forky, ImageStore::Containerd).await?;
         let image = &scene.images().tiny;

@@ -51,7 +51,7 @@ impl Programs {
         Ok(command)
     }
 
-    /// What Podman believes of registries.
+    /// Podman's effective registry settings.
     async fn registries(&self) -> Result<Map<String, Value>> {
         let mut command = self.command("podman")?;
         command.args(["info", "--format", "{{json .Registries}}"]);
@@ -140,7 +140,7 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
         let image = &upstream.images.tiny;
         let reference = image.reference(&open);
         let every = (releases.len() * PROGRAMS.len()) as u64;
-        // All of them pull, and so many copies come from the registry itself.
+        // All programs pull, and `copies` copies come from the registry itself.
         let pull = async |copies: u64| -> Result<()> {
             let before = upstream.ledger().blob_bytes(image);
             let pulls = releases

@@ -1,5 +1,4 @@
-//! `darner setup --tls`: runtimes speak TLS to the mirror on their machine, and to nobody who takes
-//! its place.
+//! `darner setup --tls`: runtimes use TLS to their local mirror, and reject an impostor on its port.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -38,7 +37,7 @@ fn set_up(command: &mut Command, runtime: &str, up: &Darner, authority: &Path) -
     Ok(())
 }
 
-/// Somebody who took the mirror's port: what came to it.
+/// A server on the mirror's port that records its connections.
 #[derive(Debug)]
 struct Impostor {
     seen: Arc<Seen>,
@@ -48,7 +47,7 @@ struct Impostor {
 #[derive(Debug, Default)]
 struct Seen {
     connections: AtomicUsize,
-    /// Of these, those that were not TLS, or whose client took a certificate of somebody else.
+    /// Connections that used no TLS, or whose client accepted the wrong certificate.
     deceived: AtomicUsize,
 }
 
@@ -65,7 +64,7 @@ impl Impostor {
             while let Ok((tcp, _)) = listener.accept().await {
                 let mut first = [0];
                 let begun = tcp.peek(&mut first).await;
-                // A client may look whether anybody is there, and go.
+                // A client may probe the port and disconnect.
                 if !matches!(begun, Ok(1)) {
                     continue;
                 }
@@ -88,13 +87,13 @@ impl Impostor {
 }
 
 #[test]
-fn containerd_pulls_under_tls_and_tells_nothing_to_who_takes_the_mirrors_port() {
+fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
     scene::run("setup_tls_containerd", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let (mut up, authority) = start(scene, up_settings(scene, &upstream)?).await?;
         let host = ContainerdHost::new(scene, "containerd").await?;
         let root = host.root();
-        // As of somebody whose registry is not where its name says.
+        // Like a user whose registry is at another address than its name.
         let own = host.etc().join("certs.d").join(NAME);
         fs::create_dir_all(&own)?;
         let theirs = format!("# ours\nserver = \"{}\"\n", upstream.url());
@@ -144,7 +143,7 @@ fn containerd_pulls_under_tls_and_tells_nothing_to_who_takes_the_mirrors_port() 
 }
 
 #[test]
-fn skopeo_pulls_under_tls_and_takes_nobody_else_for_the_mirror() {
+fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
     scene::run("setup_tls_skopeo", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let (mut up, authority) = start(scene, up_settings(scene, &upstream)?).await?;
@@ -167,7 +166,7 @@ fn skopeo_pulls_under_tls_and_takes_nobody_else_for_the_mirror() {
         let port = up.address("registry")?;
         up.kill()?;
         let impostor = Impostor::take(scene, port).await?;
-        // Nobody answers at the registry's own name.
+        // The registry's own name is unreachable.
         let failed = process::finish(copy("not-copied")?).await?;
         ensure!(!failed.status.success(), "{failed:?}");
         let (connections, deceived) = impostor.seen();
@@ -182,7 +181,7 @@ fn skopeo_pulls_under_tls_and_takes_nobody_else_for_the_mirror() {
 }
 
 #[test]
-fn dockerd_pulls_under_tls_and_is_said_to_take_any_certificate_on_loopback() {
+fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loopback() {
     scene::run("setup_tls_docker", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?
@@ -212,7 +211,7 @@ fn dockerd_pulls_under_tls_and_is_said_to_take_any_certificate_on_loopback() {
         let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
 
-        // What is said of it is so.
+        // Check that the warning is true.
         let port = up.address("registry")?;
         up.kill()?;
         let impostor = Impostor::take(scene, port).await?;
@@ -230,7 +229,7 @@ fn dockerd_pulls_under_tls_and_is_said_to_take_any_certificate_on_loopback() {
 }
 
 #[test]
-fn a_mirror_without_tls_is_said_to_be_one_and_nothing_is_changed() {
+fn a_mirror_without_tls_is_reported_and_nothing_is_changed() {
     scene::run("setup_tls_absent", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let up = Darner::start(scene, "up", "up", &up_settings(scene, &upstream)?).await?;

@@ -1,5 +1,5 @@
-//! A registry with an authority of its own that answers only who shows a certificate, below a path and
-//! over HTTP/2: what it takes to read from it, and what an operator hears when something is missing.
+//! A registry with a private authority that requires a client certificate, below a path and over HTTP/2: the settings
+//! that it needs, and the errors that an operator sees when one is missing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -94,7 +94,7 @@ async fn sent_once(asked: impl Fn() -> Result<Vec<NginxRequest>>, image: &Image)
 }
 
 #[test]
-fn a_strict_registry_is_read_as_it_wants_and_once_for_all_clients() {
+fn a_strict_registry_is_read_once_for_all_clients() {
     scene::run("strict_read", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::Mirror).await?;
@@ -117,7 +117,7 @@ fn a_strict_registry_is_read_as_it_wants_and_once_for_all_clients() {
 }
 
 #[test]
-fn its_certificate_is_shown_to_it_and_not_to_where_it_keeps_its_blobs() {
+fn the_client_certificate_goes_to_the_registry_and_not_to_its_storage() {
     scene::run("strict_storage", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::Storage).await?;
@@ -142,7 +142,7 @@ fn known_to_system(strict: &StrictRegistry) -> Result<(&'static str, &str)> {
 }
 
 #[test]
-fn its_blobs_may_be_at_a_storage_without_tls() {
+fn blobs_may_be_in_a_storage_without_tls() {
     scene::run("strict_plain_storage", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::PlainStorage).await?;
@@ -171,7 +171,7 @@ async fn broken_host(tasks: &mut JoinSet<()>) -> Result<(String, Arc<AtomicUsize
 }
 
 #[test]
-fn mirrors_of_it_come_first_and_a_broken_one_is_passed_over() {
+fn upstream_mirrors_are_tried_first_and_a_broken_one_is_skipped() {
     scene::run("strict_mirrors", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::Mirror).await?;
@@ -245,7 +245,7 @@ async fn refused(scene: &Scene, name: &str, settings: Settings, why: &str) -> Re
 }
 
 #[test]
-fn who_lacks_something_is_told_in_the_log_and_nobody_is_served() {
+fn incomplete_settings_are_logged_and_nothing_is_served() {
     scene::run("strict_refused", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::Mirror).await?;
@@ -276,7 +276,7 @@ fn who_lacks_something_is_told_in_the_log_and_nobody_is_served() {
 }
 
 #[test]
-fn a_registry_that_ends_the_handshake_is_understood() {
+fn an_aborted_handshake_is_explained() {
     scene::run("strict_handshake", async |scene| {
         let authority = TestAuthority::new(scene, "authority")?;
         let clients = TestAuthority::new(scene, "clients")?;
@@ -302,7 +302,7 @@ fn a_registry_that_ends_the_handshake_is_understood() {
 }
 
 #[test]
-fn a_pattern_is_for_registries_that_nobody_has_listed() {
+fn a_pattern_applies_to_unlisted_registries() {
     scene::run("strict_pattern", async |scene| {
         let authority = TestAuthority::new(scene, "authority")?;
         let clients = TestAuthority::new(scene, "clients")?;
@@ -331,7 +331,7 @@ fn a_pattern_is_for_registries_that_nobody_has_listed() {
 }
 
 #[test]
-fn who_may_read_is_decided_by_the_callers_own_password_behind_its_certificate() {
+fn the_callers_password_decides_access_despite_the_client_certificate() {
     scene::run("strict_private", async |scene| {
         let users = scene.path("htpasswd");
         std::fs::write(&users, format!("{USER}:{PASSWORD_HASH}\n"))?;
@@ -363,7 +363,7 @@ fn who_may_read_is_decided_by_the_callers_own_password_behind_its_certificate() 
 }
 
 #[test]
-fn a_proxy_of_the_environment_leads_to_it_end_to_end() {
+fn a_proxy_from_the_environment_tunnels_to_the_registry() {
     scene::run("strict_proxy", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::Mirror).await?;

@@ -1,4 +1,4 @@
-//! What operators see and touch: health, metrics, refusal to start, hints, and the end of a process.
+//! The operator's interfaces: health, metrics, startup errors, hints, and shutdown.
 
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
@@ -13,7 +13,7 @@ use darner_e2e::{place, process, scene, wait};
 use rustix::process::Signal;
 
 #[test]
-fn every_role_tells_its_health_and_metrics_that_promtool_accepts() {
+fn every_role_serves_health_and_metrics_that_promtool_accepts() {
     scene::run("surfaces_metrics", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let shape = seeds(1).mirrors(2);
@@ -104,7 +104,7 @@ fn on_the_page(metrics: &str) -> Result<()> {
 }
 
 #[test]
-fn all_faults_of_a_configuration_are_named_at_once_with_file_and_line() {
+fn all_configuration_errors_are_reported_at_once_with_file_and_line() {
     scene::run("surfaces_faults", async |scene| {
         let file = scene.path("faulty.toml");
         let text = "data_dir = \"/nonexistent/never\"\n\
@@ -152,7 +152,7 @@ fn all_faults_of_a_configuration_are_named_at_once_with_file_and_line() {
 }
 
 #[test]
-fn variables_and_flags_come_before_the_file() {
+fn variables_and_flags_override_the_file() {
     scene::run("surfaces_layers", async |scene| {
         let file = scene.path("good.toml");
         std::fs::write(&file, "[registry]\nlisten = \"127.0.0.1:0\"\n")?;
@@ -222,7 +222,7 @@ fn listing(directory: &std::path::Path) -> Result<Vec<(std::path::PathBuf, u64)>
 }
 
 #[test]
-fn the_log_tells_who_was_sent_what_where_that_is_asked_for() {
+fn the_access_log_records_client_and_content_when_enabled() {
     scene::run("surfaces_access_log", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?.set("log.filter", "info,access=debug");
@@ -247,7 +247,7 @@ fn the_log_tells_who_was_sent_what_where_that_is_asked_for() {
 }
 
 #[test]
-fn a_running_answer_is_finished_before_the_process_ends() {
+fn a_running_response_is_finished_before_the_process_ends() {
     scene::run("surfaces_drain", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
@@ -308,7 +308,7 @@ fn no_configuration_at_all_is_needed() {
 }
 
 #[test]
-fn an_address_in_use_is_said_so_and_the_process_ends() {
+fn an_address_in_use_is_reported_and_the_process_ends() {
     scene::run("surfaces_port_in_use", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;

@@ -1,4 +1,4 @@
-//! What is on its way, as people are told while it moves: by the commands, and by the API behind them.
+//! Running downloads, as shown by the commands and the API.
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::Client;
@@ -9,7 +9,7 @@ use darner_e2e::upstream::{NAME, Upstream};
 use darner_e2e::wait;
 use serde_json::Value;
 
-/// Slow enough to be seen on its way.
+/// Slow enough to observe the download.
 const SLOW: u64 = 2 << 20;
 
 /// The list has the layer where it is looked for, and not elsewhere.
@@ -48,8 +48,8 @@ fn top_shows_it(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-/// Whoever upgrades sees who is of which version.
-async fn versions_are_told(scene: &Scene) -> Result<()> {
+/// An operator can see each node's version during an upgrade.
+async fn versions_are_listed(scene: &Scene) -> Result<()> {
     wait::until("every member to tell its version", async || {
         let members = told(scene, &["nodes"]).ok()?;
         let mut members = members.as_array()?.iter();
@@ -59,8 +59,8 @@ async fn versions_are_told(scene: &Scene) -> Result<()> {
     .await
 }
 
-/// Without a scheduler nobody knows whether anything moves.
-async fn nobody_can_tell(scene: &Scene) -> Result<()> {
+/// Without a scheduler, the state of downloads is unknown.
+async fn downloads_are_unknown(scene: &Scene) -> Result<()> {
     for command in [&["tasks"][..], &["top", "--times", "1"]] {
         let asked = wait::until("it to be said that nobody can tell", async || {
             let asked = ask(scene, command, "").ok()?;
@@ -73,7 +73,7 @@ async fn nobody_can_tell(scene: &Scene) -> Result<()> {
 }
 
 #[test]
-fn a_pull_is_seen_while_it_moves() {
+fn a_running_pull_is_listed_with_its_progress() {
     scene::run("tasks", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
@@ -129,8 +129,8 @@ fn a_pull_is_seen_while_it_moves() {
         .await?;
         let none = ask(scene, &["tasks", "show", "sha256:00"], "")?;
         ensure!(none.status.code() == Some(1), "{none:?}");
-        versions_are_told(scene).await?;
+        versions_are_listed(scene).await?;
         cluster.scheduler.stop().await?;
-        nobody_can_tell(scene).await
+        downloads_are_unknown(scene).await
     });
 }

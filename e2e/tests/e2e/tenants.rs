@@ -1,5 +1,5 @@
-//! Two tenants of one registry behind a token server: neither reads the other's, whatever it knows,
-//! and a right that is taken away upstream ends here.
+//! Two tenants of one registry behind a token server: neither can read the other's content, and access revoked upstream
+//! ends in the mirror too.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -241,7 +241,7 @@ impl Rig {
 }
 
 #[test]
-fn tenants_read_their_own_and_only_that_until_the_right_is_taken_away() {
+fn tenants_read_only_their_own_images_until_access_is_revoked() {
     scene::run("tenants", async |scene| {
         let rig = Rig::start(scene).await?;
         let (alice, bob) = (rig.door.token("alice").await?, rig.door.token("bob").await?);

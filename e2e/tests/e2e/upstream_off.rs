@@ -1,4 +1,4 @@
-//! Upstream is off, refuses everybody or has lost something: what any one node holds, every node can pull.
+//! Upstream is down, refuses all requests or has lost content: every node can pull what any one node holds.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use darner_e2e::upstream::{Fault, NAME, Rule, Upstream};
 use darner_e2e::wait;
 use futures_util::future::try_join_all;
 
-/// `mirror-1` holds an image and nobody else does; then `mirror-2` and `mirror-3` pull it.
+/// Only `mirror-1` holds an image; then `mirror-2` and `mirror-3` pull it.
 async fn pull_from_the_one_holder(upstream: &mut Upstream, cluster: &Cluster) -> Result<()> {
     let image = upstream.images.middle.clone();
     upstream.off();
@@ -27,7 +27,7 @@ async fn pull_from_the_one_holder(upstream: &mut Upstream, cluster: &Cluster) ->
 }
 
 #[test]
-fn an_image_of_one_mirror_is_pulled_by_others_when_its_seed_is_gone_too() {
+fn peers_pull_an_image_from_one_mirror_when_its_seed_is_down_too() {
     scene::run("off_without_the_seed", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
@@ -41,7 +41,7 @@ fn an_image_of_one_mirror_is_pulled_by_others_when_its_seed_is_gone_too() {
 }
 
 #[test]
-fn a_tag_is_known_when_the_seed_is_gone_that_asked_for_it() {
+fn a_tag_resolves_after_the_seed_that_resolved_it_is_down() {
     scene::run("off_without_the_owner", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let mut cluster = Cluster::start(scene, &upstream, seeds(2).mirrors(1)).await?;
@@ -73,7 +73,7 @@ fn a_tag_is_known_when_the_seed_is_gone_that_asked_for_it() {
 }
 
 #[test]
-fn an_image_of_one_mirror_is_pulled_by_others_in_a_cluster_without_seeds() {
+fn peers_pull_an_image_from_one_mirror_in_a_cluster_without_seeds() {
     scene::run("off_without_seeds", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let shape = seeds(0).mirrors(3);
@@ -86,7 +86,7 @@ fn an_image_of_one_mirror_is_pulled_by_others_in_a_cluster_without_seeds() {
 }
 
 #[test]
-fn what_a_mirror_holds_it_serves_alone_after_a_restart() {
+fn a_restarted_mirror_serves_its_cache_without_other_nodes() {
     scene::run("off_after_a_restart", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
@@ -124,7 +124,7 @@ async fn ask_for_tag(client: &Client, image: &Image) -> Result<HttpAnswer> {
 }
 
 #[test]
-fn a_registry_that_refuses_everybody_is_as_good_as_away() {
+fn a_registry_that_refuses_all_requests_counts_as_down() {
     scene::run("off_refusing", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let clock = Clock::new(scene, "up")?;
@@ -136,7 +136,7 @@ fn a_registry_that_refuses_everybody_is_as_good_as_away() {
         for image in images {
             client()?.pull(image).await?;
         }
-        // Everything is to be asked for anew.
+        // Everything must now be revalidated.
         clock.set_ahead(11 * MINUTE)?;
         upstream.rule(Rule::new("/v2/", Fault::Status(401)));
         for image in images {
@@ -183,7 +183,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn a_registry_that_says_nothing_is_waited_for_once() {
+    fn a_silent_registry_costs_one_timeout() {
         scene::run("off_silent", async |scene| {
             let upstream = Upstream::start(scene).await?;
             let clock = Clock::new(scene, "up")?;
@@ -193,7 +193,7 @@ mod timed {
             let up = Darner::start_by(scene, "up", "up", &settings, command).await?;
             let image = &scene.images().multi;
             Client::new(&up, NAME)?.pull(image).await?;
-            // So much later that the registry is to be asked about everything.
+            // Late enough that everything must be revalidated.
             clock.set_ahead(Duration::from_secs(660))?;
             upstream.rule(Rule::new("/v2/", Fault::Silent));
             let client = Client::new(&up, NAME)?;
@@ -208,14 +208,14 @@ mod timed {
     }
 
     #[test]
-    fn a_registry_that_says_nothing_is_waited_for_once_by_who_finds_it_all_in_the_cluster() {
+    fn a_silent_registry_costs_one_timeout_when_the_cluster_holds_the_image() {
         scene::run("off_silent_cluster", async |scene| {
             let upstream = Upstream::start(scene).await?;
             let shape = seeds(1).mirrors(3);
             let mut cluster = Cluster::start(scene, &upstream, shape).await?;
             let image = &upstream.images.multi;
             Client::new(&cluster.mirrors[0], NAME)?.pull(image).await?;
-            // Who asked for all.
+            // Kill the seed that resolved the tag.
             cluster.seeds[0].kill()?;
             upstream.rule(Rule::new("/v2/", Fault::Silent));
             for mirror in &cluster.mirrors[1..] {

@@ -86,7 +86,7 @@ async fn proxied(State(proxy): State<Proxy>, request: Request) -> Response {
 }
 
 #[test]
-fn a_proxy_is_used_except_where_it_is_not_to_be() {
+fn a_proxy_is_used_except_for_excluded_hosts() {
     scene::run("upstreams_proxy", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let mut tasks = JoinSet::new();
@@ -141,7 +141,7 @@ fn a_project_of_a_cache_stands_for_the_registry() {
 }
 
 #[test]
-fn a_mirror_of_the_registry_is_asked_first_and_left_out_while_it_is_away() {
+fn a_mirror_of_the_registry_is_tried_first_and_skipped_while_it_is_down() {
     scene::run("upstreams_mirror", async |scene| {
         let upstream = Upstream::start(scene).await?;
         // Nothing listens there any more.
@@ -159,7 +159,7 @@ fn a_mirror_of_the_registry_is_asked_first_and_left_out_while_it_is_away() {
 }
 
 #[test]
-fn a_registry_that_limits_one_of_us_is_left_alone_by_all() {
+fn all_nodes_back_off_when_a_registry_throttles_one() {
     scene::run("upstreams_limit", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
@@ -184,7 +184,7 @@ fn a_registry_that_limits_one_of_us_is_left_alone_by_all() {
 }
 
 #[test]
-fn one_head_asks_for_a_tag_for_the_whole_cluster() {
+fn one_head_request_resolves_a_tag_for_the_whole_cluster() {
     scene::run("upstreams_one_head", async |scene| {
         let upstream = Upstream::start(scene).await?;
         let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
@@ -204,7 +204,7 @@ fn one_head_asks_for_a_tag_for_the_whole_cluster() {
 }
 
 #[test]
-fn a_stale_tag_has_its_limit() {
+fn a_stale_tag_is_served_for_a_limited_time() {
     scene::run("upstreams_stale", async |scene| {
         let mut upstream = Upstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?
@@ -224,7 +224,7 @@ fn a_stale_tag_has_its_limit() {
             (answer.status == 503).then_some(())
         })
         .await?;
-        // What its digest means does not go out of date.
+        // A digest never goes stale.
         client.pull_by_digest(&image).await.map(drop)
     });
 }

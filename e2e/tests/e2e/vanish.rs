@@ -1,4 +1,4 @@
-//! A host that vanishes without a word is out of every answer of a scheduler within five seconds.
+//! A scheduler stops returning a vanished host within five seconds.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use darner_e2e::image::Blob;
 use darner_e2e::scene;
 use darner_e2e::simulated_node::SimulatedNode;
 use darner_e2e::upstream::Upstream;
-use darner_e2e::wait::PATIENCE;
+use darner_e2e::wait::WAIT_LIMIT;
 use darner_proto::geometry::Geometry;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, NodeMessage, SchedulerMessage};
@@ -21,7 +21,7 @@ const BAR: Duration = Duration::from_secs(5);
 /// Answers in which it must then be missing.
 const FURTHER: usize = 20;
 
-/// Everything that a scheduler has last said to a node that looks for a blob and downloads it.
+/// The scheduler's latest replies to a node that looks up and downloads a blob.
 struct Onlooker {
     session: SimulatedNode,
     blob: Blob,
@@ -58,7 +58,7 @@ impl Onlooker {
         })
     }
 
-    /// Asks who holds the blob, and takes in everything until the answer is there.
+    /// Looks up the blob's holders, and processes messages until the reply arrives.
     async fn look(&mut self) -> Result<()> {
         self.asked += 1;
         let (request, key) = (self.asked, self.blob.digest);
@@ -101,7 +101,7 @@ impl Onlooker {
                 return Ok(since.elapsed());
             }
             ensure!(
-                since.elapsed() < PATIENCE,
+                since.elapsed() < WAIT_LIMIT,
                 "{what}: holders {:?}, parents {:?}, owners {:?}",
                 self.holders,
                 self.parents,
@@ -162,7 +162,7 @@ mod timed {
                 stopped.signal(Signal::STOP)?;
                 onlooker.misses(stopped.name(), Instant::now()).await?;
             }
-            // Who comes back is named again.
+            // A host that comes back is returned again.
             cluster.mirrors[1].signal(Signal::CONT)?;
             onlooker
                 .until(Instant::now(), "it is not named again", |all| {

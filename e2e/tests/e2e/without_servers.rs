@@ -14,7 +14,7 @@ use darner_e2e::test_member::TestMember;
 use darner_e2e::upstream::{NAME, Upstream};
 use futures_util::future::try_join_all;
 
-/// A member that is killed is in nobody's answers after this.
+/// After this time no lookup may return a killed member.
 const OUT_OF_ANSWERS: Duration = Duration::from_secs(5);
 /// Bytes a second: slow enough that something can happen in the middle of a pull.
 const SLOW: u64 = 8 << 20;
@@ -37,7 +37,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn a_node_that_is_killed_in_the_middle_is_in_nobodys_answers_and_no_runtime_fails() {
+    fn a_node_killed_during_a_pull_disappears_from_lookups_and_no_runtime_fails() {
         scene::run("members_killed", async |scene| {
             let upstream = Upstream::start(scene).await?;
             let mut members = members::start(scene, &upstream, 6).await?;
@@ -68,8 +68,8 @@ mod timed {
             pulled?;
             let (took, slowest) = took?;
             println!("out of all answers after {took:?}; the slowest answer took {slowest:?}");
-            // Where a machine lets questions wait, what a member does by itself waits as long: it hears that
-            // nobody listens there, waits, looks again.
+            // A machine that delays lookups delays the member's own steps as much: detecting the closed port, waiting,
+            // and checking again.
             let limit = OUT_OF_ANSWERS + 3 * slowest;
             ensure!(
                 took < limit,
@@ -79,7 +79,7 @@ mod timed {
                 runtime.check_blobs(&image.blobs)?;
             }
             let ratio = upstream.ledger().ratio(image);
-            // One that held a lease may have taken along what only it had read.
+            // A killed lease holder may take with it bytes that only it had read.
             ensure!(ratio <= 1.5, "{ratio}");
             Ok(())
         });
@@ -119,7 +119,7 @@ mod timed {
     }
 
     #[test]
-    fn while_members_leave_and_die_every_look_up_of_what_is_held_succeeds() {
+    fn lookups_of_held_content_succeed_while_members_leave_and_die() {
         scene::run("members_churn", async |scene| {
             let mut upstream = Upstream::start(scene).await?;
             let mut members = members::start(scene, &upstream, MANY).await?;

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{Up, address, get, within_patience};
+use super::{Up, address, get, with_timeout};
 
 const PAGE: &str = "docs/reference/metrics.md";
 const HEAD: &str = "# Metrics
@@ -65,7 +65,7 @@ fn registered(part: &str) -> Metrics {
                 directories.push(path);
             } else {
                 let text = fs::read_to_string(&path).unwrap();
-                // Tests register what is nobody's.
+                // Skip metrics that only tests register.
                 let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
                 if code.contains("registry.register(") && !path.ends_with("tests.rs") {
                     metrics.extend(registrations(code));
@@ -76,7 +76,7 @@ fn registered(part: &str) -> Metrics {
     metrics
 }
 
-/// Of `("name", "help", new.field.clone())`, wherever it stands, whoever is called with it.
+/// Finds `("name", "help", new.field.clone())` as the arguments of any call.
 fn registrations(code: &str) -> Vec<(String, Metric)> {
     let calls = code.split('(').skip(1);
     calls
@@ -134,7 +134,7 @@ fn labels(code: &str, declared: &str) -> String {
     names.join(", ")
 }
 
-/// What a process says of the metrics it has.
+/// Parses the metrics that a process exports.
 fn told(text: &str) -> Metrics {
     let mut metrics = Metrics::new();
     for line in text.lines() {
@@ -193,8 +193,8 @@ fn running() -> String {
 }
 
 #[test]
-fn the_page_is_what_the_code_registers_and_a_process_tells() {
-    within_patience(|| {
+fn the_metrics_reference_matches_the_code_and_a_running_process() {
+    with_timeout(|| {
         let told = told(&running());
         let page = page(&told);
         let path = workspace().join(PAGE);

@@ -6,8 +6,7 @@ use darner_e2e::upstream::NAME;
 
 /// A registry that asks for a password.
 pub(super) const BASIC: &str = "basic.test";
-/// A registry that asks for a token, which everybody gets for some repositories. The same that
-/// Docker daemons know as Docker Hub.
+/// A registry with token auth that gives anonymous tokens for some repositories. Docker daemons see it as Docker Hub.
 pub(super) const TOKEN: &str = "token.test";
 /// A registry whose blobs are at another host.
 pub(super) const ELSEWHERE: &str = "elsewhere.test";
@@ -16,7 +15,7 @@ pub(super) const ELSEWHERE: &str = "elsewhere.test";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Pulled,
-    /// By clients that show the mirror credentials when it asks for them; others are refused.
+    /// Pulled by clients that answer the mirror's challenge with credentials; refused for the rest.
     PulledFromMirror,
     Refused,
 }
@@ -75,7 +74,7 @@ const fn by_digest(case: Case) -> Case {
     }
 }
 
-/// With all there.
+/// With the mirror and the registries up.
 pub(super) const USUAL: [Case; 11] = [
     public("public", NAME, false),
     public("public, by digest", NAME, true),
@@ -114,8 +113,8 @@ pub(super) const USUAL: [Case; 11] = [
         Outcome::Pulled,
     )),
 ];
-/// With the registries away: what is public is served by the mirror, and what is private to whom the
-/// registry let in with a password, for which the mirror asks in its place.
+/// With the registries down, the mirror serves public content. It asks for a password itself, and serves private
+/// content to clients whose password the registry accepted earlier.
 pub(super) const UPSTREAM_AWAY: [Case; 6] = [
     public("upstream away: public", NAME, false),
     public("upstream away: public, by digest", NAME, true),

@@ -1,4 +1,4 @@
-//! The registries, what is before and behind them, and the mirror of all of them.
+//! The test registries and their mirror.
 
 use std::fmt::Write as _;
 

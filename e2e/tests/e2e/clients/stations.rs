@@ -1,4 +1,4 @@
-//! The clients: of each release of Debian all there are, each a version of its own.
+//! Every client version of each Debian release.
 
 use std::sync::Arc;
 
@@ -19,20 +19,20 @@ use super::ground::Ground;
 pub(super) struct Client {
     pub(super) name: String,
     pub(super) runtime: Runtime,
-    /// Private content it gets from the mirror; without, it goes past the mirror for that.
+    /// Whether the client sends credentials to the mirror. If not, it bypasses the mirror for private content.
     pub(super) shows_credentials: bool,
-    /// Killed in the middle of a pull, the mirror costs it less than some seconds.
+    /// How the client recovers when the mirror is killed during a pull.
     pub(super) recovers: Recovers,
 }
 
-/// What becomes of a pull in the middle of which the mirror dies.
+/// The outcome of a pull during which the mirror dies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Recovers {
-    /// It goes on at the registry.
+    /// The pull fails over to the registry.
     AtOnce,
-    /// It does, after a minute or so.
+    /// The pull fails over after about a minute.
     Late,
-    /// It fails, and the next pull is as good as any.
+    /// The pull fails, and the next one works.
     AtTheNextPull,
 }
 

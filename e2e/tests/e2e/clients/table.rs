@@ -1,4 +1,4 @@
-//! Tries cases with clients, and tells what did not come out as it should.
+//! Runs cases with clients, and reports unexpected outcomes.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,11 @@ use super::cases::{Case, Outcome};
 use super::stations::{Client, Station};
 
 /// A client that has not given up by now never will.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// Clients that work at once: a few more than there are processors, since most of them wait.
 const AT_ONCE: usize = 6;
 
-/// What was done, and what did not come out as it should.
+/// The pulls that ran, and the unexpected outcomes.
 #[derive(Default)]
 pub(super) struct Report {
     lines: Vec<String>,
@@ -69,7 +69,7 @@ impl Table<'_> {
 
     pub(super) async fn pull(&self, client: &Client, wanted: &ImagePull<'_>) -> Result<()> {
         let pull = client.runtime.pull(wanted, self.logins);
-        let pulled = tokio::time::timeout(PATIENCE, pull).await;
+        let pulled = tokio::time::timeout(WAIT_LIMIT, pull).await;
         pulled.context("no end to the pull")?
     }
 
