@@ -80,7 +80,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The state of all handlers.
 #[derive(Debug, Clone)]
 pub struct Api {
-    /// The cluster's members.
     pub members: Members,
     /// The clusters that members are divided into.
     pub clusters: Clusters,
@@ -90,11 +89,8 @@ pub struct Api {
     pub schedules: Schedules,
     /// Webhooks that create jobs.
     pub hooks: Hooks,
-    /// The nodes' counters.
     pub tallies: Tallies,
-    /// The images on nodes.
     pub images: Images,
-    /// Removals of content.
     pub removals: Removals,
     /// Running downloads between nodes.
     pub swarms: Swarms,
@@ -102,7 +98,6 @@ pub struct Api {
     pub authority: Option<Authority>,
     /// The database, for accounts, tokens and the audit log.
     pub database: Database,
-    /// Hashes and verifies passwords.
     pub passwords: PasswordHasher,
     /// Login with an identity provider, if configured.
     pub oidc: Option<Oidc>,
@@ -115,7 +110,6 @@ pub struct Api {
 /// The parts that an [`Api`] is made of.
 #[derive(Debug)]
 pub struct ApiParts {
-    /// The cluster's members.
     pub members: Members,
     /// The clusters that members are divided into.
     pub clusters: Clusters,
@@ -123,11 +117,8 @@ pub struct ApiParts {
     pub jobs: Jobs,
     /// Webhooks that create jobs.
     pub hooks: Hooks,
-    /// The nodes' counters.
     pub tallies: Tallies,
-    /// The images on nodes.
     pub images: Images,
-    /// Removals of content.
     pub removals: Removals,
     /// Running downloads between nodes.
     pub swarms: Swarms,
@@ -135,7 +126,6 @@ pub struct ApiParts {
     pub authority: Option<Authority>,
     /// The database, for accounts, tokens and the audit log.
     pub database: Database,
-    /// Hashes and verifies passwords.
     pub passwords: PasswordHasher,
     /// Login with an identity provider, if configured.
     pub oidc: Option<Oidc>,
@@ -160,7 +150,6 @@ pub struct ApiParts {
 struct ApiDocument;
 
 impl Api {
-    /// Creates the API's state.
     pub fn new(parts: ApiParts, shutdown: Shutdown) -> Self {
         let ApiParts {
             members,

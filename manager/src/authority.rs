@@ -69,13 +69,11 @@ struct AuthorityShared {
     seal: Option<Seal>,
 }
 
-/// Why a request to the authority failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     /// The rules do not allow it.
     #[error(transparent)]
     Refused(#[from] AuthorityRefusal),
-    /// The database is unavailable.
     #[error("the certificate authority's database cannot be used")]
     Database(#[from] DatabaseError),
     /// Other managers changed the document on every retry.
@@ -93,9 +91,7 @@ pub enum AuthorityError {
     /// The file of standing join tokens cannot be used.
     #[error("[manager] join_tokens_file {path} {source}")]
     Tokens {
-        /// The file.
         path: PathBuf,
-        /// Why it cannot be used.
         #[source]
         source: TokenFileError,
     },

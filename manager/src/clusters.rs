@@ -75,13 +75,10 @@ pub struct StoredCluster {
     passwords: String,
 }
 
-/// Why a cluster cannot be created, changed or read.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// The database fails.
     #[error("the database cannot be used")]
     Database(#[from] DatabaseError),
-    /// The settings are invalid.
     #[error(transparent)]
     Invalid(#[from] Invalid),
     /// A password was given, but there is no key to encrypt it.
@@ -97,11 +94,8 @@ pub enum ClusterError {
         "the password of {registry} in cluster {cluster} cannot be decrypted: set [manager] seal_key_file to the key it was encrypted with"
     )]
     Sealed {
-        /// The cluster.
         cluster: String,
-        /// The registry.
         registry: String,
-        /// The error of the decryption.
         #[source]
         source: SealError,
     },

@@ -52,10 +52,8 @@ const CONNECTIONS: u32 = 8;
 /// open for a quarter of an hour; PostgreSQL itself cancels statements long before this.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where the database is.
 #[derive(Debug, Clone)]
 pub enum Location {
-    /// A SQLite file.
     File(PathBuf),
     /// The URL of a PostgreSQL database.
     Postgres(Secret),
@@ -155,8 +153,8 @@ impl Database {
         self.shared.openings.load(Ordering::Acquire)
     }
 
-    /// Begins a write transaction. Nobody else changes what it reads before it ends; in PostgreSQL
-    /// that holds only for rows it has written or read `FOR UPDATE`.
+    /// Begins a write transaction. No other transaction changes what it reads before it ends; in PostgreSQL that holds
+    /// only for rows it has written or read `FOR UPDATE`.
     ///
     /// # Errors
     /// The database is unavailable, locked for too long, or cannot be reopened.
@@ -225,7 +223,7 @@ impl Database {
     }
 
     /// Tests writing without changing anything: a full disk can be read, but not written.
-    async fn try_out(&self) -> Result<(), DatabaseError> {
+    async fn probe_write(&self) -> Result<(), DatabaseError> {
         let mut step = self.begin().await?;
         for there_and_back in [
             "UPDATE configuration SET version = version + 1",

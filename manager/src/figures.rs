@@ -77,7 +77,7 @@ struct CountedNode {
     gone: Option<i64>,
 }
 
-/// What reads from a registry have come to.
+/// The history and failures of reads from one registry.
 #[derive(Debug)]
 struct RegistryCourse {
     /// The totals at the last step.
@@ -90,7 +90,6 @@ struct RegistryCourse {
 /// Reads from a registry that failed, with none in between that succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FailedReads {
-    /// Their number.
     pub count: u64,
     /// The first of them, Unix time in ms.
     pub since_ms: i64,
@@ -102,15 +101,13 @@ pub struct FailedReads {
 pub struct CounterTotals {
     /// Bytes sent to clients.
     pub served: BytesBySource,
-    /// Requests of clients.
     pub requests: u64,
-    /// Failed requests.
+    /// Client requests that failed.
     pub errors: u64,
     /// Bytes of pieces sent to peers.
     pub uploaded_bytes: u64,
-    /// Bytes that mirrors read from registries. Seeds read for others.
+    /// Bytes that mirrors read from registries. Seeds are excluded: they read for other nodes.
     pub mirrored_bytes: u64,
-    /// By registry.
     pub upstreams: BTreeMap<RegistryPattern, UpstreamTotals>,
 }
 
@@ -143,7 +140,6 @@ pub struct UpstreamQuota {
 pub struct Present {
     /// Nodes that have reported.
     pub nodes: usize,
-    /// Downloads in progress.
     pub running: u64,
     /// Bytes in the nodes' stores.
     pub held_bytes: u64,
@@ -153,14 +149,12 @@ pub struct Present {
     pub capacity_bytes: u64,
 }
 
-/// A former member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormerMember {
-    /// The member.
     pub key: MemberKey,
     /// When it left, Unix time in ms.
     pub since_ms: i64,
-    /// It was shut down in order.
+    /// It shut down cleanly.
     pub stopped: bool,
     /// The version of its program.
     pub version: String,
@@ -271,7 +265,6 @@ impl CounterBoard {
         self.nodes.get(key).map(|node| &node.figures)
     }
 
-    /// The totals of all nodes.
     pub fn totals(&self) -> &CounterTotals {
         &self.totals
     }
@@ -507,7 +500,7 @@ mod tests {
         }
     }
 
-    fn told(store: u64, bytes: u64, remaining: Option<u64>) -> Figures {
+    fn reported_figures(store: u64, bytes: u64, remaining: Option<u64>) -> Figures {
         Figures {
             served: BytesBySource {
                 store,
@@ -530,9 +523,9 @@ mod tests {
     #[test]
     fn totals_only_grow_whatever_nodes_do() {
         let mut board = CounterBoard::default();
-        board.report(key("a"), told(10, 5, Some(40)));
-        board.report(key("a"), told(12, 6, Some(30)));
-        board.report(key("b"), told(100, 50, None));
+        board.report(key("a"), reported_figures(10, 5, Some(40)));
+        board.report(key("a"), reported_figures(12, 6, Some(30)));
+        board.report(key("b"), reported_figures(100, 50, None));
         assert_eq!(board.totals().served.store, 112);
         assert_eq!(board.totals().upstream_bytes(), 56);
         // Its process restarted.
@@ -547,35 +540,35 @@ mod tests {
         assert_eq!(
             board.totals().served.store,
             132,
-            "who leaves takes nothing away"
+            "a departure does not reduce the totals"
         );
         assert_eq!(board.present().nodes, 1);
         let gone: Vec<_> = board.gone().into_iter().map(|gone| gone.key).collect();
         assert_eq!(gone, [key("a")]);
-        board.report(key("a"), told(1, 1, None));
+        board.report(key("a"), reported_figures(1, 1, None));
         assert_eq!(board.gone().len(), 0, "it is back");
     }
 
     #[test]
-    fn a_scheduler_tells_its_version_and_is_no_node_that_counts() {
+    fn a_scheduler_reports_its_version_and_is_not_counted_as_a_node() {
         let mut board = CounterBoard::default();
         let scheduler = MemberKey {
             role: Role::Scheduler,
             ..key("a")
         };
-        board.report(scheduler.clone(), told(0, 0, None));
+        board.report(scheduler.clone(), reported_figures(0, 0, None));
         assert!(board.node(&scheduler).is_some());
         assert_eq!(board.present().nodes, 0);
     }
 
     #[test]
-    fn who_was_away_is_not_counted_again_and_what_was_before_its_first_word_is_not_now() {
+    fn a_returning_node_is_not_counted_twice_and_first_reports_do_not_affect_rates() {
         let mut board = CounterBoard::default();
         board.step(0, |_| true);
-        board.report(key("a"), told(1000, 100, None));
+        board.report(key("a"), reported_figures(1000, 100, None));
         board.step(5000, |_| false);
         assert_eq!(board.present().nodes, 0);
-        board.report(key("a"), told(1003, 100, None));
+        board.report(key("a"), reported_figures(1003, 100, None));
         board.step(10_000, |_| true);
         assert_eq!(board.totals().served.store, 1003);
         let past = board.past(Span::HalfHour);
@@ -584,17 +577,17 @@ mod tests {
     }
 
     #[test]
-    fn of_a_registry_the_least_that_is_left_counts() {
+    fn the_lowest_remaining_quota_of_a_registry_is_shown() {
         let mut board = CounterBoard::default();
-        board.report(key("a"), told(0, 0, Some(40)));
-        board.report(key("b"), told(0, 0, Some(7)));
-        board.report(key("c"), told(0, 0, None));
+        board.report(key("a"), reported_figures(0, 0, Some(40)));
+        board.report(key("b"), reported_figures(0, 0, Some(7)));
+        board.report(key("c"), reported_figures(0, 0, None));
         let standing = board.quotas()[&"docker.io".parse().unwrap()];
         assert_eq!((standing.nodes, standing.remaining), (3, Some(7)));
     }
 
     #[test]
-    fn what_members_lack_is_told_until_they_have_it_or_go() {
+    fn shortcomings_are_shown_until_fixed_or_the_member_leaves() {
         let mut board = CounterBoard::default();
         let lack = |reason: &str| Shortcoming {
             part: "runtime".to_owned(),
@@ -632,7 +625,7 @@ mod tests {
         assert_eq!(saved(&board), 4 * image);
         // The pulls that follow save nothing more.
         for node in ["a", "b", "c", "d", "e"] {
-            board.report(key(node), told(image, 0, None));
+            board.report(key(node), reported_figures(image, 0, None));
         }
         assert_eq!(saved(&board), 4 * image);
         // Without a seed, one of five mirrors reads it and sends it to four.
@@ -651,7 +644,7 @@ mod tests {
         let registry = "docker.io".parse().unwrap();
         let mut at = 0;
         let mut report = |board: &mut CounterBoard, bytes, requests, errors| {
-            let mut figures = told(0, bytes, None);
+            let mut figures = reported_figures(0, bytes, None);
             let upstream = &mut figures.upstreams[0];
             (upstream.requests, upstream.errors) = (requests, errors);
             board.report(key("a"), figures);
@@ -673,17 +666,17 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stops_in_order_has_not_failed() {
+    fn a_node_that_shuts_down_cleanly_has_not_failed() {
         let mut board = CounterBoard::default();
         for node in ["a", "b"] {
-            board.report(key(node), told(1, 0, None));
+            board.report(key(node), reported_figures(1, 0, None));
         }
         board.stops(&key("a"));
         board.step(7, |_| false);
         let gone = board.gone().into_iter();
         let gone: Vec<_> = gone.map(|gone| (gone.key, gone.stopped)).collect();
         assert_eq!(gone, [(key("a"), true), (key("b"), false)]);
-        board.report(key("a"), told(2, 0, None));
+        board.report(key("a"), reported_figures(2, 0, None));
         board.step(8, |of| *of != key("a"));
         assert!(board.gone().iter().all(|gone| !gone.stopped));
     }
@@ -691,9 +684,9 @@ mod tests {
     #[test]
     fn a_nodes_history_goes_on_when_its_process_restarts() {
         let mut board = CounterBoard::default();
-        board.report(key("a"), told(100, 10, None));
+        board.report(key("a"), reported_figures(100, 10, None));
         board.step(0, |_| true);
-        board.report(key("a"), told(130, 10, None));
+        board.report(key("a"), reported_figures(130, 10, None));
         board.step(5000, |_| true);
         let restarted = Figures {
             run: 2,

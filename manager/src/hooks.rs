@@ -113,13 +113,11 @@ pub enum HookError {
     /// The secret is wrong, or there is no such webhook; the sender is not told which.
     #[error("there is no such webhook, or its secret is wrong")]
     Unauthenticated,
-    /// The notification is invalid.
     #[error(transparent)]
     Invalid(#[from] Invalid),
     /// The job cannot be created.
     #[error(transparent)]
     Job(#[from] JobError),
-    /// The database fails.
     #[error("the database cannot be used")]
     Database(#[from] DatabaseError),
     /// The secret cannot be decrypted.

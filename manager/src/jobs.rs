@@ -66,16 +66,13 @@ struct JobsShared {
 /// Selects jobs; by default all.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct JobFilter<'a> {
-    /// In this phase.
     pub phase: Option<JobPhase>,
     /// Created by this actor; an account's tokens count as the account.
     pub by: Option<&'a str>,
 }
 
-/// Why a job cannot be created or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum JobError {
-    /// The database fails.
     #[error("the database cannot be used")]
     Database(#[from] DatabaseError),
     /// The job has no target nodes.
@@ -91,9 +88,7 @@ pub enum JobError {
     TooMany {
         /// What the limit is for.
         what: &'static str,
-        /// The requested number.
         count: usize,
-        /// The limit.
         most: usize,
     },
     /// There is no such job.
@@ -129,7 +124,7 @@ impl Jobs {
         if key.role == Role::Scheduler {
             return Vec::new();
         }
-        self.learn_of(&reports).await;
+        self.load_reported_jobs(&reports).await;
         let node = key.id.to_string();
         self.apply(BoardEvent::KeepAlive { node, reports })
     }
@@ -143,7 +138,7 @@ impl Jobs {
         wanted: JobRequest,
         by: Requester<'_>,
     ) -> Result<CreatedJob, JobError> {
-        if let Some(before) = self.begun_before(&wanted, by.request).await? {
+        if let Some(before) = self.find_by_idempotency_key(&wanted, by.request).await? {
             return Ok(CreatedJob::Existing(before));
         }
         if !self.is_known(&wanted.to) {
@@ -162,7 +157,7 @@ impl Jobs {
         match rows::create(&self.shared.database, &job, request, audited).await {
             // The same request arrived twice at once.
             Err(error) if error.is_duplicate() => {
-                let before = self.begun_before(&wanted, by.request).await?;
+                let before = self.find_by_idempotency_key(&wanted, by.request).await?;
                 return Ok(CreatedJob::Existing(before.ok_or(JobError::Busy)?));
             }
             created => created?,
@@ -173,7 +168,7 @@ impl Jobs {
 
     /// Finds the job that a request with this idempotency key has created, and checks that the
     /// request is the same.
-    async fn begun_before(
+    async fn find_by_idempotency_key(
         &self,
         wanted: &JobRequest,
         request: Option<&IdempotencyKey>,

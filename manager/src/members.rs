@@ -50,7 +50,6 @@ pub struct ConfigurationWatch {
     pub settled: watch::Receiver<bool>,
     /// Whether the subscriber has to wait for `settled` before its first configuration.
     pub waits: bool,
-    /// The published configurations.
     pub published: watch::Receiver<Arc<Configuration>>,
 }
 

@@ -56,14 +56,11 @@ pub const ROLES: [Role; 3] = [Role::Mirror, Role::Seed, Role::Scheduler];
 /// Identifies a member. A seed and a scheduler on one node share an id but are two members.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberKey {
-    /// The role.
     pub role: Role,
-    /// The node id.
     pub id: HostId,
 }
 
 impl MemberKey {
-    /// The key of `host`.
     pub fn of(host: &Host) -> Self {
         Self {
             role: host.role,

@@ -26,7 +26,6 @@ struct RoleLabel {
 }
 
 impl ManagerMetrics {
-    /// Creates and registers the metrics.
     pub fn new(metrics: &Metrics) -> Self {
         let new = Self::default();
         metrics.register(|registry| {

@@ -65,13 +65,11 @@ pub struct StartedLogin {
 pub struct LoginCallback<'a> {
     /// The authorization code.
     pub code: &'a str,
-    /// The `state` parameter.
     pub state: &'a str,
     /// The value of the login cookie.
     pub browser: &'a str,
 }
 
-/// Why a login fails.
 #[derive(Debug, thiserror::Error)]
 pub enum OidcError {
     /// The login was not started in this browser, or has expired or ended.
@@ -94,7 +92,6 @@ pub enum OidcError {
     /// Another account has the name.
     #[error("the name {0} belongs to another account: an administrator can remove that one")]
     Taken(Name),
-    /// The database fails.
     #[error("the database cannot be used")]
     Database(#[from] DatabaseError),
 }

@@ -2,7 +2,6 @@
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 
-/// `N` random bytes.
 pub fn bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     #[allow(
@@ -20,7 +19,6 @@ pub fn hexadecimal<const N: usize>() -> String {
     hex(&bytes::<N>())
 }
 
-/// Decodes hexadecimal digits.
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
     let even = text.len().is_multiple_of(2);

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long removals are kept; a node that is away for longer misses them.
 pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Maximum number of active removals; more are refused. A new node receives all of them.
-pub const MAX_STANDING: usize = 1000;
+pub const MAX_ACTIVE: usize = 1000;
 /// Retries when other managers take the same number.
 const MAX_TRIES: usize = 5;
 /// Higher numbers cannot come from counting and are ignored.
@@ -67,7 +67,6 @@ pub struct RequestedRemoval {
 /// The progress among the nodes that are in the cluster now.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RemovalProgress {
-    /// The number of nodes.
     pub nodes: usize,
     /// Nodes that have carried it out.
     pub done: usize,
@@ -84,14 +83,12 @@ pub struct RemovalRequest {
     pub name: String,
 }
 
-/// Why a removal cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum RemovalError {
-    /// The database fails.
     #[error("the database cannot be used")]
     Database(#[from] DatabaseError),
     /// The limit is reached.
-    #[error("there are {MAX_STANDING} removals already: wait until the oldest is a week old")]
+    #[error("there are {MAX_ACTIVE} removals already: wait until the oldest is a week old")]
     Full,
     /// Other managers create removals all the time.
     #[error("another manager is creating a removal: try again")]
@@ -168,7 +165,7 @@ impl Removals {
         wanted: &RemovalRequest,
         actor: &str,
     ) -> Result<RequestedRemoval, RemovalError> {
-        if self.shared.board.lock().standing.len() >= MAX_STANDING {
+        if self.shared.board.lock().standing.len() >= MAX_ACTIVE {
             return Err(RemovalError::Full);
         }
         for _ in 0..MAX_TRIES {

@@ -65,7 +65,6 @@ pub struct Manager {
     shutdown: Shutdown,
 }
 
-/// Why the manager cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The database cannot be used.
@@ -80,7 +79,6 @@ pub enum StartError {
     /// The manager cannot get its own certificate.
     #[error("the manager has no identity")]
     Identity(#[source] IdentityError),
-    /// Passwords cannot be hashed.
     #[error("passwords cannot be hashed")]
     PasswordHasher(#[source] PasswordError),
     /// The listener for members cannot be bound.
@@ -88,7 +86,6 @@ pub enum StartError {
     Listen {
         /// The configured address.
         listen: SocketAddr,
-        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
@@ -105,7 +102,6 @@ pub enum StartError {
     Api {
         /// The configured address.
         listen: SocketAddr,
-        /// The error of the operating system.
         #[source]
         source: io::Error,
     },

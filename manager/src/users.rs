@@ -79,7 +79,6 @@ impl FromStr for Role {
 }
 
 impl Name {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }

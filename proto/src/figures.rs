@@ -17,13 +17,11 @@ const MAX_VERSION: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Figures {
     pub served: BytesBySource,
-    /// Requests from clients.
     pub requests: u64,
-    /// Those that failed.
+    /// Client requests that failed.
     pub errors: u64,
     /// Bytes of pieces sent to peers.
     pub uploaded_bytes: u64,
-    /// Downloads in progress now.
     pub running: u64,
     /// Bytes of the store in use.
     pub held_bytes: u64,
@@ -183,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_bounded() {
+    fn reported_figures_are_bounded() {
         let upstream = wire::UpstreamFigures {
             registry: "r.test".to_owned(),
             ..Default::default()

@@ -132,7 +132,7 @@ impl fmt::Display for Supply {
     }
 }
 
-/// What tells one version of a file from another (RFC 9110, section 8.8).
+/// Identifies one version of a file (RFC 9110, section 8.8).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Validator {
     /// A strong entity tag, with its quotes.
@@ -168,7 +168,7 @@ impl Validator {
     }
 }
 
-/// The form on the wire: `tag "…"` or `modified …`.
+/// The wire format: `tag "…"` or `modified …`.
 impl fmt::Display for Validator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_that_is_handed_about_names_nobody() {
+    fn a_distributed_url_has_no_credentials() {
         let url: FileUrl = "https://a.example/b?sig=secret".parse().unwrap();
         assert_eq!(url.to_string(), "https://a.example/b");
         assert_eq!(format!("{url:?}"), "FileUrl(https://a.example/b)");
@@ -240,7 +240,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_a_validator_travels(tag in "\"[!#-~]{0,40}\"", date in "[!-~][ -~]{0,40}") {
+        fn validators_survive_the_wire(tag in "\"[!#-~]{0,40}\"", date in "[!-~][ -~]{0,40}") {
             for validator in [Validator::strong_tag(&tag), Validator::modified(&date)] {
                 let validator = validator.unwrap();
                 prop_assert_eq!(validator.to_string().parse(), Ok(validator));

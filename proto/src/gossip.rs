@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_member_can_be_is_refused() {
+    fn invalid_members_are_refused() {
         let wire = || wire::GossipMember::from(&member());
         let long = ("zone".to_owned(), "a".repeat(MAX_LABEL_BYTES));
         for bad in [

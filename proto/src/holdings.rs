@@ -124,7 +124,7 @@ pub struct HoldingsReply {
 impl HeldImage {
     /// Whether `other` is the same apart from `checked_ms`, which changes often and is not worth a
     /// report.
-    pub fn is_same_but_for_checks(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_checked_ms(&self, other: &Self) -> bool {
         let names = |held: &Self| {
             let mut names = held.names.clone();
             for tag in names.iter_mut().flat_map(|name| &mut name.tags) {

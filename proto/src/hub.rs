@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_repository_can_be_called_has_no_name() {
+    fn unrepresentable_revisions_have_no_repository_name() {
         for (repository, at) in [
             ("team/a--b", "main"),
             ("team/model_", "main"),

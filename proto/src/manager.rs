@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_without_end_is_refused() {
+    fn an_oversized_list_is_refused() {
         let seeds = vec![(&host("m", Role::Seed)).into(); MAX_SEEDS + 1];
         let wire = wire::Configuration {
             seeds,

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_is_told_from_a_registry() {
+    fn a_url_is_not_a_registry_name() {
         let refused = "https://reg.example/".parse::<RegistryName>().unwrap_err();
         assert!(
             refused.to_string().contains("without https://"),

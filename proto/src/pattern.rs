@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn part_of_a_pattern_is_never_for_everybodys_hosts() {
+    fn a_pattern_must_not_match_arbitrary_hosts() {
         for bad in [
             "*.*",
             "*.com",
@@ -205,7 +205,7 @@ mod tests {
         }
 
         #[test]
-        fn without_a_star_only_the_same(pattern in "[a-c]{0,4}", text in "[a-c]{0,4}") {
+        fn a_pattern_without_wildcards_matches_only_itself(pattern in "[a-c]{0,4}", text in "[a-c]{0,4}") {
             prop_assert_eq!(is_like(&pattern, &text), pattern == text);
         }
     }

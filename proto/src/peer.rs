@@ -36,7 +36,7 @@ pub const CONTENT_SIZE: &str = "darner-content-size";
 /// Request header: the child's host id, by which a parent shares its upload queue fairly.
 pub const CHILD: &str = "darner-child";
 /// Request header for pieces that no client waits for: the parent serves other requests first.
-pub const PATIENT: &str = "darner-patient";
+pub const BACKGROUND: &str = "darner-patient";
 /// Request header for pieces that are queued at another parent too: the parent sends them
 /// immediately or refuses.
 pub const AT_ONCE: &str = "darner-at-once";
@@ -64,7 +64,7 @@ impl Wait {
     /// The request header that stands for it, if any.
     pub fn header(self) -> Option<&'static str> {
         match self {
-            Self::Background => Some(PATIENT),
+            Self::Background => Some(BACKGROUND),
             Self::Queued => None,
             Self::Immediate => Some(AT_ONCE),
         }
@@ -72,7 +72,7 @@ impl Wait {
 
     /// Reads the request headers; `has` says whether a header is present.
     pub fn of(has: impl Fn(&str) -> bool) -> Self {
-        if has(PATIENT) {
+        if has(BACKGROUND) {
             Self::Background
         } else if has(AT_ONCE) {
             Self::Immediate
@@ -82,7 +82,7 @@ impl Wait {
     }
 }
 
-/// The longest back-off from a registry that one node can impose on others.
+/// The longest back-off from a registry that one node can impose on other nodes.
 pub const MAX_QUIET: Duration = Duration::from_secs(60);
 
 /// What has become available at a peer since the last frame.

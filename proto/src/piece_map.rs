@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_very_statement_of_a_trusted_signer_counts() {
+    fn only_unmodified_runs_of_trusted_signers_verify() {
         let (seed, stranger) = (signer("seed"), signer("stranger"));
         let task = Digest::sha256(b"content");
         let trusted = TrustedSigners([(seed.host().clone(), seed.public())].into());
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn own_statements_about_single_pieces_are_joined_and_no_others() {
+    fn only_own_single_piece_runs_are_joined() {
         let (seed, other) = (signer("seed"), signer("other"));
         let task = Digest::sha256(b"content");
         let sign = |signer: &PieceSigner, first, pieces: &[&[u8]]| {

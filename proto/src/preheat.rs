@@ -53,7 +53,7 @@ pub struct OrderId {
     pub attempt: u32,
 }
 
-/// What an order is about.
+/// The content that an order loads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     /// Every blob of an image.
@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_named_as_people_do() {
+    fn image_names_follow_docker_conventions() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         for (text, full) in [
             ("debian", "docker.io/library/debian:latest".to_owned()),

@@ -89,7 +89,7 @@ pub struct LimitRules {
 /// Content that is not served: a digest, or repositories that match a pattern.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Blocked {
-    /// Of a manifest or a blob.
+    /// The digest of a manifest or a blob.
     Digest(Digest),
     /// `registry/repository`, where `*` stands for any text.
     Repository(String),
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_survive_the_wire_and_tell_no_password() {
+    fn rules_survive_the_wire_and_hide_passwords() {
         let wire = wire::Rules::from(&rules());
         assert_eq!(Rules::try_from(wire).unwrap(), rules());
         assert!(!format!("{:?}", rules()).contains("canary"));
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_blocked_is_a_digest_or_repositories() {
+    fn block_rules_name_a_digest_or_repositories() {
         let digest = Digest::sha256(b"a");
         let rules = Rules {
             blocked: ["docker.io/evil/*", "quay.io/a/b", &digest.to_string()]
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_rules_are_refused() {
         let refused = |change: fn(&mut wire::Rules)| {
             let mut wire = wire::Rules::from(&rules());
             change(&mut wire);

@@ -9,10 +9,10 @@ const MAX_PART: usize = 16;
 /// Longer reasons are cut.
 const MAX_REASON: usize = 300;
 
-/// Something that is missing on a host, although it can serve without it.
+/// A degraded part of a host: the host still serves without it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shortcoming {
-    /// The part of the process that misses it, such as `runtime`.
+    /// The degraded part of the process, such as `runtime`.
     pub part: String,
     /// What is missing, and what to do about it.
     pub reason: String,

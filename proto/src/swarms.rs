@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_seen_survives_the_wire() {
+    fn swarm_views_survive_the_wire() {
         let told = Swarms::try_from(wire::SwarmsReply::from(&swarms()));
         assert_eq!(told, Ok(swarms()));
     }

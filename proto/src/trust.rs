@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_issued_before_a_revocation_does_not_count_and_what_comes_later_does() {
+    fn a_revocation_covers_only_earlier_certificates() {
         let id: HostId = "node-1".parse().expect("valid");
         let other: HostId = "node-2".parse().expect("valid");
         assert!(trust().is_revoked(&id, 999));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_without_end_are_refused() {
+    fn oversized_lists_are_refused() {
         let one = wire::Revocation {
             id: "n".to_owned(),
             until: 1,

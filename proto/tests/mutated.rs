@@ -1,4 +1,4 @@
-//! Names and messages as nobody of ours writes them: refused, or the same after another turn.
+//! Mutated names and messages are either refused or survive a round trip unchanged.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -26,7 +26,7 @@ use prost::Message;
 
 const HEX: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
-/// What is taken is written as it was read.
+/// Checks that accepted text is written back as it was read.
 fn read_back<T: FromStr + Display + PartialEq + std::fmt::Debug>(text: &str) {
     if let Ok(value) = text.parse::<T>() {
         let again = value.to_string().parse::<T>().ok();
@@ -59,7 +59,7 @@ fn names() {
         read_back::<Digest>(text);
         read_back::<HostId>(text);
         if let Ok(repository) = text.parse::<RepositoryName>() {
-            // Whatever passes can stand in a path.
+            // Every accepted name is safe in a path.
             let parts = repository.as_str().split('/');
             assert!(
                 parts
@@ -71,7 +71,7 @@ fn names() {
     });
 }
 
-/// What can be read of `bytes`, read into ours.
+/// Decodes `bytes` and, if that succeeds, parses the message into the checked type.
 fn reads<W, T>(bytes: &[u8])
 where
     W: Message + Default,

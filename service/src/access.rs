@@ -16,9 +16,7 @@ pub enum AccessError {
         "{path} cannot be made by this user; make it for the user that the process runs as (install -d -m 0700 -o USER {path})"
     )]
     Make {
-        /// The directory.
         path: PathBuf,
-        /// The error of the file system.
         #[source]
         source: io::Error,
     },
@@ -27,9 +25,7 @@ pub enum AccessError {
         "{path} cannot be written by this user; give it to the user that the process runs as (chown -R USER {path}), and check as that user"
     )]
     Write {
-        /// The file or directory.
         path: PathBuf,
-        /// The error of the file system.
         #[source]
         source: io::Error,
     },
@@ -73,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_checked_and_left_alone() {
+    fn paths_are_checked_without_changing_them() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
         std::fs::write(at("file"), "").unwrap();

@@ -51,7 +51,6 @@ struct Pages {
 pub struct AdminError {
     /// The configured address.
     pub listen: SocketAddr,
-    /// The error of the operating system.
     #[source]
     pub source: io::Error,
 }
@@ -77,7 +76,6 @@ impl Admin {
         })
     }
 
-    /// The address it listens on.
     pub fn address(&self) -> SocketAddr {
         self.listener.address()
     }
@@ -173,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_tell_life_readiness_and_counts() {
+    async fn pages_report_liveness_readiness_and_metrics() {
         let health = Health::default();
         let part = health.part("mirror");
         let admin = bind(&health).await;
@@ -205,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_that_say_nothing_leave_room_for_others() {
+    async fn idle_connections_do_not_block_new_clients() {
         let admin = bind(&Health::default()).await;
         let address = admin.address();
         let asked = async {

@@ -36,7 +36,7 @@ pub enum Command {
     Scheduler,
     /// `darner mirror`
     Mirror,
-    /// `darner up`: one of each, among themselves
+    /// `darner up`: all roles in one process
     Up,
 }
 
@@ -45,7 +45,6 @@ pub enum Command {
 pub struct Sources {
     /// The settings file. There is no default location.
     pub file: Option<PathBuf>,
-    /// Environment variables.
     pub environment: Vec<(OsString, OsString)>,
     /// Flags, in order; later ones win.
     pub flags: Vec<Flag>,
@@ -67,7 +66,6 @@ pub struct Flag {
 /// Facts about the machine that defaults depend on.
 #[derive(Debug, Clone, Default)]
 pub struct Machine {
-    /// The host name.
     pub host_name: Option<String>,
     /// Whether the process runs as root, and so may write to the directories of system services.
     pub root: bool,

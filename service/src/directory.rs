@@ -49,7 +49,7 @@ use session::ManagerLinks;
 use stored_configuration::StoredConfiguration;
 
 /// How long a start waits for the manager, which normally answers in milliseconds.
-const WHOLE_TIMEOUT: Duration = Duration::from_secs(1);
+const FIRST_CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The schedulers and seeds of the cluster, and the settings that the manager distributes.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -74,7 +74,6 @@ pub struct SchedulerEntry {
     pub url: String,
 }
 
-/// Why a directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// `[manager] address` is not a URL with a host and the scheme of this cluster.
@@ -88,16 +87,13 @@ pub enum DirectoryError {
     /// The stored configuration cannot be read.
     #[error("{path} cannot be read")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the file system says.
         #[source]
         source: io::Error,
     },
     /// The stored configuration was written by a later version. It is left untouched.
     #[error("{path} has format {found}, this version knows up to {known}; it was left untouched")]
     NewerFormat {
-        /// The file.
         path: PathBuf,
         /// The format of the file.
         found: u32,
@@ -202,7 +198,7 @@ impl Directory {
         let Some(mut answer) = self.incomplete.clone() else {
             return;
         };
-        if tokio::time::timeout(WHOLE_TIMEOUT, answer.changed())
+        if tokio::time::timeout(FIRST_CONFIGURATION_TIMEOUT, answer.changed())
             .await
             .is_err()
         {

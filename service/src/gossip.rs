@@ -47,7 +47,6 @@ pub struct Gossip {
     problem: Arc<Mutex<Option<String>>>,
 }
 
-/// Inputs of the [`GossipDriver`].
 #[derive(Debug)]
 enum GossipInput {
     /// A member sent a packet and waits for packets in return. The sender is `None` if it is not

@@ -1,8 +1,7 @@
 //! Readiness: the process is ready if every registered part is.
 //!
-//! A *degraded* part works, but lacks something that an operator should fix. The process stays ready,
-//! so that clients are not sent elsewhere. PartStates report this themselves, or a check finds it on demand
-//! ([`Health::add_check`]).
+//! A *degraded* part works, but lacks something that an operator should fix. The process stays ready, so that clients
+//! are not sent elsewhere. Parts report this themselves, or a check finds it on demand ([`Health::add_check`]).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -101,7 +101,6 @@ struct ActiveCredentials {
     client_http1: Arc<ClientConfig>,
 }
 
-/// Why a process gets no identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// Key, certificate or authorities cannot be used.
@@ -111,7 +110,6 @@ pub enum IdentityError {
     Material {
         /// The setting or file.
         place: String,
-        /// What is wrong with it.
         #[source]
         source: MaterialError,
     },
@@ -122,13 +120,13 @@ pub enum IdentityError {
     Another {
         /// The setting or file.
         place: String,
-        /// By the certificate.
+        /// The role in the certificate.
         role: PeerRole,
-        /// By the certificate.
+        /// The node id in the certificate.
         id: HostId,
-        /// By the settings.
+        /// The role in the settings.
         my_role: PeerRole,
-        /// By the settings.
+        /// The node id in the settings.
         me: HostId,
     },
     /// The manager issued no certificate.

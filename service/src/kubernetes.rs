@@ -47,15 +47,12 @@ pub(crate) struct Request<'a> {
     pub(crate) right: &'static str,
 }
 
-/// Why a request to the API failed.
 #[derive(Debug, thiserror::Error)]
 pub enum KubernetesError {
     /// The files of the service account are missing or damaged.
     #[error("{path} cannot be used; does the pod have automountServiceAccountToken?")]
     Account {
-        /// The file.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: TextFileError,
     },
@@ -70,7 +67,6 @@ pub enum KubernetesError {
         "the Kubernetes API returned {status}; the service account needs permission to {right}"
     )]
     Refused {
-        /// The HTTP status of the response.
         status: reqwest::StatusCode,
         /// Such as `list endpointslices`.
         right: &'static str,
@@ -88,7 +84,6 @@ pub enum KubernetesError {
         name: String,
         /// The key in it.
         key: String,
-        /// What is wrong.
         why: String,
     },
 }
@@ -113,7 +108,6 @@ impl KubernetesApi {
         self.account.join("token").exists()
     }
 
-    /// The pod's namespace.
     pub(crate) fn namespace(&self) -> Result<String, KubernetesError> {
         Ok(self.read("namespace")?.trim().to_owned())
     }

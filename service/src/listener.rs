@@ -108,7 +108,6 @@ impl Listener {
         })
     }
 
-    /// The address it listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }

@@ -57,7 +57,6 @@ const THIS_BUILD: BuildLabels = BuildLabels {
 };
 
 impl Metrics {
-    /// Registers metrics with `add`.
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
         add(&mut self.registry.lock())
     }

@@ -13,15 +13,12 @@ use crate::text_file::{self, TextFileError};
 /// Why PEM cannot be used. The messages follow the name of the file or setting.
 #[derive(Debug, thiserror::Error)]
 pub enum PemError {
-    /// There is no certificate.
     #[error("has no certificate in PEM form")]
     NoCertificate,
-    /// A certificate is damaged.
     #[error("has a damaged certificate, number {number} in it: {why}")]
     Certificate {
         /// Counted from 1.
         number: usize,
-        /// What is wrong with it.
         why: String,
     },
     /// There is no private key.
@@ -113,14 +110,14 @@ mod tests {
 
     use super::*;
 
-    fn made() -> (String, String) {
+    fn certificate_and_key() -> (String, String) {
         let made = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         (made.cert.pem(), made.signing_key.serialize_pem())
     }
 
     #[test]
-    fn every_certificate_counts_however_the_file_was_put_together() {
-        let ((one, key), (other, _)) = (made(), made());
+    fn every_certificate_is_found_however_the_file_was_joined() {
+        let ((one, key), (other, _)) = (certificate_and_key(), certificate_and_key());
         let (one, other) = (one.trim(), other.trim());
         let indented = one.replace('\n', "\n  ");
         for (joined, count) in [
@@ -145,8 +142,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_named() {
-        let ((one, key), (_, other_key)) = (made(), made());
+    fn unusable_pem_is_refused_with_the_reason() {
+        let ((one, key), (_, other_key)) = (certificate_and_key(), certificate_and_key());
         assert!(certified_key(&one, &key).is_ok());
         let damaged = format!("{one}{}", one.replace("MII", "M!I"));
         let encrypted = key.replace("PRIVATE", "ENCRYPTED PRIVATE");

@@ -51,7 +51,6 @@ impl Shutdown {
         self.cancelled.clone()
     }
 
-    /// Begins draining.
     pub fn drain(&self) {
         self.draining.cancel();
     }

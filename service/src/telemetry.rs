@@ -18,7 +18,6 @@ use tracing_subscriber::{Layer, Registry};
 
 use crate::settings::{Log, LogFormat};
 
-/// Why logging cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The filter is not valid.
@@ -26,7 +25,6 @@ pub enum TelemetryError {
     Filter {
         /// The filter, as given.
         filter: String,
-        /// What is wrong with it.
         #[source]
         source: ParseError,
     },
@@ -167,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_told_with_what_led_to_it() {
+    fn an_error_is_shown_with_its_causes() {
         let source = check_filter("=no=level=").unwrap_err();
         let cause = source.to_string();
         let filter = "=no=level=".to_owned();
@@ -176,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_error_says_of_its_cause_is_not_said_twice() {
+    fn a_quoted_cause_is_not_repeated() {
         #[derive(Debug, thiserror::Error)]
         #[error("nothing came: {0}")]
         struct Nothing(#[source] io::Error);

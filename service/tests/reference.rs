@@ -12,7 +12,7 @@ use darner_service::config::{Command, Flag, KNOWN, Machine, Sources, load};
 
 const SETTINGS: &str = include_str!("../src/settings.rs");
 const PAGE: &str = "../docs/reference/settings.md";
-/// What the reader of settings says about a key it does not know.
+/// The error message for an unknown key.
 const UNKNOWN: &str = "no such setting";
 const HEAD: &str = "# Settings
 
@@ -63,13 +63,13 @@ struct Key {
 struct Section {
     /// As in `[[upstream]]`; empty for keys outside any.
     title: String,
-    /// What its comment says after the title.
+    /// The section's comment after the title.
     about: String,
     keys: Vec<Key>,
 }
 
 impl Key {
-    /// Of a field of the type `rust`, with the comment `said`.
+    /// The key for a field of the type `rust`, with the doc comment `said`.
     fn new(name: String, rust: &str, said: &str, in_group: bool) -> Self {
         let (meaning, default) = match said.rsplit_once("Default: ") {
             Some((meaning, default)) => (meaning.trim_end(), default.trim_end_matches('.')),
@@ -181,7 +181,7 @@ fn sections() -> Vec<Section> {
     sections
 }
 
-/// Of a sentence that began in the middle of a comment.
+/// Capitalises a sentence that began in the middle of a comment.
 fn capitalised(text: &str) -> String {
     let mut letters = text.chars();
     let first = letters.next().map(|first| first.to_ascii_uppercase());
@@ -219,7 +219,7 @@ fn page() -> String {
 }
 
 #[test]
-fn the_page_is_what_the_comments_say() {
+fn the_page_matches_the_comments() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(PAGE);
     let page = page();
     if std::env::var_os("DARNER_WRITE_REFERENCE").is_some() {
@@ -239,8 +239,7 @@ fn machine() -> Machine {
     }
 }
 
-/// What is wrong with `path = 1979-05-27`: no setting takes a date, so that of a key that is known
-/// the value is complained of.
+/// The faults for `path = 1979-05-27`. No setting takes a date, so a known key gets a fault about its value.
 fn faults_of(path: &str) -> String {
     let sources = Sources {
         flags: vec![Flag::set(&format!("{path}=1979-05-27"))],
@@ -299,7 +298,7 @@ fn every_key_of_a_list_is_read(title: &str) {
     assert!(!faults.contains(UNKNOWN), "{faults}");
 }
 
-/// What a manager started by root makes of a settings file.
+/// The settings that a manager started by root loads from this file.
 fn manager_with(text: &str) -> String {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("darner.toml");
@@ -320,7 +319,7 @@ fn manager_with(text: &str) -> String {
 fn defaults_on_the_page_are_those_that_are_used() {
     let mut checked = 0;
     for section in sections() {
-        // With the keys that the section cannot do without.
+        // The section's header and its required keys.
         let begun = match section.title.as_str() {
             "" => String::new(),
             "[[upstream]]" => "[[upstream]]\nname = \"*.registry.example\"\n".to_owned(),
@@ -343,7 +342,7 @@ fn defaults_on_the_page_are_those_that_are_used() {
 }
 
 #[test]
-fn the_example_on_the_page_is_taken() {
+fn the_example_on_the_page_loads() {
     let (_, example) = HEAD.split_once("```toml\n").expect("an example");
     let (example, _) = example.split_once("```").expect("its end");
     manager_with(example);

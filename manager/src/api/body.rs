@@ -14,11 +14,9 @@ use url::form_urlencoded;
 use super::MAX_BODY;
 use super::problem::Problem;
 
-/// A JSON request body.
 #[derive(Debug)]
 pub(crate) struct Json<T>(pub(crate) T);
 
-/// The query parameters of a URL.
 #[derive(Debug)]
 pub(crate) struct Query<T>(pub(crate) T);
 

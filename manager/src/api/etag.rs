@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tag_is_known_however_it_is_shown() {
+    fn weak_and_strong_etags_match() {
         let tag = of(b"{}");
         let text = tag.to_str().unwrap();
         let known = |shown: &[String]| {

@@ -17,7 +17,7 @@ const MAX_LACKING: usize = 20;
 const MAX_NAMED: usize = 5;
 /// A node that vanished counts as one of the cluster's for this long, in ms.
 const ABSENCE_MS: i64 = 24 * 3_600_000;
-/// It is a problem for this long: later the operator knows.
+/// A vanished node is reported as a problem for this long; by then the operator knows of it.
 const ALARM_MS: i64 = 3_600_000;
 
 /// The state of the whole cluster.
@@ -60,13 +60,13 @@ pub(crate) struct HealthProblem {
 /// Mirrors and seeds.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeCount {
-    /// Those that are members.
+    /// Nodes that are members now.
     pub(crate) up: usize,
-    /// Those that vanished within a day without shutting down, the most recent first.
+    /// Nodes that vanished within a day without shutting down, the most recent first.
     pub(crate) down: Vec<FormerMember>,
 }
 
-/// What the judgement is about.
+/// The facts from which the cluster's health is derived.
 #[derive(Debug)]
 pub(crate) struct HealthFacts<'a> {
     pub(crate) nodes: &'a NodeCount,

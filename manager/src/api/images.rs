@@ -256,7 +256,7 @@ fn shown(holder: &HolderSeen, image: &ImageSeen) -> ImageHolder {
     }
 }
 
-/// Private images are shown only to those who run the cluster.
+/// Private images are shown only to operators and administrators.
 pub(crate) fn visibility_of(caller: &ApiCaller) -> Visibility {
     match caller.role >= Role::Operator {
         true => Visibility::All,

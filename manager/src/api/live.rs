@@ -28,7 +28,7 @@ const LIFE: Duration = Duration::from_secs(60);
 /// The client's delay before it reconnects.
 const RETRY: Duration = Duration::from_secs(1);
 /// Interval of keep-alive comments on a stream without events.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(15);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The open streams. Clones share the limit.
 #[derive(Debug, Clone)]
@@ -99,7 +99,7 @@ impl EventStreams {
             let event = stream.next().await?;
             Some((Ok::<_, std::convert::Infallible>(event), stream))
         });
-        let alive = KeepAlive::new().interval(SIGN_OF_LIFE);
+        let alive = KeepAlive::new().interval(KEEP_ALIVE_INTERVAL);
         Ok(Sse::new(events).keep_alive(alive).into_response())
     }
 }

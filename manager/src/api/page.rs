@@ -33,7 +33,6 @@ pub(crate) struct List<T> {
 }
 
 impl Page {
-    /// Maximum number of items.
     pub(crate) fn limit(&self) -> Result<usize, Problem> {
         match self.limit.unwrap_or(PAGE) {
             limit @ 1..=PAGE => Ok(limit),

@@ -137,7 +137,7 @@ pub(crate) async fn change(
         password,
     };
     let changed = accounts::change(&api.database, &caller.actor(), &name, expected, change).await?;
-    made(changed, &name)?;
+    check_account_outcome(changed, &name)?;
     let account = accounts::get(&api.database, &name).await?;
     let account = account.ok_or_else(|| absent(&name))?;
     let version = account.version;
@@ -158,7 +158,7 @@ pub(crate) async fn remove(
     let name = parse(&name)?;
     let expected = given_version(&headers);
     let removed = accounts::remove(&api.database, &caller.actor(), &name, expected).await?;
-    made(removed, &name)?;
+    check_account_outcome(removed, &name)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -171,7 +171,7 @@ fn absent(name: &Name) -> Problem {
     Problem::not_found(name.as_str())
 }
 
-fn made(changed: AccountOutcome, name: &Name) -> Result<(), Problem> {
+fn check_account_outcome(changed: AccountOutcome, name: &Name) -> Result<(), Problem> {
     match changed {
         AccountOutcome::Yes => Ok(()),
         AccountOutcome::Absent => Err(absent(name)),

@@ -86,7 +86,7 @@ pub(crate) async fn setup(
     let session = accepted.ok_or_else(used_up)?;
     succeeded(&api, "", visitor);
     tracing::info!(user = %setup.name, "created the first administrator");
-    Ok(begun(session, &setup.name, Role::Admin))
+    Ok(session_response(session, &setup.name, Role::Admin))
 }
 
 /// Log in
@@ -108,7 +108,7 @@ pub(crate) async fn log_in(
         Some(account) => {
             succeeded(&api, name.as_str(), visitor);
             let session = credentials::begin(&api.database, &name).await?;
-            Ok(begun(session, &name, account.role))
+            Ok(session_response(session, &name, account.role))
         }
         None => {
             tracing::warn!(user = %name, "a login failed");
@@ -189,7 +189,7 @@ pub(crate) async fn set_password(
         return Err(Problem::conflict(why));
     }
     let session = credentials::begin(&api.database, name).await?;
-    Ok(begun(session, name, account.role))
+    Ok(session_response(session, name, account.role))
 }
 
 /// The cookie of a session.
@@ -198,7 +198,7 @@ pub(crate) fn session_cookie(session: &NewSession) -> String {
     format!("{COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age={life}")
 }
 
-fn begun(session: NewSession, name: &Name, role: Role) -> Response {
+fn session_response(session: NewSession, name: &Name, role: Role) -> Response {
     let body = StartedSession {
         csrf: session.csrf.clone(),
         user: name.to_string(),

@@ -18,7 +18,7 @@ use crate::users::accounts::{self, AccountChange};
 use crate::users::credentials::{self, ApiCaller, ApiCredential};
 use crate::users::{Name, Role};
 
-mod begun;
+mod triggers;
 mod cluster;
 mod connections;
 mod filters;

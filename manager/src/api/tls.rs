@@ -38,28 +38,22 @@ pub(crate) struct TlsFiles {
     pub(crate) key: PathBuf,
 }
 
-/// Why the files cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
     #[error("{path} {source}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// Why it cannot be read.
         #[source]
         source: TextFileError,
     },
     /// A file has other content, or certificate and key do not match.
     #[error("{path} {source}")]
     Pem {
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         #[source]
         source: PemError,
     },
-    /// The TLS library fails.
     #[error("TLS cannot be set up")]
     Tls(#[source] rustls::Error),
 }
@@ -235,7 +229,7 @@ mod tests {
 
     use super::*;
 
-    fn made() -> Made<rcgen::KeyPair> {
+    fn new_certified_key() -> Made<rcgen::KeyPair> {
         generate_simple_self_signed(["localhost".to_owned()]).unwrap()
     }
 
@@ -245,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_taken_when_they_go_together_and_kept_until_then() {
+    fn files_are_reloaded_only_when_certificate_and_key_match() {
         let place = tempfile::tempdir().unwrap();
         let files = TlsFiles {
             certificate: place.path().join("tls.crt"),
@@ -255,7 +249,7 @@ mod tests {
             Tls::open(files.clone()),
             Err(TlsError::Read { .. })
         ));
-        let (one, other) = (made(), made());
+        let (one, other) = (new_certified_key(), new_certified_key());
         let pem = |made: &Made<rcgen::KeyPair>| (made.cert.pem(), made.signing_key.serialize_pem());
         let ((certificate, key), (newer, newer_key)) = (pem(&one), pem(&other));
         write(&files, &key, &certificate);

@@ -20,7 +20,6 @@ const AUTHORITY_LIFETIME: u64 = 10 * 366 * 24 * 3600;
 /// Short-lived certificates are backdated less.
 const SKEW: u64 = 300;
 
-/// Why a certificate cannot be made.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// The request cannot be parsed.
@@ -42,7 +41,6 @@ pub enum CertificateError {
 pub struct CertificateOrder<'a> {
     /// The role that the holder is authorised for.
     pub role: PeerRole,
-    /// Its holder's node id.
     pub id: &'a HostId,
     /// Start of validity, Unix time in seconds.
     pub not_before: u64,

@@ -12,7 +12,6 @@ use super::state::AuthorityState;
 #[derive(Debug)]
 pub struct Seal(LessSafeKey);
 
-/// Why a secret cannot be encrypted or decrypted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// A secret is encrypted, and no key is configured.

@@ -17,8 +17,8 @@ use super::AuthorityError;
 
 /// How often the file and the Secret are read.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
-/// An unknown token may be newer than the last read, so it triggers another one, but no more often
-/// than this: strangers can send unknown tokens.
+/// An unknown token may be newer than the last read, so it triggers another one, but no more often than this:
+/// unauthenticated clients can send unknown tokens.
 const MIN_READ_PAUSE: Duration = Duration::from_secs(1);
 
 /// The roles that the Secret has a token for; each role's name is a key in it.
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_changed_file_counts_while_the_manager_runs() {
+    async fn a_changed_file_is_reloaded_while_the_manager_runs() {
         let tokens = tempfile::NamedTempFile::new().unwrap();
         let write = |text: &str| std::fs::write(tokens.path(), text).unwrap();
         let [old, new] = [(); 2].map(|()| JoinToken::generate(Role::Mirror).unwrap());

@@ -76,13 +76,11 @@ pub struct TokenRecord {
     pub used: BTreeSet<(String, String)>,
 }
 
-/// Why the rules refuse a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthorityRefusal {
     /// The token is unknown, or its secret is wrong.
     #[error("this join token is unknown; create one with `darner manager token create`")]
     UnknownToken,
-    /// The token has expired.
     #[error("this join token has expired; create another with `darner manager token create`")]
     Expired,
     /// The token has no uses left.
@@ -244,7 +242,6 @@ impl AuthorityState {
         self.tokens.get(number)?.hash()
     }
 
-    /// All stored tokens.
     pub fn tokens(&self) -> Vec<JoinTokenSummary> {
         let tokens = self.tokens.iter().map(|(number, record)| JoinTokenSummary {
             number: number.clone(),
@@ -334,7 +331,7 @@ impl AuthorityState {
     }
 }
 
-/// Whether `name`, a key of [`AuthorityAuthorityState::joined`], belongs to `id` in any role.
+/// Whether `name`, a key of [`AuthorityState::joined`], belongs to `id` in any role.
 fn is_of(name: &str, id: &HostId) -> bool {
     let parts = name.split_once('/');
     parts.is_some_and(|(_, of)| of == id.as_str())

@@ -29,7 +29,7 @@ pub(crate) async fn over(database: Database) -> Authority {
     Authority::open(database, &settings(&[])).await.unwrap()
 }
 
-/// Lets a mirror in that nobody hears of afterwards.
+/// Admits a mirror that never registers afterwards.
 pub(crate) async fn admit(authority: &Authority, name: &str) {
     let token = authority.create_token(Role::Mirror, None, HOUR, "test");
     join(authority, &token.await.unwrap(), name).await.unwrap();
@@ -64,7 +64,7 @@ async fn join_with(
 }
 
 #[tokio::test]
-async fn a_token_is_good_for_its_role_and_count_and_nothing_else() {
+async fn a_token_is_limited_to_its_role_and_uses() {
     for place in Place::each() {
         let authority = opened(&place).await;
         let once = authority
@@ -119,7 +119,7 @@ async fn a_token_is_good_for_its_role_and_count_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn many_at_once_use_a_token_no_oftener_than_it_is_good_for() {
+async fn concurrent_joins_do_not_exceed_the_uses_of_a_token() {
     for place in Place::each() {
         let authority = opened(&place).await;
         let token = authority
@@ -169,7 +169,7 @@ async fn a_token_expires_and_its_secret_is_stored_nowhere() {
 }
 
 #[tokio::test]
-async fn nothing_of_a_request_is_taken_but_its_key() {
+async fn only_the_key_of_a_request_is_used() {
     let place = Place::file();
     let authority = opened(&place).await;
     let token = authority
@@ -219,7 +219,7 @@ async fn nothing_of_a_request_is_taken_but_its_key() {
 }
 
 #[tokio::test]
-async fn what_is_issued_after_a_revocation_counts_and_nothing_before() {
+async fn only_certificates_issued_after_a_revocation_are_trusted() {
     for place in Place::each() {
         let authority = opened(&place).await;
         let token = authority
@@ -253,7 +253,7 @@ async fn what_is_issued_after_a_revocation_counts_and_nothing_before() {
 }
 
 #[tokio::test]
-async fn a_mistyped_id_is_not_revoked_and_that_of_a_node_that_has_gone_is() {
+async fn an_unknown_id_is_not_revoked_but_a_departed_node_is() {
     for place in Place::each() {
         let database = place.open().await;
         let authority = over(database.clone()).await;
@@ -282,7 +282,7 @@ async fn a_mistyped_id_is_not_revoked_and_that_of_a_node_that_has_gone_is() {
 }
 
 #[tokio::test]
-async fn a_new_authority_signs_and_the_old_one_counts_for_as_long_as_its_certificates() {
+async fn after_rotation_the_old_authority_is_trusted_until_its_certificates_expire() {
     for place in Place::each() {
         let authority = opened(&place).await;
         let first = authority.trust().await.unwrap().authorities;
@@ -335,7 +335,7 @@ async fn two_managers_over_one_database_are_one_authority() {
 }
 
 #[tokio::test]
-async fn however_many_managers_start_at_once_the_first_ones_authority_signs() {
+async fn concurrently_starting_managers_create_one_authority() {
     for place in Place::each() {
         let authority = opened(&place).await;
         let first = authority.trust().await.unwrap();
@@ -350,7 +350,7 @@ async fn however_many_managers_start_at_once_the_first_ones_authority_signs() {
 }
 
 #[tokio::test]
-async fn a_sealed_signing_key_is_of_use_with_its_seal_only() {
+async fn a_sealed_signing_key_needs_its_seal_key() {
     let directory = tempfile::tempdir().unwrap();
     let seal = |name: &str, digits: &str| {
         let path = directory.path().join(name);
@@ -402,7 +402,7 @@ fn standing_tokens_come_from_a_file_that_has_nothing_else() {
 
 /// Second by second: a token's validity depends on what happened after its creation.
 #[test]
-fn a_token_older_than_a_revocation_or_a_join_is_no_way_into_that_name() {
+fn a_token_older_than_a_revocation_or_join_cannot_claim_that_id() {
     let mut state = AuthorityState::default();
     let [old, new, newer] = [(); 3].map(|()| JoinToken::generate(Role::Mirror).unwrap());
     state.add_token(&old, Some(100), 10, 1000).unwrap();
@@ -447,7 +447,7 @@ fn a_token_older_than_a_revocation_or_a_join_is_no_way_into_that_name() {
 }
 
 #[tokio::test]
-async fn a_standing_token_lets_nobody_back_in_who_was_sent_away() {
+async fn a_revoked_node_cannot_rejoin_with_a_standing_token() {
     let place = Place::file();
     let tokens = tempfile::NamedTempFile::new().unwrap();
     let token = JoinToken::generate(Role::Mirror).unwrap();

@@ -46,7 +46,6 @@ impl RegistryPasswords {
         Self([(registry.to_owned(), Secret::new(password))].into())
     }
 
-    /// The password of a registry.
     pub fn get(&self, registry: &str) -> Option<&Secret> {
         self.0.get(registry)
     }
@@ -56,9 +55,8 @@ impl RegistryPasswords {
         self.0.keys().map(String::as_str)
     }
 
-    /// Adds the stored passwords that are still valid: those of registries whose URL and username
-    /// have not changed. Changing the URL requires the password again, so that nobody can redirect
-    /// a stored one to another server.
+    /// Adds the stored passwords that are still valid: those of registries whose URL and username have not changed.
+    /// Changing the URL requires the password again, so that a user cannot redirect a stored one to another server.
     #[must_use]
     pub fn or_kept(mut self, rules: &NodeRules, before: (&NodeRules, &Self)) -> Self {
         let (rules_before, kept) = before;
@@ -150,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_kept_sealed_and_open_with_the_same_key_for_the_same_cluster() {
+    fn sealed_passwords_open_only_with_the_same_key_and_cluster() {
         let some = passwords(&[("r.example", "canary")]);
         let key = seal("7");
         let kept = some.seal("west", Some(&key)).unwrap();
@@ -172,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_goes_on_only_to_the_place_and_the_user_it_was_given_for() {
+    fn a_password_is_kept_only_for_the_same_url_and_user() {
         let at = |url: &str, user: Option<&str>| NodeRules {
             upstreams: vec![RegistryRule {
                 registry: "r.example".into(),

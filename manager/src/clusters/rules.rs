@@ -39,7 +39,7 @@ pub(super) fn compile(rules: &NodeRules, passwords: &RegistryPasswords) -> Resul
 fn check(rule: &RegistryRule) -> Result<(), Invalid> {
     let name: RegistryPattern = rule.registry.parse()?;
     if rule.url.is_none() && known_url(&name).is_none() {
-        let why = format!("of {name} is missing: not everybody knows where that is");
+        let why = format!("of {name} is missing: this registry is not built in");
         return Err(Invalid::new("url", why));
     }
     if let Some(pem) = &rule.ca {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_becomes_what_nodes_take() {
+    fn a_document_compiles_to_node_rules() {
         let mut rules = registry(|rule| {
             rule.tag_ttl_seconds = Some(0);
             rule.username = Some("ann".into());
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_named() {
+    fn invalid_rules_are_named_in_the_error() {
         let refused = |rules: &NodeRules, passwords: &str| {
             compile(rules, &given(passwords)).unwrap_err().to_string()
         };

@@ -35,10 +35,8 @@ pub struct ClusterSet {
     others: NodeRuleSet,
 }
 
-/// A validated cluster.
 #[derive(Debug, PartialEq, Eq)]
 pub struct CompiledCluster {
-    /// Its name.
     pub name: String,
     position: u32,
     matcher: MemberMatcher,
@@ -270,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_of_the_first_cluster_that_it_fits() {
+    fn a_host_belongs_to_the_first_matching_cluster() {
         let set = ClusterSet::new([
             cluster("edge", 2, rule(&["10.1.0.0/16", "fd00::/8"], &[], &[])),
             cluster("gpu", 1, rule(&[], &["gpu-*"], &[])),
@@ -301,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_hears_of_its_own_schedulers_and_seeds() {
+    fn a_host_receives_the_schedulers_and_seeds_of_its_cluster() {
         let gpu = [("zone", "gpu")];
         let seeds = vec![host("a", "a:1", &[]), host("b", "b:1", &gpu)];
         let all = Arc::new(Configuration {
@@ -328,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_told_what_is_set_for_theirs_and_seeds_the_passwords_too() {
+    fn nodes_receive_their_clusters_rules_and_seeds_the_passwords_too() {
         let settings = |members: MemberRule, registry: &str| ClusterSettings {
             members,
             rules: NodeRules {
@@ -366,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_of_a_cluster_has_to_be_said_and_to_mean_something() {
+    fn a_cluster_needs_a_valid_member_rule() {
         let refused = |name: &str, members: MemberRule| {
             let settings = ClusterSettings {
                 members,

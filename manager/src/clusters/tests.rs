@@ -52,7 +52,7 @@ fn version(members: &Members) -> u64 {
 
 /// As written by a later version before a downgrade.
 #[tokio::test]
-async fn what_a_later_version_wrote_is_called_that() {
+async fn a_row_of_a_later_version_is_reported_as_such() {
     for place in Place::each() {
         let database = place.open().await;
         let sql = "UPDATE cluster SET document = $1 WHERE name = $2";
@@ -71,7 +71,7 @@ async fn what_a_later_version_wrote_is_called_that() {
 }
 
 #[tokio::test]
-async fn a_change_counts_here_at_once_and_elsewhere_after_a_look() {
+async fn a_change_applies_locally_at_once_and_elsewhere_after_a_reload() {
     for place in Place::each() {
         let database = place.open().await;
         let one = Clusters::new(database.clone(), members(), None);
@@ -155,7 +155,7 @@ fn seal(digit: &str) -> Option<Arc<Seal>> {
     Some(Arc::new(Seal::new(&digits).unwrap()))
 }
 
-fn password_told(members: &Members) -> Option<String> {
+fn published_password(members: &Members) -> Option<String> {
     members.look(|members| {
         let told =
             members
@@ -167,7 +167,7 @@ fn password_told(members: &Members) -> Option<String> {
 }
 
 #[tokio::test]
-async fn passwords_are_sealed_kept_over_changes_and_shown_to_nobody() {
+async fn passwords_are_sealed_survive_changes_and_are_never_shown() {
     for place in Place::each() {
         let database = place.open().await;
         let one = Clusters::new(database.clone(), members(), seal("7"));
@@ -183,7 +183,7 @@ async fn passwords_are_sealed_kept_over_changes_and_shown_to_nobody() {
         assert!(matches!(refused, Err(ClusterError::NoSeal)), "{refused:?}");
         let made = one.create(change, &at, given("canary")).await.unwrap();
         assert_eq!(made, ChangeOutcome::Yes);
-        assert_eq!(password_told(&one.members), Some("canary".into()));
+        assert_eq!(published_password(&one.members), Some("canary".into()));
 
         let kept = one.get(&name).await.unwrap().unwrap();
         let shown = serde_json::to_string(&kept).unwrap();
@@ -198,7 +198,7 @@ async fn passwords_are_sealed_kept_over_changes_and_shown_to_nobody() {
         other.position = 7;
         let none = RegistryPasswords::default();
         one.change(change, &other, none.clone()).await.unwrap();
-        assert_eq!(password_told(&one.members), Some("canary".into()));
+        assert_eq!(published_password(&one.members), Some("canary".into()));
         let moved = with_registry("https://thief.example");
         let refused = one.change(change, &moved, none).await;
         assert!(
@@ -206,12 +206,12 @@ async fn passwords_are_sealed_kept_over_changes_and_shown_to_nobody() {
             "{refused:?}"
         );
         one.change(change, &moved, given("new")).await.unwrap();
-        assert_eq!(password_told(&one.members), Some("new".into()));
+        assert_eq!(published_password(&one.members), Some("new".into()));
 
         // Another manager with the same key, and with another.
         let same = Clusters::new(database.clone(), members(), seal("7"));
         same.reload().await.unwrap();
-        assert_eq!(password_told(&same.members), Some("new".into()));
+        assert_eq!(published_password(&same.members), Some("new".into()));
         let another = Clusters::new(database.clone(), members(), seal("8"));
         let error = another.reload().await.unwrap_err();
         assert!(error.to_string().contains("r.example"), "{error}");

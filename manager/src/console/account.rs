@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_sent_to_another_site() {
+    fn login_never_redirects_to_another_site() {
         assert_eq!(login_path("/jobs?after=1"), "/login?to=%2Fjobs%3Fafter%3D1");
         for elsewhere in [
             "",

@@ -21,7 +21,7 @@ struct Danger {
     path: &'static str,
     /// What the button does; `{}` stands for the name of the object.
     title: &'static str,
-    /// What follows from it.
+    /// The consequences, shown on the confirmation page.
     result: &'static str,
     /// The page to return to.
     back: &'static str,

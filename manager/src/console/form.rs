@@ -20,33 +20,33 @@ pub(super) struct Field {
     name: &'static str,
     label: &'static str,
     hint: &'static str,
-    /// What is in it at first.
+    /// The initial value.
     value: String,
     input: Input,
     required: bool,
     longest: Option<usize>,
 }
 
-/// What a field is filled in with.
+/// The type of a field's input element.
 #[derive(Debug, Clone)]
 enum Input {
     Text {
         autocomplete: &'static str,
     },
-    /// Sent back empty.
+    /// Never filled in again when the form is redisplayed.
     Password {
         autocomplete: &'static str,
     },
-    /// Several lines.
+    /// A text area.
     Lines,
     Number {
         least: &'static str,
         most: &'static str,
         step: &'static str,
     },
-    /// Values, with the words for them.
+    /// Values with their labels.
     Choice(Vec<(String, String)>),
-    /// A box to tick.
+    /// A checkbox.
     Tick,
 }
 
@@ -103,7 +103,7 @@ impl Field {
         Self::new(name, label, Input::Text { autocomplete })
     }
 
-    /// A password that the user knows.
+    /// A field for an existing password.
     pub(super) fn password(name: &'static str, label: &'static str) -> Self {
         let autocomplete = "current-password";
         Self::new(name, label, Input::Password { autocomplete })
@@ -174,7 +174,7 @@ impl Field {
         let described = format!("{name}-hint");
         let hint = (!self.hint.is_empty()).then_some(&described);
         if matches!(self.input, Input::Tick) {
-            // A browser does not send an empty box.
+            // Browsers do not send unchecked checkboxes.
             return html! {
                 label.tick {
                     input id=(name) name=(name) type="checkbox" checked[filled.sent(name).is_some()] aria-describedby=[hint];

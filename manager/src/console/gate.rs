@@ -120,7 +120,7 @@ async fn admit(api: &Api, path: &str, request: Request) -> Result<Request, Probl
         };
         if !meant || !access::is_same_site(&parts.headers) {
             let why =
-                "this form is not of this session: go back, load the page anew, and send it again";
+                "this form belongs to another session: go back, reload the page, and send it again";
             return Err(Problem::forbidden(why));
         }
         parts.extensions.insert(filled);

@@ -75,7 +75,6 @@ pub(super) async fn list(
         .await
 }
 
-/// A table of jobs.
 pub(super) fn summaries(caption: &str, jobs: &[JobSummary], empty: &Markup) -> Markup {
     let columns = [
         Column::Text("Images and files"),
@@ -438,7 +437,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tag_is_shown_with_what_it_means() {
+    fn a_tag_is_shown_with_its_digest() {
         let digest = Some(format!("sha256:{}", "ab".repeat(32)));
         let shown = named("r.test/a:b", Some(&digest)).into_string();
         let whole = format!("title=\"{}\"", digest.clone().unwrap());

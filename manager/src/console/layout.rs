@@ -26,7 +26,7 @@ pub(super) fn rows(which: Result<Query<Which>, Problem>) -> Result<Query<Which>,
 /// Path and name of a page, and the role that it needs.
 type MenuEntry = (&'static str, &'static str, Role);
 
-/// The menu: first the pages of every day, then groups.
+/// The menu: first the most used pages, then groups.
 const MENU: &[(&str, &[MenuEntry])] = &[
     (
         "",
@@ -118,7 +118,7 @@ impl Visit {
     }
 
     /// Serves the result of a submitted form, if it is more than a redirect.
-    pub(super) fn came_of(&self, page: &ConsolePage) -> Response {
+    pub(super) fn form_result(&self, page: &ConsolePage) -> Response {
         document(Some(self), page, false, StatusCode::CREATED)
     }
 
@@ -352,7 +352,7 @@ pub(super) fn table<const N: usize>(
     }
 }
 
-/// How good a state is.
+/// The severity of a state, which selects its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tone {
     Good,
@@ -391,12 +391,12 @@ pub(super) fn action(path: &str, name: &str) -> Markup {
     html! { a.button href=(path) { (name) } }
 }
 
-/// A link beside it, to what is needed less often.
+/// A secondary link, for less frequent actions.
 pub(super) fn second_action(path: &str, name: &str) -> Markup {
     html! { a.button.quiet href=(path) { (name) } }
 }
 
-/// Numbers that are to be seen first, each with a line about it.
+/// Headline numbers, each with a caption.
 pub(super) fn figures<const N: usize>(figures: [(&str, String, String); N]) -> Markup {
     html! {
         dl.figures {

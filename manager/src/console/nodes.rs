@@ -306,7 +306,7 @@ pub(super) async fn revoke(
     let id = ["id", "what"].map(|name| filled.get(name));
     let id = id.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
     match join::revoke_node(State(api), visit.extension(), Path(id.to_owned())).await {
-        Ok(revoked) => visit.came_of(&ConsolePage {
+        Ok(revoked) => visit.form_result(&ConsolePage {
             title: "Certificates revoked".to_owned(),
             main: revocation(&revoked.0),
             ..ConsolePage::default()

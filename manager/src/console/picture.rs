@@ -12,7 +12,7 @@ pub(super) mod topology;
 
 const WIDTH: u64 = 600;
 const HEIGHT: u64 = 160;
-/// Lines across a chart, at most.
+/// Maximum number of grid lines in a chart.
 const TICKS: u64 = 4;
 
 /// A part of a bar.
@@ -118,7 +118,7 @@ fn steps<const N: usize>(points: &[Point<N>], from: i64) -> Vec<(i64, i64, [u64;
     steps.collect()
 }
 
-/// A line that is as high as the rate was, for as long as it was so.
+/// A step line: each segment has the height of its rate.
 fn path<const N: usize>(
     steps: &[(i64, i64, [u64; N])],
     which: usize,

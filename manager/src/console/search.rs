@@ -89,7 +89,7 @@ impl<T> ListQuery<T> {
         }
     }
 
-    /// Whether the list is narrowed, so that it may be empty although there is something.
+    /// Whether a filter is set, so that an empty list does not mean that there are no items.
     pub(super) fn is_narrowed(&self) -> bool {
         self.said.iter().any(|(name, _)| name != "after")
     }

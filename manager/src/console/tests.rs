@@ -137,7 +137,7 @@ fn hidden(text: &str, action: &str) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn every_page_is_shown_to_those_it_is_for_and_nobody_else() {
+async fn every_page_is_shown_only_to_authorised_users() {
     let scene = Scene::with(&[("node", MemberRole::Seed)]).await;
     for (method, path, need) in ROUTES {
         let uri = path
@@ -211,7 +211,7 @@ async fn a_token_is_made_and_revoked_with_forms() {
 }
 
 #[tokio::test]
-async fn the_certificates_of_a_node_that_is_away_are_taken_back_by_its_id() {
+async fn the_certificates_of_an_absent_node_are_revoked_by_its_id() {
     let mut scene = Scene::with(&[("node", MemberRole::Seed)]).await;
     let authority = crate::authority::tests::over(scene.api.database.clone()).await;
     crate::authority::tests::admit(&authority, "away").await;
@@ -237,7 +237,7 @@ async fn the_certificates_of_a_node_that_is_away_are_taken_back_by_its_id() {
 }
 
 #[tokio::test]
-async fn a_node_that_misses_its_mirror_is_marked_with_what_to_do() {
+async fn a_degraded_node_is_marked_with_what_to_do() {
     let scene = Scene::with(&[("node", MemberRole::Mirror)]).await;
     let key = crate::membership::MemberKey {
         role: MemberRole::Mirror,
@@ -256,7 +256,7 @@ async fn a_node_that_misses_its_mirror_is_marked_with_what_to_do() {
 }
 
 #[tokio::test]
-async fn forms_count_from_pages_of_this_session_only() {
+async fn forms_are_accepted_only_from_pages_of_this_session() {
     let scene = Scene::with(&[]).await;
     let browser = Browser::of(&scene, "admin").await;
     let other = Browser::of(&scene, "admin").await;
@@ -300,7 +300,7 @@ async fn forms_count_from_pages_of_this_session_only() {
 }
 
 #[tokio::test]
-async fn a_job_is_begun_once_however_often_its_form_is_sent() {
+async fn a_resubmitted_form_creates_one_job() {
     let scene = Scene::with(&[("seed", MemberRole::Seed)]).await;
     let browser = Browser::of(&scene, "operator").await;
     let key = hidden(&browser.page("/new/job").await, "/jobs");
@@ -427,7 +427,7 @@ async fn pages_name_what_they_show_and_load_nothing_from_elsewhere() {
 }
 
 #[tokio::test]
-async fn guessing_at_the_page_is_as_slow_as_at_the_api() {
+async fn password_guesses_are_throttled_as_in_the_api() {
     let scene = Scene::with(&[]).await;
     let guess = [("name", "viewer"), ("password", "wrong")];
     let mut guesses = 0;
@@ -443,7 +443,7 @@ async fn guessing_at_the_page_is_as_slow_as_at_the_api() {
 }
 
 #[tokio::test]
-async fn what_is_set_for_a_cluster_is_changed_part_by_part() {
+async fn cluster_settings_are_changed_part_by_part() {
     let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
     let browser = Browser::of(&scene, "admin").await;
     let page = "/clusters/default";
@@ -511,7 +511,7 @@ async fn what_is_set_for_a_cluster_is_changed_part_by_part() {
 }
 
 #[tokio::test]
-async fn lists_are_narrowed_by_forms_and_go_on_narrowed() {
+async fn lists_are_filtered_by_forms_and_keep_filters_across_pages() {
     let names: Vec<_> = (0..=100).map(|at| format!("m-{at:03}")).collect();
     let mut hosts: Vec<_> = names
         .iter()

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_told_from_now() {
+    fn times_are_shown_relative_to_now() {
         let now = crate::users::now().unsigned_abs();
         let text = |ms| time(ms).into_string();
         assert!(text(now - 3_600_000).contains(">60 min ago<"));

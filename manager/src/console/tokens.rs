@@ -110,7 +110,7 @@ pub(super) async fn create(
 ) -> Response {
     let visit = Visit::new(caller, "/tokens", &HeaderMap::new());
     match make(api, &visit, &filled).await {
-        Ok(made) => visit.came_of(&once("/tokens", "Token created", &made.token)),
+        Ok(made) => visit.form_result(&once("/tokens", "Token created", &made.token)),
         Err(problem) => visit.rejected(&problem, making(&visit, &filled)),
     }
 }
@@ -225,7 +225,7 @@ pub(super) async fn create_join(
 ) -> Response {
     let visit = Visit::new(caller, "/join-tokens", &HeaderMap::new());
     match make_join(api, &visit, &filled).await {
-        Ok(made) => visit.came_of(&once("/join-tokens", "Join token created", &made.token)),
+        Ok(made) => visit.form_result(&once("/join-tokens", "Join token created", &made.token)),
         Err(problem) => visit.rejected(&problem, making_join(&visit, &filled)),
     }
 }

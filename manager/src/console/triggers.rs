@@ -209,7 +209,7 @@ pub(super) async fn create_hook(
         api_webhooks::make(&api, &visit.caller, new).await
     };
     match made.await {
-        Ok(made) => visit.came_of(&ConsolePage {
+        Ok(made) => visit.form_result(&ConsolePage {
             title: "Webhook created".to_owned(),
             main: html! {
                 p { "The secret is shown this once: copy it now." }

@@ -10,7 +10,6 @@ pub(crate) struct Conditions {
     bound: Vec<Bound>,
 }
 
-/// A bound value.
 #[derive(Debug)]
 pub(crate) enum Bound {
     Text(String),

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use sqlx::migrate::MigrateError;
 
-/// Why the database cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
     /// The file or its directory cannot be created or read.
@@ -13,7 +12,6 @@ pub enum DatabaseError {
     File {
         /// The database's name for messages.
         path: PathBuf,
-        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
@@ -34,7 +32,6 @@ pub enum DatabaseError {
     Open {
         /// The database's name for messages.
         name: String,
-        /// The error of the driver.
         #[source]
         source: sqlx::Error,
     },
@@ -43,16 +40,13 @@ pub enum DatabaseError {
     Migrate {
         /// The database's name for messages.
         name: String,
-        /// The error of the migration.
         #[source]
         source: MigrateError,
     },
-    /// A statement failed.
     #[error("{name} cannot be read or written")]
     Failed {
         /// The database's name for messages.
         name: String,
-        /// The error of the driver.
         #[source]
         source: sqlx::Error,
     },
@@ -73,7 +67,6 @@ pub enum DatabaseError {
         /// What cannot be parsed.
         what: String,
     },
-    /// The backup failed.
     #[error("{0}")]
     Backup(String),
 }

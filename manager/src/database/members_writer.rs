@@ -116,7 +116,7 @@ impl MembersWriter {
             self.database.improve().await?;
         }
         if self.doubted {
-            self.database.try_out().await?;
+            self.database.probe_write().await?;
         }
         let wanted = members.snapshot();
         let remote = self.remembered.write(&self.database, &wanted).await?;

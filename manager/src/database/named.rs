@@ -19,7 +19,6 @@ pub(crate) struct NamedTable {
 /// The result of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeOutcome {
-    /// The change was made.
     Yes,
     /// There is no row of that name.
     Absent,
@@ -27,7 +26,6 @@ pub enum ChangeOutcome {
     Stale,
     /// A row of that name exists.
     Taken,
-    /// The table is full.
     Full,
 }
 
@@ -36,7 +34,6 @@ pub enum ChangeOutcome {
 pub struct NamedChange<'a> {
     /// The actor for the audit log.
     pub actor: &'a str,
-    /// The row's name.
     pub name: &'a Name,
     /// The expected version; `None` for any.
     pub expected: Option<i64>,

@@ -64,7 +64,8 @@ fn pool(url: &Secret) -> Result<AnyPool, sqlx::Error> {
         })
         .after_release(|connection, _| {
             Box::pin(async move {
-                // One that was given up in the middle of a statement may never answer, and has a place.
+                // A connection that was abandoned in the middle of a statement may never answer, and occupies a slot in
+                // the pool.
                 let answered = timeout(CONNECTION_TIMEOUT, connection.ping()).await;
                 answered.map_err(|_| sqlx::Error::PoolTimedOut)??;
                 Ok(true)

@@ -259,8 +259,7 @@ async fn schema_version(connection: &mut AnyConnection) -> Result<Option<i64>, s
         .await
 }
 
-/// Creates the file before SQLite does, which would make it readable to everybody. SQLite gives its
-/// log files the same mode.
+/// Creates the file before SQLite does, which would make it world-readable. SQLite gives its log files the same mode.
 async fn private_file(path: &Path) -> io::Result<FileId> {
     if let Some(directory) = path.parent().filter(|path| !path.as_os_str().is_empty()) {
         let mut builder = fs::DirBuilder::new();

@@ -104,7 +104,7 @@ impl Far {
 }
 
 /// Waits until a statement in this database is blocked by a lock.
-pub(crate) async fn somebody_waits(connection: &mut AnyConnection) {
+pub(crate) async fn wait_for_blocked_statement(connection: &mut AnyConnection) {
     let sql = "SELECT count(*) FROM pg_stat_activity
         WHERE datname = current_database() AND wait_event_type = 'Lock'";
     loop {
@@ -151,7 +151,7 @@ impl Server {
             programs: programs(),
             directory,
         };
-        server.give_away();
+        server.chown_for_postgres();
         let made = server
             .command("initdb")
             .args(["--no-sync", "--auth=trust", "--username=darner", "-D"])
@@ -185,7 +185,7 @@ impl Server {
     }
 
     /// PostgreSQL refuses to run as root, so it runs as `nobody` then.
-    fn give_away(&self) {
+    fn chown_for_postgres(&self) {
         if is_root() {
             let given = Command::new("chown")
                 .arg("nobody")

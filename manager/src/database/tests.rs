@@ -12,7 +12,7 @@ use super::backup::backup;
 use super::members::{MemberChanges, StoredMembers};
 use super::members_writer::MembersWriter;
 use super::poll::poll_every;
-use super::testing::{Far, Place, somebody_waits};
+use super::testing::{Far, Place, wait_for_blocked_statement};
 use super::*;
 use crate::members::Members;
 use crate::membership::{MemberKey, MemberRecord, MembershipSnapshot, RemoteMembers, Timing};
@@ -68,7 +68,7 @@ async fn execute(path: &Path, sql: &'static str) {
 }
 
 #[tokio::test]
-async fn what_is_written_is_read_again() {
+async fn written_members_are_read_back() {
     for place in Place::each() {
         let database = place.open().await;
         let (mut remembered, empty) = StoredMembers::read(&database).await.unwrap();
@@ -94,7 +94,7 @@ async fn what_is_written_is_read_again() {
 }
 
 #[tokio::test]
-async fn a_step_that_is_not_committed_was_not_made() {
+async fn an_uncommitted_transaction_is_rolled_back() {
     for place in Place::each() {
         let database = place.open().await;
         let sql = "UPDATE configuration SET version = 7";
@@ -110,7 +110,7 @@ async fn a_step_that_is_not_committed_was_not_made() {
 }
 
 #[tokio::test]
-async fn however_many_open_a_new_database_at_once_each_finds_it_whole() {
+async fn concurrent_opens_of_a_new_database_all_find_the_full_schema() {
     for place in Place::each() {
         let opened = futures_util::future::join_all((0..8).map(|_| place.open())).await;
         for database in opened {
@@ -120,7 +120,7 @@ async fn however_many_open_a_new_database_at_once_each_finds_it_whole() {
 }
 
 #[tokio::test]
-async fn several_managers_hear_of_each_others_hosts() {
+async fn several_managers_see_each_others_hosts() {
     let place = Place::postgres();
     let (one, other) = (place.open().await, place.open().await);
     let (mut at_one, _) = StoredMembers::read(&one).await.unwrap();
@@ -283,7 +283,7 @@ async fn a_crash_with_a_rollback_journal_leaves_what_was_there_before() {
 }
 
 #[tokio::test]
-async fn being_heard_is_written_once_a_minute() {
+async fn keep_alives_are_written_once_a_minute() {
     let stored = snapshot(1, &[record("node", Role::Mirror, 100_000)]);
     let heard = |last_seen| snapshot(1, &[record("node", Role::Mirror, last_seen)]);
     assert!(MemberChanges::between(&stored, &heard(159_999)).is_empty());
@@ -328,7 +328,7 @@ async fn a_database_of_a_later_version_is_left_as_it_is() {
 
 /// Both kinds have the same schema.
 #[test]
-fn both_schemas_have_the_same_steps() {
+fn both_schemas_have_the_same_migrations() {
     let steps = |migrations: &'static Migrator| {
         let steps = migrations.iter();
         steps
@@ -339,7 +339,7 @@ fn both_schemas_have_the_same_steps() {
 }
 
 #[tokio::test]
-async fn what_is_no_database_is_refused_and_left_as_it_is() {
+async fn a_file_that_is_no_database_is_refused_and_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("manager.db");
     let text = "not a database ".repeat(1000);
@@ -350,7 +350,7 @@ async fn what_is_no_database_is_refused_and_left_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_away_is_named_without_its_password() {
+async fn an_unreachable_server_is_named_without_its_password() {
     let url = Secret::new("postgres://darner:hunter2@127.0.0.1:1/darner");
     let refused = Database::open(Location::Postgres(url), Counter::default()).await;
     let said = format!("{:?} {}", refused, refused.as_ref().unwrap_err());
@@ -363,7 +363,7 @@ async fn a_server_that_is_away_is_named_without_its_password() {
 
 /// Connections to a dead host stay open, so a running statement would wait for minutes.
 #[tokio::test]
-async fn members_are_written_again_though_the_database_was_gone_in_the_middle_of_it() {
+async fn members_are_written_again_after_a_connection_is_lost_mid_write() {
     let place = Far::new().await;
     let (near, far) = (place.near.open().await, place.far.open().await);
     let (remembered, known) = StoredMembers::read(&far).await.unwrap();
@@ -378,7 +378,7 @@ async fn members_are_written_again_though_the_database_was_gone_in_the_middle_of
     let keeper = MembersWriter::new(far, remembered, health.part("database"));
     let (served, shutdown) = (CancellationToken::new(), Shutdown::default());
     shutdown.spawn(keeper.run(members, served, shutdown.clone()));
-    somebody_waits(&mut near.read().await.unwrap()).await;
+    wait_for_blocked_statement(&mut near.read().await.unwrap()).await;
     place.lose();
     tokio::time::pause();
     let is_lost = |(_, why): &(_, String)| why.contains("has not answered for");
@@ -391,7 +391,7 @@ async fn members_are_written_again_though_the_database_was_gone_in_the_middle_of
 }
 
 #[tokio::test]
-async fn connections_that_lead_nowhere_any_more_take_no_places() {
+async fn dead_connections_do_not_exhaust_the_pool() {
     let place = Far::new().await;
     let database = place.far.open().await;
     let mut begun = Vec::new();
@@ -407,7 +407,7 @@ async fn connections_that_lead_nowhere_any_more_take_no_places() {
 }
 
 #[tokio::test]
-async fn who_looks_again_and_again_is_not_held_up_by_one_look() {
+async fn polling_is_not_blocked_by_one_stuck_poll() {
     let database = Place::file().open().await;
     let shutdown = Shutdown::default();
     let looks = std::cell::Cell::new(0);
@@ -432,7 +432,7 @@ async fn who_looks_again_and_again_is_not_held_up_by_one_look() {
 }
 
 #[tokio::test]
-async fn a_file_taken_away_is_noticed_and_made_anew() {
+async fn a_deleted_file_is_noticed_and_recreated() {
     let place = Place::file();
     let database = place.open().await;
     let wanted = snapshot(3, &[record("node", Role::Mirror, 5)]);
@@ -446,7 +446,7 @@ async fn a_file_taken_away_is_noticed_and_made_anew() {
 }
 
 #[tokio::test]
-async fn a_row_that_makes_no_sense_costs_that_row() {
+async fn an_invalid_row_is_skipped() {
     for place in Place::each() {
         let database = place.open().await;
         let hosts = [record("a", Role::Seed, 5), record("b", Role::Seed, 5)];
@@ -460,7 +460,7 @@ async fn a_row_that_makes_no_sense_costs_that_row() {
 }
 
 #[tokio::test]
-async fn a_disk_that_was_full_once_costs_no_later_write() {
+async fn writes_succeed_again_after_the_disk_was_full() {
     let database = Place::file().open().await;
     for _ in 0..2 * CONNECTIONS {
         let mut step = database.begin().await.unwrap();

@@ -1,24 +1,21 @@
-//! The course of totals over time, for charts: in small steps for the last half hour, in larger ones for a
-//! day. While nothing changes, two points are enough, so idle nodes cost next to no memory.
+//! Time series of totals, for charts: in small steps for the last half hour, in larger ones for a day. While nothing
+//! changes, two points are enough, so idle nodes cost next to no memory.
 
 use std::collections::VecDeque;
 
 /// How far back a chart goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Span {
-    /// 30 minutes.
     #[default]
     HalfHour,
-    /// 6 hours.
     SixHours,
-    /// 24 hours.
     Day,
 }
 
 /// Totals at a time, Unix time in ms.
 pub type Point<const N: usize> = (i64, [u64; N]);
 
-/// The course of `N` totals.
+/// A time series of `N` totals.
 #[derive(Debug, Clone)]
 pub struct History<const N: usize> {
     /// Steps in each span.
@@ -42,7 +39,7 @@ impl Span {
 }
 
 impl<const N: usize> History<N> {
-    /// An empty history with so many steps in each span.
+    /// An empty history with `steps` steps in each span.
     pub fn new(steps: i64) -> Self {
         Self {
             steps,
@@ -133,7 +130,7 @@ mod tests {
             assert!((350..500).contains(&points.len()), "{}", points.len());
             assert_eq!(points.last().unwrap().0, now, "the latest is never late");
             assert!(points[0].0 <= now - span.ms() && points[1].0 > now - span.ms());
-            // One each five seconds.
+            // The total grows by one every five seconds.
             assert_eq!(rate(&points, now - 1_000_000, now), [0]);
             assert_eq!(
                 totals_at(&points, now - 1_000_000)[0] + 200,
@@ -143,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn rest_costs_two_points_and_ends_sharply() {
+    fn an_idle_period_takes_two_points_and_ends_sharply() {
         let mut history = History::<2>::new(360);
         for at in 0..300 {
             history.push(at * STEP, [7, 9]);

@@ -168,7 +168,7 @@ mod tests {
         Digest::sha256(&[byte]).to_string()
     }
 
-    fn told(kind: RegistryKind, body: &Value) -> Vec<(String, String)> {
+    fn parsed_pushes(kind: RegistryKind, body: &Value) -> Vec<(String, String)> {
         let pushes = kind.pushes(body.to_string().as_bytes()).unwrap();
         let named = pushes.into_iter();
         named
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn harbor_tells_in_two_forms() {
+    fn both_harbor_formats_are_parsed() {
         let data = json!({
             "resources": [
                 { "digest": digest(1), "tag": "v1", "resource_url": "evil.test/team/app:v1" },
@@ -189,15 +189,15 @@ mod tests {
         let expected = [("team/app".to_owned(), format!("@{}", digest(1)))];
         let own =
             json!({ "type": "PUSH_ARTIFACT", "occur_at": 1, "operator": "a", "event_data": data });
-        assert_eq!(told(RegistryKind::Harbor, &own), expected);
+        assert_eq!(parsed_pushes(RegistryKind::Harbor, &own), expected);
         let cloud = json!({ "specversion": "1.0", "type": "harbor.artifact.pushed", "data": data });
-        assert_eq!(told(RegistryKind::Harbor, &cloud), expected);
+        assert_eq!(parsed_pushes(RegistryKind::Harbor, &cloud), expected);
         let pulled = json!({ "type": "PULL_ARTIFACT", "event_data": data });
-        assert_eq!(told(RegistryKind::Harbor, &pulled), []);
+        assert_eq!(parsed_pushes(RegistryKind::Harbor, &pulled), []);
     }
 
     #[test]
-    fn distribution_tells_of_every_part() {
+    fn distribution_notifications_are_parsed() {
         let event = |action: &str, tag: Option<&str>, byte| {
             json!({ "id": "x", "action": action, "target": {
                 "repository": "library/debian", "digest": digest(byte), "tag": tag } })
@@ -207,11 +207,11 @@ mod tests {
             event("push", Some("12"), 2),
         ]});
         let expected = [("library/debian".to_owned(), format!("@{}", digest(2)))];
-        assert_eq!(told(RegistryKind::Distribution, &envelope), expected);
+        assert_eq!(parsed_pushes(RegistryKind::Distribution, &envelope), expected);
     }
 
     #[test]
-    fn github_tells_of_packages() {
+    fn github_package_events_are_parsed() {
         let package = json!({
             "name": "App", "namespace": "Octo", "package_type": "CONTAINER",
             "package_version": { "version": digest(9),
@@ -220,23 +220,23 @@ mod tests {
         let expected = [("octo/app".to_owned(), format!("@{}", digest(1)))];
         for name in ["package", "registry_package"] {
             let event = json!({ "action": "published", name: package });
-            assert_eq!(told(RegistryKind::Github, &event), expected);
+            assert_eq!(parsed_pushes(RegistryKind::Github, &event), expected);
         }
         let other =
             json!({ "action": "published", "package": { "package_type": "npm", "name": "a" } });
-        assert_eq!(told(RegistryKind::Github, &other), []);
+        assert_eq!(parsed_pushes(RegistryKind::Github, &other), []);
         assert_eq!(
-            told(RegistryKind::Github, &json!({ "zen": "Keep it simple" })),
+            parsed_pushes(RegistryKind::Github, &json!({ "zen": "Keep it simple" })),
             []
         );
     }
 
     #[test]
-    fn a_tag_counts_where_no_digest_is_told() {
+    fn the_tag_is_used_if_the_digest_is_missing() {
         let body = json!({ "type": "PUSH_ARTIFACT", "event_data": {
             "resources": [{ "tag": "v1" }], "repository": { "repo_full_name": "a" } } });
         assert_eq!(
-            told(RegistryKind::Harbor, &body),
+            parsed_pushes(RegistryKind::Harbor, &body),
             [("a".to_owned(), ":v1".to_owned())]
         );
     }
@@ -277,7 +277,7 @@ mod tests {
     proptest! {
         /// Any input gives a result, and no push without a repository and a reference.
         #[test]
-        fn nonsense_is_refused_or_tells_of_nothing(body in any_json(), bytes: Vec<u8>) {
+        fn arbitrary_input_is_refused_or_yields_valid_pushes(body in any_json(), bytes: Vec<u8>) {
             for kind in [RegistryKind::Harbor, RegistryKind::Distribution, RegistryKind::Github] {
                 let _ = kind.pushes(&bytes);
                 for push in kind.pushes(body.to_string().as_bytes()).unwrap_or_default() {

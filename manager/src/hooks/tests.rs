@@ -68,7 +68,7 @@ fn named(name: &Name) -> NamedChange<'_> {
 }
 
 #[tokio::test]
-async fn a_push_begins_one_job_however_often_it_is_told() {
+async fn a_repeated_push_notification_creates_one_job() {
     for place in Place::each() {
         let database = place.open().await;
         let jobs = jobs(&database);
@@ -130,7 +130,7 @@ async fn audit(database: &Database) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn strangers_are_told_nothing() {
+async fn unauthenticated_senders_learn_nothing() {
     let place = Place::file();
     let database = place.open().await;
     let hooks = Hooks::new(database.clone(), jobs(&database), None);

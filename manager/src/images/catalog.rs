@@ -28,7 +28,6 @@ const MAX_INDEXES: usize = 64;
 pub(super) type ImageId = u32;
 pub(super) type NodeId = u32;
 
-/// The catalog.
 #[derive(Debug, Default)]
 pub struct Catalog {
     pub(super) ids: HashMap<ImageKey, ImageId>,
@@ -71,7 +70,6 @@ pub(super) struct TagMeaning {
 }
 
 impl Catalog {
-    /// Applies a node's report.
     pub fn apply(&mut self, key: &MemberKey, report: HoldingsReport) -> HoldingsReply {
         if report.anew {
             self.forget(key);
@@ -105,7 +103,7 @@ impl Catalog {
         }
     }
 
-    /// The last report of the node that was heard.
+    /// The sequence number of the last report received from the node.
     pub fn sequence(&self, key: &MemberKey) -> u64 {
         let id = self.node_ids.get(key);
         let node = id.and_then(|id| self.nodes.get(id));

@@ -84,7 +84,7 @@ fn names(catalog: &Catalog, sees: Visibility, filter: &ImageFilter) -> Vec<Strin
 }
 
 #[test]
-fn reports_follow_one_another_or_all_is_told_anew() {
+fn a_gap_in_the_sequence_requests_a_full_report() {
     let mut catalog = Catalog::default();
     let me = node("a");
     let next = |sequence| HoldingsReport {
@@ -110,7 +110,7 @@ fn reports_follow_one_another_or_all_is_told_anew() {
 }
 
 #[test]
-fn what_images_consist_of_is_asked_of_who_holds_them() {
+fn image_contents_are_requested_from_their_holders() {
     let mut catalog = Catalog::default();
     let report = anew(
         vec![held("x", "x", false, &[true, false, true])],
@@ -148,7 +148,7 @@ fn what_images_consist_of_is_asked_of_who_holds_them() {
 }
 
 #[test]
-fn what_is_not_public_is_there_for_those_alone_who_may_see_it() {
+fn private_images_are_visible_only_to_authorised_users() {
     let mut catalog = Catalog::default();
     let images = vec![
         held("x", "open", false, &[]),
@@ -177,7 +177,7 @@ fn what_is_not_public_is_there_for_those_alone_who_may_see_it() {
 }
 
 #[test]
-fn lists_are_filtered_and_go_on_after_a_cursor() {
+fn lists_are_filtered_and_continue_after_a_cursor() {
     let mut catalog = Catalog::default();
     let images = vec![held("x", "a", false, &[]), held("y", "b", true, &[])];
     catalog.apply(&node("n-1"), anew(images, vec![facts("x"), facts("y")]));
@@ -262,7 +262,7 @@ fn a_tag_is_shown_where_upstream_has_it_now() {
 }
 
 #[test]
-fn a_node_that_tells_too_much_is_heard_in_part() {
+fn oversized_holdings_are_truncated() {
     let mut catalog = Catalog::default();
     let many: Vec<_> = (0..MAX_IMAGES + 5)
         .map(|n| held(&n.to_string(), "a", false, &[]))
@@ -279,7 +279,7 @@ fn a_node_that_tells_too_much_is_heard_in_part() {
 proptest! {
     /// Whatever nodes report in whatever order, the catalog has their latest state.
     #[test]
-    fn what_is_shown_is_what_nodes_last_said(
+    fn the_catalog_matches_the_latest_reports(
         steps in proptest::collection::vec((0..3_u8, 0..4_u8, 0..3_u8), 1..40)
     ) {
         let mut catalog = Catalog::default();

@@ -15,13 +15,10 @@ use super::catalog::{Catalog, CatalogImage};
 /// Which images a user can see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Visibility {
-    /// All images.
     All,
-    /// Public images only.
     Public,
 }
 
-/// A filter for images.
 #[derive(Debug, Clone, Default)]
 pub struct ImageFilter {
     /// Part of `registry/repository:tag`, or of the name without a tag.
@@ -45,7 +42,6 @@ pub struct ImageCursor {
 pub struct ImageRow {
     /// The repository and the image.
     pub at: ImageCursor,
-    /// Its tags there.
     pub tags: Vec<String>,
     /// Its blobs and platform, if known.
     pub facts: Option<std::sync::Arc<ImageFacts>>,
@@ -62,7 +58,6 @@ pub struct ImageSeen {
     pub digest: Digest,
     /// Whether it is private in every repository.
     pub private: bool,
-    /// Its names.
     pub names: Vec<NameSeen>,
     /// `os/architecture[/variant]`, or empty if not known.
     pub platform: String,
@@ -77,9 +72,7 @@ pub struct ImageSeen {
 /// The name of an image in one repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameSeen {
-    /// The repository.
     pub source: Source,
-    /// Its tags there.
     pub tags: Vec<String>,
     /// Whether the repository is private.
     pub private: bool,
@@ -88,7 +81,6 @@ pub struct NameSeen {
 /// A blob and the number of nodes that hold it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlobSeen {
-    /// The blob.
     pub blob: HeldImageBlob,
     /// The number of nodes.
     pub nodes: usize,
@@ -97,7 +89,6 @@ pub struct BlobSeen {
 /// A node that holds at least a part of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HolderSeen {
-    /// The node.
     pub node: HostId,
     /// Whether it is a seed.
     pub seed: bool,
@@ -274,7 +265,6 @@ impl ImageRow {
         self.at.key.digest
     }
 
-    /// The repository.
     pub fn source(&self) -> &Source {
         &self.at.source
     }

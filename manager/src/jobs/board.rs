@@ -29,16 +29,13 @@ pub const PAUSE_MS: u64 = 1000;
 /// Why a node retries that found another digest for a tag than the first node.
 const MOVED: &str = "the tag has moved in the meantime, and all nodes must load the same image";
 
-/// An input of the job board.
 #[derive(Debug)]
 pub enum BoardEvent {
     /// A job, or a copy of one, was read from the database.
     Take(Job),
     /// A node's keep-alive with reports on its orders.
     KeepAlive {
-        /// The node's name.
         node: String,
-        /// Its reports.
         reports: Vec<OrderReport>,
     },
     /// Checks for absent nodes.
@@ -50,7 +47,6 @@ pub enum BoardEvent {
     },
 }
 
-/// An output of the job board.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BoardAction {
     /// The complete list of orders for the node that sent the keep-alive.
@@ -122,12 +118,10 @@ impl JobBoard {
         self.jobs.get(id).map(|known| &known.job)
     }
 
-    /// The ids of all jobs.
     pub fn ids(&self) -> Vec<String> {
         self.jobs.keys().cloned().collect()
     }
 
-    /// The number of jobs.
     pub fn count(&self) -> usize {
         self.jobs.len()
     }
@@ -320,7 +314,7 @@ impl BoardJob {
         begun
     }
 
-    /// Fails an image on the waiting nodes if it has failed for good on all seeds.
+    /// Fails an image on the waiting nodes if it has failed permanently on all seeds.
     fn fail_hopeless(&mut self) {
         let mut hopeless: BTreeMap<u32, Option<String>> = BTreeMap::new();
         for item in self.job.items.iter().filter(|item| item.seed) {

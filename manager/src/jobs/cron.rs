@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_schedule_is_refused() {
+    fn invalid_expressions_are_refused() {
         for bad in [
             "",
             "* * * *",

@@ -423,7 +423,6 @@ impl Job {
         }
     }
 
-    /// Its state.
     pub fn phase(&self) -> JobPhase {
         let any = |is: fn(&ItemState) -> bool| self.items.iter().any(|item| is(&item.state));
         if !self.is_ended() {
@@ -437,7 +436,6 @@ impl Job {
         }
     }
 
-    /// The job's summary.
     pub fn summary(&self) -> JobSummary {
         let count = |is: fn(&ItemState) -> bool| {
             let items = self.items.iter();

@@ -9,18 +9,13 @@ use super::job::{Job, JobLimits};
 use crate::random;
 use crate::users::{Name, hash_of};
 
-/// A job to create.
 #[derive(Debug, Clone)]
 pub struct JobRequest {
-    /// The images.
     pub images: Vec<Image>,
-    /// The files.
     pub files: Vec<FileUrl>,
     /// The platform to pick from an index.
     pub platform: Option<Platform>,
-    /// The target nodes.
     pub to: TargetNodes,
-    /// Its limits.
     pub limits: JobLimits,
 }
 
@@ -44,7 +39,6 @@ pub struct IdempotencyKey(pub(super) String);
 /// The result of a request to create a job.
 #[derive(Debug, Clone)]
 pub enum CreatedJob {
-    /// The job is new.
     New(Job),
     /// An earlier request with the same key has created it.
     Existing(Job),
@@ -67,7 +61,6 @@ impl IdempotencyKey {
 }
 
 impl CreatedJob {
-    /// The job.
     pub fn job(self) -> Job {
         match self {
             Self::New(job) | Self::Existing(job) => job,

@@ -40,7 +40,6 @@ pub struct Schedules {
     jobs: Jobs,
 }
 
-/// The settings of a schedule.
 #[derive(Debug, Clone)]
 pub struct ScheduleSettings {
     /// When it fires.

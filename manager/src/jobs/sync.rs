@@ -30,7 +30,7 @@ impl Jobs {
     /// Reads jobs that a node reports on and this manager does not know yet: the node has just come
     /// from a manager that died. Without this its orders would be dropped and started again a
     /// moment later.
-    pub(super) async fn learn_of(&self, reports: &[OrderReport]) {
+    pub(super) async fn load_reported_jobs(&self, reports: &[OrderReport]) {
         let jobs: BTreeSet<_> = reports.iter().map(|report| &report.id.job).collect();
         for id in jobs {
             if self.shared.board.lock().get(id).is_some() {

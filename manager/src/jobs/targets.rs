@@ -6,10 +6,8 @@ use std::str::FromStr;
 use darner_proto::id::{Host, Role};
 use darner_proto::invalid::Invalid;
 
-/// The nodes that a job loads images onto.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TargetNodes {
-    /// Every seed.
     Seeds,
     /// Every seed and every mirror.
     Nodes,

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use super::board::{ABSENT_MS, AT_ONCE, PAUSE_MS, SILENT_MS};
 use super::job::{ATTEMPTS, ItemState, JobLimits, MIN_RATE};
 use super::*;
-use crate::database::testing::{Place, somebody_waits};
+use crate::database::testing::{Place, wait_for_blocked_statement};
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
 use crate::users::{Name, audit};
@@ -90,7 +90,7 @@ fn state(board: &JobBoard, index: usize) -> ItemState {
 }
 
 #[test]
-fn seeds_come_first_and_an_order_stands_until_it_has_ended() {
+fn seeds_go_first_and_an_order_is_repeated_until_it_ends() {
     let mut board = board(job(&[("seed", true), ("mirror", false)]));
     assert_eq!(heard(&mut board, 0, "mirror", vec![]), []);
     let given = heard(&mut board, 0, "seed", vec![]);
@@ -116,7 +116,7 @@ fn seeds_come_first_and_an_order_stands_until_it_has_ended() {
 }
 
 #[test]
-fn a_failure_is_tried_again_a_few_times_and_then_told() {
+fn a_failure_is_retried_a_few_times_and_then_reported() {
     let mut board = board(job(&[("mirror", false)]));
     let mut now = 0;
     for attempt in 1..=ATTEMPTS {
@@ -145,7 +145,7 @@ fn a_failure_is_tried_again_a_few_times_and_then_told() {
 }
 
 #[test]
-fn what_no_seed_can_get_nobody_is_asked_for() {
+fn mirrors_get_no_order_for_an_image_that_failed_on_all_seeds() {
     let mut board = board(job(&[("a", true), ("b", true), ("mirror", false)]));
     let given = heard(&mut board, 0, "a", vec![]);
     heard(&mut board, 0, "a", vec![failed(&given[0], true)]);
@@ -180,7 +180,7 @@ fn a_node_that_stays_away_is_not_waited_for() {
 }
 
 #[test]
-fn so_many_nodes_are_at_it_at_once() {
+fn concurrent_nodes_are_limited() {
     let names: Vec<_> = (0..AT_ONCE + 1).map(|n| format!("m{n:03}")).collect();
     let nodes: Vec<_> = names.iter().map(|name| (name.as_str(), false)).collect();
     let mut board = board(job(&nodes));
@@ -200,7 +200,7 @@ fn so_many_nodes_are_at_it_at_once() {
 
 /// Two managers over one database; the first one can die at any moment.
 #[test]
-fn what_a_dead_manager_began_goes_on_and_is_dropped_for_nothing_else() {
+fn orders_of_a_dead_manager_continue_and_take_precedence() {
     let all: Vec<_> = (0..2 * MAX_ORDERS)
         .map(|number| Job {
             id: format!("{number:02}"),
@@ -292,7 +292,7 @@ fn a_clock_that_is_set_back_holds_no_job_up() {
 }
 
 #[test]
-fn a_job_says_how_many_are_at_it_at_once_and_how_fast() {
+fn a_job_limits_concurrency_and_bandwidth() {
     let mut limited = job(&[("a", false), ("b", false)]);
     limited.limits = JobLimits {
         at_once: Some(1),
@@ -314,7 +314,7 @@ fn a_job_says_how_many_are_at_it_at_once_and_how_fast() {
 }
 
 #[test]
-fn a_label_is_named_with_or_without_the_word() {
+fn the_label_prefix_is_optional() {
     let plain: TargetNodes = "zone=a".parse().unwrap();
     assert_eq!("label=zone=a".parse::<TargetNodes>().unwrap(), plain);
     let own: TargetNodes = "label=a".parse().unwrap();

@@ -9,14 +9,11 @@ use darner_proto::trust::Trust;
 use super::{MemberKey, RemoteMembers};
 use crate::clusters::set::ClusterSet;
 
-/// An input of the membership's state machine.
 #[derive(Debug, Clone)]
 pub enum MembershipEvent {
     /// A host registers, for the first time or again.
     Register(Host),
-    /// A host's keep-alive.
     KeepAlive(MemberKey),
-    /// A host deregisters.
     Deregister(MemberKey),
     /// A member subscribes to the configuration.
     Watch {
@@ -33,10 +30,8 @@ pub enum MembershipEvent {
     Tick,
 }
 
-/// An output of the membership's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipAction {
-    /// Publish this configuration.
     Publish(Arc<Configuration>),
     /// The stored state has changed.
     Store,
@@ -46,19 +41,15 @@ pub enum MembershipAction {
     Wait,
     /// The host is not a member and has to register again.
     Unknown,
-    /// The request is refused.
     Refuse(MembershipRefusal),
 }
 
-/// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipRefusal {
     /// The limit of hosts in this role is reached.
     #[error("the cluster has {most} hosts of role {role} already, which is the maximum")]
     Full {
-        /// The role.
         role: Role,
-        /// The limit.
         most: usize,
     },
     /// No manager can have published this version.

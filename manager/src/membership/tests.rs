@@ -59,7 +59,7 @@ fn ids(hosts: &[Host]) -> Vec<&str> {
 }
 
 #[test]
-fn a_change_of_the_lists_is_told_once_with_the_clock_as_version() {
+fn a_change_is_published_once_with_the_clock_as_version() {
     let mut members = started(MembershipSnapshot::default());
     let seed = host("seed", Role::Seed);
     let told = published(&members.apply(at(1.0), MembershipEvent::Register(seed.clone()))).unwrap();
@@ -137,7 +137,7 @@ fn a_host_is_dropped_after_three_missed_keep_alives() {
 }
 
 /// Other managers hear these hosts.
-fn others_hear(hosts: &[Host]) -> MembershipEvent {
+fn remote_members_event(hosts: &[Host]) -> MembershipEvent {
     MembershipEvent::RemoteMembers(RemoteMembers {
         version: 0,
         hosts: Arc::new(remembered(0, hosts).hosts),
@@ -145,7 +145,7 @@ fn others_hear(hosts: &[Host]) -> MembershipEvent {
 }
 
 #[test]
-fn a_host_that_has_moved_to_another_manager_is_missed_by_nobody() {
+fn a_host_that_moved_to_another_manager_is_not_dropped() {
     let mut members = started(MembershipSnapshot::default());
     let seed = host("seed", Role::Seed);
     members.apply(at(0.0), MembershipEvent::Register(seed.clone()));
@@ -153,7 +153,7 @@ fn a_host_that_has_moved_to_another_manager_is_missed_by_nobody() {
     for second in 1..30 {
         members.apply(
             at(f64::from(second)),
-            others_hear(std::slice::from_ref(&seed)),
+            remote_members_event(std::slice::from_ref(&seed)),
         );
         members.apply(at(f64::from(second)), MembershipEvent::Tick);
         assert_eq!(members.published(), &told, "at {second}");
@@ -169,17 +169,17 @@ fn a_host_that_has_moved_to_another_manager_is_missed_by_nobody() {
         "and registers when it comes back"
     );
     for second in 30..42 {
-        members.apply(at(f64::from(second)), others_hear(&[]));
+        members.apply(at(f64::from(second)), remote_members_event(&[]));
         members.apply(at(f64::from(second)), MembershipEvent::Tick);
     }
     assert_eq!(members.count(Role::Seed), 0, "nobody hears it any more");
 }
 
 #[test]
-fn who_others_hear_stays_while_the_database_cannot_say_so() {
+fn remote_members_stay_while_the_database_is_unavailable() {
     let mut members = started(MembershipSnapshot::default());
     let seed = host("seed", Role::Seed);
-    members.apply(at(0.0), others_hear(std::slice::from_ref(&seed)));
+    members.apply(at(0.0), remote_members_event(std::slice::from_ref(&seed)));
     let mut tick_until = |from: u32, to: u32| {
         for second in from..to {
             members.apply(at(f64::from(second)), MembershipEvent::Tick);
@@ -188,21 +188,21 @@ fn who_others_hear_stays_while_the_database_cannot_say_so() {
     };
     assert_eq!(tick_until(1, 100), 1);
     // It is back here, and the other manager's report has not arrived yet.
-    members.apply(at(100.0), others_hear(&[]));
+    members.apply(at(100.0), remote_members_event(&[]));
     for second in 100..109 {
-        members.apply(at(f64::from(second)), others_hear(&[]));
+        members.apply(at(f64::from(second)), remote_members_event(&[]));
         members.apply(at(f64::from(second)), MembershipEvent::Tick);
     }
     assert_eq!(members.count(Role::Seed), 1);
     for second in 109..112 {
-        members.apply(at(f64::from(second)), others_hear(&[]));
+        members.apply(at(f64::from(second)), remote_members_event(&[]));
         members.apply(at(f64::from(second)), MembershipEvent::Tick);
     }
     assert_eq!(members.count(Role::Seed), 0);
 }
 
 #[test]
-fn a_manager_that_did_not_run_does_not_blame_its_members() {
+fn a_suspended_manager_does_not_drop_its_members() {
     let mut members = started(MembershipSnapshot::default());
     members.apply(
         at(0.0),
@@ -246,7 +246,7 @@ fn after_a_restart_the_remembered_members_have_time_to_report() {
 }
 
 #[test]
-fn a_lost_database_is_not_told_to_those_who_know_better() {
+fn after_a_database_loss_members_with_newer_versions_wait() {
     // Empty, or a backup older than the member's configuration.
     for remembered in [MembershipSnapshot::default(), remembered(50, &[])] {
         let mut members = started(remembered);
@@ -318,7 +318,7 @@ fn a_clock_set_back_does_not_take_versions_back() {
 }
 
 #[test]
-fn a_version_that_no_manager_told_is_refused() {
+fn an_impossible_version_is_refused() {
     let mut members = started(MembershipSnapshot::default());
     for known_version in [MAX_VERSION, u64::MAX] {
         assert_eq!(
@@ -440,7 +440,7 @@ proptest! {
 }
 
 #[test]
-fn in_a_crowd_a_mirror_has_longer_and_a_seed_has_not() {
+fn in_a_large_cluster_only_mirrors_get_longer_deadlines() {
     let mut membership = started(MembershipSnapshot::default());
     for number in 0..5000 {
         let host = host(&format!("m-{number}"), Role::Mirror);

@@ -14,12 +14,11 @@ pub const MISSED_KEEP_ALIVES: u32 = 3;
 pub const REPORT_TIME: Duration = Duration::from_secs(10);
 /// Rate at which mirrors' keep-alives are spread out, per second. One costs some 70 us (measured
 /// with e2e/bench manager), and most of a core should be left for people.
-const A_SECOND: u32 = 1250;
+const KEEP_ALIVES_PER_SECOND: u32 = 1250;
 /// The longest interval, as a multiple of [`Timing::keep_alive`]: after a longer silence, jobs
 /// assume that the node was with another manager ([`crate::jobs::board::SILENT_MS`]).
 const SLOWEST: u32 = 2;
 
-/// The timing of the membership.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
     /// The keep-alive interval of a cluster of normal size.
@@ -48,7 +47,7 @@ impl Timing {
             return self.keep_alive;
         }
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let crowd = Duration::from_secs(1) * count / A_SECOND;
+        let crowd = Duration::from_secs(1) * count / KEEP_ALIVES_PER_SECOND;
         crowd.clamp(self.keep_alive, self.keep_alive * SLOWEST)
     }
 }
@@ -59,7 +58,7 @@ mod tests {
     use crate::jobs::board::SILENT_MS;
 
     #[test]
-    fn a_crowd_of_mirrors_is_heard_less_often_and_never_so_seldom_that_it_seems_elsewhere() {
+    fn the_keep_alive_interval_grows_with_mirrors_but_stays_below_the_silence_limit() {
         let timing = Timing::default();
         let of = |count| timing.keep_alive_of(Role::Mirror, count);
         assert_eq!(of(0), KEEP_ALIVE);

@@ -70,7 +70,6 @@ pub(super) struct TokenResponse {
     access_token: Option<String>,
 }
 
-/// Why a request to the provider fails.
 #[derive(Debug, thiserror::Error)]
 pub enum ProviderError {
     /// The HTTP client cannot be created.
@@ -84,7 +83,6 @@ pub enum ProviderError {
     Refused {
         /// The requested endpoint.
         what: &'static str,
-        /// The HTTP status.
         status: u16,
     },
     /// The response is invalid.
@@ -92,7 +90,6 @@ pub enum ProviderError {
     Nonsense {
         /// The requested endpoint.
         what: &'static str,
-        /// Why it is invalid.
         why: String,
     },
 }

@@ -162,7 +162,7 @@ async fn logged_in(
 }
 
 #[tokio::test]
-async fn somebody_is_what_its_groups_say_now() {
+async fn a_users_role_follows_its_current_groups() {
     for place in Place::each() {
         let database = place.open().await;
         let shutdown = Shutdown::default();
@@ -210,7 +210,7 @@ async fn somebody_is_what_its_groups_say_now() {
 
 /// As Authelia and GitLab do it.
 #[tokio::test]
-async fn groups_and_names_may_be_told_at_the_userinfo_endpoint_only() {
+async fn groups_and_names_may_come_from_the_userinfo_endpoint_only() {
     let place = Place::file();
     let database = place.open().await;
     let shutdown = Shutdown::default();
@@ -253,7 +253,7 @@ async fn groups_and_names_may_be_told_at_the_userinfo_endpoint_only() {
 }
 
 #[tokio::test]
-async fn a_local_account_is_nobody_elses_whatever_it_is_called() {
+async fn a_provider_login_cannot_take_over_a_local_account() {
     let place = Place::file();
     let database = place.open().await;
     let shutdown = Shutdown::default();
@@ -285,7 +285,7 @@ async fn a_local_account_is_nobody_elses_whatever_it_is_called() {
 }
 
 #[tokio::test]
-async fn a_login_ends_once_in_the_browser_it_was_begun_in() {
+async fn a_login_completes_once_and_only_in_the_browser_that_started_it() {
     for place in Place::each() {
         let database = place.open().await;
         let shutdown = Shutdown::default();
@@ -329,7 +329,7 @@ async fn a_login_ends_once_in_the_browser_it_was_begun_in() {
 }
 
 #[tokio::test]
-async fn a_provider_that_is_another_or_away_lets_nobody_in() {
+async fn login_fails_with_a_wrong_or_unreachable_provider() {
     let place = Place::file();
     let database = place.open().await;
     let shutdown = Shutdown::default();

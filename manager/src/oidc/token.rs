@@ -64,7 +64,6 @@ pub(super) struct ExpectedClaims<'a> {
 #[derive(Debug)]
 pub(super) struct IdTokenClaims(Value);
 
-/// Why a token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// It is not a signed token.
@@ -82,7 +81,7 @@ pub enum TokenError {
     /// A claim is missing or wrong.
     #[error("its claim {0} is missing or wrong")]
     Claim(&'static str),
-    /// The UserInfo endpoint is about somebody else.
+    /// The UserInfo endpoint describes another user.
     #[error("its UserInfo endpoint tells of another user")]
     OtherUser,
     /// It has expired or is not valid yet.
@@ -253,7 +252,6 @@ impl IdTokenClaims {
         Ok(())
     }
 
-    /// A text claim.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
         self.0.get(name)?.as_str().filter(|text| !text.is_empty())
     }
@@ -332,7 +330,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_token_for_this_login_is_believed() {
+    fn a_token_for_this_login_is_accepted() {
         let signer = Signer::new();
         let keys = keys(signer.keys());
         let token = signer.sign(&head(), &claims());
@@ -428,7 +426,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn edwards_curves_count_too() {
+    fn edwards_curves_are_supported() {
         let key = Ed25519KeyPair::generate().unwrap();
         let x = BASE64.encode(key.public_key().as_ref());
         let shown = keys(json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "x": x }] }));

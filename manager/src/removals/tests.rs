@@ -40,7 +40,7 @@ fn wanted(name: &str) -> RemovalRequest {
 }
 
 #[tokio::test]
-async fn every_node_is_told_until_it_has_done_it() {
+async fn a_removal_is_repeated_until_each_node_has_carried_it_out() {
     for place in Place::each() {
         let removals = Removals::new(place.open().await, members(&["a", "b"]));
         let first = removals.ask(&wanted("x"), "ann").await.unwrap();
@@ -70,7 +70,7 @@ async fn every_node_is_told_until_it_has_done_it() {
 }
 
 #[tokio::test]
-async fn another_manager_knows_of_it_and_numbers_are_used_once() {
+async fn removals_are_shared_between_managers_and_numbers_are_unique() {
     let place = Place::file();
     let database = place.open().await;
     let one = Removals::new(database.clone(), members(&["a"]));
@@ -92,7 +92,7 @@ async fn another_manager_knows_of_it_and_numbers_are_used_once() {
 }
 
 #[test]
-fn a_node_is_told_a_few_at_a_time_and_how_old_they_are() {
+fn removals_are_sent_in_batches_with_their_age() {
     let asked = |number| RequestedRemoval {
         number,
         key: Digest::sha256(b"x"),

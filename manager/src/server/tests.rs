@@ -51,7 +51,6 @@ fn settings(data_dir: &Path, listen: SocketAddr) -> Settings {
     config::load(config::Command::Manager, &sources).unwrap()
 }
 
-/// A running manager.
 struct Running {
     /// The cookie of the first administrator's session.
     cookie: String,
@@ -229,7 +228,7 @@ fn item_ids(list: &serde_json::Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn members_find_each_other_and_go_in_order() {
+async fn members_find_each_other_and_deregister() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Running::start(dir.path(), loopback(0)).await;
     assert_eq!(manager.health.waiting_for(), []);
@@ -276,7 +275,7 @@ async fn members_find_each_other_and_go_in_order() {
 }
 
 #[tokio::test]
-async fn hosts_hear_of_their_own_cluster_as_soon_as_there_is_one() {
+async fn hosts_receive_their_cluster_as_soon_as_it_exists() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Running::start(dir.path(), loopback(0)).await;
     let join = |id, role| Member::join(&manager.url(), id, role);
@@ -321,7 +320,7 @@ async fn hosts_hear_of_their_own_cluster_as_soon_as_there_is_one() {
 }
 
 #[tokio::test]
-async fn nodes_are_told_what_is_set_for_them_now_and_when_it_changes() {
+async fn nodes_receive_their_rules_and_every_change() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Running::start(dir.path(), loopback(0)).await;
     let mut early = Member::join(&manager.url(), "m", Role::Mirror);
@@ -385,7 +384,7 @@ async fn a_silent_host_is_dropped_and_has_to_register_again() {
 }
 
 #[tokio::test]
-async fn requests_that_make_no_sense_are_refused() {
+async fn invalid_requests_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Running::start(dir.path(), loopback(0)).await;
     let mut client = manager.client().await;
@@ -462,7 +461,7 @@ async fn a_restart_with_its_database_is_not_noticed() {
 }
 
 #[tokio::test]
-async fn a_lost_database_takes_nothing_from_anybody() {
+async fn members_keep_their_configuration_after_a_database_loss() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Running::start(dir.path(), loopback(0)).await;
     let url = manager.url();
@@ -495,7 +494,7 @@ async fn a_lost_database_takes_nothing_from_anybody() {
 }
 
 #[tokio::test]
-async fn a_database_that_fails_stops_nobody_and_is_caught_up_with() {
+async fn a_failing_database_blocks_no_member_and_catches_up() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Running::start(dir.path(), loopback(0)).await;
     let path = dir.path().join("manager.db");
@@ -544,7 +543,7 @@ async fn degrades_to(health: &Health, what: impl Fn(&[(&'static str, String)]) -
 }
 
 #[tokio::test]
-async fn what_stands_in_the_way_of_a_start_is_named() {
+async fn start_errors_name_their_cause() {
     let dir = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind(loopback(0)).unwrap();
     let taken = (taken.local_addr().unwrap(), taken);

@@ -191,7 +191,7 @@ mod tests {
         }
     }
 
-    fn told(parts: Vec<PartView>, holders: u32) -> SchedulerReply {
+    fn scheduler_reply(parts: Vec<PartView>, holders: u32) -> SchedulerReply {
         let held = parts.iter().map(|part| u64::from(part.held.len())).sum();
         SchedulerReply {
             tasks: 1,
@@ -215,19 +215,19 @@ mod tests {
     }
 
     #[test]
-    fn what_schedulers_tell_is_put_together() {
-        let large = told(
+    fn scheduler_replies_are_merged() {
+        let large = scheduler_reply(
             vec![part("a", Role::Mirror, &[0]), part("b", Role::Mirror, &[])],
             0,
         );
-        let small = told(vec![part("a", Role::Mirror, &[0])], 0);
+        let small = scheduler_reply(vec![part("a", Role::Mirror, &[0])], 0);
         let first = SwarmsView::of(3, vec![small.clone(), large.clone()], None);
         assert_eq!((first.schedulers, first.answering, first.tasks), (3, 2, 2));
         assert_eq!(first.views.len(), 1, "on its way from one to the other");
         assert_eq!(first.views[0].view.participants, 2);
         assert_eq!(first.views[0].bytes_per_second, None);
         assert_eq!(first.links[0].tasks, 2);
-        let more = told(
+        let more = scheduler_reply(
             vec![
                 part("a", Role::Mirror, &[0, 1]),
                 part("b", Role::Mirror, &[0]),
@@ -246,7 +246,7 @@ mod tests {
             part("m-1", Role::Mirror, &[]),
             part("seed", Role::Seed, &[0, 1, 2, 3]),
         ];
-        let first = TaskSeen::of(&id, vec![told(parts, 2)], None).unwrap();
+        let first = TaskSeen::of(&id, vec![scheduler_reply(parts, 2)], None).unwrap();
         assert!(first.rates.is_empty());
         let copies = first.copies();
         assert_eq!(copies.least, 2, "the seed, and a holder that takes no part");
@@ -262,11 +262,11 @@ mod tests {
             part("new", Role::Mirror, &[3]),
         ];
         let since = Some((Duration::from_secs(1), &first));
-        let then = TaskSeen::of(&id, vec![told(later, 0)], since).unwrap();
+        let then = TaskSeen::of(&id, vec![scheduler_reply(later, 0)], since).unwrap();
         assert_eq!(
             then.rates,
             [("m-1".parse().unwrap(), 2 * MIN_PIECE_LENGTH)].into()
         );
-        assert!(TaskSeen::of(&Digest::sha256(b"y"), vec![told(Vec::new(), 0)], None).is_none());
+        assert!(TaskSeen::of(&Digest::sha256(b"y"), vec![scheduler_reply(Vec::new(), 0)], None).is_none());
     }
 }

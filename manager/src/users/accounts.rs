@@ -25,7 +25,6 @@ pub struct Account {
 /// The result of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccountOutcome {
-    /// The change was made.
     Yes,
     /// There is no such account.
     Absent,
@@ -38,7 +37,6 @@ pub enum AccountOutcome {
 /// A change to an account.
 #[derive(Debug, Clone, Default)]
 pub struct AccountChange {
-    /// The new role.
     pub role: Option<Role>,
     /// The hash of the new password.
     pub password: Option<String>,

@@ -34,7 +34,6 @@ pub struct AuditEntry<'a> {
     pub action: &'a str,
     /// The changed object.
     pub object: &'a str,
-    /// Further details.
     pub detail: &'a str,
 }
 

@@ -20,7 +20,6 @@ pub const MAX_TOKENS: i64 = 100;
 /// The authenticated caller of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiCaller {
-    /// The account.
     pub account: Name,
     /// The role for this request: the lower one of the account and the token.
     pub role: Role,
@@ -28,14 +27,12 @@ pub struct ApiCaller {
     pub by: ApiCredential,
 }
 
-/// The kind of credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ApiCredential {
     /// A personal access token, by its id.
     Token(String),
     /// A session. Requests that change something need its CSRF token in a header.
     Session {
-        /// The session's CSRF token.
         csrf: String,
     },
 }

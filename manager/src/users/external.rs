@@ -33,7 +33,6 @@ pub struct PendingLogin {
 pub struct ExternalUser {
     /// The provider and its id for the user.
     pub subject: String,
-    /// The account name.
     pub name: Name,
     /// The role by the user's groups; `None` if no group has access.
     pub role: Option<Role>,

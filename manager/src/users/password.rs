@@ -16,7 +16,6 @@ pub const MIN_LENGTH: usize = 12;
 /// Longer passwords only cost time.
 pub const MAX_LENGTH: usize = 256;
 
-/// Why a password cannot be hashed.
 #[derive(Debug, thiserror::Error)]
 pub enum PasswordError {
     /// Too short or too long.

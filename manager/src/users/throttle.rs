@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn guesses_become_slower_and_slower_up_to_a_bound() {
+    fn the_wait_after_failed_guesses_grows_up_to_a_limit() {
         let mut throttle = Throttle::default();
         for _ in 0..FREE {
             assert_eq!(throttle.may_try(at(0), A), Ok(()));
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_ends() {
+    fn remembered_failures_are_bounded_and_expire() {
         let mut throttle = Throttle::default();
         for name in 0..MAX_NAMES + 10 {
             throttle.tries(at(1), (&name.to_string(), HERE));

@@ -11,7 +11,7 @@ fn the_empty_content_has_its_known_digest() {
 }
 
 #[test]
-fn what_is_no_digest_is_refused() {
+fn invalid_digests_are_refused() {
     let upper = EMPTY.to_uppercase();
     let long = format!("{EMPTY}00");
     for text in [
@@ -46,7 +46,7 @@ fn the_key_of_a_file_is_no_digest() {
 
 proptest! {
     #[test]
-    fn bytes_in_parts_have_the_digest_that_they_have_at_once(
+    fn incremental_and_one_shot_digests_agree(
         parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..3000), 0..5),
     ) {
         let whole = parts.concat();

@@ -54,7 +54,7 @@ fn a_report_survives_the_wire() {
 }
 
 #[test]
-fn what_is_told_is_bounded_and_what_is_wrong_refused() {
+fn oversized_and_invalid_reports_are_refused() {
     let one = wire::HeldImage::from(&held());
     let many = wire::HoldingsReport {
         held: vec![one.clone(); 2 * MAX_HELD],
@@ -79,22 +79,22 @@ fn what_is_told_is_bounded_and_what_is_wrong_refused() {
 }
 
 #[test]
-fn that_a_tag_was_asked_for_again_is_no_news() {
+fn a_revalidated_tag_is_not_a_change() {
     let mut again = held();
     again.names[0].tags[0].checked_ms += 1;
-    assert!(held().is_same_but_for_checks(&again));
+    assert!(held().eq_ignoring_checked_ms(&again));
     again.names[0].tags[0].named = Digest::sha256(b"another");
-    assert!(!held().is_same_but_for_checks(&again));
+    assert!(!held().eq_ignoring_checked_ms(&again));
     let more = HeldImage {
         blobs: Share::default(),
         ..held()
     };
-    assert!(!held().is_same_but_for_checks(&more));
+    assert!(!held().eq_ignoring_checked_ms(&more));
 }
 
 proptest! {
     #[test]
-    fn a_share_is_what_it_was_made_of(bits in proptest::collection::vec(any::<bool>(), 0..MAX_BLOBS)) {
+    fn a_share_round_trips(bits in proptest::collection::vec(any::<bool>(), 0..MAX_BLOBS)) {
         let share = Share::of(bits.iter().copied());
         for (at, bit) in bits.iter().enumerate() {
             prop_assert_eq!(share.has(at), *bit);

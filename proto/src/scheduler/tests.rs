@@ -162,7 +162,7 @@ fn another_protocol_is_refused_by_name() {
 }
 
 #[test]
-fn a_join_about_pieces_that_cannot_be_is_refused() {
+fn a_join_with_impossible_pieces_is_refused() {
     let join = wire::Join {
         task: Digest::sha256(b"content").to_wire().into(),
         size: MIN_PIECE_LENGTH,

@@ -230,7 +230,7 @@ pub(super) fn loopback(item: &Item) -> Result<SocketAddr, String> {
     let socket = socket(item)?;
     if !socket.ip().is_loopback() {
         return Err(format!(
-            "{socket} can be reached from other hosts: whoever reaches it acts from this one; set it to 127.0.0.1 and a port"
+            "{socket} can be reached from other hosts: their clients would send requests as this host; set it to 127.0.0.1 and a port"
         ));
     }
     Ok(socket)

@@ -10,9 +10,9 @@ use super::parse::at_home;
 use super::value::{Item, Table, Value};
 
 /// The least similarity (0 to 1) for suggesting a key.
-const ALIKE: f64 = 0.8;
+const MIN_SIMILARITY: f64 = 0.8;
 /// The most wrong letters in the name of a variable for suggesting a setting.
-const SLIPS: usize = 2;
+const MAX_TYPOS: usize = 2;
 
 /// What has been found while reading the settings.
 #[derive(Debug, Default)]
@@ -148,7 +148,7 @@ impl Reading {
         let suggestion = match origin {
             // Variables that resemble no setting are ignored: Kubernetes creates some for services
             // whose names begin with `darner`.
-            Origin::Environment(_) if section.is_empty() => match self.slip_of(key) {
+            Origin::Environment(_) if section.is_empty() => match self.suggest_for_variable(key) {
                 Some(meant) => Some(meant),
                 None => return,
             },
@@ -162,11 +162,11 @@ impl Reading {
     }
 
     /// The setting that was meant by a variable with single underscores or a wrong letter.
-    fn slip_of(&self, key: &str) -> Option<String> {
+    fn suggest_for_variable(&self, key: &str) -> Option<String> {
         let known = self.known.borrow();
         let slips = |name: &String| {
             let distance = strsim::damerau_levenshtein(&name.replace('.', "_"), key);
-            (distance <= SLIPS.min(key.len() / 3)).then(|| (distance, name.clone()))
+            (distance <= MAX_TYPOS.min(key.len() / 3)).then(|| (distance, name.clone()))
         };
         let closest = known.iter().filter_map(slips).min();
         closest.map(|(_, name)| name)
@@ -178,7 +178,7 @@ impl Reading {
         let within = |name: &String| {
             let (of, own) = split(name);
             let likeness = strsim::jaro_winkler(own, key);
-            (of == section && likeness >= ALIKE).then(|| (likeness, name.clone()))
+            (of == section && likeness >= MIN_SIMILARITY).then(|| (likeness, name.clone()))
         };
         let closest = known
             .iter()

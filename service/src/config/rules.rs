@@ -89,8 +89,8 @@ fn default_upstream_is_known(settings: &Settings, file: Option<&Path>, reading: 
     reading.fault_of("registry.default_upstream", file, message);
 }
 
-/// Clients may only send passwords where others cannot intercept them, and only for known registries.
-/// With a manager, its rules may add registries later; the mirror reports those that are missing then.
+/// Clients may only send passwords where they cannot be intercepted, and only for known registries. With a manager, its
+/// rules may add registries later; the mirror reports those that are missing then.
 fn logins_are_safe(command: Command, settings: &Settings, file: Option<&Path>, reading: &Reading) {
     let registry = &settings.registry;
     let is_ruled = command == Command::Up || settings.manager.address.is_some();

@@ -89,7 +89,7 @@ fn token(role: Role) -> String {
 }
 
 #[test]
-fn nothing_given_is_enough_for_up() {
+fn up_needs_no_settings() {
     let mut given = given("");
     given.sources.file = None;
     let settings = given.load(Command::Up);
@@ -248,7 +248,7 @@ fn a_database_elsewhere_is_named_by_a_file() {
 }
 
 #[test]
-fn paths_mean_what_shells_and_people_mean_by_them() {
+fn paths_are_expanded_as_in_shells() {
     let home = tempfile::tempdir().unwrap();
     let given = |text: &str| {
         let mut given = given(text);
@@ -311,7 +311,7 @@ fn flags_win_over_variables_over_the_file() {
 }
 
 #[test]
-fn of_two_flags_the_later_wins() {
+fn the_later_of_two_flags_wins() {
     let settings = given("")
         .set("data_dir=/a")
         .set("data_dir=/b")

@@ -94,7 +94,6 @@ pub fn is_given(upstream: &Upstream, role: Role) -> bool {
     known.is_none_or(|url| *upstream != Upstream::new(name, url, default_connections(role)))
 }
 
-/// The default of `max_connections`.
 pub fn default_connections(role: Role) -> usize {
     let connections = match role {
         Role::Seed => MAX_CONNECTIONS_OF_SEED,

@@ -180,7 +180,7 @@ impl HoldingsReporter {
         let news = news.filter(|(key, held)| {
             let reported = self.reported.get(key);
             !reported.is_some_and(|reported| {
-                Arc::ptr_eq(reported, held) || reported.is_same_but_for_checks(held)
+                Arc::ptr_eq(reported, held) || reported.eq_ignoring_checked_ms(held)
             })
         });
         let gone = self

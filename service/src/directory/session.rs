@@ -30,7 +30,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_millis(2500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long shutdown backoff for the manager.
+/// How long shutdown waits for the manager to deregister this host.
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of HTTP/2 pings, and how long one may stay unanswered.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);

@@ -132,7 +132,7 @@ async fn an_address_that_cannot_work_is_refused_at_once() {
 }
 
 #[test]
-fn the_last_good_answer_is_kept_for_its_manager_only() {
+fn the_stored_configuration_is_used_only_for_its_manager() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut known = configuration(9, &["s1", "s2"], &["seed"]);
     known.rules = Arc::new(rules());
@@ -161,7 +161,7 @@ fn the_last_good_answer_is_kept_for_its_manager_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_only_the_manager_has_is_waited_for_a_moment() {
+async fn a_start_waits_briefly_for_the_complete_configuration() {
     const URL: &str = "http://127.0.0.1:1";
     let plain = || configuration(9, &["s1"], &["seed"]);
     let with_logins = || Configuration {
@@ -194,12 +194,12 @@ async fn what_only_the_manager_has_is_waited_for_a_moment() {
         }
         let start = tokio::time::Instant::now();
         directory.wait_until_complete().await;
-        assert_eq!(start.elapsed() >= WHOLE_TIMEOUT, waits);
+        assert_eq!(start.elapsed() >= FIRST_CONFIGURATION_TIMEOUT, waits);
     }
 }
 
 #[test]
-fn a_damaged_answer_is_done_without_and_a_later_format_is_left_alone() {
+fn a_damaged_file_is_ignored_and_a_later_format_is_left_unchanged() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("membership-mirror.json");
     for damaged in ["", "{", "[]", "{\"format\":1}", "\u{0}\u{0}"] {

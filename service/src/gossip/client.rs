@@ -58,7 +58,6 @@ pub(super) enum ExchangeError {
     /// The connection is refused, or another member answers there.
     #[error("no member of this name listens there")]
     Unreachable,
-    /// The request timed out.
     #[error("it does not respond in time")]
     Timeout,
     /// The response is not valid, or the connection ended before it.

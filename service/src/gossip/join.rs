@@ -30,7 +30,7 @@ pub(super) struct MemberDiscovery {
 struct DiscoveryRound {
     /// Whether another member was known when the round began.
     has_members: bool,
-    /// Why the last of the addresses that failed did.
+    /// The error of the last address that failed.
     why: Option<String>,
 }
 
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(after(14, false), None);
         assert!(after(15, false).is_some());
         assert_eq!(after(16, true), None);
-        assert_eq!(after(40, false), None, "it counts anew");
+        assert_eq!(after(40, false), None, "the timer restarts");
         assert!(after(55, false).is_some());
     }
 }

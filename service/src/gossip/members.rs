@@ -66,11 +66,9 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3600);
 /// The input of [`SwimMembers::apply`].
 #[derive(Debug, Clone)]
 pub enum GossipEvent {
-    /// A packet arrived.
     Packet {
         /// The sender, if it is authenticated.
         from: Option<HostId>,
-        /// The encoded packet.
         packet: Bytes,
     },
     /// The members that another member lists, itself first.
@@ -96,7 +94,6 @@ pub enum GossipAction {
     Send {
         /// The recipient, with its address.
         to: Arc<Member>,
-        /// The encoded packet.
         packet: Bytes,
     },
     /// The keepers have changed to these, sorted by id.
@@ -186,7 +183,7 @@ impl SwimMembers {
                 self.epoch = unix_ms.saturating_sub(millis(now));
                 self.tick(now, &mut effects);
             }
-            // An error only means that others learn of it as of a crash.
+            // After an error, other members just see the departure as a crash.
             GossipEvent::Leave => drop(self.foca.leave_cluster(&mut effects)),
         }
         self.finish(now, effects)

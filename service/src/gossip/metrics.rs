@@ -14,7 +14,6 @@ pub struct GossipMetrics {
 }
 
 impl GossipMetrics {
-    /// Registers the metrics.
     pub fn new(metrics: &Metrics) -> Self {
         let new = Self::default();
         metrics.register(|registry| {

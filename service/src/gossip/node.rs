@@ -29,7 +29,6 @@ pub(super) struct PacketCodec {
     pub(super) live: Arc<AtomicU32>,
 }
 
-/// Why a packet cannot be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WireError {
     #[error("the packet is full")]

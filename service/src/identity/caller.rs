@@ -13,8 +13,7 @@ impl Caller {
         caller.cloned().unwrap_or(Self::Stranger)
     }
 
-    /// Requires one of `roles`. Returns the peer, or `None` in plain text, where nobody is
-    /// authenticated.
+    /// Requires one of `roles`. Returns the peer, or `None` in plain text, where callers are not authenticated.
     ///
     /// # Errors
     /// The caller has no certificate, or one of another role.

@@ -203,7 +203,7 @@ mod tests {
             .unwrap()
     }
 
-    /// What the server makes of the client, and whether the client has taken the server.
+    /// Connects the two. Returns how the server identified the client, and whether the client accepted the server.
     async fn meet(server: &Identity, client: &Identity) -> (Result<HostId, PeerRefusal>, bool) {
         use tower::Service as _;
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -223,8 +223,8 @@ mod tests {
         (accepted, connected.is_ok())
     }
 
-    /// Bytes of a handshake and one byte each way, from the client and from the server. The way there
-    /// leads over `way`, so that the second goes on with the session of the first.
+    /// Bytes of a handshake and one byte each way, from the client and from the server. Calls with the same `way`
+    /// resume the session of the first.
     async fn cost(
         server: &Identity,
         client: &Identity,
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_handshake_that_goes_on_with_a_session_costs_little() {
+    async fn a_resumed_handshake_is_small() {
         let (one, other) = (
             identity("the key", "one").await,
             identity("the key", "other").await,

@@ -37,13 +37,11 @@ pub struct Connector {
     unreachable: Option<UnreachableHosts>,
 }
 
-/// Why a connection could not be made.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The address has no host or port.
     #[error("the address is not a URL of a host and port")]
     Address,
-    /// The TCP connection failed.
     #[error("no connection")]
     Tcp(#[source] io::Error),
     /// The peer does not speak TLS, or its certificate is expired or of another cluster.

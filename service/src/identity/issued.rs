@@ -36,11 +36,9 @@ pub struct Issued {
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct IssueError {
-    /// Why.
     pub message: String,
 }
 
-/// What [`Issuer::issue`] returns.
 pub type IssueFuture<'a> = Pin<Box<dyn Future<Output = Result<Issued, IssueError>> + Send + 'a>>;
 
 /// An issuer of certificates: the manager over the network, the manager in this process, or the cluster
@@ -273,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pem_is_what_others_read() {
+    fn written_pem_is_readable_by_other_parsers() {
         for length in [1, 2, 3, 47, 48, 49, 400] {
             let der = Bytes::from(vec![7; length]);
             let pem = pem_of(&[der.clone(), der.clone()]);

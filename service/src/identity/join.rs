@@ -48,15 +48,12 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// Back-off while the manager is unreachable: doubling from the first to the last.
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
-/// Why a process cannot join.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The token file holds no usable token.
     #[error("[identity] token_file {path} {source}")]
     Token {
-        /// The token file.
         path: PathBuf,
-        /// What is wrong with it.
         #[source]
         source: TokenFileError,
     },
@@ -80,9 +77,7 @@ pub enum JoinError {
     /// The certificate cannot be written to disk.
     #[error("the certificate cannot be written to {path}: {why}")]
     Keep {
-        /// The file.
         path: PathBuf,
-        /// What the file system says.
         why: String,
     },
 }

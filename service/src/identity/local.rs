@@ -64,9 +64,7 @@ pub enum LocalError {
     /// A file cannot be read or written.
     #[error("{path} cannot be read or written")]
     File {
-        /// The file or directory.
         path: PathBuf,
-        /// The error of the file system.
         #[source]
         source: io::Error,
     },

@@ -30,9 +30,7 @@ pub enum MaterialError {
     /// A file cannot be read.
     #[error("{path} {source}")]
     Read {
-        /// The file.
         path: String,
-        /// What is wrong with the file.
         #[source]
         source: TextFileError,
     },
@@ -41,7 +39,6 @@ pub enum MaterialError {
     Part {
         /// Certificate, key or authorities.
         what: &'static str,
-        /// What is wrong with it.
         why: String,
     },
     /// The key does not match the certificate, or is of an unknown kind.

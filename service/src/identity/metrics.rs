@@ -32,7 +32,6 @@ struct RefusalLabel {
 pub enum PeerRefusal {
     /// No TLS 1.3, or no valid certificate that a trusted authority signed.
     Handshake,
-    /// The handshake timed out.
     Timeout,
     /// The certificate names no process of Darner.
     Name,
@@ -61,7 +60,6 @@ impl fmt::Display for PeerRefusal {
 }
 
 impl IdentityMetrics {
-    /// Registers the metrics.
     pub fn new(metrics: &Metrics) -> Self {
         let new = Self::default();
         metrics.register(|registry| {

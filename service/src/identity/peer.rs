@@ -54,9 +54,7 @@ pub enum PeerNameError {
 impl PeerRole {
     /// Seeds and mirrors.
     pub const NODES: &'static [Self] = &[Self::Member(Role::Mirror), Self::Member(Role::Seed)];
-    /// Schedulers only.
     pub const SCHEDULER: &'static [Self] = &[Self::Member(Role::Scheduler)];
-    /// Managers only.
     pub const MANAGER: &'static [Self] = &[Self::Manager];
 
     fn parse(text: &str) -> Option<Self> {
@@ -127,7 +125,6 @@ impl Peer {
         UNIX_EPOCH + Duration::from_secs(self.not_before)
     }
 
-    /// When its certificate expires.
     pub fn expiry(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(self.not_after)
     }
@@ -179,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_others_are_none_of_ours() {
+    fn foreign_names_are_refused() {
         for uri in [
             "",
             "https://cluster/darner/seed/a",

@@ -110,7 +110,7 @@ mod tests {
             (false, held.not_after + 1),
         ] {
             let begun = Instant::now();
-            // As the clock is set after ten seconds.
+            // Simulates a clock that is set after ten seconds.
             let is_set = || begun.elapsed() >= Duration::from_secs(10);
             let clock = || if is_set() { now } else { held.not_before };
             pause_after_failure(&held, is_refused, clock).await;

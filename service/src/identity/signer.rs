@@ -19,18 +19,14 @@ pub enum SignerError {
     /// The key file cannot be read or written.
     #[error("signing key {path}")]
     File {
-        /// The key file.
         path: PathBuf,
-        /// What the file system says.
         #[source]
         source: io::Error,
     },
     /// The file holds no key. It is not replaced, because peers know the old key.
     #[error("signing key {path} is damaged; restore it, or remove it to get a new one")]
     Damaged {
-        /// The key file.
         path: PathBuf,
-        /// What is wrong with it.
         #[source]
         source: Invalid,
     },

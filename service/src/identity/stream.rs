@@ -44,7 +44,7 @@ pub struct TlsConnection {
 /// The peer that a request or connection comes from.
 #[derive(Debug, Clone)]
 pub enum Caller {
-    /// Not authenticated, in plain text: what the message says of its sender is believed.
+    /// Not authenticated, in plain text: the sender named in the message is trusted.
     Unproved,
     /// A TLS client without a certificate, which may only join.
     Stranger,

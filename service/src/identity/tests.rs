@@ -23,7 +23,6 @@ const MIRROR: PeerRole = PeerRole::Member(Role::Mirror);
 const SEED: PeerRole = PeerRole::Member(Role::Seed);
 const SCHEDULER: PeerRole = PeerRole::Member(Role::Scheduler);
 
-/// A certificate authority.
 struct Authority {
     key: KeyPair,
     name: &'static str,
@@ -222,7 +221,7 @@ async fn peers_without_a_certificate_of_the_cluster_are_refused() {
 }
 
 #[tokio::test]
-async fn a_revocation_ends_what_is_open_and_refuses_what_comes() {
+async fn a_revocation_closes_open_connections_and_refuses_new_ones() {
     let ca = Authority::new("one");
     let server = ca.identity(SEED, "seed-1");
     let at = listen(&server, Callers::Known, PeerRole::NODES).await;
@@ -333,7 +332,7 @@ impl Files {
 }
 
 #[tokio::test]
-async fn bad_key_material_is_no_start_and_no_plain_text() {
+async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
     let ca = Authority::new("one");
     let authorities = issued::pem_of(&[ca.certificate()]);
     let (chain, key) = ca.pem(MIRROR, "mirror-1");

@@ -61,9 +61,9 @@ pub enum TokenFileError {
         "has a join token for a {token}, and this is a {role}: `darner manager token create --role {role}` makes the right one"
     )]
     Role {
-        /// The token's.
+        /// The role that the token is for.
         token: Role,
-        /// This process's.
+        /// The role of this process.
         role: Role,
     },
 }
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused() {
+    fn invalid_tokens_are_refused() {
         let number = "0123456789abcdef";
         let secret = "0123456789abcdef0123456789abcdef";
         assert!(
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_of_one_key_one_nonce_and_one_list() {
+    fn a_proof_is_bound_to_its_key_nonce_and_authorities() {
         let token = JoinToken::generate(Role::Mirror).unwrap().hash();
         let other = JoinToken::generate(Role::Mirror).unwrap().hash();
         let shown = proof(&token, b"once", &["ab", "c"]);

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_so_many_are_remembered() {
+    async fn remembered_addresses_are_bounded() {
         let unreachable = UnreachableHosts::default();
         for port in 0..2 * MAX_REMEMBERED {
             unreachable.timed_out(&format!("a:{port}"));

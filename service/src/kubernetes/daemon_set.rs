@@ -1,5 +1,5 @@
-//! Whether the DaemonSet of this pod has been deleted, as `helm uninstall` does: what the pod keeps on its node is then of
-//! use to no other.
+//! Whether the DaemonSet of this pod has been deleted, as `helm uninstall` does. No later pod will then use the data
+//! that this pod keeps on its node.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::{KubernetesApi, KubernetesError, Request, parts};
 use crate::settings::Settings;
 use crate::telemetry::with_causes;
 
-/// Between requests to an API server that does not respond.
+/// Pause between requests to an API server that does not respond.
 const RETRY: Duration = Duration::from_secs(2);
 /// Requests at the end of the process, which has a minute in all.
 const LAST_TRIES: usize = 5;

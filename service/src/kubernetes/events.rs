@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_lasts_makes_one_event_of_the_node() {
+    async fn a_lasting_problem_creates_one_node_event() {
         let asked = Arc::new(Mutex::new(Vec::new()));
         let shared = asked.clone();
         let fake = serve(move |request| {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_what_its_kubelet_says() {
+    async fn the_node_status_comes_from_its_kubelet() {
         let fake = serve(|request| {
             assert_eq!(request.path, "api/v1/nodes/node-1");
             let info =

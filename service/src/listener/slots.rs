@@ -161,8 +161,8 @@ impl SlotTable {
 }
 
 impl ConnectionSlot {
-    /// Notes who the peer is. Connections of members are not replaced. One without a certificate is
-    /// closed after [`IDLE_TIMEOUT`] even if it is used: joining takes only a moment.
+    /// Records the peer's identity. Connections of members are not replaced. One without a certificate is closed after
+    /// [`IDLE_TIMEOUT`] even if it is used: joining takes only a moment.
     pub(super) fn set_caller(&mut self, caller: &Caller) {
         match caller {
             Caller::Stranger => self.counts_use = false,

@@ -74,7 +74,7 @@ darner_wait_seconds_bucket{le=\"+Inf\"} 1
     }
 
     #[test]
-    fn what_has_no_type_is_untyped() {
+    fn metrics_of_unknown_type_are_untyped() {
         let text = "# HELP x X.\n# TYPE x unknown\nx 1\n# EOF\n";
         let expected = "# HELP x X.\n# TYPE x untyped\nx 1\n";
         assert_eq!(from_open_metrics(text), expected);

@@ -5,7 +5,6 @@
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct MetricSample<'a> {
     labels: &'a str,
-    /// The current count.
     pub value: u64,
 }
 

@@ -13,7 +13,7 @@ fn key(id: &str, role: MemberRole) -> MemberKey {
     MemberKey { role, id }
 }
 
-fn told(store: u64, upstream: u64) -> Figures {
+fn reported_figures(store: u64, upstream: u64) -> Figures {
     Figures {
         served: BytesBySource {
             store,
@@ -48,8 +48,8 @@ async fn get(scene: &Scene, uri: &str) -> Value {
 async fn the_overview_adds_up_what_nodes_count() {
     let scene = Scene::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
     let tallies = &scene.api.tallies;
-    tallies.report(key("m", MemberRole::Mirror), told(60, 0));
-    tallies.report(key("seed", MemberRole::Seed), told(20, 20));
+    tallies.report(key("m", MemberRole::Mirror), reported_figures(60, 0));
+    tallies.report(key("seed", MemberRole::Seed), reported_figures(20, 20));
     let lacking = Shortcoming {
         part: "runtime".to_owned(),
         reason: "no host file".to_owned(),
@@ -105,7 +105,7 @@ async fn the_overview_adds_up_what_nodes_count() {
 
 /// Counters of a node whose reads from its registry fail.
 fn failing(errors: u64) -> Figures {
-    let mut figures = told(1, 1);
+    let mut figures = reported_figures(1, 1);
     figures.upstreams[0].errors = errors;
     figures.upstreams[0].remaining = None;
     figures
@@ -161,7 +161,7 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
 }
 
 #[tokio::test]
-async fn the_past_goes_back_as_far_as_asked() {
+async fn the_history_covers_the_requested_span() {
     let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
     for (query, status) in [
         ("", StatusCode::OK),
@@ -174,7 +174,7 @@ async fn the_past_goes_back_as_far_as_asked() {
 }
 
 #[tokio::test]
-async fn a_cluster_with_nodes_and_no_scheduler_is_remarked() {
+async fn a_cluster_with_nodes_and_no_scheduler_is_reported() {
     let hosts = [("m", MemberRole::Mirror), ("s", MemberRole::Scheduler)];
     let scene = Scene::with(&hosts).await;
     let remarked = async || {
@@ -233,7 +233,7 @@ async fn follow(scene: &Scene, uri: &str) -> Heard {
 }
 
 #[tokio::test]
-async fn changes_are_told_as_they_come_and_streams_are_counted() {
+async fn changes_are_streamed_and_streams_are_limited() {
     let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
     let mut heard = follow(&scene, "/api/v1/overview/events").await;
     let (name, first) = heard.next().await.unwrap();
@@ -241,7 +241,7 @@ async fn changes_are_told_as_they_come_and_streams_are_counted() {
     scene
         .api
         .tallies
-        .report(key("m", MemberRole::Mirror), told(1, 0));
+        .report(key("m", MemberRole::Mirror), reported_figures(1, 0));
     let (_, second) = heard.next().await.unwrap();
     assert_eq!(second["running"], 1);
 
@@ -427,7 +427,7 @@ async fn clusters_are_made_changed_and_removed_by_administrators() {
 }
 
 #[tokio::test]
-async fn the_cluster_of_all_others_is_there_without_being_made() {
+async fn the_default_cluster_always_exists() {
     let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
     let (all, one) = ("/api/v1/clusters", "/api/v1/clusters/default");
     let token = format!("Bearer {}", scene.token(Role::Admin));
@@ -471,7 +471,7 @@ async fn the_cluster_of_all_others_is_there_without_being_made() {
 }
 
 #[tokio::test]
-async fn what_has_not_changed_is_not_sent_again() {
+async fn unchanged_responses_are_not_sent_again() {
     let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
     let token = format!("Bearer {}", scene.token(Role::Admin));
     let bare = [("authorization", token.as_str())];

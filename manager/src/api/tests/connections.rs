@@ -17,7 +17,7 @@ async fn listening(scene: &Scene) -> SocketAddr {
     address
 }
 
-/// The response's status.
+/// Sends a request and returns the status of the response.
 async fn ask(mut tcp: TcpStream, first_line: &str, body: &str) -> String {
     let kind = "content-type: application/json\r\nconnection: close";
     let length = body.len();
@@ -32,7 +32,7 @@ async fn ask(mut tcp: TcpStream, first_line: &str, body: &str) -> String {
 }
 
 #[tokio::test]
-async fn idle_connections_keep_nobody_out() {
+async fn idle_connections_do_not_block_new_clients() {
     let scene = Scene::with(&[]).await;
     let address = listening(&scene).await;
     let mut idle = Vec::new();
@@ -46,7 +46,7 @@ async fn idle_connections_keep_nobody_out() {
 }
 
 #[tokio::test]
-async fn guesses_from_elsewhere_do_not_keep_the_owner_out() {
+async fn guesses_from_another_address_do_not_lock_the_owner_out() {
     let scene = Scene::with(&[]).await;
     let address = listening(&scene).await;
     let log_in = async |last: u8, password: &str| {

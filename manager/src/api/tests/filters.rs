@@ -60,7 +60,7 @@ fn register(scene: &Scene, id: &str, role: MemberRole, labels: &[(&str, &str)]) 
 }
 
 #[tokio::test]
-async fn members_are_found_by_what_they_say_of_themselves() {
+async fn members_are_filtered_by_their_descriptions() {
     let scene = Scene::with(&[]).await;
     for at in 0..5 {
         let id = format!("a-{at}");
@@ -157,7 +157,7 @@ async fn audited(place: Place) -> Scene {
 }
 
 #[tokio::test]
-async fn the_audit_is_looked_through_by_who_what_and_when() {
+async fn the_audit_log_is_filtered_by_actor_action_and_time() {
     for place in Place::each() {
         let scene = audited(place).await;
         let uri = |query: &str| format!("/api/v1/audit?{query}");
@@ -211,7 +211,7 @@ async fn the_audit_is_looked_through_by_who_what_and_when() {
 }
 
 #[tokio::test]
-async fn accounts_are_found_by_what_they_may_do() {
+async fn accounts_are_filtered_by_role() {
     for place in Place::each() {
         let scene = audited(place).await;
         refused(&scene, "/api/v1/users", &["after=%00", "role=root"]).await;
@@ -223,7 +223,7 @@ async fn accounts_are_found_by_what_they_may_do() {
 }
 
 #[tokio::test]
-async fn jobs_are_found_by_how_far_they_are_and_who_asked() {
+async fn jobs_are_filtered_by_phase_and_actor() {
     for place in Place::each() {
         let scene = Scene::over(place).await;
         register(&scene, "seed", MemberRole::Seed, &[]);
@@ -293,7 +293,7 @@ fn view(task: &str, size: u64, sources: &[&str]) -> RunningTask {
 }
 
 #[tokio::test]
-async fn tasks_are_found_by_where_they_are_from() {
+async fn tasks_are_filtered_by_source() {
     let content = Digest::sha256(b"x").to_string();
     let file = format!("file:{}", Digest::sha256(b"x").hex());
     let seen = SwarmsView {

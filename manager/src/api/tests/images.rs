@@ -28,7 +28,7 @@ async fn get(scene: &Scene, role: Role, uri: &str) -> Value {
 }
 
 #[tokio::test]
-async fn images_are_told_with_their_layers_and_who_holds_them() {
+async fn images_are_shown_with_layers_and_holders() {
     let scene = scene().await;
     let list = get(&scene, Role::Viewer, "/api/v1/images?limit=1").await;
     let open = digest("open").to_string();
@@ -75,7 +75,7 @@ async fn images_are_told_with_their_layers_and_who_holds_them() {
 }
 
 #[tokio::test]
-async fn lists_of_images_are_filtered_and_go_on() {
+async fn image_lists_are_filtered_and_paged() {
     let scene = scene().await;
     let layer = digest("mine-2");
     for (query, expected) in [
@@ -108,7 +108,7 @@ async fn lists_of_images_are_filtered_and_go_on() {
 
 /// `kubectl` and `crictl` show the digest of the index, with a tag that may have moved.
 #[tokio::test]
-async fn an_image_is_found_by_what_clients_show_of_it() {
+async fn an_image_is_found_by_its_index_digest() {
     let scene = scene().await;
     let index = digest("an index");
     let listed = |image: &str| {
@@ -149,7 +149,7 @@ async fn an_image_is_found_by_what_clients_show_of_it() {
 }
 
 #[tokio::test]
-async fn viewers_are_not_told_of_what_not_everybody_may_read() {
+async fn viewers_do_not_see_private_images() {
     let scene = scene().await;
     let mine = digest("mine");
     for (role, seen) in [
@@ -232,7 +232,7 @@ async fn an_operator_has_an_image_removed_and_follows_it() {
 }
 
 #[tokio::test]
-async fn without_schedulers_nothing_is_on_its_way() {
+async fn without_schedulers_no_downloads_are_listed() {
     let scene = scene().await;
     let list = get(&scene, Role::Viewer, "/api/v1/tasks").await;
     let expected =

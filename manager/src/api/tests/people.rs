@@ -118,7 +118,7 @@ async fn guessing_passwords_becomes_slow_for_names_that_exist_or_not() {
 }
 
 #[tokio::test]
-async fn a_token_does_what_it_is_for_until_it_is_revoked() {
+async fn a_token_grants_its_role_until_it_is_revoked() {
     for place in Place::each() {
         let scene = Scene::over(place).await;
         let (head, begun) = scene.log_in("operator", PASSWORD).await;
@@ -176,7 +176,7 @@ async fn a_token_does_what_it_is_for_until_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn accounts_are_changed_with_care() {
+async fn account_changes_are_validated() {
     for place in Place::each() {
         let scene = Scene::over(place).await;
         let new = json!({ "name": "ann", "role": "viewer", "password": PASSWORD });
@@ -245,7 +245,7 @@ async fn accounts_are_changed_with_care() {
 }
 
 #[tokio::test]
-async fn the_audit_is_only_added_to() {
+async fn the_audit_log_is_append_only() {
     for place in Place::each() {
         let scene = Scene::over(place).await;
         let database = &scene.api.database;
@@ -258,7 +258,7 @@ async fn the_audit_is_only_added_to() {
 }
 
 #[tokio::test]
-async fn a_role_taken_away_is_gone_from_tokens_and_sessions() {
+async fn a_demotion_applies_to_tokens_and_sessions() {
     let scene = Scene::with(&[]).await;
     let (head, _) = scene.log_in("operator", PASSWORD).await;
     let set = head.headers()[header::SET_COOKIE].to_str().unwrap();

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn members_are_listed_by_what_they_are() {
+async fn members_are_listed_by_role() {
     let scene = Scene::with(&[
         ("m", MemberRole::Mirror),
         ("seed", MemberRole::Seed),
@@ -39,7 +39,7 @@ async fn members_are_listed_by_what_they_are() {
 }
 
 #[tokio::test]
-async fn pages_hold_everybody_once() {
+async fn pages_list_every_member_once() {
     let scene = Scene::with(&[
         ("b", MemberRole::Seed),
         ("b", MemberRole::Mirror),
@@ -68,7 +68,7 @@ async fn pages_hold_everybody_once() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_answered_is_a_problem_document() {
+async fn errors_are_problem_documents() {
     let scene = Scene::with(&[("s", MemberRole::Scheduler)]).await;
     for (method, uri, status) in [
         ("GET", "/api", 404),
@@ -113,7 +113,7 @@ async fn what_cannot_be_answered_is_a_problem_document() {
 
 /// Every route accepts the roles that it is for and refuses the others, whatever the request.
 #[tokio::test]
-async fn every_route_refuses_everybody_it_is_not_for() {
+async fn every_route_refuses_unauthorised_callers() {
     let scene = Scene::with(&[]).await;
     for (method, path, need) in ROUTES {
         let uri = path
@@ -145,7 +145,7 @@ async fn every_route_refuses_everybody_it_is_not_for() {
 
 /// The OpenAPI description, the router and the table of routes agree.
 #[test]
-fn no_route_is_without_its_rule() {
+fn every_route_has_an_access_rule() {
     let document = serde_json::to_value(document()).unwrap();
     let mut described = BTreeSet::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
@@ -184,7 +184,7 @@ fn the_description_is_the_committed_one() {
 }
 
 #[tokio::test]
-async fn without_its_database_the_api_says_so() {
+async fn the_api_reports_an_unavailable_database() {
     let scene = Scene::with(&[]).await;
     scene.api.database.close().await;
     for uri in ["/api/v1/nodes", "/api/v1/me"] {

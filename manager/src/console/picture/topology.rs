@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_has_a_place_of_its_own_within_the_picture() {
+    fn every_node_has_its_own_position_in_the_picture() {
         let nodes = nodes(MAX_NODES);
         let places = places(&nodes);
         assert_eq!(places.len(), MAX_NODES);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn of_very_many_nodes_zones_are_drawn() {
+    fn large_clusters_are_drawn_by_zone() {
         let nodes = nodes(MAX_NODES + 1);
         let link = |to: usize| TopologyLink {
             from: "n-0".to_owned(),

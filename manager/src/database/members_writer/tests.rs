@@ -10,7 +10,7 @@ use crate::metrics::ManagerMetrics;
 
 /// Members change rarely, so other statements notice a failing database first.
 #[tokio::test]
-async fn what_fails_for_others_shows_in_the_health_at_once() {
+async fn a_failure_in_another_task_degrades_health_at_once() {
     let place = Place::file();
     let database = place.open().await;
     let (remembered, known) = StoredMembers::read(&database).await.unwrap();

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn all_nodes_get_what_the_tag_meant_to_the_first_that_asked() {
+fn all_nodes_get_the_digest_that_the_first_node_resolved() {
     let mut board = board(job(&[("a", true), ("b", true), ("mirror", false)]));
     let digests = [b"first", b"later"].map(|content| Digest::sha256(content));
     let says = |id: &OrderId, digest, outcome| {

@@ -14,7 +14,7 @@ const SINCE: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn jobs_of_an_earlier_version_are_found_by_what_they_are() {
+async fn jobs_of_an_earlier_version_match_filters() {
     for place in Place::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());

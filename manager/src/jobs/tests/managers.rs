@@ -58,7 +58,7 @@ pub(super) fn key(role: Role, id: &str) -> MemberKey {
 }
 
 #[tokio::test]
-async fn another_manager_takes_a_job_up_and_both_hear_of_its_end() {
+async fn another_manager_resumes_a_job_and_both_see_its_end() {
     for place in Place::each() {
         let database = place.open().await;
         let one = Jobs::new(database.clone(), members());
@@ -98,7 +98,7 @@ async fn another_manager_takes_a_job_up_and_both_hear_of_its_end() {
 }
 
 #[tokio::test]
-async fn a_job_that_was_told_to_have_ended_is_listed_so_at_every_manager() {
+async fn a_job_shown_as_ended_is_listed_so_at_every_manager() {
     for place in Place::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
@@ -125,7 +125,7 @@ async fn a_job_that_was_told_to_have_ended_is_listed_so_at_every_manager() {
 
 /// Otherwise the same one might be too late every second.
 #[tokio::test]
-async fn a_manager_that_writes_a_job_while_another_does_is_heard_too() {
+async fn concurrent_writes_of_a_job_are_both_stored() {
     let place = Place::postgres();
     let database = place.open().await;
     let jobs = Jobs::new(database.clone(), members());
@@ -136,7 +136,7 @@ async fn a_manager_that_writes_a_job_while_another_does_is_heard_too() {
     job.items[0].state = ItemState::Done;
     let writing = rows::write(&database, &job.id, Some(&job), None);
     let letting_it_wait = async {
-        somebody_waits(&mut database.read().await.unwrap()).await;
+        wait_for_blocked_statement(&mut database.read().await.unwrap()).await;
         step.commit(&database).await.unwrap();
     };
     let (written, ()) = tokio::join!(writing, letting_it_wait);
@@ -145,7 +145,7 @@ async fn a_manager_that_writes_a_job_while_another_does_is_heard_too() {
 
 /// As after a restored backup, or a failover to a replica that lagged behind.
 #[tokio::test]
-async fn a_job_that_the_database_has_lost_takes_no_place() {
+async fn a_job_lost_from_the_database_is_dropped() {
     for place in Place::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
@@ -195,7 +195,7 @@ async fn cancel_and_retry_are_remembered_and_audited() {
 }
 
 #[tokio::test]
-async fn who_names_a_label_that_no_node_has_is_told_and_what_begins_by_itself_goes_to_the_seeds() {
+async fn an_unknown_label_is_refused_for_users_and_targets_seeds_for_automatic_jobs() {
     let jobs = Jobs::new(Place::file().open().await, members());
     let mistyped = jobs.create(wanted("zone=z"), ANN).await;
     let told = mistyped.unwrap_err().to_string();
@@ -215,7 +215,7 @@ async fn who_names_a_label_that_no_node_has_is_told_and_what_begins_by_itself_go
 }
 
 #[tokio::test]
-async fn a_request_that_comes_again_is_the_same_job() {
+async fn a_repeated_request_returns_the_same_job() {
     for place in Place::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
@@ -254,7 +254,7 @@ async fn a_request_that_comes_again_is_the_same_job() {
 }
 
 #[tokio::test]
-async fn files_come_after_images_and_what_is_signed_is_not_shown() {
+async fn files_come_after_images_and_url_signatures_are_hidden() {
     let [place, _] = Place::each();
     let jobs = Jobs::new(place.open().await, members());
     let url = "https://f.test/model.bin?sig=secret";

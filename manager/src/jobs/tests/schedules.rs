@@ -96,7 +96,7 @@ async fn a_schedule_fires_once_for_all_managers_and_once_for_all_it_missed() {
 }
 
 #[tokio::test]
-async fn a_manager_that_died_before_it_said_so_has_fired() {
+async fn a_crash_before_setting_the_next_due_time_does_not_fire_twice() {
     for place in Place::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
@@ -168,7 +168,7 @@ async fn a_schedule_is_changed_by_its_version_and_audited() {
 
 /// A URL's query, which may hold a signature, is sent to nodes but never shown.
 #[tokio::test]
-async fn the_files_of_a_schedule_are_brought_whole_and_shown_without_queries() {
+async fn file_urls_of_a_schedule_are_sent_in_full_and_shown_without_queries() {
     let [place, _] = Place::each();
     let database = place.open().await;
     let jobs = Jobs::new(database.clone(), members());
@@ -192,7 +192,7 @@ async fn the_files_of_a_schedule_are_brought_whole_and_shown_without_queries() {
 }
 
 #[tokio::test]
-async fn a_label_that_no_node_has_is_told_with_the_schedule() {
+async fn a_schedule_warns_of_an_unknown_label() {
     for place in Place::each() {
         let database = place.open().await;
         let schedules = Schedules::new(database.clone(), Jobs::new(database.clone(), members()));

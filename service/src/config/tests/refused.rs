@@ -50,7 +50,7 @@ address = "https://10.0.0.2:7423/x"
 }
 
 #[test]
-fn wrong_toml_is_told_line_by_line_and_does_not_hide_the_rest() {
+fn invalid_toml_is_reported_by_line_and_does_not_hide_other_faults() {
     let faults = given("data_dir = \n[node]\nid = \"a b\"\nid = \"c\"\n[registry\n[store]\n")
         .faults(Command::Manager);
     let starts = [
@@ -66,7 +66,7 @@ fn wrong_toml_is_told_line_by_line_and_does_not_hide_the_rest() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_said_so() {
+fn a_missing_file_is_reported() {
     let mut given = given("");
     given.sources.file = Some(given.directory.path().join("other.toml"));
     given.refused(
@@ -116,7 +116,7 @@ fn mistyped_variables_and_flags_are_found_and_unrelated_ones_ignored() {
 }
 
 #[test]
-fn a_member_says_where_its_certificate_comes_from() {
+fn a_member_needs_a_certificate_source() {
     let file = "[pieces]\nadvertise = \"10.0.0.5:7421\"\n";
     for (command, role) in [
         (Command::Scheduler, Role::Scheduler),
@@ -204,7 +204,7 @@ fn up_issues_its_own_certificates() {
 }
 
 #[test]
-fn a_wildcard_needs_an_address_for_others() {
+fn a_wildcard_listener_needs_an_advertised_address() {
     given("").set(INSECURE).refused(
         Command::Mirror,
         "darner.toml: ",
@@ -244,7 +244,7 @@ fn the_default_upstream_must_be_known() {
 }
 
 #[test]
-fn upstreams_are_refused_for_what_is_wrong_with_them() {
+fn invalid_upstreams_are_refused_with_the_reason() {
     let wrong = [
         ("url = \"https://x\"", 1, "[[upstream]] name: is missing"),
         ("name = \"r.example\"", 1, "[[upstream]] url: is missing"),
@@ -315,7 +315,7 @@ fn upstreams_are_refused_for_what_is_wrong_with_them() {
 }
 
 #[test]
-fn patterns_are_for_what_belongs_together_and_is_where_its_names_say() {
+fn invalid_registry_patterns_are_refused() {
     let wrong = [
         ("name = \"*.com\"", 2, "covers hosts of many organisations"),
         (
@@ -413,7 +413,7 @@ fn values_of_another_kind_or_out_of_range_are_refused() {
 }
 
 #[test]
-fn what_has_no_default_here_is_asked_for() {
+fn settings_without_a_default_are_required() {
     let mut given = given("");
     given.sources.environment.clear();
     given.sources.machine.host_name = None;
@@ -439,7 +439,7 @@ fn a_file_of_another_kind_does_not_flood() {
 }
 
 #[test]
-fn what_seals_is_a_key_and_is_not_repeated() {
+fn an_invalid_seal_key_is_refused_and_not_printed() {
     let given = |text: &str| given("[manager]\nseal_key_file = \"seal\"\n").with_file("seal", text);
     given(&"0f".repeat(32)).load(Command::Manager);
     for wrong in ["hunter2", &"0f".repeat(31), &"hg".repeat(32)] {
@@ -538,7 +538,7 @@ fn a_registry_with_logins_is_known_or_may_come_with_the_managers_rules() {
 }
 
 #[test]
-fn a_route_that_makes_no_sense_is_refused() {
+fn an_invalid_route_is_refused() {
     let faults = given(
         r#"[proxy]
 listen = "0.0.0.0:7425"
@@ -606,7 +606,7 @@ fn openid_connect_settings_are_complete_and_use_tls() {
 }
 
 #[test]
-fn an_api_that_others_reach_has_a_certificate() {
+fn an_api_open_to_other_hosts_needs_a_certificate() {
     let listen = "manager.api_listen=10.0.0.5:7000";
     let (certificate, key) = ("manager.api_certificate=/a", "manager.api_key=/b");
     given("")

@@ -107,7 +107,7 @@ fn a_manager_takes_only_a_list_of_tokens() {
 }
 
 #[test]
-fn what_a_start_would_fail_with_is_told_where_it_was_set() {
+fn start_faults_are_reported_at_their_setting() {
     let given = given("data_dir = \"/data\"\n[manager]\napi_listen = \"nowhere\"\n");
     let fault = |setting, message: &str| StartFault {
         setting,

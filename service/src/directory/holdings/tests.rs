@@ -55,7 +55,7 @@ fn tell(
 }
 
 #[test]
-fn all_is_told_in_parts_and_then_what_changes() {
+fn everything_is_reported_in_parts_and_then_only_changes() {
     let mut reporter = HoldingsReporter::default();
     let heard = HoldingsReply::default();
     let many = u32::try_from(MAX_HELD).unwrap() + 1;
@@ -96,7 +96,7 @@ fn a_host_that_holds_nothing_says_so_once() {
 }
 
 #[test]
-fn what_images_consist_of_is_told_when_asked_and_when_it_changes() {
+fn image_contents_are_reported_on_request_and_on_change() {
     let mut reporter = HoldingsReporter::default();
     let mut now = snapshot([1]);
     let first = reporter.next(&now).unwrap();
@@ -122,7 +122,7 @@ fn what_images_consist_of_is_told_when_asked_and_when_it_changes() {
 }
 
 #[test]
-fn a_manager_that_has_forgotten_is_told_all_anew() {
+fn a_manager_that_lost_reports_gets_a_full_report() {
     let mut reporter = HoldingsReporter::default();
     let now = snapshot([1, 2]);
     tell(&mut reporter, &now, &HoldingsReply::default());

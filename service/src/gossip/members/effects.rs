@@ -23,7 +23,6 @@ pub(super) enum TimerKind {
     RefutationOver(GossipNode, u16),
     /// The extra time of such a suspect is over.
     ExtraTimeOver(GossipNode, u16),
-    /// Send a heartbeat.
     Heartbeat,
     /// Request the member list of another member.
     Sync,

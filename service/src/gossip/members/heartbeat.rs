@@ -1,5 +1,5 @@
-//! Packets without an occasion: heartbeats to the next member on the ring, which detect its failure,
-//! and requests for the member list of another.
+//! Periodic packets: heartbeats to the next member on the ring, which detect its failure, and requests for the member
+//! list of another.
 
 use std::time::Duration;
 

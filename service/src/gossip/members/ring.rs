@@ -49,7 +49,7 @@ impl SwimMembers {
         let steps = self.ring.len().checked_ilog2()?.max(1);
         let to = match self.turn % 2 {
             0 => self.next_alive()?,
-            // Suspects too: they have to hear that they are.
+            // Suspects too: they must learn of the suspicion to refute it.
             _ => self.after(1 << (u32::try_from(self.turn / 2).unwrap_or(0) % steps))?,
         };
         let redirected = to.redirected(packet)?;

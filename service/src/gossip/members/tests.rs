@@ -29,7 +29,7 @@ fn members_that_come_one_after_another_know_each_other_within_seconds() {
 }
 
 #[test]
-fn one_that_joins_is_known_to_all_within_three_seconds() {
+fn a_joining_member_is_known_to_all_within_three_seconds() {
     for members in [2, 6, 30, 90] {
         let mut network = Network::settled(2, members);
         network.run(Duration::from_secs(3));
@@ -130,12 +130,12 @@ fn a_member_that_was_cut_off_rejoins_without_affecting_others() {
     assert!(
         (0..40)
             .filter(|name| *name != 5)
-            .all(|name| network.lives_of(name) == 1)
+            .all(|name| network.generations_of(name) == 1)
     );
 }
 
 #[test]
-fn one_that_is_started_again_at_once_takes_the_place_of_its_earlier_life() {
+fn a_restarted_member_replaces_its_earlier_generation() {
     let mut network = Network::settled(4, 20);
     network.end(2, Death::Killed);
     network.run(Duration::from_millis(300));
@@ -171,7 +171,7 @@ fn is_back(network: &mut Network, names: std::ops::Range<u32>) -> Duration {
 }
 
 #[test]
-fn one_whose_clock_was_wrong_as_it_began_is_back_within_a_minute_of_its_being_right() {
+fn a_member_started_with_a_wrong_clock_rejoins_within_a_minute_of_the_fix() {
     for wrong in WRONG {
         let mut network = Network::settled(11, 20);
         network.set_clock(50, wrong);
@@ -183,12 +183,12 @@ fn one_whose_clock_was_wrong_as_it_began_is_back_within_a_minute_of_its_being_ri
         assert!(took <= Duration::from_secs(60), "{wrong}: {took:?}");
         network.run(Duration::from_secs(10));
         assert!(converged(&network), "{wrong}");
-        assert!((0..20).all(|name| network.lives_of(name) == 1));
+        assert!((0..20).all(|name| network.generations_of(name) == 1));
     }
 }
 
 #[test]
-fn one_whose_clock_is_wrong_for_a_while_is_back_within_a_minute_of_its_being_right() {
+fn a_member_with_a_temporarily_wrong_clock_rejoins_within_a_minute_of_the_fix() {
     for wrong in WRONG {
         let mut network = Network::settled(13, 20);
         network.set_clock(3, wrong);
@@ -197,12 +197,12 @@ fn one_whose_clock_is_wrong_for_a_while_is_back_within_a_minute_of_its_being_rig
         let took = is_back(&mut network, 3..4);
         assert!(took <= Duration::from_secs(60), "{wrong}: {took:?}");
         let others = (0..20).filter(|name| *name != 3);
-        assert!(others.into_iter().all(|name| network.lives_of(name) == 1));
+        assert!(others.into_iter().all(|name| network.generations_of(name) == 1));
     }
 }
 
 #[test]
-fn those_whose_clocks_were_wrong_alike_are_back_as_one_after_another_is_set_right() {
+fn members_with_the_same_clock_error_rejoin_as_each_is_fixed() {
     for wrong in WRONG {
         let mut network = Network::settled(12, 10);
         for name in 50..60 {
@@ -248,13 +248,13 @@ fn churn(members: u32, minutes: f64) -> f64 {
 }
 
 #[test]
-fn with_a_tenth_of_three_hundred_coming_and_going_every_minute_views_hold_and_cost_little() {
+fn replacing_a_tenth_of_300_members_per_minute_keeps_views_correct_and_cheap() {
     let bytes = churn(300, 1.0);
     assert!(bytes < 5000.0, "{bytes} bytes/s");
 }
 
 #[test]
-fn with_a_tenth_of_two_thousand_coming_and_going_every_minute_views_hold_and_cost_little() {
+fn replacing_a_tenth_of_2000_members_per_minute_keeps_views_correct_and_cheap() {
     let bytes = churn(2000, 0.2);
     assert!(bytes < 5000.0, "{bytes} bytes/s");
 }
@@ -328,7 +328,7 @@ mod hostile {
                 assert!(converged(&network));
             }
         }
-        assert!((0..30).all(|name| network.lives_of(name) == 1));
+        assert!((0..30).all(|name| network.generations_of(name) == 1));
     }
 
     #[test]

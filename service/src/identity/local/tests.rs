@@ -91,7 +91,7 @@ async fn it_outlives_the_process_and_its_certificates_are_renewed() {
 }
 
 #[test]
-fn an_authority_whose_time_is_nearly_over_is_replaced() {
+fn an_authority_that_expires_soon_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let addresses = [LOOPBACK];
@@ -103,7 +103,7 @@ fn an_authority_whose_time_is_nearly_over_is_replaced() {
 }
 
 #[test]
-fn what_cannot_be_used_is_refused_and_kept() {
+fn an_unusable_authority_is_refused_and_kept() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let elsewhere: IpAddr = "192.0.2.7".parse().unwrap();

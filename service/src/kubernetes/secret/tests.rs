@@ -63,7 +63,7 @@ fn texts(held: &BTreeMap<String, Secret>) -> Vec<(&str, &str)> {
 }
 
 #[tokio::test]
-async fn what_a_secret_lacks_is_made_once() {
+async fn missing_keys_of_a_secret_are_created_once() {
     let (fake, kept) = server().await;
     let secret = KubernetesSecret::new(fake.api.clone(), "tokens");
     let make = |text: &'static str| move |key: &str| Ok(format!("{text} {key}"));

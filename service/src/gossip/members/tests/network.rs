@@ -24,7 +24,7 @@ const SILENCE: Duration = Duration::from_millis(1300);
 /// How a member fails or leaves.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Death {
-    /// It says so.
+    /// It announces its departure.
     Leaves,
     /// Its ports are closed.
     Killed,
@@ -254,7 +254,7 @@ impl Network {
     }
 
     /// The number of generations of this member, including those that superseded a false one.
-    pub(super) fn lives_of(&self, name: u32) -> u64 {
+    pub(super) fn generations_of(&self, name: u32) -> u64 {
         self.record(name).generation - EPOCH
     }
 

@@ -60,7 +60,7 @@ async fn a_schedule_is_made_changed_and_removed() {
 }
 
 #[tokio::test]
-async fn a_registry_tells_of_a_push_with_the_webhooks_secret_alone() {
+async fn a_push_notification_needs_only_the_webhook_secret() {
     let scene = Scene::with(&[("seed", MemberRole::Seed)]).await;
     let hook = json!({ "kind": "distribution", "registry": "r.test", "repositories": ["team/*"], "to": "seeds" });
     let new = json!({ "name": "push", "hook": hook });
