@@ -1,4 +1,4 @@
-//! Commands that ask the manager: log in, and see and change what its API shows.
+//! Commands that use the manager's API: log in, show and change the cluster.
 //!
 //! Data goes to standard output, as a table or (`-o json`) as the API sends it; everything else to
 //! standard error. Exit status: 0 done, 1 refused, 2 wrong usage, 3 the cluster is not well, 4 the
@@ -8,7 +8,6 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-mod begun;
 mod client;
 mod clusters;
 mod images;
@@ -20,6 +19,7 @@ mod show;
 mod table;
 mod tasks;
 mod terminal;
+mod triggers;
 mod waiting;
 
 pub(crate) use login::Login;
@@ -66,9 +66,9 @@ pub(crate) enum Ask {
     #[command(visible_alias = "jobs")]
     Job(jobs::OfJobs),
     /// Start preheat jobs at times of the day
-    Schedule(begun::Schedule),
+    Schedule(triggers::Schedule),
     /// Start preheat jobs when a registry notifies of a push
-    Webhook(begun::Webhook),
+    Webhook(triggers::Webhook),
     /// Divide nodes into clusters, and set rules for them
     Cluster(clusters::Cluster),
     /// Manage tokens for programs, and tokens for joining the cluster
@@ -93,11 +93,11 @@ impl Ask {
             Self::Token(token) => token.run().await,
             Self::User(user) => user.run().await,
         };
-        ended_as(ended)
+        exit_code(ended)
     }
 }
 
-fn ended_as(ended: Result<ExitCode, ClientError>) -> ExitCode {
+fn exit_code(ended: Result<ExitCode, ClientError>) -> ExitCode {
     ended.unwrap_or_else(|error| {
         let status = error.exit_status();
         crate::run::say(format_args!("error: {:#}", anyhow::Error::from(error)));

@@ -48,7 +48,7 @@ enum Role {
 }
 
 impl Config {
-    /// Says on standard output that nothing is wrong, or on standard error what is.
+    /// Prints success to standard output, or the faults to standard error.
     pub(crate) fn run(self) -> ExitCode {
         let What::Check(Check { command, args }) = self.what;
         let command = match command {
@@ -64,7 +64,7 @@ impl Config {
     }
 }
 
-/// An address that a listener cannot have.
+/// An address that cannot be bound.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{address} cannot be listened on; set it to an address of this host and a port that this user may open"
@@ -76,7 +76,7 @@ struct ListenError {
 
 /// What prevents a process of `command` from starting with `settings` on this host. Changes nothing.
 pub(crate) fn start_faults(command: Command, settings: &Settings) -> Vec<StartFault> {
-    // Everything else in it would fail for the same reason.
+    // All other checks of the data directory would fail for the same reason.
     if let Some(fault) = StartFault::of("data_dir", check_directory(&settings.data_dir)) {
         return vec![fault];
     }
@@ -104,7 +104,7 @@ pub(crate) fn start_faults(command: Command, settings: &Settings) -> Vec<StartFa
 
 fn check_listener(address: SocketAddr) -> Result<(), ListenError> {
     match try_bind(address) {
-        // Mostly by the process that these settings are for.
+        // The port is usually held by the running process that these settings are for.
         Err(source) if source.kind() == io::ErrorKind::AddrInUse => Ok(()),
         tried => tried.map_err(|source| ListenError { address, source }),
     }

@@ -1,10 +1,9 @@
 //! `darner demo`: a whole cluster on this machine, for as long as one pull takes. No root, no
 //! network, nothing left behind.
 //!
-//! Everything is the real thing: an upstream registry (small, and it counts), a manager, a
-//! scheduler, a seed and the mirrors, each with a data directory and ports of its own, talking to
-//! each other over loopback as processes do; the clients are those of `darner pull`. What the table
-//! says of upstream was counted by the upstream registry itself.
+//! All parts are real: a small upstream registry, a manager, a scheduler, a seed and the mirrors. Each has its own data
+//! directory and ports, and they communicate over loopback. The clients are those of `darner pull`. The upstream
+//! registry itself counts the upstream bytes that the table shows.
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -42,11 +41,11 @@ use crate::run::{say, show};
 const INTERRUPTED: u8 = 130;
 /// More nodes than this on one machine show nothing new.
 const MAX_NODES: i64 = 16;
-/// A smaller image is over before anybody sees it, a larger one fills the memory it is made in.
+/// A smaller image is pulled too fast to watch; a larger one takes too much memory.
 const SIZES: std::ops::RangeInclusive<u64> = (1 << 20)..=(1 << 30);
 /// At a lower rate the demonstration lasts minutes.
-const LEAST_RATE: u64 = 1_000_000;
-/// Upstream may be read this many times over; more is what Darner promises not to do.
+const MIN_RATE: u64 = 1_000_000;
+/// The maximum of upstream bytes over image bytes. More means that Darner broke its promise to read once.
 const MAX_RATIO: f64 = 1.01;
 /// A cluster that takes longer than this to find itself has failed.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -70,7 +69,7 @@ pub(crate) struct Args {
     verbose: bool,
 }
 
-/// Runs the demonstration, and says how it went.
+/// Runs the demo and returns the exit status.
 pub(crate) async fn run(args: Args) -> ExitCode {
     if args.verbose
         && let Err(error) = telemetry::start(&Log::default())
@@ -87,9 +86,9 @@ pub(crate) async fn run(args: Args) -> ExitCode {
     }
 }
 
-/// Whatever happens in it, the directory is gone afterwards.
+/// Runs the demo in a temporary directory, which is removed on every outcome.
 async fn in_directory(args: &Args) -> anyhow::Result<ExitCode> {
-    // From here on no signal ends the process half-way.
+    // Catch signals from here on, so that cleanup always runs.
     let mut interrupt =
         signal(SignalKind::interrupt()).context("signals cannot be listened for")?;
     let mut terminate =
@@ -228,7 +227,7 @@ impl Stage<'_> {
         })
     }
 
-    /// Compares what a client has with what was made, byte for byte, and makes room.
+    /// Compares a client's image with the original byte for byte, then deletes it to free space.
     async fn check(&self, output: PathBuf) -> anyhow::Result<()> {
         let image = self.image.clone();
         let work = move || {
@@ -255,7 +254,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
 
 fn parse_rate(text: &str) -> Result<u64, String> {
     let rate = bytes_per_second(text)?;
-    if rate == 0 || rate >= LEAST_RATE {
+    if rate == 0 || rate >= MIN_RATE {
         return Ok(rate);
     }
     Err("the rate is at least 1MB, or 0 for no limit".to_owned())

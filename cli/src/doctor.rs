@@ -1,14 +1,14 @@
-//! `darner doctor`: looks at everything that has to be right for a mirror on this host, and changes
-//! nothing. Every line says what was found, and what is wrong also why and what to do.
+//! `darner doctor`: checks everything that a mirror on this host needs, and changes nothing. Each line is a finding;
+//! problems come with their cause and a fix.
 //!
 //! ```text
 //! doctor --> machine     ports, disk, whether a closed port refuses
-//!        |--> state       what a running mirror misses
-//!        |--> upstreams   each registry, its credentials, what it still lets us ask, the clock
-//!        |--> runtimes    versions, what they were told
+//!        |--> state       what a running mirror lacks
+//!        |--> upstreams   each registry, its credentials, its rate limit, the clock
+//!        |--> runtimes    versions, mirror configuration
 //!        |     |--> fallback    what they do without the mirror
-//!        |     '--> proxies     what stands between them and it
-//!        |--> tls         whom they take for the mirror
+//!        |     '--> proxies     proxies between them and the mirror
+//!        |--> tls         whether they can authenticate the mirror
 //!        '--> finding     one line
 //! ```
 
@@ -73,7 +73,7 @@ enum Output {
     Json,
 }
 
-/// Looks, and tells.
+/// Runs the checks and prints the findings.
 pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     let command = match doctor.role {
         Role::Up => Command::Up,
@@ -95,7 +95,7 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     if broken { ExitCode::FAILURE } else { shown }
 }
 
-/// Whether the mirror answers: without TLS, where it does that.
+/// Checks that the mirror responds, over plain HTTP if it accepts that.
 async fn ping(settings: &Settings, mirror: &str) -> Result<(), ProofError> {
     let registry = &settings.registry;
     if !registry.tls || registry.listen.ip().is_loopback() {
@@ -111,7 +111,7 @@ async fn ping(settings: &Settings, mirror: &str) -> Result<(), ProofError> {
     prove::ping(mirror).await
 }
 
-/// Whether the mirror never asks the registry of an image.
+/// Whether the image's registry is not configured in the mirror.
 async fn is_unknown(mirror: &str, image: &Image) -> bool {
     let known = prove::knows(prove::MirrorEndpoint::plain(mirror), &image.source.registry).await;
     matches!(known, Ok(false))
@@ -160,7 +160,7 @@ impl Doctor {
         findings
     }
 
-    /// Each image as every kind of runtime asks for it.
+    /// Requests each image the way each kind of runtime does.
     async fn round_trip(&self, mirror: &str) -> Vec<Finding> {
         let mut images = self.image.clone();
         if images.is_empty() {
@@ -183,10 +183,10 @@ impl Doctor {
                 Err(ProofError::Status { status, .. })
                     if matches!(status.as_u16(), 401 | 403) =>
                 {
-                    let found = format!("private: whoever shows no credentials is answered {status}");
+                    let found = format!("private: anonymous requests get {status}");
                     Finding::note("round-trip", subject, found)
                 }
-                // A host that cannot reach Docker Hub is told so by its upstreams already.
+                // The upstream checks already report that Docker Hub is unreachable.
                 Err(error) if self.image.is_empty() => {
                     Finding::warning("round-trip", subject, error.to_string())
                         .fix("name an image that this host can get with --image")

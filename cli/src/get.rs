@@ -1,16 +1,16 @@
-//! `darner get`: a file, through the mirror of this host, or from its own server when there is none.
+//! `darner get`: downloads a file through this host's mirror, or from the origin server if there is no mirror.
 //!
 //! ```text
-//! run --> file --> transfer  from one request to the next, until all of it is there
+//! run --> file --> transfer  retries and fallback
 //!    |      |----> source    one request: to the mirror, or to the file's own server
-//!    |      |----> partial   what has come, beside the file until it is whole
+//!    |      |----> partial   the partial file beside the output
 //!    |      '----> progress  what the user sees
 //!    '--> tree --> listing   the files of a directory, by its pages
 //! objects                     URLs for what is in a cloud's storage
 //! models                      the files of a model, by the hub's own list
 //! ```
-//! What an earlier run left is gone on with if it is of the same version, which the server is asked
-//! to make sure of. The file gets its name only when all of it is there and its digest is right.
+//! A partial download is resumed if the server confirms that it is of the same version. The file gets its name only
+//! when it is complete and its digest matches.
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -89,14 +89,13 @@ pub(crate) struct Args {
     only_mirror: bool,
 }
 
-/// What is to be had.
+/// The file to download.
 #[derive(Debug, Clone)]
 pub(crate) enum What {
-    /// What is at a URL.
     Url(Box<Url>),
     /// An object in a cloud's storage.
     Object(Box<Url>),
-    /// What the cluster knows by a digest.
+    /// A file that the cluster holds under this digest.
     Digest(Digest),
 }
 
@@ -125,7 +124,7 @@ impl FromStr for What {
     }
 }
 
-/// Without what may be a secret.
+/// Omits the query and fragment, which may contain secrets.
 impl std::fmt::Display for What {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -154,13 +153,13 @@ struct Wanted<'a> {
     output: &'a Path,
     /// The digest it must have.
     expected: Option<Digest>,
-    /// Whether it gets the date that the server tells, and is not brought again while it has it.
+    /// Whether to set the file's date from the server, and skip the download while the dates match.
     dated: bool,
-    /// Whether it may be a page for people.
+    /// Whether an HTML page is accepted.
     may_be_page: bool,
 }
 
-/// Gets the file, and says how that went.
+/// Downloads the file and returns the exit status.
 pub(crate) async fn run(mut args: Args) -> ExitCode {
     let model: Option<Revision> = match &args.what {
         What::Url(url) => url.as_str().parse().ok(),
@@ -212,7 +211,7 @@ async fn get(args: &Args) -> Result<Digest, GetError> {
     let progress = Progress::new(io::stderr().is_terminal());
     let client = Client::new(args, expected)?;
     let mut got = file(&client, &wanted, &progress).await;
-    // Its server has another file by now: what is meant may be in the cluster still.
+    // The origin has a different file by now, but the cluster may still hold the expected one.
     if let (Err(GetError::WrongBytes { .. }), Some(digest)) = (&got, expected) {
         let what = &What::Digest(digest);
         let held = file(&client, &Wanted { what, ..wanted }, &progress).await;
@@ -221,7 +220,7 @@ async fn get(args: &Args) -> Result<Digest, GetError> {
     got.inspect(|_| progress.done())
 }
 
-/// Brings one file to its place.
+/// Downloads one file to its output.
 async fn file(
     client: &Client,
     wanted: &Wanted<'_>,
@@ -238,7 +237,7 @@ async fn file(
             Ok(Ended::Unchanged) => return partial.leave().await,
             Ok(Ended::Whole { modified }) => modified.filter(|_| wanted.dated),
             Err(error) => {
-                if error.is_of_exchange() && !error.may_pass() {
+                if error.is_request_error() && !error.is_transient() {
                     partial.forget();
                 }
                 if let Some(path) = partial.kept() {
@@ -249,7 +248,7 @@ async fn file(
         };
         may_try_again &= partial.is_joined();
         match partial.finish(expected, modified).await {
-            // What had come before the last answer may be to blame: once more, from nothing.
+            // The resumed bytes may be the corrupt ones: retry once from the start.
             Err(GetError::WrongBytes { .. }) if may_try_again => may_try_again = false,
             finished => return finished,
         }

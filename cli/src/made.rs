@@ -1,4 +1,4 @@
-//! Files and directories that a command makes on its way. If it fails, those without use are removed.
+//! Tracks the files and directories that a command creates, to clean up if it fails.
 
 use std::fs;
 use std::io;
@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-/// When it is dropped, the directories that are empty go, and before them the files, unless
-/// [`MadePaths::keep_files`] was called.
+/// On drop, removes the files (unless [`MadePaths::keep_files`] was called), then the empty directories.
 #[derive(Debug, Default)]
 pub(crate) struct MadePaths {
     /// In the order in which they were made.
@@ -32,7 +31,7 @@ impl MadePaths {
         self.paths.lock().push(path.to_owned());
     }
 
-    /// The files are of use, to this run or to the next.
+    /// Keeps the files on drop, as results or for a later run to resume.
     pub(crate) fn keep_files(&self) {
         self.keeps_files.store(true, Ordering::Relaxed);
     }
@@ -42,7 +41,7 @@ impl Drop for MadePaths {
     fn drop(&mut self) {
         let keeps_files = self.keeps_files.load(Ordering::Relaxed);
         for path in self.paths.lock().iter().rev() {
-            // A directory that others use by now is not empty, and stays.
+            // A directory that another process has written to is not empty, and stays.
             let _ = match path.is_dir() {
                 true => fs::remove_dir(path),
                 false if keeps_files => Ok(()),
@@ -57,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_of_no_use_is_removed() {
+    fn unused_paths_are_removed() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().join("a");
         for keeps in [true, false] {

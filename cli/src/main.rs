@@ -28,7 +28,7 @@ mod simulate;
 mod up;
 mod verify;
 
-/// Its threads do not wait for one another, and it gives memory back.
+/// mimalloc has little contention between threads, and returns memory to the system.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -47,7 +47,7 @@ struct Cli {
     command: Command,
 }
 
-// Of the others' arguments nothing is made for the command that is given.
+// `defer` builds only the arguments of the subcommand that is run.
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 enum Command {
@@ -90,9 +90,8 @@ enum Command {
     Manual(manual::Manual),
 }
 
-/// Each connection and each blob that is open is a file, of which shells and service managers allow a
-/// thousand unless they are asked for more. That protects programs that use `select`, of which this
-/// is none.
+/// Raises the limit on open files: each connection and open blob needs one. The default of about a thousand protects
+/// programs that use `select`, which Darner does not.
 fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
@@ -102,7 +101,7 @@ fn raise_file_limit() {
             current: Some(wanted),
             maximum,
         };
-        // With fewer it works too: connections beyond are turned away.
+        // A lower limit works too: excess connections are refused.
         let _ = setrlimit(Resource::Nofile, raised);
     }
 }
@@ -119,10 +118,10 @@ fn main() -> ExitCode {
         Command::Simulate(_) => pages::large(),
         _ => {}
     }
-    // Credentials of callers are in its memory: no core of it is written, and only root looks in.
+    // Memory holds clients' credentials: disable core dumps, and let only root attach.
     let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     raise_file_limit();
-    // The only other way to have one is somebody else's having been first, and there is nobody.
+    // Fails only if a provider is installed already, which cannot happen here.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -135,13 +134,13 @@ fn main() -> ExitCode {
         }
     };
     let ended = runtime.block_on(run(command));
-    // What had to end in order has; what hangs in a system call is not waited for.
+    // Graceful shutdown is done. Do not wait for threads that hang in a system call.
     runtime.shutdown_background();
     ended
 }
 
-/// Carries a command out. It has one type: the runtime would have a copy of each command's code for
-/// every way that it can wait for one.
+/// Runs a command. The future is boxed, because the runtime would otherwise have a copy of each command's code for
+/// every way that it can block on one.
 fn run(command: Command) -> Pin<Box<dyn Future<Output = ExitCode>>> {
     Box::pin(async {
         match command {

@@ -1,5 +1,4 @@
-//! `darner manager`: who belongs to the cluster, and the API to ask it; and a copy of what it
-//! remembers.
+//! `darner manager`: runs the manager (membership and API), or backs up its database.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -67,15 +66,15 @@ async fn serve(args: Args) -> ExitCode {
         } = process;
         let manager = Manager::bind(settings, metrics, health, identity, shutdown).await?;
         let bound = manager.addresses();
-        tell_setup_link(&manager);
+        print_setup_link(&manager);
         manager.serve();
         Ok(bound)
     };
     run::role(Command::Manager, args, start).await
 }
 
-/// To whoever started the process, and not to the log, which others may read.
-pub(crate) fn tell_setup_link(manager: &Manager) {
+/// Prints the link to standard error and not to the log, which other users may read.
+pub(crate) fn print_setup_link(manager: &Manager) {
     if let Some(link) = manager.setup_link() {
         run::say(format_args!(
             "Make the first administrator, within a day: open this link in a browser on this host, or run darner login --setup '{}'",

@@ -30,7 +30,7 @@ pub(crate) async fn run(args: Args) -> ExitCode {
             let scheduler = Scheduler::beside(settings, metrics, health, own, shutdown).await?;
             bound.extend(scheduler.addresses());
             scheduler.serve();
-            // Others are told the port that it is at.
+            // Gossip advertises the port that was actually bound.
             if let Some((_, address)) = bound.last() {
                 settings.scheduler.listen.set_port(address.port());
             }

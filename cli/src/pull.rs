@@ -1,13 +1,13 @@
 //! `darner pull`: an image, through a mirror, into an OCI image-layout directory.
 //!
-//! The mirror is asked as a container runtime asks it, with `?ns=` naming the registry, and nothing
-//! it says is believed: every manifest and blob is checked against its digest and size before it is
-//! in the layout. What an earlier pull left there is used again, halves of blobs included.
+//! Requests are those of a container runtime, with `?ns=` naming the registry. The mirror is not trusted: every
+//! manifest and blob is checked against its digest and size before it enters the layout. Blobs from an earlier pull are
+//! reused, and partial ones are resumed.
 //!
 //! ```text
 //! run --> pull --> client   one request to the mirror
 //!          |--> manifests   what an image consists of, on which platform
-//!          |--> blob        one blob, however often it is cut
+//!          |--> blob        one blob, with retries
 //!          |--> layout      the directory
 //!          '--> progress    what the user sees
 //! ```
@@ -71,7 +71,7 @@ pub(crate) struct Args {
 /// Which images of an index are meant.
 #[derive(Debug, Clone)]
 pub(crate) enum Choice {
-    /// The best for this machine; an image that is of no index is taken whatever it is for.
+    /// The best match for this machine. An image without an index is accepted for any platform.
     Host,
     /// One, and no other.
     Only(Platform),
@@ -93,15 +93,15 @@ pub(crate) struct Request<'a> {
 /// What has been pulled.
 #[derive(Debug)]
 pub(crate) struct Pulled {
-    /// Of the manifest or index that `index.json` names.
+    /// The digest of the manifest or index that `index.json` names.
     pub(crate) digest: Digest,
     /// All blobs together.
     pub(crate) bytes: u64,
-    /// What of them came through the mirror this time; the rest was in the layout.
+    /// Bytes fetched through the mirror in this run; the rest was in the layout.
     pub(crate) fetched: u64,
 }
 
-/// What becomes of blobs.
+/// Whether blobs are stored or only verified.
 #[derive(Debug, Clone, Copy)]
 enum Blobs {
     Kept,
@@ -115,7 +115,7 @@ pub(crate) async fn check(request: &Request<'_>, watch: &impl Watch) -> Result<P
     Ok(pulled)
 }
 
-/// Pulls, and says how that went.
+/// Pulls the image and returns the exit status.
 pub(crate) async fn run(args: Args) -> ExitCode {
     let choice = match args.platform {
         Some(platform) => Choice::Only(platform),
@@ -149,8 +149,7 @@ pub(crate) async fn run(args: Args) -> ExitCode {
     }
 }
 
-/// Pulls what `request` says and tells `watch` of it. The layout names the image only once all of
-/// it is there.
+/// Pulls the image and reports progress to `watch`. The layout names the image only once it is complete.
 pub(crate) async fn pull(request: &Request<'_>, watch: &impl Watch) -> Result<Pulled, PullError> {
     let (layout, content, pulled) = bring(request, Blobs::Kept, watch).await?;
     layout.name(&content.top, request.image).await?;

@@ -21,7 +21,7 @@ use crate::run::{result, say};
 
 /// Read and sent at once.
 const CHUNK: usize = 1 << 20;
-/// A mirror on this host is there at once, or not at all.
+/// Short, because the mirror is on this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
@@ -51,7 +51,7 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Puts the file, and says how that went.
+/// Uploads the file and returns the exit status.
 pub(crate) async fn run(args: Args) -> ExitCode {
     match put(&args).await {
         Ok(digest) => result(format_args!("{digest}\n")),
@@ -108,7 +108,7 @@ async fn put(args: &Args) -> Result<Digest, GetError> {
     Ok(digest)
 }
 
-/// Opens the file at its beginning, with its digest and size. What can be read only once is copied first.
+/// Opens the file and computes its digest and size. Input that cannot be rewound is copied to a temporary file first.
 fn read(path: &Path) -> Result<(File, Digest, u64), GetError> {
     let mut file = match path.as_os_str() == "-" {
         true => io::stdin().as_fd().try_clone_to_owned().map(File::from),

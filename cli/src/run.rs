@@ -1,5 +1,4 @@
-//! What every role does around its own work: settings, log, admin listener, telling what it listens
-//! on and when it is ready, and ending in order.
+//! The lifecycle that all roles share: settings, logging, the admin listener, readiness and graceful shutdown.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -30,13 +29,13 @@ use crate::config::start_faults;
 const USAGE: u8 = 2;
 /// As shells report a process that SIGINT ended.
 pub(crate) const INTERRUPTED: u8 = 130;
-/// A process that could not start has nobody to wait for but itself.
+/// Short, because a process that failed to start has no clients.
 const FAILED_GRACE: Duration = Duration::from_secs(1);
 
-/// One that was just told to end may take so long.
-const ENDING: Duration = Duration::from_secs(1);
+/// How long to wait for a stopping process to release the data directory's lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a role listens on: what for, and where.
+/// A listener's name and address.
 pub(crate) type Bound = (&'static str, SocketAddr);
 
 // Flags of every role. They win over variables, which win over the settings file.
@@ -92,8 +91,8 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Reads the settings and starts the log with `start_log`. What is wrong has been said when
-    /// this returns an exit status.
+    /// Reads the settings and starts the log with `start_log`. On failure, prints the error and returns the exit
+    /// status.
     pub(crate) fn new(
         command: config::Command,
         args: Args,
@@ -120,8 +119,8 @@ impl Process {
         })
     }
 
-    /// Starts the role with `start`, serves until a signal ends the process, and says how that
-    /// went. Once the role listens and is ready `meanwhile` runs, for as long as it likes.
+    /// Starts the role with `start`, serves until a signal, and returns the exit status. `meanwhile` runs once the role
+    /// is ready, and need not end.
     pub(crate) async fn run(
         mut self,
         start: impl AsyncFnOnce(&mut Self) -> anyhow::Result<Vec<Bound>>,
@@ -132,7 +131,7 @@ impl Process {
             Err(error) => return self.failed(error).await,
         };
         // Held until the process ends.
-        let _alone = match self.alone().await {
+        let _lock = match self.lock_data_dir().await {
             Ok(lock) => lock,
             Err(error) => return self.failed(error).await,
         };
@@ -140,7 +139,7 @@ impl Process {
             Ok(admin) => admin,
             Err(error) => return self.failed(error.into()).await,
         };
-        // A process that waits for the manager, or opens a large store, lives all the same.
+        // Liveness probes must pass while the process waits for the manager or opens a large store.
         let (starting, address) = (self.health.part("start"), admin.address());
         let admin = admin.serve();
         tokio::pin!(admin);
@@ -158,7 +157,7 @@ impl Process {
             let daemon_set = DaemonSet::of(&self.settings);
             tokio::select! {
                 () = signals.next() => {}
-                never = tell_readiness(&self.health) => match never {},
+                never = log_readiness(&self.health) => match never {},
                 () = async {
                     if let Some(daemon_set) = &daemon_set {
                         daemon_set.find().await;
@@ -186,9 +185,9 @@ impl Process {
         }
     }
 
-    /// Makes the data directory, and sees to it that no other process with this command works there: it would
-    /// change this one's state before it noticed.
-    async fn alone(&self) -> anyhow::Result<Option<File>> {
+    /// Creates the data directory and locks it against a second process of the same command, which would corrupt this
+    /// one's state.
+    async fn lock_data_dir(&self) -> anyhow::Result<Option<File>> {
         let data_dir = &self.settings.data_dir;
         DirBuilder::new()
             .recursive(true)
@@ -202,14 +201,14 @@ impl Process {
         let path = data_dir.join(format!("{name}.pid"));
         let mut options = File::options();
         let opened = options.read(true).write(true).create(true).truncate(false);
-        // On a full disk, say. What cannot do without writing says so itself.
+        // For example on a full disk. Components that must write report their own errors.
         let Ok(mut file) = opened.open(path) else {
             return Ok(None);
         };
         let begun = Instant::now();
         while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-            if begun.elapsed() < ENDING {
-                tokio::time::sleep(ENDING / 50).await;
+            if begun.elapsed() < LOCK_TIMEOUT {
+                tokio::time::sleep(LOCK_TIMEOUT / 50).await;
                 continue;
             }
             let mut other = String::new();
@@ -281,7 +280,7 @@ impl Process {
         }
     }
 
-    /// Where a mirror in a pod tells what it lacks.
+    /// Kubernetes events, in which a mirror in a pod reports what it lacks.
     fn events(&self) -> Option<NodeEvents> {
         let is_mirror = matches!(self.command, config::Command::Mirror);
         NodeEvents::of(&self.settings).filter(|_| is_mirror)
@@ -324,12 +323,12 @@ pub(crate) async fn interruptible(work: impl Future<Output = ExitCode>) -> ExitC
     }
 }
 
-/// The settings of `command`. What is wrong with them has been said when this returns an exit status.
+/// The settings of `command`. On failure, prints the faults and returns the exit status.
 pub(crate) fn settings(command: config::Command, args: Args) -> Result<Settings, ExitCode> {
     load(command, &args.sources(), |_| Vec::new())
 }
 
-/// The same, and what would prevent a start with them is wrong too.
+/// Like [`settings`], but also reports faults that would prevent a start.
 pub(crate) fn startable_settings(
     command: config::Command,
     args: Args,
@@ -374,29 +373,29 @@ impl Signals {
 }
 
 /// Logs every change of readiness, for ever.
-async fn tell_readiness(health: &Health) -> Infallible {
+async fn log_readiness(health: &Health) -> Infallible {
     loop {
         health.ready().await;
         tracing::info!("ready");
         health.not_ready().await;
-        // What was not ready for a moment only is not to be made out any more.
+        // After a brief outage the reason may already be gone.
         if let Some((part, reason)) = health.waiting_for().into_iter().next() {
             tracing::warn!(part, reason, "not ready");
         }
     }
 }
 
-/// A directory that goes with its value. Container images have no `/tmp`, but memory that can be written to.
+/// A directory that is removed on drop. Falls back to `/dev/shm`, because container images have no `/tmp`.
 pub(crate) fn temporary_directory() -> io::Result<TempDir> {
     tempfile::tempdir().or_else(|error| tempfile::tempdir_in("/dev/shm").map_err(|_| error))
 }
 
-/// A line to standard error. That nobody may be there to read it is no reason to fail.
+/// Writes a line to standard error. A closed pipe is not an error.
 pub(crate) fn say(line: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// Text to standard output. A reader who has seen enough, as `head` has, is no failure.
+/// Writes to standard output. A closed pipe, as with `head`, is not an error.
 pub(crate) fn show(text: fmt::Arguments<'_>) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_fmt(text).and_then(|()| out.flush()) {
@@ -405,7 +404,7 @@ pub(crate) fn show(text: fmt::Arguments<'_>) -> io::Result<()> {
     }
 }
 
-/// What a command was run for, to standard output; and its exit status when all else went well.
+/// Writes a command's result to standard output, and returns the exit status.
 pub(crate) fn result(text: fmt::Arguments<'_>) -> ExitCode {
     match show(text) {
         Ok(()) => ExitCode::SUCCESS,
@@ -490,7 +489,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_still_starting_lives_and_is_not_ready() {
+    async fn a_starting_process_is_live_but_not_ready() {
         let directory = tempfile::tempdir().unwrap();
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let admin = free.local_addr().unwrap();
@@ -520,15 +519,15 @@ mod tests {
             process(directory.path(), "1s"),
             process(directory.path(), "1s"),
         );
-        let held = one.alone().await.unwrap();
-        let error = other.alone().await.unwrap_err().to_string();
+        let held = one.lock_data_dir().await.unwrap();
+        let error = other.lock_data_dir().await.unwrap_err().to_string();
         let id = std::process::id().to_string();
         assert!(
             error.contains("darner up") && error.contains(&id),
             "{error}"
         );
         drop(held);
-        assert!(other.alone().await.is_ok());
+        assert!(other.lock_data_dir().await.is_ok());
     }
 
     /// In one test, since a signal goes to all of them.

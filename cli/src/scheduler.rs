@@ -1,4 +1,4 @@
-//! `darner scheduler`: who holds what, and who reads upstream.
+//! `darner scheduler`: tracks which node holds what, and decides which node reads upstream.
 
 use std::process::ExitCode;
 

@@ -36,7 +36,7 @@ pub(crate) async fn run(args: Args) -> ExitCode {
     };
     let meanwhile = async |process: &Process, bound: &[Bound]| {
         let text = welcome::text(&process.settings, bound);
-        // Nobody may be there to read it.
+        // Standard output may be closed.
         let _ = run::show(format_args!("{text}"));
         if let Some(live) = &live {
             match live.follow(&process.metrics).await {}
@@ -65,7 +65,7 @@ async fn start(process: &mut Process) -> anyhow::Result<Vec<Bound>> {
     }
     let manager = Manager::bind(settings, metrics, health, identity, shutdown).await?;
     let mut bound = manager.addresses();
-    crate::manager::tell_setup_link(&manager);
+    crate::manager::print_setup_link(&manager);
     settings.scheduler.addresses.clear();
     let address = address_of("manager", &bound);
     settings.manager.address = address.map(|address| manager.url(reachable(address)));

@@ -18,8 +18,8 @@ use crate::pull::progress::{Event, FOREIGN, Watch};
 use crate::pull::{self, Choice, Image, Platform, Pulled, client};
 use crate::run::{result, say, temporary_directory};
 
-/// A scheduler answers within a second, and is asked about so many at once.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// A scheduler answers within a second, but gets several requests at once.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const BLOBS_AT_ONCE: usize = 8;
 
 #[derive(Debug, clap::Args)]
@@ -50,7 +50,7 @@ enum Output {
     Json,
 }
 
-/// Reads, and tells.
+/// Verifies the image and prints the report.
 pub(crate) async fn run(args: Args) -> ExitCode {
     // For manifests, which are small.
     let directory = match temporary_directory() {
@@ -89,7 +89,7 @@ pub(crate) async fn run(args: Args) -> ExitCode {
     }
 }
 
-/// What happens, by blob.
+/// Records the events of each blob.
 #[derive(Debug, Default)]
 struct Seen {
     blobs: Mutex<Vec<Transfer>>,
@@ -148,7 +148,7 @@ impl Watch for Seen {
     }
 }
 
-/// The result, for programs as it is.
+/// The report, as it is serialised for `-o json`.
 #[derive(Debug, Serialize)]
 struct Told {
     image: String,
@@ -157,7 +157,7 @@ struct Told {
     seconds: f64,
     /// The configuration first, then the layers.
     blobs: Vec<ToldBlob>,
-    /// Layers that its licence keeps out of registries: nothing is said of their bytes.
+    /// Non-distributable layers, which are not verified.
     left_out: BTreeSet<String>,
 }
 
@@ -170,7 +170,7 @@ struct ToldBlob {
     /// From the answer's head to its last byte.
     seconds: f64,
     cuts: u32,
-    /// What the mirror says of who holds it now; `None` when it does not.
+    /// The blob's current holders; `None` if the mirror does not report them.
     #[serde(flatten)]
     held: Option<Holders>,
 }
@@ -181,7 +181,7 @@ struct Holders {
     /// This node's own mirror.
     #[serde(rename(serialize = "held_here"))]
     here: bool,
-    /// Others that the scheduler names.
+    /// Other nodes, as listed by the scheduler.
     nodes: Vec<String>,
 }
 
@@ -209,9 +209,9 @@ impl Seen {
 }
 
 impl Told {
-    /// Only a mirror of this machine says it.
+    /// Only a mirror on this machine reports holders.
     async fn ask_for_holders(&mut self, via: &Url) {
-        let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE);
+        let http = reqwest::Client::builder().no_proxy().timeout(REQUEST_TIMEOUT);
         let Ok(http) = http.build() else { return };
         let asked = self.blobs.iter().map(async |blob| {
             let mut url = via.clone();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_that_no_registry_has_is_told_of() {
+    fn a_foreign_layer_is_reported() {
         let seen = Seen::default();
         let blob = pull::Blob {
             digest: Digest::sha256(b"a layer of Windows"),

@@ -14,8 +14,8 @@ use serde_json::Value;
 
 const UNREACHABLE: u8 = 4;
 const DENIED: u8 = 5;
-/// The manager responds well before, also if its database does not.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The manager responds well within this time, even if its database hangs.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of pages of a list: ten million items.
 const MAX_PAGES: usize = 10_000;
 
@@ -32,7 +32,6 @@ pub(super) struct Kept {
     pub(super) token: String,
 }
 
-/// The client.
 pub(super) struct Client {
     http: reqwest::Client,
     manager: String,
@@ -48,18 +47,14 @@ pub(crate) enum ClientError {
     /// The manager does not respond.
     #[error("the manager at {manager} {}", why_unreachable(source))]
     Unreachable {
-        /// Its address.
         manager: String,
-        /// What went wrong.
         #[source]
         source: reqwest::Error,
     },
     /// There is no login file.
     #[error("{path} cannot be read; log in first: darner login URL --user NAME")]
     NotLoggedIn {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
@@ -68,32 +63,25 @@ pub(crate) enum ClientError {
         "{path} can be read by other users (mode {mode:o}): revoke its token, remove it, and log in again"
     )]
     Exposed {
-        /// The file.
         path: PathBuf,
-        /// Its mode.
         mode: u32,
     },
     /// The login file is invalid.
     #[error("{path} is no login file: {why}; remove it, and log in again")]
     BadLogin {
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         why: String,
     },
     /// The login file cannot be written.
     #[error("{path} cannot be written")]
     Keep {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
     /// The manager refuses the request.
     #[error("{detail} ({status})")]
     Refused {
-        /// Its status.
         status: StatusCode,
         /// Its reason.
         detail: String,
@@ -102,7 +90,7 @@ pub(crate) enum ClientError {
     #[error(
         "the running downloads are not known: {schedulers} schedulers are in the cluster, and none answers; see darner status"
     )]
-    Untold {
+    NoSchedulerAnswers {
         /// The schedulers in the cluster.
         schedulers: u64,
     },
@@ -122,13 +110,13 @@ fn why_unreachable(error: &reqwest::Error) -> &'static str {
 
 impl ClientError {
     /// Whether a retry may succeed.
-    pub(super) fn is_passing(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         self.exit_status() == UNREACHABLE
     }
 
     pub(super) fn exit_status(&self) -> u8 {
         match self {
-            Self::Unreachable { .. } | Self::Untold { .. } => UNREACHABLE,
+            Self::Unreachable { .. } | Self::NoSchedulerAnswers { .. } => UNREACHABLE,
             Self::Refused {
                 status: StatusCode::SERVICE_UNAVAILABLE,
                 ..
@@ -146,9 +134,9 @@ impl ClientError {
 
 impl Client {
     /// A client without a token.
-    pub(super) fn stranger(manager: &str) -> Result<Self, ClientError> {
+    pub(super) fn anonymous(manager: &str) -> Result<Self, ClientError> {
         let http = reqwest::Client::builder()
-            .timeout(PATIENCE)
+            .timeout(REQUEST_TIMEOUT)
             // The token is for the manager only.
             .redirect(reqwest::redirect::Policy::none())
             .build();
@@ -162,7 +150,7 @@ impl Client {
     /// A client with the token of the login file.
     pub(super) fn logged_in(file: Option<&Path>) -> Result<Self, ClientError> {
         let kept = Kept::read(&login_file(file)?)?;
-        let mut client = Self::stranger(&kept.manager)?;
+        let mut client = Self::anonymous(&kept.manager)?;
         client.token = Some(kept.token);
         Ok(client)
     }
@@ -286,7 +274,7 @@ impl Kept {
     }
 }
 
-/// The one given, else `darner/login.json` in the user's configuration directory.
+/// The given path, or else `darner/login.json` in the user's configuration directory.
 pub(super) fn login_file(given: Option<&Path>) -> Result<PathBuf, ClientError> {
     if let Some(path) = given {
         return Ok(path.to_owned());

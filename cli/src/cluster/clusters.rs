@@ -1,5 +1,5 @@
-//! `darner cluster`: which hosts hear of which schedulers and seeds. What is set for their nodes is
-//! [`super::rules`]'.
+//! `darner cluster`: groups hosts with their schedulers and seeds. The settings for their nodes are in
+//! [`super::rules`].
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -9,7 +9,7 @@ use reqwest::header::HeaderValue;
 use reqwest::{Method, StatusCode, header};
 use serde_json::{Value, json};
 
-use super::begun::remove;
+use super::triggers::remove;
 use super::client::{Client, ClientError};
 use super::people::{print, segment};
 use super::rules;
@@ -126,7 +126,7 @@ pub(super) fn path(name: &str) -> Result<String, ClientError> {
     Ok(format!("{CLUSTERS}/{}", segment(name)?))
 }
 
-/// Makes the cluster, or changes the one that was there when it was looked for.
+/// Creates the cluster, or changes it as [`edit`] does.
 async fn set(
     client: &Client,
     name: &str,
@@ -143,7 +143,7 @@ async fn set(
     }
 }
 
-/// Changes the cluster that was there when it was looked for.
+/// Reads, changes and writes back a cluster. Fails if it was modified in between.
 pub(super) async fn edit(
     client: &Client,
     name: &str,
@@ -158,7 +158,7 @@ pub(super) async fn edit(
     }
 }
 
-/// What is said of a cluster, and the version of that.
+/// A cluster as the API returns it, and its `ETag`.
 type Found = (Value, Option<HeaderValue>);
 
 async fn found(client: &Client, name: &str) -> Result<Option<Found>, ClientError> {

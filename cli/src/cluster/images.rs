@@ -161,10 +161,9 @@ const REMOVALS: &[Column] = &[
 ];
 
 const IMAGES_PATH: &str = "/api/v1/images";
-/// Digits of a whole digest, at least.
+/// Minimum number of digits of a full digest.
 const WHOLE: usize = 64;
-/// Between looks at a removal.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Removes what is at `path` of the API from every node.
 pub(super) async fn remove(common: &Common, path: &str, wait: bool) -> Result<(), ClientError> {
@@ -172,7 +171,7 @@ pub(super) async fn remove(common: &Common, path: &str, wait: bool) -> Result<()
     let mut removal = client.json(client.request(Method::DELETE, path)).await?;
     let path = format!("/api/v1/removals/{}", removal["number"]);
     while wait && removal["done"] != removal["nodes"] {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         removal = client.get(&path).await?;
     }
     match common.output {
@@ -196,7 +195,7 @@ async fn show(common: &Common, digest: &str) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// The path of an image in the API, by its digest or the beginning of it that tables show.
+/// The API path of an image, by its digest or by the prefix that tables show.
 async fn image(client: &Client, digest: &str) -> Result<String, ClientError> {
     whole(client, IMAGES_PATH, "digest", digest).await
 }

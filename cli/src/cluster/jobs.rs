@@ -7,7 +7,7 @@ use darner_proto::hub::{REGISTRY, Revision};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::begun;
+use super::triggers;
 use super::client::{Client, ClientError};
 use super::people::{print, segment};
 use super::table::{self, string};
@@ -57,14 +57,14 @@ pub(super) struct How {
 }
 
 impl How {
-    /// What is asked of the API for a job that brings these images and files.
-    pub(super) fn bringing(&self, names: &[String]) -> Value {
+    /// The request body for a job that preheats these images and files.
+    pub(super) fn job_body(&self, names: &[String]) -> Value {
         let names = names.iter().map(|name| image_of(name));
         let (files, images): (Vec<_>, Vec<_>) = names.partition(|name| name.contains("://"));
         self.body(json!({ "images": images, "files": files }))
     }
 
-    /// Adds it to what is asked of the API.
+    /// Adds these options to a request body.
     pub(super) fn body(&self, mut body: Value) -> Value {
         body["to"] = json!(self.to);
         if let Some(platform) = &self.platform {
@@ -80,7 +80,7 @@ impl How {
     }
 }
 
-/// A model by the name that nodes know it by; anything else as it is.
+/// Translates a model's URL to the image name that nodes use. Other names are unchanged.
 fn image_of(name: &str) -> String {
     let revision = name.parse::<Revision>().ok();
     let repository = revision.and_then(|revision| revision.name());
@@ -160,9 +160,9 @@ impl Phase {
 impl Preheat {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         let client = self.common.client()?;
-        let body = self.how.bringing(&self.names);
+        let body = self.how.job_body(&self.names);
         if let (Some(cron), Some(name)) = (&self.cron, &self.name) {
-            begun::create(&self.common, name, cron, body).await?;
+            triggers::create(&self.common, name, cron, body).await?;
             return Ok(ExitCode::SUCCESS);
         }
         let mut request = client.request(Method::POST, "/api/v1/jobs").json(&body);
@@ -259,7 +259,7 @@ pub(super) fn show(common: &Common, job: &Value) {
     table::print(columns, &with_names.collect::<Vec<_>>());
 }
 
-/// The layers that are on their way, and how much of each is there.
+/// The layers being downloaded, with the progress of each.
 fn coming(item: &Value) -> String {
     let layers = item["coming"].as_array().into_iter().flatten();
     let layers = layers.map(|layer| {
@@ -273,14 +273,14 @@ fn coming(item: &Value) -> String {
     layers.collect::<Vec<_>>().join(", ")
 }
 
-/// What a job is about, in the order its items count it.
+/// The job's images and files, in the order that its items index them.
 pub(super) fn names(job: &Value) -> Vec<String> {
     let names = [&job["images"], &job["files"]];
     let names = names.into_iter().filter_map(Value::as_array).flatten();
     names.filter_map(Value::as_str).map(shown).collect()
 }
 
-/// A model as people call it; anything else as it is.
+/// Translates a model's image name back to its URL. Other names are unchanged.
 fn shown(name: &str) -> String {
     let repository = name.strip_prefix(REGISTRY);
     let repository = repository.and_then(|rest| rest.strip_prefix('/')?.split([':', '@']).next());

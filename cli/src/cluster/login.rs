@@ -39,7 +39,7 @@ pub(crate) struct Login {
 impl Login {
     /// Logs in.
     pub(crate) async fn run(self) -> ExitCode {
-        super::ended_as(self.log_in().await)
+        super::exit_code(self.log_in().await)
     }
 
     async fn log_in(self) -> Result<ExitCode, ClientError> {
@@ -48,7 +48,7 @@ impl Login {
         let manager = self.manager.as_deref().or(of_link).unwrap_or(MANAGER);
         let manager = &with_scheme(manager);
         let path = login_file(self.login_file.as_deref())?;
-        let client = Client::stranger(manager)?;
+        let client = Client::anonymous(manager)?;
         let password = password()?;
         let (at, body) = match link {
             Some((_, token)) => (
@@ -60,10 +60,10 @@ impl Login {
                 json!({ "name": self.user, "password": password.reveal() }),
             ),
         };
-        let begun = client
+        let response = client
             .send(client.request(Method::POST, at).json(&body))
             .await?;
-        let session = Session::of(begun).await?;
+        let session = Session::of(response).await?;
         let kept = session.token(&client, manager, &self.user).await?;
         kept.write(&path)?;
         crate::run::say(format_args!(
@@ -75,7 +75,7 @@ impl Login {
     }
 }
 
-/// A session, for as long as it takes to make a token.
+/// A short-lived session, used only to create a token.
 struct Session {
     cookie: String,
     csrf: String,
@@ -83,11 +83,11 @@ struct Session {
 }
 
 impl Session {
-    async fn of(begun: reqwest::Response) -> Result<Self, ClientError> {
-        let cookie = begun.headers().get(header::SET_COOKIE);
+    async fn of(response: reqwest::Response) -> Result<Self, ClientError> {
+        let cookie = response.headers().get(header::SET_COOKIE);
         let cookie = cookie.and_then(|set| set.to_str().ok()?.split(';').next());
         let cookie = cookie.unwrap_or_default().to_owned();
-        let told: Value = begun.json().await.map_err(ClientError::Http)?;
+        let told: Value = response.json().await.map_err(ClientError::Http)?;
         let text = |key: &str| told[key].as_str().unwrap_or_default().to_owned();
         Ok(Self {
             cookie,
@@ -110,7 +110,7 @@ impl Session {
         };
         let request = with(Method::POST, "/api/v1/tokens").json(&body);
         let made = client.json(request).await?;
-        // The token is what counts from here on.
+        // The token replaces the session.
         let _ = client.send(with(Method::DELETE, "/api/v1/session")).await;
         let text = |key: &str| made[key].as_str().unwrap_or_default().to_owned();
         Ok(Kept {
@@ -122,7 +122,8 @@ impl Session {
     }
 }
 
-/// The URL of a manager that was named without one: passwords go to other machines only over TLS.
+/// Adds a missing scheme: `https` unless the manager is on loopback, so that passwords never cross the network in plain
+/// text.
 fn with_scheme(manager: &str) -> String {
     if manager.contains("://") {
         return manager.to_owned();

@@ -294,7 +294,7 @@ pub(super) fn print(common: &Common, columns: &[table::Column], items: Vec<Value
     }
 }
 
-/// A part of a path: names and ids have no letter that would need quoting.
+/// Validates a path segment: names and ids have no characters that need escaping.
 pub(super) fn segment(text: &str) -> Result<&str, ClientError> {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"._@-".contains(&byte);
     match !text.is_empty() && text.bytes().all(fits) && text != "." && text != ".." {

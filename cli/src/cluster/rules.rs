@@ -1,4 +1,4 @@
-//! `darner cluster show|limit|block|registry`: what is set for the nodes of a cluster.
+//! `darner cluster show|limit|block|registry`: the settings for the nodes of a cluster.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -199,7 +199,7 @@ impl Registry {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// What is to be set; `None` where nothing is said but the registry's name.
+    /// The rule to set; `None` if only the registry's name was given.
     fn rule(&self) -> Result<Option<Value>, ClientError> {
         let read = |path: &PathBuf| {
             let read = darner_service::pem::read(path);
@@ -296,7 +296,7 @@ fn rate(text: &str) -> Result<Rate, String> {
     }
 }
 
-/// The object that `value` is, which has to be put back; empty where it is none.
+/// Takes the object out of `value`; empty if it is not an object. The caller must put it back.
 fn object(value: &mut Value) -> Map<String, Value> {
     match value.take() {
         Value::Object(object) => object,
@@ -304,7 +304,7 @@ fn object(value: &mut Value) -> Map<String, Value> {
     }
 }
 
-/// The list that `value` is, which has to be put back; empty where it is none.
+/// Takes the list out of `value`; empty if it is not a list. The caller must put it back.
 fn list(value: &mut Value) -> Vec<Value> {
     match value.take() {
         Value::Array(list) => list,

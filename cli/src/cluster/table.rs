@@ -11,18 +11,18 @@ pub(super) type Column = (&'static str, fn(&Value) -> String);
 
 /// Between two columns.
 const GAP: usize = 2;
-/// No column is cut to less.
-const LEAST: usize = 8;
+/// Minimum width of a truncated column.
+const MIN_WIDTH: usize = 8;
 /// Digits of a digest on a terminal, as Docker shows them.
 const SHORT: usize = 12;
 
-/// Writes `items` to standard output. That nobody may read it to the end is no reason to fail.
+/// Writes `items` to standard output. A closed pipe is not an error.
 pub(super) fn print(columns: &[Column], items: &[Value]) {
     let text = text(columns, items, terminal_width());
     let _ = io::stdout().lock().write_all(text.as_bytes());
 }
 
-/// Writes the id of each item to standard output, by which other commands know it.
+/// Writes each item's id, as other commands accept it, to standard output.
 pub(super) fn print_ids(items: &[Value]) {
     const KEYS: [&str; 5] = ["id", "number", "digest", "name", "node"];
     for item in items {
@@ -37,7 +37,7 @@ pub(super) fn print_ids(items: &[Value]) {
 fn terminal_width() -> Option<usize> {
     let out = io::stdout();
     let size = out.is_terminal().then(|| tcgetwinsize(&out).ok()).flatten();
-    // Some terminals do not know.
+    // Some terminals report a width of 0.
     size.map(|size| usize::from(size.ws_col))
         .filter(|width| *width > 0)
 }
@@ -105,12 +105,12 @@ fn text(columns: &[Column], items: &[Value], terminal: Option<usize>) -> String 
     rows.iter().map(line).collect()
 }
 
-/// Takes from the widest columns until a line has at most `most` letters.
+/// Narrows the widest columns until a line has at most `most` characters.
 fn fit(widths: &mut [usize], most: usize) {
     let gaps = widths.len().saturating_sub(1) * GAP;
     while widths.iter().sum::<usize>() + gaps > most {
         let widest = widths.iter_mut().max_by_key(|width| **width);
-        match widest.filter(|width| **width > LEAST) {
+        match widest.filter(|width| **width > MIN_WIDTH) {
             Some(width) => *width -= 1,
             None => return,
         }
@@ -138,7 +138,7 @@ fn short_digest(text: &str) -> String {
     }
 }
 
-/// What a member calls itself is not to move a terminal's cursor.
+/// Replaces control characters, so that a member's name cannot inject terminal escapes.
 pub(super) fn plain(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }

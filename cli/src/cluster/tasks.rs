@@ -143,7 +143,7 @@ impl Tasks {
                     .filter_map(|(name, value)| Some((name, value?)))
                     .collect();
                 let client = self.common.client()?;
-                told(&client.get("/api/v1/tasks?limit=1").await?)?;
+                require_scheduler(&client.get("/api/v1/tasks?limit=1").await?)?;
                 let tasks = client.list_of(TASKS_PATH, &wanted).await?;
                 print(&self.common, TASKS, tasks);
             }
@@ -156,7 +156,7 @@ impl Top {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         let client = self.common.client()?;
         let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
-        // Without its keys the terminal still has its interrupts.
+        // If key input cannot be enabled, Ctrl-C still works.
         let mode = is_terminal.then(TerminalMode::keys).and_then(Result::ok);
         let quit = quit(mode.is_some());
         tokio::pin!(quit);
@@ -168,8 +168,8 @@ impl Top {
                 return looked.map(|()| ExitCode::SUCCESS);
             }
             match looked {
-                // One may be back at the next look.
-                Err(error @ ClientError::Untold { .. }) => say(format_args!("{error}")),
+                // A scheduler may be back by the next update.
+                Err(error @ ClientError::NoSchedulerAnswers { .. }) => say(format_args!("{error}")),
                 looked => looked?,
             }
             tokio::select! {
@@ -187,14 +187,14 @@ impl Top {
         );
         let (overview, tasks) = (overview?, tasks?);
         if let Output::Json = self.common.output {
-            // One line a look, for who reads line by line.
+            // One line per update, for programs that read line by line.
             let both = serde_json::json!({ "overview": overview, "tasks": tasks["items"] });
             table::print_line(&both.to_string());
-            return told(&tasks);
+            return require_scheduler(&tasks);
         }
         let mut out = io::stdout();
         if out.is_terminal() {
-            // Home, and everything below is cleared.
+            // Move the cursor home and clear the screen.
             let _ = out.write_all(b"\x1b[H\x1b[J");
             let _ = out.flush();
         }
@@ -210,7 +210,7 @@ impl Top {
         if io::stdin().is_terminal() && out.is_terminal() {
             table::print_line("Press q to quit.");
         }
-        told(&tasks)?;
+        require_scheduler(&tasks)?;
         let items = tasks["items"].as_array().cloned().unwrap_or_default();
         table::print(TASKS, &items);
         Ok(())
@@ -230,9 +230,9 @@ async fn quit(reads_keys: bool) {
 }
 
 /// Fails if no scheduler has answered: an empty list would be wrong.
-fn told(tasks: &Value) -> Result<(), ClientError> {
+fn require_scheduler(tasks: &Value) -> Result<(), ClientError> {
     match (tasks["answering"].as_u64(), tasks["schedulers"].as_u64()) {
-        (Some(0), Some(schedulers)) => Err(ClientError::Untold { schedulers }),
+        (Some(0), Some(schedulers)) => Err(ClientError::NoSchedulerAnswers { schedulers }),
         _ => Ok(()),
     }
 }

@@ -1,5 +1,5 @@
-//! The terminal at standard input, in another mode for a while. It gets its mode back however the process
-//! ends, as far as the process hears of that.
+//! Changes the mode of the terminal on standard input temporarily. The mode is restored on drop and on terminating
+//! signals that can be caught.
 
 use std::io;
 
@@ -7,12 +7,12 @@ use darner_service::shutdown::Shutdown;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The terminal with fewer modes, until this is dropped.
+/// A guard that restores the terminal's mode when dropped.
 #[derive(Debug)]
 pub(super) struct TerminalMode(Termios);
 
 impl TerminalMode {
-    /// What is typed is not shown.
+    /// Turns echo off.
     pub(super) fn quiet() -> io::Result<Self> {
         Self::without(LocalModes::ECHO)
     }
@@ -22,7 +22,7 @@ impl TerminalMode {
         Self::without(LocalModes::ECHO | LocalModes::ICANON)
     }
 
-    /// From here on signals that end the process do so after the terminal is as it was.
+    /// Also installs signal handlers that restore the terminal before the process exits.
     fn without(modes: LocalModes) -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
         let signals = Signals::new()?;
@@ -37,12 +37,12 @@ impl TerminalMode {
 
 impl Drop for TerminalMode {
     fn drop(&mut self) {
-        // Of a terminal that is gone nothing is left to be put right.
+        // A closed terminal needs no restoring.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }
 
-/// What a terminal, or whoever waits for the process, ends it with.
+/// The signals that a terminal or a parent process sends to end the process.
 struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -60,7 +60,7 @@ impl Signals {
         })
     }
 
-    /// Ends the process with the first of them, with the status that shells give it.
+    /// Waits for a signal, restores the terminal, and exits with 128 plus the signal's number, as shells report it.
     async fn end(mut self, mode: TerminalMode) {
         let kind = tokio::select! {
             _ = self.interrupt.recv() => SignalKind::interrupt(),

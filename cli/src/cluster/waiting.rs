@@ -13,13 +13,12 @@ use super::client::{Client, ClientError};
 use super::jobs::{get, show};
 use crate::run::{INTERRUPTED, say};
 
-/// Between looks at a job.
-const LOOK: Duration = Duration::from_millis(500);
-/// A manager that is away is waited for, so many looks in a row: it may be restarted.
-const MISSED_LOOKS: u32 = 120;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Consecutive failed polls that are tolerated: the manager may be restarting.
+const MAX_FAILED_POLLS: u32 = 120;
 /// Without a terminal there is a line this often.
 const LINE_EVERY: Duration = Duration::from_secs(5);
-/// Parts of a job that is done.
+/// Progress is counted in thousandths.
 const WHOLE: u64 = 1000;
 
 /// Waits until a job has ended, and shows it. An interrupt ends the waiting, not the job.
@@ -50,7 +49,7 @@ pub(super) async fn wait(
     })
 }
 
-/// Looks at the job until it has ended, also while the manager restarts.
+/// Polls the job until it has ended, also while the manager restarts.
 async fn ended(
     client: &Client,
     id: &str,
@@ -68,17 +67,17 @@ async fn ended(
                     say(format_args!("{line}"));
                 }
             }
-            Err(error) if error.is_passing() && missed < MISSED_LOOKS => missed += 1,
+            Err(error) if error.is_transient() && missed < MAX_FAILED_POLLS => missed += 1,
             Err(error) => return Err(error),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// How far a job is. It has no speed: what `--rate` limits is each node's, and not their sum.
+/// A job's progress. It shows no speed, because `--rate` limits each node and not their sum.
 struct JobProgress {
     bar: Option<ProgressBar>,
-    /// Of [`WHOLE`]; never less than before, also when an item starts again.
+    /// Out of [`WHOLE`]. Never decreases, even when an item restarts.
     most: u64,
     told: Option<Instant>,
 }
@@ -98,7 +97,7 @@ impl JobProgress {
         }
     }
 
-    /// Takes note of the job; gives a line if there is no bar and one is due.
+    /// Updates the progress. Returns a line if there is no bar and one is due.
     fn see(&mut self, job: &Value) -> Option<String> {
         let items = job["items"].as_array().map_or(&[][..], Vec::as_slice);
         let parts: u64 = items.iter().map(part).sum();

@@ -9,7 +9,7 @@ use super::cluster::Node;
 use super::counts::Fetched;
 use crate::pull::progress::{Event, Watch};
 
-/// How often it is told where a node's bytes come from.
+/// How often the bars update a node's bytes by source.
 const EVERY: Duration = Duration::from_millis(100);
 
 /// The bars of all nodes.
@@ -17,7 +17,7 @@ const EVERY: Duration = Duration::from_millis(100);
 pub(super) struct Bars {
     all: MultiProgress,
     nodes: Vec<NodeBar>,
-    /// What had come to each node before.
+    /// Each node's counters at the start of the round.
     before: Vec<Fetched>,
 }
 
@@ -52,7 +52,7 @@ impl Bars {
         &self.nodes
     }
 
-    /// Keeps telling where the bytes come from.
+    /// Keeps updating each node's bytes by source.
     pub(super) async fn follow(&self, nodes: &[Node]) -> anyhow::Result<Infallible> {
         let mut ticks = tokio::time::interval(EVERY);
         loop {
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_sources_that_gave_something_are_told() {
+    fn sources_without_bytes_are_omitted() {
         let fetched = Fetched {
             upstream: 0,
             seed: 1 << 20,

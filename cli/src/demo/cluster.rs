@@ -23,11 +23,10 @@ use super::counts::{Fetched, sum};
 use super::image;
 use super::link::Link;
 
-/// Nothing is being served any more when the cluster stops.
+/// Short, because no requests are running when the cluster stops.
 const GRACE: Duration = Duration::from_secs(2);
-/// How often it is looked whether the cluster has found itself.
-const LOOK: Duration = Duration::from_millis(20);
-/// No other port than a free one: parts of other demonstrations may run on this machine.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The kernel picks free ports, because other demos may run on this machine.
 const ANY_PORT: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
@@ -51,7 +50,7 @@ pub(super) struct Part {
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) name: String,
-    /// Of its front end for clients.
+    /// The address of its registry listener.
     pub(super) address: SocketAddr,
     metrics: Metrics,
 }
@@ -64,7 +63,6 @@ impl Cluster {
         part
     }
 
-    /// The seed.
     pub(super) fn seed(&self) -> anyhow::Result<&Node> {
         self.seed.as_ref().context("the seed has not been started")
     }
@@ -100,16 +98,16 @@ impl Cluster {
         Scheduler::bind(&settings, metrics, health, identity, shutdown)
             .await?
             .serve();
-        // Whoever comes later learns of the seed at once.
+        // Start the seed first, so that mirrors learn of it at once.
         self.seed = Some(self.node(&base, "seed", Role::Seed).await?);
-        attended(metrics, "seed", 1).await?;
+        wait_for_nodes(metrics, "seed", 1).await?;
         for number in 1..=mirrors {
             let node = self
                 .node(&base, &format!("node-{number}"), Role::Mirror)
                 .await?;
             self.mirrors.push(node);
         }
-        attended(metrics, "mirror", u64::from(mirrors)).await?;
+        wait_for_nodes(metrics, "mirror", u64::from(mirrors)).await?;
         for part in &self.parts {
             part.health.ready().await;
         }
@@ -146,7 +144,7 @@ impl Cluster {
 }
 
 impl Node {
-    /// What has come to it so far, and where from.
+    /// The bytes that the node has fetched so far, by source.
     pub(super) fn fetched(&self) -> anyhow::Result<Fetched> {
         let text = self.metrics.encode();
         Ok(Fetched::read(&text.context("metrics cannot be read")?))
@@ -160,7 +158,7 @@ pub(super) struct Base<'a> {
     upstream: SocketAddr,
     /// Bytes a second that a node sends to its peers; 0 is without limit.
     link_rate: u64,
-    /// Where the manager is, once it is there, and who issues certificates.
+    /// The manager's URL; `None` until it has started.
     manager: Option<String>,
     authority: Option<Authority>,
 }
@@ -177,12 +175,12 @@ impl Base<'_> {
         }
     }
 
-    /// The defaults of `darner up`, which is at home on loopback, with ports that are free.
+    /// The defaults of `darner up`, which listens on loopback, with free ports.
     fn settings(&self, name: &str, role: Role) -> anyhow::Result<Settings> {
         let data_dir = self.dir.join(name);
         std::fs::create_dir(&data_dir).context("a data directory cannot be made")?;
         let text = data_dir.to_str().context("TMPDIR is not UTF-8")?;
-        // Nobody's file and variables: the demonstration is the same everywhere.
+        // Ignore settings files and variables, so that the demo is the same everywhere.
         let sources = Sources {
             flags: vec![
                 Flag::named("--data-dir", "data_dir", text),
@@ -232,12 +230,12 @@ fn address_of(what: &str, bound: Vec<(&'static str, SocketAddr)>) -> anyhow::Res
 }
 
 /// Waits until the scheduler has sessions with `count` nodes of a role.
-async fn attended(scheduler: &Metrics, role: &str, count: u64) -> anyhow::Result<()> {
+async fn wait_for_nodes(scheduler: &Metrics, role: &str, count: u64) -> anyhow::Result<()> {
     loop {
         let text = scheduler.encode().context("metrics cannot be read")?;
         if sum(&text, "darner_scheduler_hosts", ("role", role)) >= count {
             return Ok(());
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,8 +1,8 @@
-//! What nodes say of themselves, read from their metrics as Prometheus would.
+//! Reads the nodes' counters from their Prometheus metrics.
 
 use std::ops::Sub;
 
-/// Bytes that came to a node, by where from.
+/// Bytes that a node fetched, by source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Fetched {
     pub(super) upstream: u64,
@@ -21,7 +21,6 @@ impl Fetched {
         }
     }
 
-    /// From everywhere.
     pub(super) fn sum(self) -> u64 {
         self.upstream + self.seed + self.peers
     }

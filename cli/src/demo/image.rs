@@ -1,5 +1,5 @@
-//! An image made up for the occasion: a real one, with layers of noise, so that no byte of it is
-//! held anywhere yet and none can be compressed away. The same size gives the same image.
+//! A valid generated image with layers of random bytes, so that it is neither cached nor compressible. The same size
+//! gives the same image.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +11,10 @@ use oci_distribution::manifest::{
 };
 use serde_json::json;
 
-/// What clients call it. The registry's name is one that is nobody's (RFC 2606).
+/// The image's full name. The registry's domain is reserved (RFC 2606).
 pub(super) const NAME: &str = "registry.example/demo/noise:1";
 /// The repository within the registry.
 pub(super) const REPOSITORY: &str = "demo/noise";
-/// The tag.
 pub(super) const TAG: &str = "1";
 
 /// Shares of the whole, in sixteenths: real images have a large base and smaller layers on it.
@@ -75,7 +74,6 @@ impl Image {
         self.0.digest
     }
 
-    /// Its manifest.
     pub(super) fn manifest(&self) -> &Bytes {
         &self.0.manifest
     }
@@ -142,7 +140,7 @@ fn header(name: &str, size: u64) -> [u8; BLOCK] {
     put(116, "0000000\0");
     put(124, &format!("{size:011o}\0"));
     put(136, "00000000000\0");
-    // The sum is made with spaces in its own place.
+    // The checksum is computed with spaces in its own field.
     put(148, "        ");
     put(156, "0");
     put(257, "ustar\0");
@@ -152,7 +150,7 @@ fn header(name: &str, size: u64) -> [u8; BLOCK] {
     block
 }
 
-/// `SplitMix64`: not secret, only shapeless, and fast.
+/// `SplitMix64`: fast, and not cryptographic.
 fn noise(out: &mut BytesMut, length: usize, seed: u64) {
     let end = out.len() + length;
     let mut state = seed;

@@ -1,5 +1,5 @@
-//! The link of a node to its peers. Over loopback a seed could feed everybody by itself, which no
-//! machine's network card can; here what a node sends is held to a rate, and nothing else changed.
+//! Throttles a node's uploads to its peers. Over loopback a seed could feed all nodes alone, which no real network card
+//! can.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,7 +14,7 @@ use super::pace::Pace;
 
 /// Bytes passed on at a time.
 const CHUNK: usize = 64 << 10;
-/// What the node may believe to be sent while it waits here.
+/// Receive buffer: limits the bytes that the node counts as sent while they are queued here.
 const BUFFER: u32 = 128 << 10;
 /// More connections wait; a node has a few with each of its peers.
 const MAX_CONNECTIONS: usize = 256;

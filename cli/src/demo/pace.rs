@@ -5,15 +5,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What was not sent in this time may be made up for: timers are not exact.
+/// Senders may catch up on this much unused time, because timers are not exact.
 const SLACK: Duration = Duration::from_millis(20);
 
-/// One rate for everybody who waits for it.
+/// A rate limiter shared by all senders.
 #[derive(Debug)]
 pub(super) struct Pace {
     /// Bytes a second; 0 is without limit.
     rate: u64,
-    /// When what has been let go is through.
+    /// When all admitted bytes will have been sent.
     free: Mutex<Instant>,
 }
 
@@ -53,7 +53,7 @@ mod tests {
         *pace.free.lock() = start;
         let ends: Vec<_> = (0..4).map(|_| pace.admit(500, start)).collect();
         assert_eq!(ends[3], start + Duration::from_secs(2));
-        // What was not used long ago is gone.
+        // Unused time does not accumulate.
         let later = start + Duration::from_secs(10);
         let end = later + Duration::from_secs(1) - SLACK;
         assert_eq!(pace.admit(1000, later), end);

@@ -1,4 +1,4 @@
-//! What is told of a round of pulls.
+//! The report on a round of pulls.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -24,9 +24,9 @@ const NAMES: usize = 8;
 #[derive(Debug)]
 pub(super) struct NodeRow {
     pub(super) name: String,
-    /// What came to the node.
+    /// Bytes that the node fetched.
     pub(super) fetched: Fetched,
-    /// What its client got besides: the node had it.
+    /// Bytes that the node served from its store.
     pub(super) store: u64,
     pub(super) took: Duration,
 }
@@ -35,7 +35,7 @@ pub(super) struct NodeRow {
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) nodes: Vec<NodeRow>,
-    /// What came to the seed, which has no clients.
+    /// Bytes that the seed fetched. It has no clients.
     pub(super) seed: Fetched,
     pub(super) image_bytes: u64,
     /// What the upstream registry counted.
@@ -49,7 +49,7 @@ impl Round {
         self.upstream.blob_bytes as f64 / self.image_bytes as f64
     }
 
-    /// Who got how much from where.
+    /// A table of each node's bytes by source.
     pub(super) fn table(&self) -> String {
         let mut text = line("bytes", &COLUMNS.map(|(heading, _)| heading.to_owned()));
         for node in &self.nodes {
@@ -109,7 +109,7 @@ fn row(name: &str, fetched: Fetched, store: u64, took: Duration) -> String {
 
 fn cells(fetched: Fetched, store: u64, took: Option<Duration>) -> [String; COLUMNS.len()] {
     let amount = |amount: u64| match amount {
-        // What is not there should not catch the eye.
+        // A dash distracts less than a zero.
         0 => "-".to_owned(),
         amount => bytes(amount),
     };

@@ -1,5 +1,4 @@
-//! The demonstration's upstream registry: one public image, sent no faster than told, every byte
-//! counted.
+//! The demo's upstream registry: serves one public image at a limited rate, and counts every byte.
 
 use std::convert::Infallible;
 use std::io;
@@ -86,7 +85,6 @@ impl Upstream {
         Ok(Self { address, registry })
     }
 
-    /// Where it listens.
     pub(super) fn address(&self) -> SocketAddr {
         self.address
     }
@@ -169,7 +167,7 @@ async fn blob(
         registry.blob_requests.fetch_add(1, Ordering::Relaxed);
         Body::from_stream(paced(registry, bytes.slice(range)))
     };
-    // Of checked parts: nothing in it can be refused.
+    // Cannot fail: all headers are valid.
     let answer = answer.body(body);
     answer.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
@@ -231,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_leaves_it_is_counted() {
+    async fn sent_bytes_are_counted() {
         let image = Image::generate(1 << 20);
         let shutdown = Shutdown::default();
         let upstream = Upstream::start(image.clone(), 0, &shutdown).await.unwrap();

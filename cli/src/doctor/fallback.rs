@@ -1,5 +1,5 @@
-//! What each runtime does when the mirror is away, read from its own settings: it is to go on to the
-//! registry itself, and some settings keep it from that.
+//! Checks in each runtime's settings that it falls back to the registry when the mirror is down. Some settings prevent
+//! that.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use crate::setup::{
     DAEMON, FoundRuntime, HOSTS_FILE, HostView, Runtime, containerd, containers, docker, k3s,
 };
 
-/// For a runtime that is there.
+/// Checks an installed runtime.
 pub(super) fn look(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Vec<Finding> {
     let mirror = address(mirror);
     let seen = match found.runtime {
@@ -27,17 +27,17 @@ pub(super) fn look(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Ve
     vec![Finding::ok("fall-back", found.runtime.to_string(), how)]
 }
 
-/// What was seen of one runtime.
+/// The result for one runtime.
 #[derive(Debug, Default)]
 struct Seen {
-    /// Places that name the mirror.
+    /// How many settings name the mirror.
     named: usize,
     broken: Vec<Finding>,
-    /// What happens when the mirror is away and nothing is broken.
+    /// Describes the fallback; shown if nothing is broken.
     how: &'static str,
 }
 
-/// containerd's host files that name the mirror, whoever wrote them.
+/// Checks containerd's host files that name the mirror, including those written by hand.
 fn host_files(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Seen {
     let mut seen = Seen {
         how: "without the mirror it goes on to the registry itself, request by request",
@@ -93,7 +93,7 @@ fn trap(table: &Table, mirror: &str) -> (bool, Option<(&'static str, &'static st
         }
         if host.get("skip_verify").and_then(Value::as_bool) == Some(true) {
             let trap = (
-                "has `skip_verify` for the mirror: whoever takes its port is taken for it",
+                "has `skip_verify` for the mirror: any process that takes its port is trusted",
                 "pin the mirror's authority instead: `darner setup --tls`",
             );
             return (true, Some(trap));
@@ -102,7 +102,7 @@ fn trap(table: &Table, mirror: &str) -> (bool, Option<(&'static str, &'static st
     (names, None)
 }
 
-/// Docker always ends at Docker Hub.
+/// Docker always falls back to Docker Hub.
 fn docker(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Seen {
     let texts = [view.host.text(DAEMON), docker::hub_hosts(view.host)];
     let named = texts.iter().flatten().filter(|text| text.contains(mirror));
@@ -123,7 +123,7 @@ fn docker(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Seen {
     seen
 }
 
-/// Tables of Podman and its kin that lead to the mirror.
+/// Checks the `registries.conf` tables (Podman, CRI-O) that name the mirror.
 fn tables(view: HostView<'_>, mirror: &str) -> Seen {
     let mut seen = Seen {
         how: "without the mirror they go on to the registry itself; a pull that the mirror breaks \
@@ -179,7 +179,7 @@ fn tables(view: HostView<'_>, mirror: &str) -> Seen {
     seen
 }
 
-/// k3s and RKE2 ask the registry last, unless they are told not to.
+/// k3s and RKE2 fall back to the registry, unless that is disabled.
 fn registries_yaml(view: HostView<'_>, mirror: &str) -> Seen {
     let mut seen = Seen {
         how: "without the mirror it goes on to the registry itself",

@@ -1,4 +1,4 @@
-//! One line of what was found.
+//! One line of the doctor's report.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use serde::Serialize;
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Level {
     Ok,
-    /// Worth knowing, and nobody's fault.
+    /// Worth knowing, but not a problem.
     Note,
     /// Works, perhaps not as wished or not for long.
     Warning,
@@ -16,12 +16,12 @@ pub(super) enum Level {
     Failure,
 }
 
-/// What was looked at, what was found, and what to do about it.
+/// The result of one check, with a fix if there is one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
-    /// The check; the same in every version.
+    /// The check's name; stable across versions.
     pub(super) check: &'static str,
-    /// What it was about, if there are several.
+    /// The item checked, if the check covers several.
     pub(super) subject: String,
     pub(super) level: Level,
     pub(super) found: String,
@@ -104,7 +104,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// All of them, and the worst of their levels.
+/// All findings as JSON, with the numbers of failures and warnings.
 pub(super) fn json(findings: &[Finding]) -> String {
     let count = |level| {
         findings

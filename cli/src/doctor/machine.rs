@@ -13,16 +13,16 @@ use darner_service::settings::Settings;
 use super::finding::Finding;
 
 /// With less of the disk free, runtimes have trouble of their own before long.
-const LITTLE: f64 = 0.10;
-/// A refusal on the same machine takes no time.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LOW_FREE_RATIO: f64 = 0.10;
+/// Short, because a local connection is refused at once.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// With less, a common image does not fit.
-const TOO_LITTLE: u64 = 1 << 30;
+const MIN_FREE_BYTES: u64 = 1 << 30;
 
 /// Every port that a process of `command` listens on.
 pub(super) fn ports(command: Command, settings: &Settings, is_up: bool) -> Vec<Finding> {
     let ports = listeners(command, settings).into_iter();
-    // Any port will do for those, and is free.
+    // Port 0 means any free port, so it needs no check.
     let fixed = ports.filter(|(_, address)| address.port() != 0);
     fixed
         .map(|(setting, address)| port(setting, address, is_up))
@@ -51,7 +51,7 @@ fn port(setting: &str, address: SocketAddr, is_up: bool) -> Finding {
     }
 }
 
-/// Whether other nodes are told an address that this host has no more, or never had.
+/// Warns if the address advertised to other nodes does not belong to this host.
 pub(super) fn advertised(settings: &Settings) -> Option<Finding> {
     let advertised = settings.pieces.advertise.as_deref()?;
     let address: SocketAddr = advertised.parse().ok()?;
@@ -64,9 +64,8 @@ pub(super) fn advertised(settings: &Settings) -> Option<Finding> {
     })
 }
 
-/// Whether who connects to the mirror's address is refused when nobody listens there, as runtimes have
-/// to be to go on to the registry without delay. A mirror that runs is not stopped for it: another
-/// port of the same address, which is free, stands for its own.
+/// Checks that a closed port on the mirror's address refuses connections, which runtimes need to fall back without
+/// delay. If the mirror is running, a free port on the same address is tested instead.
 pub(super) fn refusal(listen: SocketAddr, is_up: bool) -> Option<Finding> {
     let free = match is_up {
         true => {
@@ -76,27 +75,27 @@ pub(super) fn refusal(listen: SocketAddr, is_up: bool) -> Option<Finding> {
         false => listen,
     };
     let began = Instant::now();
-    let refused = TcpStream::connect_timeout(&free, PATIENCE);
+    let refused = TcpStream::connect_timeout(&free, CONNECT_TIMEOUT);
     let took = began.elapsed();
     let subject = listen.ip().to_string();
     match refused.map_err(|error| error.kind()) {
         Err(io::ErrorKind::ConnectionRefused) => {
             let found = format!(
-                "a port where nobody listens refuses within {} ms, so runtimes go on to the registry \
+                "a closed port refuses within {} ms, so runtimes go on to the registry \
                  at once when the mirror is stopped",
                 took.as_millis() + 1
             );
             Some(Finding::ok("fall-back", subject, found))
         }
         Err(io::ErrorKind::TimedOut) => {
-            let found = "a port where nobody listens says nothing: while the mirror is stopped, \
+            let found = "a closed port says nothing: while the mirror is stopped, \
                          runtimes wait 15 to 150 s in each pull before they go on to the registry";
             let finding = Finding::warning("fall-back", subject, found);
             Some(
                 finding.fix("let the firewall reject what it keeps from this address, not drop it"),
             )
         }
-        // Somebody listens there, or nothing can be said.
+        // The port is in use, or the result is inconclusive.
         _ => None,
     }
 }
@@ -119,10 +118,10 @@ pub(super) fn disk(settings: &Settings) -> Finding {
     };
     let shown = format!("{} of {} free", ByteSize(free), ByteSize(size));
     let fix = "make room, or set data_dir to a larger file system";
-    if free < TOO_LITTLE {
+    if free < MIN_FREE_BYTES {
         return Finding::failure("disk", subject, shown).fix(fix);
     }
-    if (free as f64) < size as f64 * LITTLE {
+    if (free as f64) < size as f64 * LOW_FREE_RATIO {
         return Finding::warning("disk", subject, shown).fix(fix);
     }
     match settings.store.capacity {

@@ -1,6 +1,5 @@
-//! Proxies in the environment of the runtimes' daemons, through which they would look for the mirror.
-//! They never use one for the machine's own loopback addresses; for any other they do, unless NO_PROXY
-//! says otherwise.
+//! Checks whether the runtimes' daemons would send requests for the mirror to a proxy. They never do for loopback
+//! addresses; for other addresses they do, unless NO_PROXY excludes them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +11,7 @@ use super::finding::Finding;
 use super::runtimes::address;
 use crate::setup::{DAEMON, HostRoot, Runtime};
 
-/// Where systemd looks for a unit, what counts last behind.
+/// systemd's unit directories, lowest precedence first.
 const UNITS: [&str; 4] = [
     "/lib/systemd/system",
     "/usr/lib/systemd/system",
@@ -28,7 +27,7 @@ struct Environment {
     variables: BTreeMap<String, String>,
 }
 
-/// What the daemons of a runtime make of `mirrors`, by their URLs.
+/// Checks whether a runtime's daemons would reach the URLs in `mirrors` through a proxy.
 pub(super) fn look(host: &HostRoot, runtime: Runtime, mirrors: &[&str]) -> Vec<Finding> {
     let daemons: &[(&str, &str)] = match runtime {
         Runtime::Containerd => &[("containerd", "containerd.service")],
@@ -83,7 +82,7 @@ impl Environment {
         }
     }
 
-    /// What daemon.json says goes before the environment.
+    /// daemon.json overrides the environment.
     fn of_docker(&mut self, host: &HostRoot) {
         let text = host.text(DAEMON).unwrap_or_default();
         let said: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
@@ -111,7 +110,7 @@ impl Environment {
                 Finding::ok("proxy", subject, found)
             }
             Some((mirror, variable)) => {
-                // What it is may have a password in it.
+                // Do not print the value: it may contain a password.
                 let found = format!(
                     "{variable} in {} sends requests for the mirror {mirror} to a proxy",
                     self.place
@@ -124,7 +123,7 @@ impl Environment {
         }
     }
 
-    /// The variable whose proxy is asked for what is at `url`.
+    /// The variable that names the proxy used for `url`, if any.
     fn proxies(&self, url: &str) -> Option<&'static str> {
         let variable = match url.starts_with("https://") {
             true => "HTTPS_PROXY",
@@ -135,7 +134,7 @@ impl Environment {
     }
 }
 
-/// As Go's libraries decide it, in which all these daemons are written.
+/// Whether `address` bypasses the proxy, by Go's rules: all these daemons are written in Go.
 fn is_direct(address: &str, no_proxy: &str) -> bool {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let host = host.trim_matches(['[', ']']).to_ascii_lowercase();
@@ -206,7 +205,7 @@ fn of_unit(host: &HostRoot, unit: &str) -> Environment {
     environment
 }
 
-/// Divided at spaces, but not within quotation marks.
+/// Splits at spaces, except within quotes.
 fn words(text: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut quote = None;
@@ -230,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_goes_to_a_proxy_is_decided_as_the_daemons_do() {
+    fn no_proxy_is_matched_as_the_daemons_do() {
         for (address, no_proxy, direct) in [
             ("127.0.0.1:7420", "", true),
             ("localhost:7420", "", true),

@@ -1,5 +1,5 @@
-//! The container runtimes: their versions, what they were told of the mirror, and the traps in their
-//! settings that keep pulls from going through it, or from going on without it.
+//! Checks the container runtimes: their versions, their mirror configuration, and settings that bypass the mirror or
+//! prevent fallback.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -98,16 +98,16 @@ fn one(view: HostView<'_>, runtime: Runtime, mirror: &str) -> Vec<Finding> {
     let programs = programs(&found);
     let subject = format!("{runtime}{programs}");
     let mut findings = if had.is_empty() {
-        vec![not_by_us(view, &found, &options, subject)]
+        vec![check_manual_setup(view, &found, &options, subject)]
     } else {
-        told(view, &had, mirror, &subject)
+        check_written_files(view, &had, mirror, &subject)
     };
     findings.extend(unread(view, runtime, found.version()));
     let notes = found.notes.iter();
     findings.extend(notes.map(|note| Finding::note("runtime", runtime.to_string(), note)));
     let named = had.iter().map(|(_, entry)| entry.mirror.as_str());
     let named: BTreeSet<_> = named.filter(|mirror| !mirror.is_empty()).collect();
-    findings.extend(far(&named, &runtime));
+    findings.extend(check_remote_mirrors(&named, &runtime));
     let mirrors: Vec<_> = match named.is_empty() {
         true => vec![mirror],
         false => named.into_iter().collect(),
@@ -144,8 +144,8 @@ fn programs(found: &FoundRuntime) -> String {
     programs.collect()
 }
 
-/// Nothing of it is in the journal.
-fn not_by_us(
+/// Checks a runtime that `darner setup` has not configured: the journal has no entry for it.
+fn check_manual_setup(
     view: HostView<'_>,
     found: &FoundRuntime,
     options: &SetupOptions,
@@ -188,8 +188,8 @@ fn names(view: HostView<'_>, runtime: Runtime, options: &SetupOptions) -> bool {
     !found.targets.is_empty() && plan.is_ok_and(|plan| plan.changes.is_empty())
 }
 
-/// What was set up: whether it is still so, names this mirror, and counts.
-fn told(
+/// Checks that the files written by `darner setup` are unchanged, name this mirror, and are in effect.
+fn check_written_files(
     view: HostView<'_>,
     had: &[(&PathBuf, &JournalEntry)],
     mirror: &str,
@@ -231,8 +231,8 @@ fn told(
     findings
 }
 
-/// Mirrors that another machine has: one that is switched off refuses nobody.
-fn far(mirrors: &BTreeSet<&str>, runtime: &Runtime) -> Option<Finding> {
+/// Warns of mirrors on another machine: when it is off, connections time out instead of being refused.
+fn check_remote_mirrors(mirrors: &BTreeSet<&str>, runtime: &Runtime) -> Option<Finding> {
     let near = |url: &&&str| {
         let address = address(url).replace("localhost", "127.0.0.1");
         let address = address.parse::<SocketAddr>();
@@ -248,7 +248,7 @@ fn far(mirrors: &BTreeSet<&str>, runtime: &Runtime) -> Option<Finding> {
     Some(Finding::warning("fall-back", runtime.to_string(), found).fix(fix))
 }
 
-/// Whether a process has not read yet what was written.
+/// Warns if the runtime has not been restarted since its file was written.
 fn stale(host: &HostRoot, path: &Path, entry: &JournalEntry, subject: &str) -> Option<Finding> {
     let Effect::Restart(how) = Effect::of(path) else {
         return None;

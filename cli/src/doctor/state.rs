@@ -1,5 +1,4 @@
-//! What the mirror that runs here does its work without, by its own word: schedulers, the manager, other
-//! members, a store.
+//! Reports what the running mirror says it lacks: schedulers, the manager, other members, a store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +10,10 @@ use serde::Deserialize;
 use super::finding::Finding;
 use crate::up::reachable;
 
-/// It is a look into memory, on this host.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The request is local and is answered from memory.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// As the admin listener tells it, by part.
+/// The admin listener's `/readyz` response, by component.
 #[derive(Debug, Default, Deserialize)]
 struct State {
     waiting_for: BTreeMap<String, String>,
@@ -34,7 +33,7 @@ pub(super) async fn look(settings: &Settings) -> Vec<Finding> {
 }
 
 async fn ask(url: &str) -> reqwest::Result<State> {
-    let client = reqwest::Client::builder().no_proxy().timeout(PATIENCE);
+    let client = reqwest::Client::builder().no_proxy().timeout(REQUEST_TIMEOUT);
     let answer = client.build()?.get(url).send().await;
     let answer = answer.map_err(reqwest::Error::without_url)?;
     answer.json().await.map_err(reqwest::Error::without_url)
@@ -79,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_told_by_how_bad_that_is() {
+    fn missing_components_are_reported_by_severity() {
         let told = r#"{"ready": false, "waiting_for": {"mirror": "starting"},
             "degraded": {"membership": "away", "schedulers": "none", "other": "x"}}"#;
         let found = findings(serde_json::from_str(told).unwrap());

@@ -1,5 +1,5 @@
-//! Whether runtimes know who answers at the mirror's port: what they trust, what the mirror has, and
-//! when plain HTTP is not enough.
+//! Checks that runtimes can authenticate the mirror: the CA they trust, the mirror's certificate, and the risk of plain
+//! HTTP.
 
 use std::fs;
 use std::path::Path;
@@ -14,14 +14,14 @@ use crate::setup::{CA_FILE, HostRoot, JOURNAL, JournalDirectory};
 
 const SETUP: &str = "`darner setup --tls`";
 
-/// What is there for the mirror at `mirror`, which may answer.
+/// Checks the TLS setup for the mirror at `mirror`, which may be down.
 pub(super) async fn look(
     host: &HostRoot,
     settings: &Settings,
     (mirror, is_up): (&str, bool),
 ) -> Vec<Finding> {
     let records = JournalDirectory::look(host, Path::new(JOURNAL));
-    // What is wrong with it is said elsewhere.
+    // The runtime checks report an unreadable journal.
     let journal = records.load().unwrap_or_default();
     let mirrors = || journal.files.values().map(|entry| entry.mirror.as_str());
     let secured = mirrors().any(|mirror| mirror.starts_with("https://"));
@@ -61,7 +61,7 @@ pub(super) async fn look(
     findings
 }
 
-/// The mirror speaks none.
+/// The findings for a mirror without TLS.
 fn without(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
     if secured {
         let found = "runtimes are set up for TLS, and the mirror's settings have none";
@@ -72,7 +72,7 @@ fn without(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
         return Vec::new();
     }
     let found = format!(
-        "runtimes speak plain HTTP to {mirror}: whoever takes that port while the mirror is away is \
+        "runtimes speak plain HTTP to {mirror}: a process that takes that port while the mirror is away is \
          shown the tokens and passwords that they have for registries"
     );
     let fix = format!(
@@ -81,7 +81,7 @@ fn without(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
     vec![Finding::note("tls", "", found).fix(fix)]
 }
 
-/// Whether the mirror is who runtimes are to trust.
+/// Checks that the mirror's certificate is signed by the CA that runtimes trust.
 async fn answers(mirror: &str, authority: &str) -> Finding {
     let url = format!("https://{}", address(mirror));
     let asked = MirrorEndpoint {

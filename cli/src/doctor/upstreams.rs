@@ -1,5 +1,5 @@
-//! The registries, asked as the mirror asks them: whether they answer, take the credentials they are
-//! shown, and how much they still let us ask; and by the way whether the clock is right.
+//! Checks the registries with the mirror's own client: reachability, credentials and remaining rate limit. Also
+//! compares the clock with theirs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -22,18 +22,18 @@ use super::finding::{Finding, Level};
 use crate::pull::Image;
 
 /// Longer than clients of the mirror are kept waiting.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// A date is compared with whoever gives one first, and does not wait for the others.
-const DATE_PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Short, because the date of one registry is enough.
+const DATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Signed tokens and certificates are good for minutes; a request takes seconds.
 const SKEW: Duration = Duration::from_secs(30);
 const BAD_SKEW: Duration = Duration::from_secs(300);
 /// With fewer requests left, a rollout may not get through.
 const FEW: u64 = 20;
-/// What any registry can say no to. That of Docker Hub is there.
+/// The image to probe with. Any registry can answer 404 for it, and Docker Hub has it.
 const PROBE: (&str, &str) = ("library/hello-world", "latest");
 
-/// All of them at once. Those that nobody configured may well be out of reach.
+/// Checks all registries concurrently. Built-in ones may be unreachable without harm.
 pub(super) async fn look(settings: &Settings, images: &[Image]) -> Vec<Finding> {
     let metrics = Metrics::default();
     let upstreams = match Upstreams::new(&settings.upstreams, &metrics, &Shutdown::default()) {
@@ -51,15 +51,15 @@ pub(super) async fn look(settings: &Settings, images: &[Image]) -> Vec<Finding> 
     let asked = configured.iter();
     let asked = asked.map(|(given, upstream)| ask(given, upstream, images));
     let mut findings: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    gather(&mut findings);
-    findings.extend(strangers(&settings.upstreams, images));
+    merge_unreachable(&mut findings);
+    findings.extend(unconfigured(&settings.upstreams, images));
     findings.extend(left(&metrics.encode().unwrap_or_default()));
     findings.push(clock(configured.iter().map(|(_, upstream)| upstream.api())).await);
     findings
 }
 
-/// Makes one finding of those that differ only in their registry: without internet, all that are known by default.
-fn gather(findings: &mut Vec<Finding>) {
+/// Merges the warnings about unreachable registries into one. Without internet, every built-in registry has one.
+fn merge_unreachable(findings: &mut Vec<Finding>) {
     let is_away = |finding: &Finding| {
         finding.level == Level::Warning && finding.fix.as_deref() == Some(UNREACHABLE)
     };
@@ -77,14 +77,14 @@ fn gather(findings: &mut Vec<Finding>) {
     });
 }
 
-/// What has the mirror ask a registry.
+/// The fix for a registry that is not configured.
 pub(super) fn known(registry: &RegistryName) -> String {
     format!(
         "add an [[upstream]] with name = \"{registry}\", or with name = \"*\" for every registry"
     )
 }
 
-/// The registries that there is a name of: in the settings, or in an image that a pattern there covers.
+/// The registries named in the settings, or by an image that matches a pattern in the settings.
 fn named(
     upstreams: &[settings::Upstream],
     images: &[Image],
@@ -105,8 +105,8 @@ fn named(
         .collect()
 }
 
-/// Whether it is there without anybody having named it.
-fn is_known(given: &settings::Upstream) -> bool {
+/// Whether it is a built-in registry with its default URL and no credentials.
+fn is_built_in(given: &settings::Upstream) -> bool {
     let (name, url) = (given.name.as_str(), given.url.as_str());
     KNOWN.contains(&(name, url)) && !has_credentials(given)
 }
@@ -117,7 +117,7 @@ fn has_credentials(upstream: &settings::Upstream) -> bool {
         || upstream.credential_helper.is_some()
 }
 
-/// One registry: about the images that are named, else whether it answers at all.
+/// Checks one registry: the given images, or else whether it responds at all.
 async fn ask(given: &settings::Upstream, upstream: &Upstream, images: &[Image]) -> Vec<Finding> {
     let of_it = images
         .iter()
@@ -142,7 +142,7 @@ async fn ask(given: &settings::Upstream, upstream: &Upstream, images: &[Image]) 
         if finding.level == Level::Ok
             && let Ok(status) = upstream.ping().await
         {
-            // Anything that speaks HTTP says that it has no such image.
+            // Any HTTP server answers 404 for the probe, so check `/v2/` too.
             finding = about_ping(given, &upstream.api(), status).unwrap_or(finding);
         }
         findings.push(finding);
@@ -150,16 +150,16 @@ async fn ask(given: &settings::Upstream, upstream: &Upstream, images: &[Image]) 
     findings
 }
 
-/// The answer, or none in time.
+/// `None` on timeout.
 type Answer = Option<Result<(), UpstreamError>>;
 
 async fn head(upstream: &Upstream, repository: &RepositoryName, reference: &Reference) -> Answer {
     let head = upstream.head_manifest(repository, reference, Access::Configured);
-    let answer = timeout(PATIENCE, head).await.ok()?;
+    let answer = timeout(REQUEST_TIMEOUT, head).await.ok()?;
     Some(answer.map(drop))
 }
 
-/// Why the configured credentials are of no use. Public images are read without them.
+/// The error, if the configured credentials do not work. Reading a public image would not reveal it.
 async fn refused(
     given: &settings::Upstream,
     upstream: &Upstream,
@@ -167,11 +167,11 @@ async fn refused(
 ) -> Option<UpstreamError> {
     let credential = upstream.own_credential(repository);
     let credential = has_credentials(given).then_some(credential)?;
-    timeout(PATIENCE, credential).await.ok()?.err()
+    timeout(REQUEST_TIMEOUT, credential).await.ok()?.err()
 }
 
 fn about_credentials(given: &settings::Upstream, image: &Image, error: &UpstreamError) -> Finding {
-    let found = format!("has {image} for everybody, but {}", with_causes(error));
+    let found = format!("has {image} without credentials, but {}", with_causes(error));
     Finding::warning("upstream", subject(given), found).fix(
         "correct the credentials of the [[upstream]]: private images and higher limits need them",
     )
@@ -184,7 +184,7 @@ fn subject(given: &settings::Upstream) -> String {
 fn about_image(given: &settings::Upstream, image: &Image, answer: Answer) -> Finding {
     let subject = subject(given);
     let Some(answer) = answer else {
-        return unreachable(Finding::failure("upstream", subject, silent()));
+        return unreachable(Finding::failure("upstream", subject, timeout_message()));
     };
     let with = match has_credentials(given) {
         true => "with the configured credentials",
@@ -196,7 +196,7 @@ fn about_image(given: &settings::Upstream, image: &Image, answer: Answer) -> Fin
     let found = format!("{image}, asked {with}: {}", with_causes(&error));
     let failed = Finding::failure("upstream", subject, found);
     match error.kind() {
-        // As most private images are: each caller shows his own.
+        // Normal for private images: each client brings its own credentials.
         UpstreamErrorKind::Denied if !has_credentials(given) => Finding::note(
             "upstream",
             failed.subject,
@@ -215,7 +215,7 @@ fn about_image(given: &settings::Upstream, image: &Image, answer: Answer) -> Fin
 fn about_registry(given: &settings::Upstream, answer: Answer) -> Finding {
     let subject = subject(given);
     let found = match answer {
-        None => silent(),
+        None => timeout_message(),
         Some(Ok(())) => return Finding::ok("upstream", subject, "answers"),
         Some(Err(error)) => match error.kind() {
             UpstreamErrorKind::NotFound => return Finding::ok("upstream", subject, "answers"),
@@ -236,23 +236,23 @@ fn about_registry(given: &settings::Upstream, answer: Answer) -> Finding {
     unreachable(unusable(given, found))
 }
 
-/// Of a registry that nobody has configured, nobody may need it.
+/// A built-in registry may be unused, so a problem with it is only a warning.
 fn unusable(given: &settings::Upstream, found: String) -> Finding {
-    match is_known(given) {
+    match is_built_in(given) {
         true => Finding::warning("upstream", subject(given), found),
         false => Finding::failure("upstream", subject(given), found),
     }
 }
 
-/// What is wrong with what it says at its `/v2/`, where the specification has a registry say 200 or 401.
+/// Checks the status of `/v2/`, which the specification requires to be 200 or 401.
 fn about_ping(given: &settings::Upstream, api: &Url, status: StatusCode) -> Option<Finding> {
     let subject = subject(given);
     let found = format!("answers {status} at {api}, where registries say 200 or 401");
     let finding = match status {
         StatusCode::OK | StatusCode::UNAUTHORIZED => return None,
-        // As some do that keep strangers out, or have nothing there but images.
+        // Some registries forbid anonymous requests, or serve only image paths.
         StatusCode::FORBIDDEN => Finding::warning("upstream", subject, found),
-        _ if is_known(given) => Finding::warning("upstream", subject, found),
+        _ if is_built_in(given) => Finding::warning("upstream", subject, found),
         _ => Finding::failure("upstream", subject, found),
     };
     Some(finding.fix(
@@ -261,11 +261,11 @@ fn about_ping(given: &settings::Upstream, api: &Url, status: StatusCode) -> Opti
     ))
 }
 
-fn silent() -> String {
-    format!("did not answer within {} s", PATIENCE.as_secs())
+fn timeout_message() -> String {
+    format!("did not answer within {} s", REQUEST_TIMEOUT.as_secs())
 }
 
-/// It answers, and what it says does not fit what is known of it.
+/// The registry responds, but not as its settings imply.
 fn misfit(finding: Finding) -> Finding {
     finding.fix("correct its [[upstream]]")
 }
@@ -277,8 +277,8 @@ fn unreachable(finding: Finding) -> Finding {
 const UNREACHABLE: &str = "check its url, DNS, the firewall, HTTPS_PROXY and NO_PROXY, ca_file if it has a \
      certificate of its own, and client_cert_file if it asks for one";
 
-/// Images whose registry the mirror never asks.
-fn strangers(upstreams: &[settings::Upstream], images: &[Image]) -> Vec<Finding> {
+/// Reports images whose registry is not configured.
+fn unconfigured(upstreams: &[settings::Upstream], images: &[Image]) -> Vec<Finding> {
     let is_there = |name: &RegistryName| upstreams.iter().any(|given| given.name.covers(name));
     let strange = images
         .iter()
@@ -296,7 +296,7 @@ fn strangers(upstreams: &[settings::Upstream], images: &[Image]) -> Vec<Finding>
         .collect()
 }
 
-/// What registries said of how much is left, as the mirror exports it.
+/// The registries' remaining rate limits, read from the upstream client's metrics.
 fn left(metrics: &str) -> Vec<Finding> {
     let lines = metrics.lines();
     let told = lines.filter_map(|line| line.strip_prefix("darner_upstream_rate_limit_remaining{"));
@@ -330,7 +330,7 @@ async fn clock(registries: impl Iterator<Item = Url>) -> Finding {
 /// How far a registry's clock is from ours.
 async fn date(api: Url) -> Option<Duration> {
     let http = reqwest::Client::builder()
-        .timeout(DATE_PATIENCE)
+        .timeout(DATE_TIMEOUT)
         .build()
         .ok()?;
     let answer = http.get(api).send().await.ok()?;
@@ -360,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_read_as_it_is_exported() {
+    fn the_remaining_rate_limit_is_read_from_metrics() {
         let text = "# TYPE x gauge\ndarner_upstream_rate_limit_remaining{registry=\"docker.io\"} 7\n\
             darner_upstream_rate_limit_remaining{registry=\"a\"} 0\n\
             darner_upstream_rate_limit_remaining{registry=\"b\"} 90\n";
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_neither_200_nor_401_is_hardly_a_registry() {
+    fn a_ping_status_other_than_200_or_401_is_reported() {
         let name = "reg.example".parse().unwrap();
         let given = settings::Upstream::new(name, "http://reg.example:5000", 1);
         let api = Url::parse("http://reg.example:5000/v2/").unwrap();
@@ -386,14 +386,14 @@ mod tests {
     }
 
     #[test]
-    fn of_a_pattern_those_are_asked_that_an_image_names() {
+    fn a_pattern_is_checked_for_the_registries_of_given_images() {
         let covering = "*.r.example".parse().unwrap();
         let upstreams = [settings::Upstream::new(covering, "https://*", 1)];
         let images = ["a.r.example/b:c", "other.example/b:c"].map(|image| image.parse().unwrap());
         let named = named(&upstreams, &images);
         let urls: Vec<_> = named.values().map(|given| given.url.as_str()).collect();
         assert_eq!(urls, ["https://a.r.example"]);
-        assert_eq!(strangers(&upstreams, &images).len(), 1);
+        assert_eq!(unconfigured(&upstreams, &images).len(), 1);
     }
 
     #[test]
@@ -407,7 +407,7 @@ mod tests {
             away("ghcr.io (https://ghcr.io)"),
             own.clone(),
         ];
-        gather(&mut findings);
+        merge_unreachable(&mut findings);
         let [one, other, gathered] = &findings[..] else {
             panic!("{findings:?}");
         };
@@ -416,7 +416,7 @@ mod tests {
         assert!(gathered.found.contains("no such host"), "{gathered}");
     }
 
-    /// What is said of an image of a registry that has this answer to everything.
+    /// The finding for an image of a registry that gives this response to every request.
     async fn about(answer: String) -> Finding {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());

@@ -1,4 +1,4 @@
-//! Why a file is not got, or put: what, why, and what to do about it.
+//! Errors of `darner get` and `darner put`. Each says what failed, why, and what to do.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,72 +8,65 @@ use darner_proto::hub::Revision;
 use darner_service::telemetry::with_causes;
 use reqwest::StatusCode;
 
-/// Nobody is there, or not in time.
+/// Exit status: connection failed or timed out.
 const UNREACHABLE: u8 = 4;
-/// Not without other credentials.
+/// Exit status: other credentials are needed.
 const DENIED: u8 = 5;
 
-/// A file that is not got.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GetError {
     /// TLS cannot be set up on this machine.
-    #[error("HTTP cannot be spoken from here")]
+    #[error("the HTTP client cannot be created")]
     Client(#[source] reqwest::Error),
     /// Two digests were given, for one file.
     #[error("--digest is another digest than the one the file is called by; leave one out")]
     TwoDigests,
-    /// Nobody answers.
+    /// The connection failed or timed out.
     #[error("{whom} cannot be reached")]
     Unreachable {
         /// The mirror, or the host.
         whom: String,
-        /// What went wrong, without the URL.
         #[source]
         source: reqwest::Error,
     },
-    /// A file that is always elsewhere.
+    /// Too many redirects.
     #[error("its server redirects more than {0} times")]
     Redirects(usize),
-    /// An answer that is no file.
+    /// An unexpected HTTP status.
     #[error("{whom} answers {status}{detail}")]
     Status {
         /// The mirror, or the host.
         whom: String,
-        /// The answer.
         status: StatusCode,
-        /// `: ` and its words, if it has any.
+        /// `: ` and the response's message, if it has one.
         detail: String,
     },
-    /// The connection broke or fell silent.
+    /// The connection broke or stalled.
     #[error("the file was cut on its way")]
     Cut {
-        /// What went wrong; nothing when the answer just ended too early.
+        /// `None` if the response ended early or stalled.
         #[source]
         source: Option<reqwest::Error>,
     },
-    /// The bytes are not those of the digest. They are not kept.
+    /// Digest mismatch. The bytes are discarded.
     #[error("the file's digest is {found}, not {expected}; nothing of it was kept")]
     WrongBytes {
-        /// What was wanted.
         expected: Box<Digest>,
-        /// What came.
         found: Box<Digest>,
     },
     /// As [`GetError::WrongBytes`], where they have been written already.
     #[error("the digest of what was written is {found}, not {expected}")]
     WrongStream {
-        /// What was wanted.
         expected: Box<Digest>,
-        /// What came.
         found: Box<Digest>,
     },
-    /// A page for people, where a file was expected.
+    /// An HTML page where a file was expected.
     #[error("it is a page, not a file")]
     Page {
         /// It came from the URL of a directory.
         is_of_directory: bool,
     },
-    /// What is to be got recursively is no directory.
+    /// The target of a recursive download is not a directory listing.
     #[error(
         "it is no directory whose server lists what is in it; leave --recursive out for one file"
     )]
@@ -84,43 +77,41 @@ pub(crate) enum GetError {
     /// Nothing is listed.
     #[error("the server lists no files there")]
     NoFiles,
-    /// Not everything came that is below a directory.
+    /// Some files of a recursive download failed.
     #[error("{came} files came; {missed} did not, for the reasons above")]
     Missed {
-        /// Files that are there.
+        /// Files downloaded.
         came: usize,
-        /// Files and directories that are not.
+        /// Files and directories that failed.
         missed: usize,
-        /// Why the last of them is not.
+        /// The last failure.
         last: Box<GetError>,
     },
-    /// A name that no file here can have.
+    /// The name is not a valid local file name.
     #[error("no file here can be called so")]
     Name,
-    /// More than the caller wants.
+    /// More files than `--max-files` allows.
     #[error("there are more than {most} files and directories; allow more with --max-files")]
     TooMany {
-        /// As many are allowed.
         most: usize,
     },
-    /// An object cannot be asked for.
+    /// The storage library failed.
     #[cfg(feature = "object-storage")]
     #[error(
         "the storage cannot be asked; its credentials come from the environment, as for its own tools: {0}"
     )]
     Storage(String),
-    /// Who is asked for objects, or for the right to read them, says no.
+    /// The storage or its token service refused the request.
     #[cfg(feature = "object-storage")]
     #[error(
         "the host {host} answers {status}; the storage's credentials come from the environment, as for its own tools"
     )]
     StorageRefuses {
-        /// Of the storage, or of who gives out rights for it.
+        /// The host of the storage or of its token service.
         host: String,
-        /// The answer.
         status: StatusCode,
     },
-    /// This program was built without it.
+    /// Built without the feature `object-storage`.
     #[cfg(not(feature = "object-storage"))]
     #[error("{scheme}:// is not known to this build; build it with the feature object-storage")]
     NoStorage {
@@ -130,22 +121,20 @@ pub(crate) enum GetError {
     /// Two runs would write the same file.
     #[error("{} is being written by another process; wait for it, or give another file with -o", .0.display())]
     InUse(PathBuf),
-    /// What was written to a device or pipe stays written.
+    /// The download must restart, but the output is a device or pipe and cannot be rewound.
     #[error(
         "the file was cut on its way, and its server cannot go on where it ended; {} cannot be written once more, so give a file with -o and try again", .0.display()
     )]
     NotAgain(PathBuf),
-    /// The output is no place for a file.
+    /// The output path cannot be a file.
     #[error("{} is no file that could be written; give another with -o", .0.display())]
     NoFile(PathBuf),
     /// The file system refuses.
     #[error("{} cannot be {doing}", .path.display())]
     File {
-        /// The file.
         path: PathBuf,
         /// What was tried, as a participle.
         doing: &'static str,
-        /// Why not.
         #[source]
         source: io::Error,
     },
@@ -162,8 +151,8 @@ impl GetError {
         }
     }
 
-    /// Whether the same request may go better in a moment.
-    pub(super) fn may_pass(&self) -> bool {
+    /// Whether a retry may succeed.
+    pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Cut { .. } => true,
             Self::Status { status, .. } => {
@@ -173,20 +162,19 @@ impl GetError {
         }
     }
 
-    /// Nobody is there.
-    pub(super) fn is_away(&self) -> bool {
+    pub(super) fn is_unreachable(&self) -> bool {
         matches!(self, Self::Unreachable { .. })
     }
 
-    /// Whether it is about who was asked, rather than about this machine.
-    pub(super) fn is_of_exchange(&self) -> bool {
+    /// Whether the error is about the request, rather than about this machine.
+    pub(super) fn is_request_error(&self) -> bool {
         matches!(
             self,
             Self::Unreachable { .. } | Self::Status { .. } | Self::Cut { .. }
         )
     }
 
-    /// What was there already is longer than the file is by now.
+    /// Whether the partial file is longer than the server's current file.
     pub(super) fn is_past_the_end(&self) -> bool {
         matches!(self, Self::Status { status, .. } if *status == StatusCode::RANGE_NOT_SATISFIABLE)
     }
@@ -203,7 +191,7 @@ impl GetError {
         }
     }
 
-    /// The message with everything that led to it.
+    /// The message with all its causes.
     pub(crate) fn in_full(&self) -> String {
         with_causes(self)
     }

@@ -1,8 +1,7 @@
-//! What the page of a directory leads to, as web servers make one (nginx's autoindex, Apache's
-//! mod_autoindex, Python's http.server and those like them): pure.
+//! Parses the directory listings of web servers (nginx's autoindex, Apache's mod_autoindex, Python's http.server and
+//! similar). Pure.
 //!
-//! Only what lies below the page is taken, at the same host, and under names that are plain
-//! names of files here too.
+//! Accepts only links below the page, on the same host, whose names are valid local file names.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -13,21 +12,19 @@ use reqwest::Url;
 
 /// Longer names no file system takes.
 const MAX_NAME: usize = 255;
-/// What this command keeps beside a file ends so.
-const OURS: [&[u8]; 2] = [b".darner-part", b".darner-from"];
+/// The suffixes of this command's temporary files.
+const TEMPORARY_SUFFIXES: [&[u8]; 2] = [b".darner-part", b".darner-from"];
 
-/// Something in a directory, and where it goes below that directory's place.
+/// A directory entry, with its path relative to the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Entry {
-    /// A directory.
     Directory(Url, PathBuf),
-    /// A file.
     File(Url, PathBuf),
-    /// What cannot be called here as it is there.
+    /// A name that is not a valid local file name.
     Odd(String),
 }
 
-/// What the page at `page`, with the text `html`, has below it: each once, in the page's order.
+/// The entries below `page` that `html` links to, deduplicated, in the page's order.
 pub(super) fn entries(page: &Url, html: &str) -> Vec<Entry> {
     let mut entries = Vec::new();
     let Ok(page) = page.join(".") else {
@@ -53,7 +50,7 @@ fn entry(page: &Url, mut url: Url) -> Option<Entry> {
     if !own || url.password().is_some() || url.query().is_some() {
         return None;
     }
-    // A page leads down from where it is: what leads elsewhere is another page's to list.
+    // Follow only links that lead below the page.
     let rest = url.path().strip_prefix(page.path())?;
     let (names, is_directory) = match rest.strip_suffix('/') {
         Some(names) => (names, true),
@@ -71,21 +68,20 @@ fn entry(page: &Url, mut url: Url) -> Option<Entry> {
     })
 }
 
-/// A part of a URL's path as the name of a file here, if it can be one. Files have names of bytes, whatever letters
-/// they stand for.
+/// Decodes a URL path segment to a local file name, if it is valid. File names are bytes and need not be UTF-8.
 fn name(part: &str) -> Option<OsString> {
     let name: Vec<u8> = percent_decode_str(part).collect();
     is_name(&name).then(|| OsString::from_vec(name))
 }
 
-/// Whether a file here can be called so.
+/// Whether this is a valid local file name.
 pub(super) fn is_name(name: &[u8]) -> bool {
     let plain = |byte: &u8| !byte.is_ascii_control() && !matches!(byte, b'/' | b'\\');
-    let taken = matches!(name, b"." | b"..") || OURS.iter().any(|end| name.ends_with(end));
+    let taken = matches!(name, b"." | b"..") || TEMPORARY_SUFFIXES.iter().any(|end| name.ends_with(end));
     (1..=MAX_NAME).contains(&name.len()) && name.iter().all(plain) && !taken
 }
 
-/// What the links of a page are relative to, if it says so, and where its anchors lead: as written but for entities.
+/// The page's `<base>`, if any, and the targets of its anchors, with entities decoded.
 fn links(html: &str) -> (Option<String>, Vec<String>) {
     let (mut base, mut links) = (None, Vec::new());
     let mut rest = html;
@@ -282,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_bytes_and_odd_ones_are_told() {
+    fn names_are_bytes_and_invalid_ones_are_reported() {
         let page = url("http://h.test/x/");
         let latin = PathBuf::from(OsString::from_vec(b"caf\xe9".to_vec()));
         let html = r#"<a href="caf%E9">1</a><a href="./">2</a><a href="a%2f..">3</a>"#;

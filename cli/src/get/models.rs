@@ -1,7 +1,7 @@
-//! All files of a model or dataset of the Hugging Face Hub, by way of the mirror or from the hub itself.
+//! Downloads all files of a model or dataset of the Hugging Face Hub, through the mirror or from the hub itself.
 //!
-//! Files of the hub have URLs at the hub, and a mirror is asked for them at a path of their own ([`Client`]). The token
-//! is where the hub's own tools keep it.
+//! Files are named by their hub URLs; [`Client`] maps these to the mirror's `/hf` path. The token is read from where
+//! the hub's own tools keep it.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -18,11 +18,11 @@ use super::source::{Client, Part, Place};
 use super::tree::{self, Listed};
 use super::{Args, GetError, What};
 
-/// The list of a hundred thousand files has less.
+/// Enough for a list of a hundred thousand files.
 const MAX_LIST: usize = 64 << 20;
 const MAX_PAGES: usize = 1000;
 
-/// Brings every file of a revision.
+/// Downloads every file of a revision.
 pub(super) async fn get(args: &mut Args, revision: &Revision) -> Result<(), GetError> {
     let is_given = args.headers.iter().any(|(name, _)| name == AUTHORIZATION);
     if let Some(token) = token().filter(|_| !is_given) {
@@ -71,7 +71,7 @@ fn url(rest: &str) -> Result<Url, GetError> {
     format!("{hub}/{rest}").parse().map_err(|_| GetError::Name)
 }
 
-/// What the hub's API says there, and where it goes on.
+/// A response of the hub's API, and the URL of the next page.
 async fn json(client: &Client, url: Url) -> Result<(Value, Option<Url>), GetError> {
     let what = What::Url(Box::new(url));
     let mut place = Place::Mirror;

@@ -1,8 +1,8 @@
 //! Objects in the storage of clouds: `s3://bucket/key`, `gs://bucket/key`, `az://container/key`.
 //!
-//! Who runs the command signs a URL for each, with the credentials of its own environment, and the
-//! mirror is asked for what is at that URL as for any other. So the storage decides for whoever asks,
-//! and no credential leaves this process: a signature is good for one object and for a while.
+//! The command signs a URL for each object with the credentials of its environment, and requests that URL from the
+//! mirror like any other. So the storage authorises each user, and no credential leaves this process: a signature is
+//! valid for one object and a limited time.
 
 #[cfg(feature = "object-storage")]
 mod azure;
@@ -18,10 +18,10 @@ use reqwest::Url;
 use super::GetError;
 use super::listing::Entry;
 
-/// How objects are called.
+/// The URL schemes of object storages.
 pub(super) const SCHEMES: [&str; 3] = ["s3", "gs", "az"];
 
-/// Whoever reads objects, with its credentials.
+/// Signs and lists objects with the user's credentials.
 #[derive(Debug)]
 pub(super) struct Objects {
     #[cfg(feature = "object-storage")]

@@ -1,11 +1,10 @@
-//! What has come of a file: beside the file, under a name of its own, until it is whole.
+//! A partial download, kept in a hidden file beside the output until it is complete.
 //!
-//! `.<name>.darner-part` holds the bytes, and its first line of `.<name>.darner-from` says of what:
-//! the digest of what was asked for, so that no signed URL lies about, and the version's tag. Links are followed, and
-//! stay. A device or pipe is written to as it is.
+//! `.<name>.darner-part` holds the bytes. `.<name>.darner-from` holds the digest of the URL (so that no signed URL is
+//! left on disk) and the version's tag. Symbolic links are followed and kept. Devices and pipes are written directly.
 //!
-//! What replaces a file has its owner and permissions. A file that cannot be replaced, because it is mounted there or
-//! its directory belongs to others, is overwritten once everything is there.
+//! A replaced file keeps its owner and permissions. A file that cannot be replaced, because it is a mount point or its
+//! directory is not writable, is overwritten once the download is complete.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata, Permissions, TryLockError};
@@ -26,7 +25,7 @@ use super::{GetError, What};
 const MAX_NAME: usize = 255;
 /// As many as the kernel follows.
 const MAX_LINKS: usize = 40;
-/// Called so, the output goes to standard output.
+/// The output name for standard output.
 const STDOUT: &str = "-";
 /// Other names of it.
 const OTHER_STDOUTS: [&str; 3] = ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
@@ -36,9 +35,9 @@ const OTHER_STDOUTS: [&str; 3] = ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"]
 pub(super) struct Partial {
     output: PathBuf,
     beside: Option<Beside>,
-    /// Where that is, if it cannot be beside the file.
+    /// Holds the partial file if it cannot be created beside the output.
     _scratch: Option<TempDir>,
-    /// The digest of what was asked for.
+    /// The digest of the requested URL or digest.
     asked: Digest,
     file: Arc<File>,
     hasher: Hasher,
@@ -47,14 +46,13 @@ pub(super) struct Partial {
     joined: bool,
 }
 
-/// Where the bytes are until they are all there. What a later run cannot go on with is removed when this
-/// is dropped.
+/// The paths of the partial file and its metadata. Both are removed on drop unless `keep` is set.
 #[derive(Debug)]
 struct Beside {
     path: PathBuf,
-    /// Says what the bytes are of.
+    /// The metadata file.
     from: PathBuf,
-    /// They are of use to a later run, or not this run's.
+    /// Set if a later run can resume from the files, or if they belong to another run.
     keep: bool,
 }
 
@@ -112,7 +110,7 @@ fn place(output: &Path) -> io::Result<Place> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Place::File(path)),
             found => found?.file_type(),
         };
-        // What stands there is open already, as with /dev/fd/3, which is in /proc.
+        // Links in /proc, such as /dev/fd/3, refer to open files and must not be resolved.
         let directory = std::fs::canonicalize(directory_of(&path));
         let is_open = directory.is_ok_and(|directory| directory.starts_with("/proc"));
         if found.is_symlink() && !is_open {
@@ -124,7 +122,7 @@ fn place(output: &Path) -> io::Result<Place> {
             return Ok(Place::Stream(File::options().write(true).open(path)?));
         }
     }
-    Err(io::Error::other("too many links lead on from each other"))
+    Err(io::Error::other("too many levels of symbolic links"))
 }
 
 fn directory_of(path: &Path) -> &Path {
@@ -137,7 +135,7 @@ fn inherit(file: &File, output: &Path, more: u32) {
     let Some(old) = std::fs::metadata(output).ok().filter(Metadata::is_file) else {
         return;
     };
-    // Only root gives files away, and some file systems have no permissions.
+    // Best effort: only root can change owners, and some file systems have no permissions.
     let _ = fchown(file, Some(old.uid()), Some(old.gid()));
     let _ = file.set_permissions(Permissions::from_mode((old.mode() & 0o777) | more));
 }
@@ -155,7 +153,7 @@ fn overwrite(path: &Path, output: &Path, modified: Option<SystemTime>) -> io::Re
 }
 
 impl Partial {
-    /// Takes up what an earlier run has left of the same, or begins.
+    /// Resumes an earlier run's download of the same file, or starts a new one.
     pub(super) async fn open(
         output: &Path,
         what: &What,
@@ -211,7 +209,7 @@ impl Partial {
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(GetError::InUse(output)),
-            // Where files cannot be locked, no process is kept out.
+            // The file system has no locks: continue without one.
             Err(TryLockError::Error(_)) => {}
         }
         // The partial file is readable for the same users as the file itself.
@@ -221,11 +219,11 @@ impl Partial {
             _scratch: scratch,
             ..new(output, Some(beside), file)
         };
-        new.take_up()?;
+        new.resume()?;
         Ok(new)
     }
 
-    fn take_up(&mut self) -> Result<(), GetError> {
+    fn resume(&mut self) -> Result<(), GetError> {
         let Some(beside) = &self.beside else {
             return Ok(());
         };
@@ -251,7 +249,7 @@ impl Partial {
         Ok(())
     }
 
-    /// Bytes of a known version are of use to a later run.
+    /// Keeps the partial file if a later run can resume it, which needs a known version.
     fn note_use(&mut self) {
         if let Some(beside) = &mut self.beside {
             beside.keep = self.length > 0 && self.tag.is_some();
@@ -270,23 +268,23 @@ impl Partial {
         self.length
     }
 
-    /// By what their version can be asked for.
+    /// The version of the bytes, for `If-Range`.
     pub(super) fn tag(&self) -> Option<&str> {
         self.tag.as_deref()
     }
 
-    /// Whether they are of several answers, which may not belong together.
+    /// Whether the bytes come from several responses, which may not belong together.
     pub(super) fn is_joined(&self) -> bool {
         self.joined
     }
 
-    /// What follows is of another answer than what is there.
+    /// Notes that the following bytes come from another response.
     pub(super) fn join(&mut self) {
         self.joined = true;
     }
 
-    /// From the first byte on, of the version with this tag.
-    pub(super) async fn begin_anew(&mut self, tag: Option<&str>) -> Result<(), GetError> {
+    /// Restarts at the first byte, for the version with this tag.
+    pub(super) async fn restart(&mut self, tag: Option<&str>) -> Result<(), GetError> {
         if self.beside.is_none() && self.length > 0 {
             return Err(GetError::NotAgain(self.output.clone()));
         }
@@ -305,7 +303,6 @@ impl Partial {
             .await
     }
 
-    /// Adds bytes.
     pub(super) async fn write(&mut self, bytes: &bytes::Bytes) -> Result<(), GetError> {
         self.hasher.update(bytes);
         self.length += bytes.len() as u64;
@@ -328,20 +325,20 @@ impl Partial {
         blocking(move || self.finish_now(expected, modified)).await
     }
 
-    /// What is there is of no use to a later run.
+    /// Marks the partial file for removal.
     pub(super) fn forget(&mut self) {
         if let Some(beside) = &mut self.beside {
             beside.keep = false;
         }
     }
 
-    /// The file with what a later run goes on with.
+    /// The partial file, if it is kept for a later run.
     pub(super) fn kept(&self) -> Option<&Path> {
         let beside = self.beside.as_ref()?;
         beside.keep.then_some(&beside.path)
     }
 
-    /// What is in the file's place stays. Says what digest that has.
+    /// Leaves the existing output unchanged, and returns its digest.
     pub(super) async fn leave(mut self) -> Result<Digest, GetError> {
         self.forget();
         blocking(move || {
@@ -394,13 +391,13 @@ impl Partial {
         let _ = std::fs::remove_file(from);
         // Another run may use the name of the partial file by now.
         beside.keep = true;
-        // Some file systems cannot, and then it is durable by itself.
+        // Best effort: some file systems cannot sync a directory, and do not need to.
         let _ = File::open(directory_of(&self.output)).and_then(|directory| directory.sync_all());
         Ok(found)
     }
 }
 
-/// Runs what blocks where blocking is allowed.
+/// Runs `work` on the blocking thread pool.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GetError> + Send + 'static,
 ) -> Result<T, GetError> {

@@ -1,4 +1,4 @@
-//! What the user sees of a file on its way: a bar on a terminal, else a line now and then.
+//! Shows a file's progress: a bar on a terminal, otherwise periodic lines.
 
 use std::fmt;
 use std::path::Path;
@@ -26,7 +26,7 @@ struct State {
     at: u64,
     came: u64,
     size: Option<u64>,
-    /// Of several files, how many there are and how many are here.
+    /// With several files: the total, and how many are done.
     many: Option<(usize, usize)>,
 }
 
@@ -67,7 +67,7 @@ impl Progress {
         }
     }
 
-    /// The file is coming, from where the mirror says it has its first byte.
+    /// A response has started. `source` is where the mirror got its first byte.
     pub(crate) fn opened(&self, at: u64, size: Option<u64>, source: Option<&str>) {
         let alone = self.change(|state| {
             if state.many.is_none() {
@@ -119,9 +119,9 @@ impl Progress {
         }
     }
 
-    /// A file did not come, and what is there of it is kept.
+    /// Tells the user that a failed download can be resumed.
     pub(crate) fn kept(&self, bytes: u64, path: &Path) {
-        // Of many files only the reasons are told.
+        // With several files, only the errors are printed.
         if self.change(|state| state.many.is_none()) {
             let (bytes, path) = (BinaryBytes(bytes), path.display());
             say(format_args!(

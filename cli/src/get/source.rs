@@ -21,25 +21,25 @@ use crate::run::say;
 
 /// A mirror is on this host; a file's server may be far.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Some files are made while one waits for their first byte.
-const FIRST_BYTE: Duration = Duration::from_secs(300);
-/// Then bytes keep moving.
-const SILENCE: Duration = Duration::from_secs(30);
-/// A mirror that waits for a file still answers others within this time.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
+/// Some servers generate a file before they send its first byte.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The timeout between chunks of the body.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// A mirror that waits for a file still answers a ping within this time.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// As many as wget follows.
 const MAX_REDIRECTS: usize = 20;
-/// Attempts in a row that may bring nothing: with the pauses, who is asked may be away for six seconds.
-pub(super) const FRUITLESS: u32 = 5;
-/// More of a refusal's body is not shown.
+/// Consecutive retries without progress. With the backoff, the server may be down for six seconds.
+pub(super) const MAX_RETRIES: u32 = 5;
+/// How much of an error response's body is shown.
 const MAX_DETAIL: usize = 300;
 
-/// Where a file is asked for.
+/// Where a file is requested from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
     /// At the mirror.
     Mirror,
-    /// At its own server.
+    /// At the origin server.
     Server,
 }
 
@@ -55,11 +55,11 @@ pub(super) struct Client {
     objects: Objects,
 }
 
-/// Whoever is asked.
+/// The HTTP client for the mirror or for the origin server.
 #[derive(Debug)]
 struct Side {
     http: reqwest::Client,
-    /// It has answered, and was not given up since.
+    /// Whether the server has responded since the client last gave up on it.
     met: AtomicBool,
 }
 
@@ -72,12 +72,12 @@ impl Side {
     }
 }
 
-/// What of a file is wanted.
+/// The range and the condition of a request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Part<'a> {
-    /// From a byte on, if that is of the version with this tag.
+    /// The offset to resume at, and the `If-Range` tag.
     pub(super) from: Option<(u64, &'a str)>,
-    /// Nothing, if it has not changed since.
+    /// `If-Modified-Since`.
     pub(super) since: Option<SystemTime>,
 }
 
@@ -85,18 +85,18 @@ pub(super) struct Part<'a> {
 #[derive(Debug)]
 pub(super) struct Body {
     response: Response,
-    /// Where it is, after redirects; `None` of what is called by its digest.
+    /// The URL after redirects; `None` for a file requested by digest.
     pub(super) url: Option<Url>,
     pub(super) at: u64,
-    /// Of the whole file, where it is told.
+    /// The size of the whole file, if known.
     pub(super) size: Option<u64>,
-    /// By what this version can be asked for again.
+    /// The version, for `If-Range`.
     pub(super) tag: Option<String>,
     /// Where the mirror says the first byte came from.
     pub(super) source: Option<String>,
-    /// When it was changed last, by its server's word.
+    /// `Last-Modified`.
     pub(super) modified: Option<SystemTime>,
-    /// Whether it is a page for people.
+    /// Whether it is an HTML page.
     pub(super) is_page: bool,
 }
 
@@ -106,7 +106,7 @@ impl Client {
             reqwest::Client::builder()
                 .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
                 .connect_timeout(CONNECT_TIMEOUT)
-                .read_timeout(FIRST_BYTE)
+                .read_timeout(FIRST_BYTE_TIMEOUT)
                 .http1_allow_obsolete_multiline_headers_in_responses(true)
                 .http1_ignore_invalid_headers_in_responses(true)
         };
@@ -130,27 +130,27 @@ impl Client {
         }
     }
 
-    /// As many attempts in a row may bring nothing, when the last has failed with `error`.
-    pub(super) fn patience(&self, place: Place, what: &What, error: &GetError) -> u32 {
+    /// How many consecutive retries without progress are allowed after `error`.
+    pub(super) fn max_retries(&self, place: Place, what: &What, error: &GetError) -> u32 {
         let last = self.next(place, what).is_none();
         match error {
-            // Whoever has not been there yet is hardly away for a moment.
+            // A server that has never responded is unlikely to be restarting.
             GetError::Unreachable { .. } if !self.side(place).met.load(Ordering::Relaxed) => 0,
-            // What is being started again refuses connections; what hangs does not.
+            // A restarting mirror refuses connections. A timeout means that it hangs, so fall back.
             GetError::Unreachable { source, .. } if !last && source.is_timeout() => 0,
             GetError::Status { .. } if !last => 0,
             GetError::Cut { .. } if !last => 1,
-            error if error.may_pass() => FRUITLESS,
+            error if error.is_transient() => MAX_RETRIES,
             _ => 0,
         }
     }
 
-    /// Where to ask next when there is no more patience with `error`, if that is elsewhere.
+    /// The fallback, if any, once the retries for `error` are used up.
     pub(super) fn after(&self, place: Place, what: &What, error: &GetError) -> Option<Place> {
-        if error.is_away() {
+        if error.is_unreachable() {
             self.side(place).met.store(false, Ordering::Relaxed);
         }
-        self.next(place, what).filter(|_| error.is_of_exchange())
+        self.next(place, what).filter(|_| error.is_request_error())
     }
 
     fn next(&self, place: Place, what: &What) -> Option<Place> {
@@ -163,7 +163,8 @@ impl Client {
         self.objects.list(directory).await
     }
 
-    /// The file, or a part of it. Whatever its server says: who holds what has the right digest can give it.
+    /// Requests the file or a part of it. If the URL is refused and the digest is known, asks the cluster for that
+    /// digest instead.
     pub(super) async fn open(
         &self,
         place: Place,
@@ -214,7 +215,7 @@ impl Client {
                     .header(IF_RANGE, tag);
             }
             let sent = match place {
-                Place::Mirror => self.send_near(request).await,
+                Place::Mirror => self.send_to_mirror(request).await,
                 Place::Server => request.send().await,
             };
             let response = sent.map_err(|source| GetError::Unreachable {
@@ -222,7 +223,7 @@ impl Client {
                 source: source.without_url(),
             })?;
             self.side(place).met.store(true, Ordering::Relaxed);
-            // A mirror passes on where a file that it does not share is.
+            // The mirror passes on redirects for files that it does not share.
             if let Some(next) = redirected(&asked, &response).filter(|_| place == Place::Mirror) {
                 asked = next;
                 continue;
@@ -237,19 +238,20 @@ impl Client {
         Err(GetError::Redirects(MAX_REDIRECTS))
     }
 
-    /// A mirror may wait long for the file's server. Whether it is there at all is heard sooner.
-    async fn send_near(
+    /// Sends a request to the mirror, which may wait long for the origin server. Pings it meanwhile, to notice sooner
+    /// if it hangs.
+    async fn send_to_mirror(
         &self,
         request: reqwest::RequestBuilder,
     ) -> Result<Response, reqwest::Error> {
         let sent = request.send();
         tokio::pin!(sent);
         loop {
-            if let Ok(answered) = timeout(SIGN_OF_LIFE, &mut sent).await {
+            if let Ok(answered) = timeout(PING_TIMEOUT, &mut sent).await {
                 return answered;
             }
             let ping = self.near.http.get(path(&self.via, "v2/"));
-            ping.timeout(SIGN_OF_LIFE).send().await?;
+            ping.timeout(PING_TIMEOUT).send().await?;
         }
     }
 
@@ -288,7 +290,7 @@ impl Client {
     }
 }
 
-/// Whether a mirror answers for it at a path of its own.
+/// Whether this is a Hugging Face Hub URL, which mirrors serve under `/hf`.
 fn is_of_hub(url: &Url) -> bool {
     let (_, hub) = HUB;
     url.origin().ascii_serialization() == hub
@@ -302,14 +304,14 @@ fn has_same_host(first: &What, now: &What) -> bool {
     }
 }
 
-/// Where an answer leads on to.
+/// The target of a redirect.
 fn redirected(what: &What, response: &Response) -> Option<What> {
     let What::Url(url) = what else {
         return None;
     };
     let redirects = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
     let location = text(response.headers(), &LOCATION)?;
-    // A mirror has the hub's own paths below one of its own.
+    // The mirror serves the hub's paths under `/hf`.
     let own = location.strip_prefix("/hf").filter(|_| is_of_hub(url));
     let next = url.join(own.unwrap_or(location)).ok()?;
     let is_safe = url.scheme() == "http" || next.scheme() == "https";
@@ -338,18 +340,18 @@ async fn opened(
     let headers = response.headers().clone();
     let length = text(&headers, &CONTENT_LENGTH).and_then(|length| length.parse().ok());
     let (at, size) = match (status, part.from) {
-        // What a proxy on the way has changed says so by 203.
+        // 203 marks a response that a proxy has modified.
         (StatusCode::OK | StatusCode::NON_AUTHORITATIVE_INFORMATION, _) => (0, length),
         (StatusCode::NOT_MODIFIED, _) if part.since.is_some() => (0, None),
         (StatusCode::PARTIAL_CONTENT, Some((at, _))) => {
             let range = text(&headers, &CONTENT_RANGE).and_then(content_range);
             match range {
                 Some((first, size)) if first == at => (at, size),
-                // Nothing else was asked for.
+                // Not the requested range.
                 _ => return Err(refused(response, whom).await),
             }
         }
-        // All of it is here.
+        // The partial file is already complete.
         (StatusCode::RANGE_NOT_SATISFIABLE, Some((at, _)))
             if text(&headers, &CONTENT_RANGE) == Some(&format!("bytes */{at}")) =>
         {
@@ -363,7 +365,7 @@ async fn opened(
         tag: tag(&headers),
         modified: text(&headers, &LAST_MODIFIED)
             .and_then(|date| httpdate::parse_http_date(date).ok()),
-        is_page: text(&headers, &CONTENT_TYPE).is_some_and(is_of_pages),
+        is_page: text(&headers, &CONTENT_TYPE).is_some_and(is_html),
         source: text(&headers, &HeaderName::from_static("x-darner-source")).map(str::to_owned),
         response,
         url,
@@ -377,12 +379,12 @@ impl Body {
         url.is_some_and(|url| url.path().ends_with('/'))
     }
 
-    /// Nothing of it comes: it has not changed since it was asked for.
+    /// Whether the response is 304 Not Modified.
     pub(super) fn is_unchanged(&self) -> bool {
         self.response.status() == StatusCode::NOT_MODIFIED
     }
 
-    /// Where a list goes on.
+    /// The next page of a list.
     pub(super) fn next_page(&self) -> Option<Url> {
         let link = text(self.response.headers(), &LINK)?;
         let (before, _) = link.split_once("rel=\"next\"")?;
@@ -395,7 +397,7 @@ impl Body {
         if self.response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
             return Ok(None);
         }
-        let chunk = timeout(SILENCE, self.response.chunk()).await;
+        let chunk = timeout(READ_TIMEOUT, self.response.chunk()).await;
         let chunk = chunk.map_err(|_| GetError::Cut { source: None })?;
         chunk.map_err(|source| GetError::Cut {
             source: Some(source.without_url()),
@@ -404,7 +406,7 @@ impl Body {
 }
 
 /// Whether this is the media type of pages for people.
-fn is_of_pages(media_type: &str) -> bool {
+fn is_html(media_type: &str) -> bool {
     let essence = media_type.split(';').next().unwrap_or_default().trim();
     let pages = ["text/html", "application/xhtml+xml"];
     pages.iter().any(|page| essence.eq_ignore_ascii_case(page))
@@ -442,7 +444,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// `bytes 5-9/10`: the first byte, and the size of the whole where it is told.
+/// Parses `bytes 5-9/10` into the first byte and the total size, if known.
 fn content_range(text: &str) -> Option<(u64, Option<u64>)> {
     let (range, size) = text.strip_prefix("bytes ")?.split_once('/')?;
     let (first, _) = range.split_once('-')?;
@@ -454,7 +456,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_told_by_their_type() {
+    fn html_is_detected_by_media_type() {
         for (media_type, is_page) in [
             ("text/html", true),
             ("Text/HTML; charset=utf-8", true),
@@ -462,7 +464,7 @@ mod tests {
             ("text/plain", false),
             ("", false),
         ] {
-            assert_eq!(is_of_pages(media_type), is_page, "{media_type}");
+            assert_eq!(is_html(media_type), is_page, "{media_type}");
         }
     }
 

@@ -2,8 +2,8 @@ use std::fs::Permissions;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::source::FRUITLESS;
-use super::transfer::PAUSE;
+use super::source::MAX_RETRIES;
+use super::transfer::INITIAL_BACKOFF;
 use super::*;
 
 #[test]
@@ -49,13 +49,13 @@ fn headers_are_parsed() {
 }
 
 #[tokio::test]
-async fn what_an_earlier_run_left_is_gone_on_with() {
+async fn a_partial_download_is_resumed() {
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("file");
     let what: What = "https://a.example/b".parse().unwrap();
     let mut partial = Partial::open(&output, &what, None).await.unwrap();
     assert_eq!((partial.len(), partial.tag()), (0, None));
-    partial.begin_anew(Some("\"v1\"")).await.unwrap();
+    partial.restart(Some("\"v1\"")).await.unwrap();
     partial.write(&"hel".into()).await.unwrap();
     let busy = Partial::open(&output, &what, None).await;
     assert!(matches!(busy, Err(GetError::InUse(_))));
@@ -70,12 +70,12 @@ async fn what_an_earlier_run_left_is_gone_on_with() {
 }
 
 #[tokio::test]
-async fn what_was_left_of_something_else_is_not() {
+async fn a_partial_download_of_another_file_is_not_resumed() {
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("file");
     let what: What = "https://a.example/b".parse().unwrap();
     let mut partial = Partial::open(&output, &what, None).await.unwrap();
-    partial.begin_anew(Some("\"v1\"")).await.unwrap();
+    partial.restart(Some("\"v1\"")).await.unwrap();
     partial.write(&"hello".into()).await.unwrap();
     drop(partial);
     let other: What = "https://a.example/c".parse().unwrap();
@@ -91,7 +91,7 @@ async fn wrong_bytes_are_not_kept() {
     let what: What = "https://a.example/b".parse().unwrap();
     let expected = Some(Digest::sha256(b"right"));
     let mut partial = Partial::open(&output, &what, expected).await.unwrap();
-    partial.begin_anew(None).await.unwrap();
+    partial.restart(None).await.unwrap();
     partial.write(&"wrong".into()).await.unwrap();
     let error = partial.finish(expected, None).await.unwrap_err();
     assert!(matches!(error, GetError::WrongBytes { .. }));
@@ -108,7 +108,7 @@ async fn a_server_that_was_never_there_is_not_waited_for() {
     }
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("file").display().to_string();
-    // A port that is taken and does not listen.
+    // A port that is bound but not listening.
     let silent = tokio::net::TcpSocket::new_v4().unwrap();
     silent.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let nobody = &format!("http://{}", silent.local_addr().unwrap());
@@ -117,8 +117,8 @@ async fn a_server_that_was_never_there_is_not_waited_for() {
     let began = std::time::Instant::now();
     let error = get(&given.args).await.unwrap_err();
     assert!(matches!(error, GetError::Unreachable { .. }), "{error}");
-    // Every attempt that there is would take more.
-    assert!(began.elapsed() < PAUSE * ((1 << FRUITLESS) - 1));
+    // Using all retries would take longer.
+    assert!(began.elapsed() < INITIAL_BACKOFF * ((1 << MAX_RETRIES) - 1));
 }
 
 #[tokio::test]
@@ -132,7 +132,7 @@ async fn links_stay_and_lead_to_the_file() {
     std::os::unix::fs::symlink("v1", &link).unwrap();
     let what: What = "https://a.example/b".parse().unwrap();
     let mut partial = Partial::open(&link, &what, None).await.unwrap();
-    partial.begin_anew(None).await.unwrap();
+    partial.restart(None).await.unwrap();
     partial.write(&"after".into()).await.unwrap();
     partial.finish(None, None).await.unwrap();
     assert!(link.is_symlink());
@@ -151,7 +151,7 @@ async fn a_file_that_is_replaced_keeps_its_permissions() {
         let mut partial = Partial::open(&output, &what, None).await.unwrap();
         let beside = directory.path().join(".file.darner-part");
         assert_eq!(mode(&beside), kept | 0o600);
-        partial.begin_anew(None).await.unwrap();
+        partial.restart(None).await.unwrap();
         partial.write(&"after".into()).await.unwrap();
         partial.finish(None, None).await.unwrap();
         assert_eq!(mode(&output), kept);
@@ -169,7 +169,7 @@ async fn what_is_open_already_is_written_to() {
     let mut partial = Partial::open(Path::new(&output), &what, None)
         .await
         .unwrap();
-    partial.begin_anew(None).await.unwrap();
+    partial.restart(None).await.unwrap();
     partial.write(&"x".into()).await.unwrap();
     partial.finish(None, None).await.unwrap();
     drop(writer);
@@ -192,9 +192,9 @@ async fn devices_stay_and_are_written_once() {
     let what: What = "https://a.example/b".parse().unwrap();
     let null = Path::new("/dev/null");
     let mut partial = Partial::open(null, &what, None).await.unwrap();
-    partial.begin_anew(None).await.unwrap();
+    partial.restart(None).await.unwrap();
     partial.write(&"x".into()).await.unwrap();
-    let again = partial.begin_anew(None).await.unwrap_err();
+    let again = partial.restart(None).await.unwrap_err();
     assert!(matches!(again, GetError::NotAgain(_)), "{again}");
     assert_eq!(
         partial.finish(None, None).await.unwrap(),
@@ -211,7 +211,7 @@ async fn long_names_have_a_place_too_and_nothing_useless_is_left() {
     let left = || std::fs::read_dir(directory.path()).unwrap().count();
     for (tag, expected) in [(None, 0), (Some("\"v1\""), 2)] {
         let mut partial = Partial::open(&output, &what, None).await.unwrap();
-        partial.begin_anew(tag).await.unwrap();
+        partial.restart(tag).await.unwrap();
         partial.write(&"x".into()).await.unwrap();
         drop(partial);
         assert_eq!(left(), expected);

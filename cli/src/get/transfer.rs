@@ -1,7 +1,7 @@
-//! One file on its way: from one request to the next, until all of it is in the partial.
+//! Downloads one file into its partial file, with retries.
 //!
-//! A mirror that was there and is away is waited for, as it may just be started again. When that takes too
-//! long the file's own server is read, and the mirror has the rest as soon as it is back.
+//! If the mirror goes down, the transfer retries, since it may be restarting. After that it falls back to the origin
+//! server, and returns to the mirror as soon as that is back.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,20 +13,20 @@ use super::source::{Body, Client, Part, Place};
 use super::{GetError, Wanted, What};
 use crate::run::say;
 
-/// Before the first new attempt; twice as long before each that follows.
-pub(super) const PAUSE: Duration = Duration::from_millis(200);
-/// So often a mirror that was away is asked while the file comes from its own server.
-const RETURN_EVERY: Duration = Duration::from_secs(5);
+/// The delay before the first retry; it doubles each time.
+pub(super) const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+/// How often the mirror is retried while the file comes from the origin server.
+const MIRROR_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How a transfer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ended {
     /// All of the file is in the partial.
     Whole {
-        /// The date that the server tells of it.
+        /// `Last-Modified`.
         modified: Option<SystemTime>,
     },
-    /// What is in the file's place is what the server has.
+    /// The existing output matches the server's file.
     Unchanged,
 }
 
@@ -36,18 +36,18 @@ pub(super) struct Transfer<'a> {
     what: &'a What,
     /// Where it is asked for.
     place: Place,
-    /// While the mirror is away: when it was asked last.
+    /// While the mirror is down: when it was last tried.
     away: Option<Instant>,
-    /// The date of what is in the file's place already.
+    /// The modification time of the existing output.
     since: Option<SystemTime>,
-    /// Else a page for people is refused.
+    /// Whether an HTML page is accepted.
     may_be_page: bool,
     partial: &'a mut Partial,
     progress: &'a Progress,
 }
 
 impl<'a> Transfer<'a> {
-    /// Of what is not brought if it has not changed `since`.
+    /// The download is skipped if the file has not changed `since`.
     pub(super) fn new(
         client: &'a Client,
         wanted: &Wanted<'a>,
@@ -69,7 +69,7 @@ impl<'a> Transfer<'a> {
 
     /// Brings the partial to the file's size.
     pub(super) async fn complete(mut self) -> Result<Ended, GetError> {
-        let mut fruitless = 0;
+        let mut failures = 0;
         loop {
             let before = self.partial.len();
             let error = match self.attempt().await {
@@ -77,25 +77,25 @@ impl<'a> Transfer<'a> {
                 Err(error) => error,
             };
             if self.partial.len() > before {
-                fruitless = 0;
+                failures = 0;
             }
-            fruitless += 1;
+            failures += 1;
             if error.is_past_the_end() && self.partial.len() > 0 {
-                self.partial.begin_anew(None).await?;
+                self.partial.restart(None).await?;
                 continue;
             }
-            if fruitless <= self.client.patience(self.place, self.what, &error) {
+            if failures <= self.client.max_retries(self.place, self.what, &error) {
                 self.progress.cut(self.partial.len(), &error);
-                sleep(PAUSE * (1 << (fruitless - 1))).await;
+                sleep(INITIAL_BACKOFF * (1 << (failures - 1))).await;
                 continue;
             }
             let Some(place) = self.client.after(self.place, self.what, &error) else {
                 return Err(error);
             };
             say(format_args!("{error}; reading from the file's own server"));
-            self.away = error.is_away().then(Instant::now);
+            self.away = error.is_unreachable().then(Instant::now);
             self.place = place;
-            fruitless = 0;
+            failures = 0;
         }
     }
 
@@ -107,7 +107,7 @@ impl<'a> Transfer<'a> {
             if body.modified == since {
                 return Ok(Ended::Unchanged);
             }
-            // Only older than what is here, which is another file then.
+            // The server's file is older than the local one, so they differ.
             self.since = None;
             body = self.open(self.place, None).await?;
         }
@@ -116,7 +116,7 @@ impl<'a> Transfer<'a> {
             return Err(GetError::Page { is_of_directory });
         }
         if body.at == 0 {
-            self.partial.begin_anew(body.tag.as_deref()).await?;
+            self.partial.restart(body.tag.as_deref()).await?;
         }
         self.opened(&body);
         while let Some(chunk) = body.chunk().await? {
@@ -135,7 +135,7 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// What is not in the partial yet.
+    /// Requests the bytes that the partial file lacks.
     async fn open(&self, place: Place, since: Option<SystemTime>) -> Result<Body, GetError> {
         let held = self.partial.len();
         let from = self.partial.tag().filter(|_| held > 0);
@@ -152,9 +152,9 @@ impl<'a> Transfer<'a> {
         self.progress.opened(body.at, body.size, source);
     }
 
-    /// The rest from the mirror, if that was away and is there again.
+    /// Requests the rest from the mirror, if it was down and is back.
     async fn back(&mut self) -> Option<Body> {
-        self.away.filter(|asked| asked.elapsed() >= RETURN_EVERY)?;
+        self.away.filter(|asked| asked.elapsed() >= MIRROR_RETRY_INTERVAL)?;
         let rest = self.open(Place::Mirror, None).await;
         self.away = Some(Instant::now());
         let rest = rest.ok().filter(|rest| rest.at == self.partial.len())?;

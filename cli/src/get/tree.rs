@@ -1,7 +1,7 @@
-//! All files of a directory on a web server or in a storage, and of those below it: listed first, then brought, a few
-//! at a time. What cannot be had is named, and the rest comes.
+//! Downloads a directory of a web server or a storage recursively: lists it, then fetches a few files at a time. A
+//! failed file is reported and does not stop the rest.
 //!
-//! A file that is here from an earlier run, with the date that the server tells, is not brought again.
+//! A local file whose date matches the server's is skipped.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, IsTerminal as _};
@@ -22,25 +22,25 @@ use crate::run::{say, show};
 
 /// Files that come at once, as many as a browser would fetch from one host.
 const AT_ONCE: usize = 6;
-/// The page of a directory with a hundred thousand files has less.
+/// Enough for the listing of a hundred thousand files.
 const MAX_PAGE: usize = 16 << 20;
 /// Files whose names end so are pages.
 const PAGES: [&str; 3] = ["html", "htm", "xhtml"];
 
-/// Something below where one began, and where it goes below the output.
+/// A file or directory below the start URL, with its path relative to the output.
 #[derive(Debug, Clone)]
 struct Found {
     url: Url,
     path: PathBuf,
     /// How many directories deep.
     depth: usize,
-    /// It was listed as a file and is a page: a directory, as some servers list them, or a file that is one.
+    /// Listed as a file, but served as HTML: either a directory, as some servers list them, or an HTML file.
     maybe_page: bool,
     /// The digest it must have.
     expected: Option<Digest>,
 }
 
-/// A file of a list that says more than pages do.
+/// A file from an API's list, which may include a digest.
 #[derive(Debug)]
 pub(super) struct Listed {
     pub(super) url: Url,
@@ -50,7 +50,7 @@ pub(super) struct Listed {
     pub(super) digest: Option<Digest>,
 }
 
-/// What has come of it all.
+/// The state of a recursive download.
 struct Tree<'a> {
     args: &'a Args,
     client: &'a Client,
@@ -60,7 +60,7 @@ struct Tree<'a> {
     last: Option<GetError>,
 }
 
-/// Brings everything below `start`.
+/// Downloads everything below `start`.
 pub(super) async fn get(args: &Args, start: &Url) -> Result<(), GetError> {
     let mut start = start.clone();
     if !start.path().ends_with('/') {
@@ -95,7 +95,6 @@ pub(super) async fn get(args: &Args, start: &Url) -> Result<(), GetError> {
     tree.end()
 }
 
-/// Brings these files.
 pub(super) async fn bring(
     args: &Args,
     client: &Client,
@@ -121,7 +120,7 @@ pub(super) async fn bring(
 }
 
 impl Tree<'_> {
-    /// Says what has come of it.
+    /// Reports the outcome.
     fn end(self) -> Result<(), GetError> {
         let (came, missed) = (self.came, self.missed);
         match self.last {
@@ -153,7 +152,7 @@ impl Tree<'_> {
                 continue;
             }
             let listed = self.list(&found).await;
-            // It is what it was listed as: a file, which happens to be a page.
+            // It is an HTML file, not a directory.
             if found.maybe_page && !listed.as_ref().is_ok_and(|listed| !listed.is_empty()) {
                 let mut url = found.url;
                 let path = url.path().trim_end_matches('/').to_owned();
@@ -210,7 +209,7 @@ impl Tree<'_> {
         Ok(found)
     }
 
-    /// Brings files, and gives those that are directories.
+    /// Downloads files, and returns those that turn out to be directories.
     async fn bring(&mut self, files: Vec<Found>) -> Result<Vec<Found>, GetError> {
         let progress = Progress::of_many(io::stderr().is_terminal(), files.len());
         let (args, client) = (self.args, self.client);
@@ -243,7 +242,7 @@ impl Tree<'_> {
     }
 }
 
-/// One file, whose directory is made.
+/// Creates a file's directory and downloads the file.
 async fn one(
     client: &Client,
     found: &Found,
@@ -279,7 +278,7 @@ async fn one(
     Ok(digest)
 }
 
-/// The page of a directory and where it is, by way of the mirror or else from its server.
+/// Fetches a directory's listing and its final URL, through the mirror or else from the origin server.
 async fn text(client: &Client, page: &Url) -> Result<(Url, String), GetError> {
     let what = What::Url(Box::new(page.clone()));
     let mut place = Place::Mirror;

@@ -1,5 +1,5 @@
-//! `darner manager token | revoke | rotate-authority`: an operator's say in who belongs to the cluster,
-//! given where the manager's settings and database are. A manager that runs takes note within seconds.
+//! `darner manager token | revoke | rotate-authority`: control membership directly in the manager's database. A running
+//! manager sees the changes within seconds.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -14,7 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::run::{self, Args};
 
-/// Who the audit names: whoever can read the manager's data.
+/// The actor in the audit log. No account is involved: access to the manager's data is enough.
 const BY: &str = "darner manager";
 
 /// What to do with join tokens.
@@ -166,7 +166,7 @@ async fn list(authority: Authority) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Does something with the authority of the manager that `args` are the settings of.
+/// Runs `act` with the certificate authority of the manager that `args` configure.
 async fn with(args: Args, act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>) -> ExitCode {
     let settings = match run::settings(Command::Manager, args) {
         Ok(settings) => settings,
@@ -194,7 +194,7 @@ async fn with(args: Args, act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>
     }
 }
 
-/// A line to standard output. Nobody may be there to read it.
+/// Writes a line to standard output. A closed pipe is not an error.
 fn say(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }

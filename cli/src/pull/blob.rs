@@ -1,5 +1,4 @@
-//! One blob, from the mirror into the layout, or past its digest to nowhere, however often it is cut
-//! on the way.
+//! Downloads one blob from the mirror, resuming after interruptions. The blob is stored in the layout or only verified.
 
 use std::time::Duration;
 
@@ -11,12 +10,12 @@ use super::layout::{Finished, Layout, Partial};
 use super::manifests::Blob;
 use super::progress::{Event, Watch};
 
-/// Attempts in a row that may bring nothing: with the pauses, a mirror may be away for six seconds.
-const FRUITLESS: u32 = 5;
-/// Before the first new attempt; twice as long before each that follows.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Consecutive retries without progress. With the backoff, the mirror may be down for six seconds.
+const MAX_RETRIES: u32 = 5;
+/// The delay before the first retry; it doubles each time.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Makes the layout hold `blob`; gives the bytes that had to come through the mirror for it.
+/// Stores `blob` in the layout, and returns the bytes fetched for it.
 pub(super) async fn fetch(
     client: &Client,
     layout: &Layout,
@@ -48,7 +47,7 @@ pub(super) async fn fetch(
     if left == 0 {
         return Err(PullError::WrongBytes { what, found });
     }
-    // What an earlier pull had left may be to blame: once more, from nothing.
+    // The resumed bytes may be the corrupt ones: retry once from the start.
     transfer.partial = layout.begin(&blob.digest, blob.size).await?;
     transfer.complete().await?;
     match transfer.partial.finish().await? {
@@ -60,7 +59,7 @@ pub(super) async fn fetch(
     }
 }
 
-/// Reads `blob` and keeps nothing of it; gives the bytes that came.
+/// Verifies `blob` without storing it, and returns the bytes fetched.
 pub(super) async fn check(
     client: &Client,
     blob: &Blob,
@@ -105,7 +104,7 @@ impl Sink for Partial {
     }
 }
 
-/// Bytes that were read, and are gone.
+/// A sink that hashes and discards.
 struct Read {
     hasher: Hasher,
     len: u64,
@@ -128,24 +127,24 @@ struct Transfer<'a, W, S> {
     blob: &'a Blob,
     watch: &'a W,
     partial: S,
-    /// Bytes that came, those that were there already or came twice included.
+    /// Bytes received, including duplicates.
     brought: u64,
 }
 
 impl<W: Watch, S: Sink> Transfer<'_, W, S> {
     /// Brings the partial to the blob's size.
     async fn complete(&mut self) -> Result<(), PullError> {
-        let mut fruitless = 0;
+        let mut failures = 0;
         while self.partial.len() < self.blob.size {
             let before = self.partial.len();
             let Err(error) = self.attempt().await else {
                 continue;
             };
             if self.partial.len() > before {
-                fruitless = 0;
+                failures = 0;
             }
-            fruitless += 1;
-            if !error.may_pass() || fruitless > FRUITLESS {
+            failures += 1;
+            if !error.is_transient() || failures > MAX_RETRIES {
                 return Err(error);
             }
             let blob = self.blob;
@@ -154,7 +153,7 @@ impl<W: Watch, S: Sink> Transfer<'_, W, S> {
                 at: self.partial.len(),
                 error: &error,
             });
-            tokio::time::sleep(PAUSE * (1 << (fruitless - 1))).await;
+            tokio::time::sleep(INITIAL_BACKOFF * (1 << (failures - 1))).await;
         }
         Ok(())
     }
@@ -170,7 +169,7 @@ impl<W: Watch, S: Sink> Transfer<'_, W, S> {
             at: held,
             source: body.source.as_deref(),
         });
-        // A mirror without ranges begins from the beginning.
+        // A mirror without range support restarts at byte 0.
         let mut known = held - body.at;
         let mut came = body.at;
         loop {

@@ -1,5 +1,5 @@
-//! Requests to a mirror, as a container runtime makes them: the distribution API with `?ns=` naming
-//! the registry. One request each; going on after a cut is [`super::blob`]'s business.
+//! Requests to a mirror, as a container runtime makes them: the distribution API with `?ns=` naming the registry.
+//! Retries are in [`super::blob`].
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use super::error::{Detail, PullError};
 /// A mirror is on this host or the next one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A mirror answers within ten seconds, and then bytes keep moving.
-const SILENCE: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest manifest or index, as registries have it.
 pub(super) const MAX_MANIFEST: usize = 4 << 20;
-/// More of a refusal's body is not read.
+/// How much of an error response's body is read.
 const MAX_REFUSAL: usize = 16 << 10;
-/// More of a refusal's words is not shown.
+/// How much of an error response's message is shown.
 const MAX_DETAIL: usize = 300;
 /// Every form that an image can have.
 pub(crate) const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
@@ -30,7 +30,7 @@ pub(crate) const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json
      application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.docker.distribution.manifest.v2+json";
 
-/// A mirror, asked about one repository.
+/// A client for one repository on a mirror.
 #[derive(Debug)]
 pub(super) struct Client {
     http: reqwest::Client,
@@ -55,7 +55,7 @@ pub(super) struct Body {
     pub(super) response: Response,
     /// Where in the blob the first byte belongs: where it was asked for, or the beginning.
     pub(super) at: u64,
-    /// `X-Darner-Source`, if that is a Darner.
+    /// `X-Darner-Source`; missing if the server is not Darner.
     pub(super) source: Option<String>,
 }
 
@@ -86,7 +86,7 @@ impl Client {
         let http = builder
             .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(SILENCE)
+            .read_timeout(READ_TIMEOUT)
             // A mirror never redirects, and is near enough to need no proxy.
             .redirect(redirect::Policy::none())
             .no_proxy()
@@ -134,8 +134,8 @@ impl Client {
         })
     }
 
-    /// A blob of `size` bytes, from `at` on if the mirror takes ranges. What the answer says of the
-    /// size is checked, not yet what it brings.
+    /// Requests a blob of `size` bytes, from `at` if the mirror supports ranges. Checks the size in the headers, but
+    /// not the body.
     pub(super) async fn blob(
         &self,
         digest: &Digest,
@@ -213,7 +213,7 @@ pub(super) fn blob_name(digest: &Digest) -> String {
     format!("blob {digest}")
 }
 
-/// An answer that ended before its end.
+/// The error for a response that ended early.
 pub(super) fn cut(what: &str, source: Option<reqwest::Error>) -> PullError {
     PullError::Cut {
         what: what.to_owned(),
@@ -228,7 +228,7 @@ fn found(expected: &Digest, bytes: &[u8]) -> Digest {
     hasher.finish()
 }
 
-/// Where a 206 begins, which has to be where it was asked to and go to the end.
+/// The start of a 206 response, which must cover exactly the requested range.
 fn part(what: &str, headers: &HeaderMap, at: u64, size: u64) -> Result<u64, PullError> {
     let range = text(headers, CONTENT_RANGE.as_str()).unwrap_or_default();
     let expected = format!("bytes {at}-{}/{size}", size - 1);
@@ -263,7 +263,7 @@ async fn read_all(what: &str, mut response: Response, limit: usize) -> Result<By
     Ok(body.freeze())
 }
 
-/// What a refusal says, made fit for a terminal.
+/// The message of an error response, sanitised for a terminal.
 async fn detail(what: &str, response: Response) -> Detail {
     let body = read_all(what, response, MAX_REFUSAL).await;
     let body = body.unwrap_or_default();

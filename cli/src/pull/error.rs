@@ -7,25 +7,24 @@ use darner_proto::digest::Digest;
 use darner_service::telemetry::with_causes;
 use reqwest::StatusCode;
 
-/// The mirror is not there, or not in time.
+/// Exit status: connection failed or timed out.
 const UNREACHABLE: u8 = 4;
-/// The mirror, or the registry behind it, lets nobody in without credentials.
+/// Exit status: the mirror or the registry denied access.
 const DENIED: u8 = 5;
 
 /// A pull that fails.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PullError {
     /// TLS cannot be set up on this machine.
-    #[error("HTTP cannot be spoken from here")]
+    #[error("the HTTP client cannot be created")]
     Client(#[source] reqwest::Error),
-    /// There is nobody at the mirror's address.
+    /// The connection to the mirror failed.
     #[error(
         "the mirror at {via} cannot be reached; start one with `darner up`, or name another with --via"
     )]
     Unreachable {
         /// Its address, without secrets.
         via: String,
-        /// What went wrong.
         #[source]
         source: reqwest::Error,
     },
@@ -73,16 +72,16 @@ pub(crate) enum PullError {
         /// Its reason, if it gives one.
         detail: Detail,
     },
-    /// The connection broke or fell silent in the middle of an answer.
+    /// The connection broke or stalled during a response.
     #[error("{what} was cut; pull again to go on from there, and see the mirror's log")]
     Cut {
         /// What was on its way.
         what: String,
-        /// What went wrong; nothing when the answer just ended too early.
+        /// `None` if the response just ended early.
         #[source]
         source: Option<reqwest::Error>,
     },
-    /// The bytes are not those that the digest promises. They are not kept.
+    /// Digest mismatch. The bytes are discarded.
     #[error(
         "{what} came with the wrong bytes: their digest is {found}; nothing of it was kept. The mirror or what is behind it is broken"
     )]
@@ -99,10 +98,10 @@ pub(crate) enum PullError {
         what: String,
         /// What the manifest says.
         expected: u64,
-        /// What the answer says or brings.
+        /// The size that the response states or has.
         found: u64,
     },
-    /// An answer that means nothing.
+    /// An invalid response.
     #[error("{what} makes no sense: {why}")]
     Nonsense {
         /// What was asked for.
@@ -128,10 +127,9 @@ pub(crate) enum PullError {
         .0.display()
     )]
     NotLayout(PathBuf),
-    /// A file of the layout does not say what it has to.
+    /// A file of the layout is invalid.
     #[error("{} cannot be understood: {why}; give another directory with -o", .path.display())]
     Damaged {
-        /// The file.
         path: PathBuf,
         /// What is wrong with it.
         why: String,
@@ -145,17 +143,15 @@ pub(crate) enum PullError {
     /// The file system refuses.
     #[error("{} cannot be {doing}", .path.display())]
     File {
-        /// The file.
         path: PathBuf,
         /// What was tried, as a participle.
         doing: &'static str,
-        /// Why not.
         #[source]
         source: io::Error,
     },
 }
 
-/// A mirror's own words about a refusal, if any: `: words`.
+/// The mirror's error message, if any, displayed as `: message`.
 #[derive(Debug, Default)]
 pub(crate) struct Detail(pub(super) Option<String>);
 
@@ -205,8 +201,8 @@ impl PullError {
         }
     }
 
-    /// Whether the same request may go better in a moment.
-    pub(super) fn may_pass(&self) -> bool {
+    /// Whether a retry may succeed.
+    pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Cut { .. } => true,
             Self::Status { status, .. } => {
@@ -225,7 +221,7 @@ impl PullError {
         }
     }
 
-    /// The message with everything that led to it.
+    /// The message with all its causes.
     pub(crate) fn in_full(&self) -> String {
         with_causes(self)
     }

@@ -11,13 +11,13 @@ use darner_proto::name::{Reference, Source, Tag};
 pub(crate) struct Image {
     /// The repository it is in.
     pub(crate) source: Source,
-    /// What to ask for: the digest where there is one, whatever the tag means by now.
+    /// The digest if one was given, since a tag can move; otherwise the tag.
     pub(crate) reference: Reference,
     /// The tag, if it was written beside a digest.
     beside: Option<Tag>,
 }
 
-/// A name that no image has.
+/// An invalid image name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ImageError {
     /// By the grammar of references.

@@ -1,9 +1,7 @@
 //! The OCI image-layout directory: what it holds, how blobs get into it, what `index.json` names.
 //!
-//! Everything is written under another name and renamed, so a file that is there under its own name
-//! is whole; a blob's is checked by its digest all the same before it is taken for it, so nothing
-//! rests on what a crash leaves. What came of blobs whose pull was cut off is in
-//! `.partial`, and goes when they are complete.
+//! Files are written under a temporary name and renamed, so they are always complete. Existing blobs are still verified
+//! before reuse, in case of a crash. Interrupted blobs are kept in `.partial` until they are complete.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Write as _};
@@ -37,7 +35,7 @@ pub(super) struct Layout {
     root: PathBuf,
     /// Held for its lock.
     _version: File,
-    /// A pull of an image that is not there leaves nothing behind.
+    /// Cleans up after a pull of an image that does not exist.
     made: Arc<MadePaths>,
 }
 
@@ -57,7 +55,7 @@ pub(super) struct Partial {
 pub(super) enum Finished {
     /// It is in the layout.
     Held,
-    /// It is gone: its bytes have this digest.
+    /// Digest mismatch: the bytes had this digest, and were deleted.
     Wrong(Digest),
 }
 
@@ -68,12 +66,12 @@ impl Layout {
         blocking(move || open(root)).await
     }
 
-    /// It is known what the image consists of: what is there is of use to a later pull.
+    /// Keeps the files for a later pull. Called once the image's manifests are known.
     pub(super) fn keep(&self) {
         self.made.keep_files();
     }
 
-    /// Whether the blob is there. It is read to know.
+    /// Whether the layout has the blob. Reads it to verify the digest.
     pub(super) async fn holds(&self, digest: &Digest, size: u64) -> Result<bool, PullError> {
         let path = self.blob(digest);
         let digest = *digest;
@@ -95,7 +93,7 @@ impl Layout {
     pub(super) async fn read(&self, digest: &Digest, limit: u64) -> Option<Vec<u8>> {
         let path = self.blob(digest);
         let digest = *digest;
-        // Whatever is the matter with it, it is fetched and written anew.
+        // On any error the blob is fetched and written again.
         let read = move || {
             let length = fs::metadata(&path).ok()?.len();
             let bytes = (length <= limit).then(|| fs::read(&path).ok()).flatten()?;
@@ -119,7 +117,7 @@ impl Layout {
         .await
     }
 
-    /// Begins a blob, or goes on with what an earlier pull has left of it.
+    /// Starts a blob, or resumes what an earlier pull has left of it.
     pub(super) async fn begin(&self, digest: &Digest, size: u64) -> Result<Partial, PullError> {
         let (path, target, digest) = (self.partial(digest), self.blob(digest), *digest);
         let made = self.made.clone();
@@ -158,7 +156,7 @@ impl Layout {
         .await
     }
 
-    /// Has `index.json` name the image, in place of what had its name before.
+    /// Adds the image to `index.json`, replacing any entry of the same name.
     pub(super) async fn name(&self, top: &Top, image: &Image) -> Result<(), PullError> {
         let path = self.root.join(INDEX_FILE);
         let partial = self.root.join(PARTIAL_DIR).join(INDEX_FILE);
@@ -174,7 +172,7 @@ impl Layout {
             manifests.push(entry);
             make_dir_of(&partial, &made)?;
             replace(&path, &partial, index.to_string().as_bytes())?;
-            // Stays while it has halves of other blobs in it.
+            // Fails, as intended, while it holds other partial blobs.
             if let Some(dir) = partial.parent() {
                 let _ = fs::remove_dir(dir);
             }
@@ -200,7 +198,6 @@ impl Partial {
         self.len
     }
 
-    /// Adds bytes.
     pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<(), PullError> {
         let written = self.file.write_all(bytes).await;
         written.map_err(PullError::file(&self.path, "written"))?;
@@ -209,7 +206,7 @@ impl Partial {
         Ok(())
     }
 
-    /// Takes it into the layout, if it is what its digest says. It is empty from here on.
+    /// Moves the blob into the layout if its digest matches. The partial is empty afterwards.
     pub(super) async fn finish(&mut self) -> Result<Finished, PullError> {
         // What tokio still has in its buffer.
         let flushed = self.file.flush().await;

@@ -21,7 +21,7 @@ use super::platform::{self, Platform};
 use super::progress::{Event, Watch};
 use super::{Choice, PullError, Request};
 
-/// An index may name indexes; more than this below one another is nobody's image.
+/// Indexes may be nested, but no real image nests deeper.
 const MAX_DEPTH: usize = 4;
 /// Manifests of one image; the largest indexes that are in use have some tens.
 const MAX_MANIFESTS: usize = 512;
@@ -43,7 +43,7 @@ pub(super) struct Top {
     pub(super) digest: Digest,
     pub(super) media_type: String,
     pub(super) size: u64,
-    /// As the index has it, when that was chosen from.
+    /// The platform in the index entry, if the image was chosen from an index.
     pub(super) platform: Option<Value>,
 }
 
@@ -109,7 +109,7 @@ impl<W: Watch> Gathering<'_, W> {
         Ok(manifest)
     }
 
-    /// The image for `wanted`. `strict`: one that is of no index has to be for it too.
+    /// The image for `wanted`. With `strict`, an image without an index must match the platform too.
     async fn one(
         &self,
         image: &super::Image,
@@ -153,8 +153,7 @@ impl<W: Watch> Gathering<'_, W> {
         }
     }
 
-    /// The index with everything it names; an image that is of no index is just that. One manifest
-    /// is in memory at a time.
+    /// The index with everything it names, or a single image. Only one manifest is in memory at a time.
     async fn all(&self, image: &super::Image, top: Manifest) -> Result<Content, PullError> {
         let mut all = Everything::default();
         let media_type = self.take(image, &top, 1, &mut all)?;
@@ -230,7 +229,7 @@ impl<W: Watch> Gathering<'_, W> {
         Ok(())
     }
 
-    /// What an image is for stands in its configuration.
+    /// Checks the platform stated in the image's configuration.
     async fn check_platform(
         &self,
         image: &super::Image,
@@ -244,7 +243,7 @@ impl<W: Watch> Gathering<'_, W> {
         let bytes = self.layout.read(&config.digest, MAX_CONFIG).await;
         let parsed = bytes.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
         let config = parsed.unwrap_or_default();
-        // Artifacts that are no images say nothing.
+        // Artifacts other than images state no platform.
         let (Some(os), Some(architecture)) =
             (config["os"].as_str(), config["architecture"].as_str())
         else {
@@ -262,18 +261,18 @@ impl<W: Watch> Gathering<'_, W> {
     }
 }
 
-/// All of an index, as far as it is known.
+/// The blobs and manifests of an index found so far.
 #[derive(Default)]
 struct Everything {
     blobs: Blobs,
     pending: Pending,
 }
 
-/// Manifests to be looked at, the next one last.
+/// A stack of manifests to visit.
 #[derive(Default)]
 struct Pending {
     named: Vec<Named>,
-    /// With those that have been looked at.
+    /// The total, including those already visited.
     count: usize,
 }
 
@@ -286,7 +285,7 @@ struct Named {
 }
 
 impl Pending {
-    /// What the index `by`, which is so deep, names.
+    /// Adds the entries of the index `by`, which is at `depth`.
     fn add(
         &mut self,
         image: &super::Image,
@@ -301,7 +300,7 @@ impl Pending {
         if self.count > MAX_MANIFESTS {
             return Err(PullError::Nonsense {
                 what: by.to_owned(),
-                why: format!("it and its like name more than {MAX_MANIFESTS} manifests"),
+                why: format!("it and the other indexes name more than {MAX_MANIFESTS} manifests"),
             });
         }
         let named = entries.into_iter().rev().map(|entry| Named {
@@ -362,8 +361,8 @@ fn image(bytes: &Bytes) -> Result<Box<OciImageManifest>, serde_json::Error> {
     serde_json::from_value(document)
 }
 
-/// Understands a manifest by what it has in it. One that could be read both ways is refused: what
-/// one reader takes for an image must not be another's index (CVE-2021-41190).
+/// Parses a manifest by its fields. An ambiguous one is refused, so that one reader's image cannot be another's index
+/// (CVE-2021-41190).
 fn parse(what: &str, bytes: &Bytes) -> Result<Parsed, PullError> {
     #[derive(Deserialize)]
     struct Shape {
@@ -413,8 +412,8 @@ fn index_type(parsed: &OciImageIndex, manifest: &Manifest) -> String {
     })
 }
 
-/// What of an index may be for `wanted`: the best that it names, or else the indexes in it. What there is
-/// instead is added to `offered`.
+/// The candidates for `wanted`: the best matching entry, or else the nested indexes. If none matches, the available
+/// platforms are added to `offered`.
 fn for_platform(
     index: OciImageIndex,
     wanted: &Platform,
@@ -428,7 +427,7 @@ fn for_platform(
         return vec![best.clone()];
     }
     let listed = platforms.map(|(platform, _)| platform.to_string());
-    // Attestations have a place in indexes, and no platform.
+    // Attestations are index entries without a real platform.
     offered.extend(listed.filter(|text| text != "unknown/unknown"));
     let is_index = |entry: &ImageIndexEntry| {
         let kinds = [OCI_IMAGE_INDEX_MEDIA_TYPE, IMAGE_MANIFEST_LIST_MEDIA_TYPE];

@@ -45,8 +45,8 @@ impl Platform {
         }
     }
 
-    /// How well an image for `self` runs on `wanted`: `None` not at all, more is better. A newer
-    /// variant's instructions are not there on an older one; an older one's are on a newer.
+    /// How well an image for `self` runs on `wanted`: higher is better, `None` is not at all. Older variants run on
+    /// newer ones, but not the reverse.
     fn rank_on(&self, wanted: &Self) -> Option<(u32, u32)> {
         if (&self.os, &self.architecture) != (&wanted.os, &wanted.architecture) {
             return None;
@@ -54,12 +54,12 @@ impl Platform {
         let (mine, limit) = (self.level(), wanted.level());
         match (mine, limit) {
             (Some(mine), Some(limit)) => (mine <= limit).then_some(mine),
-            // Variants that are no versions are only like themselves.
+            // Variants that are not versions must match exactly.
             _ => (self.variant == wanted.variant).then_some((0, 0)),
         }
     }
 
-    /// The variant as a version, with what each architecture means by none.
+    /// The variant as a version; the architecture's default if there is none.
     fn level(&self) -> Option<(u32, u32)> {
         let default = match self.architecture.as_str() {
             "arm64" => "v8",
@@ -79,7 +79,7 @@ impl Platform {
     }
 }
 
-/// The best for `wanted`, the first of equals; indexes put what they mean first.
+/// The best match for `wanted`. On a tie the first wins, since indexes list their preference first.
 pub(crate) fn choose<'a, T>(
     wanted: &Platform,
     offered: impl IntoIterator<Item = (Platform, &'a T)>,

@@ -28,13 +28,13 @@ pub(crate) enum Event<'a> {
         image: &'a Image,
         digest: &'a Digest,
     },
-    /// A layer that no registry may give away is left out.
+    /// A non-distributable layer is skipped.
     Foreign { blob: &'a Blob },
-    /// What it consists of.
+    /// The image's blobs are known.
     Planned { blobs: &'a [Blob] },
     /// The layout has the blob.
     Kept { blob: &'a Blob },
-    /// The blob is coming, from where the mirror says it has its first byte.
+    /// A response has started. `source` is where the mirror got its first byte.
     Opened {
         blob: &'a Blob,
         at: u64,
@@ -42,7 +42,7 @@ pub(crate) enum Event<'a> {
     },
     /// New bytes of the blob are there.
     Received { blob: &'a Blob, bytes: u64 },
-    /// The blob was cut off and is asked for again.
+    /// The download was interrupted and is retried.
     Cut {
         blob: &'a Blob,
         at: u64,
@@ -50,17 +50,16 @@ pub(crate) enum Event<'a> {
     },
     /// The blob is in the layout, its digest right.
     Finished { blob: &'a Blob },
-    /// Everything is.
+    /// The pull is complete.
     Done { pulled: &'a Pulled },
 }
 
-/// Who is told what happens in a pull.
+/// Receives the events of a pull.
 pub(crate) trait Watch {
-    /// Takes note.
     fn see(&self, event: Event<'_>);
 }
 
-/// For nobody.
+/// Ignores all events.
 #[derive(Debug)]
 pub(crate) struct Nobody;
 
@@ -95,7 +94,7 @@ pub(super) struct Lines {
 #[derive(Debug)]
 struct Transfer {
     began: Instant,
-    /// Of what is told.
+    /// When the last line was printed.
     last: Instant,
     at: u64,
     came: u64,
@@ -253,7 +252,7 @@ impl Lines {
     fn finished(&self, blob: &Blob) {
         match self.transfers.lock().remove(&blob.digest) {
             Some(transfer) => say(format_args!("{}, done", transfer.line(blob))),
-            // Nothing was missing of it but its name.
+            // The partial file was already complete.
             None => say(format_args!("{}  done", short(&blob.digest))),
         }
     }

@@ -1,4 +1,4 @@
-//! Pulls from a registry that does what it is told, faults included.
+//! Pulls from a scripted registry, with injected faults.
 
 use std::fs;
 use std::path::Path;
@@ -160,7 +160,7 @@ async fn a_second_pull_fetches_nothing_and_repairs_what_is_broken() {
 }
 
 #[tokio::test]
-async fn a_cut_blob_goes_on_where_it_was_cut() {
+async fn an_interrupted_blob_is_resumed() {
     let (registry, dir) = (Registry::start().await, output());
     let layer = registry.blob(bytes(300_000, 1));
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));

@@ -1,8 +1,7 @@
-//! Signatures as Azure checks them: of a blob's name as it is.
+//! Signs the unescaped name of a blob, as Azure expects.
 //!
-//! The library signs names as a URL spells them, and what has a space in its name, or a letter of
-//! another alphabet, would be refused. The line that names the blob is put right here on its way into the
-//! signature; with whose key that is made stays the library's.
+//! The library signs URL-encoded names, so Azure would refuse names with spaces or non-ASCII letters. This module
+//! decodes the line with the blob's name before it is signed. The library still chooses the key.
 
 use std::borrow::Cow;
 
@@ -12,7 +11,7 @@ use object_store::client::{
 };
 use percent_encoding::percent_decode_str;
 
-/// Of the fields that are signed, one a line, which names the blob; and how it begins.
+/// The index and the prefix of the signed line that names the blob.
 const NAME: (usize, &str) = (3, "/blob/");
 
 /// The signing that Azure needs.
@@ -44,7 +43,7 @@ impl CryptoProvider for Signing {
     }
 }
 
-/// Those are for clouds that sign otherwise, and for keys that a client encrypts with.
+/// These operations are only needed for other clouds and for client-provided encryption keys.
 fn not_needed(what: &str) -> object_store::Error {
     object_store::Error::NotSupported {
         source: format!("{what} at Azure").into(),
@@ -70,8 +69,8 @@ impl HmacContext for Signature {
     }
 }
 
-/// The fields of a signature with the blob's name as it is. What is signed of a request is another text,
-/// which has a number in that line, or nothing.
+/// Decodes the blob's name in the string to sign. Request signatures have a number or nothing in that line, and stay
+/// unchanged.
 fn named(text: &str) -> Cow<'_, str> {
     let mut lines: Vec<_> = text.split('\n').map(Cow::Borrowed).collect();
     match lines.get_mut(NAME.0) {

@@ -16,8 +16,8 @@ use super::super::listing::{self, Entry};
 use super::azure::Signing;
 use super::connection::Heard;
 
-/// How long a signature counts: a large file takes this long from a slow storage, and each node that
-/// takes part reads with it.
+/// How long a signed URL is valid. A large file can take this long from a slow storage, and every participating node
+/// reads with it.
 const SIGNED_FOR: Duration = Duration::from_secs(6 * 3600);
 
 /// A bucket.
@@ -73,7 +73,7 @@ impl Storage {
         Ok(all.chain(odd).collect())
     }
 
-    /// An answer tells more than the library's words for it.
+    /// Prefers the HTTP status, which says more than the library's message.
     fn failed(&self, error: &object_store::Error) -> GetError {
         match self.heard.refusal() {
             Some((host, status)) => GetError::StorageRefuses { host, status },
@@ -108,7 +108,7 @@ fn entry(directory: &Url, (prefix, path): (&Path, &Path), is_directory: bool) ->
     })
 }
 
-/// What a key is called in a directory.
+/// A key relative to a directory.
 fn below(directory: &Path, key: &str) -> String {
     let rest = key.strip_prefix(directory.as_ref()).unwrap_or(key);
     rest.strip_prefix('/').unwrap_or(rest).to_owned()
@@ -118,13 +118,12 @@ fn key(url: &Url) -> Result<Path, GetError> {
     Path::from_url_path(url.path()).map_err(|error| unknown(&error.into()))
 }
 
-/// With the library's words; they have in them what led to it.
+/// The library's message already includes its causes.
 fn unknown(error: &object_store::Error) -> GetError {
     GetError::Storage(error.to_string())
 }
 
-/// The environment counts first, then the file that the tools of AWS keep; without either, what the
-/// machine itself is given.
+/// Takes credentials from the environment, else from `~/.aws/credentials`, else from the machine's role.
 fn s3(url: &Url, profile: &str, heard: &Heard) -> object_store::Result<AmazonS3> {
     let mut builder = AmazonS3Builder::from_env().with_url(url.as_str());
     if builder
@@ -134,7 +133,7 @@ fn s3(url: &Url, profile: &str, heard: &Heard) -> object_store::Result<AmazonS3>
         let home = std::env::home_dir().unwrap_or_default();
         let text = std::fs::read_to_string(home.join(".aws/credentials"));
         for (name, value) in in_profile(&text.unwrap_or_default(), profile) {
-            // What else is in there is not about keys.
+            // Ignore entries that the library does not know.
             if let Ok(key) = name.parse::<AmazonS3ConfigKey>() {
                 builder = builder.with_config(key, value);
             }
@@ -154,7 +153,7 @@ fn azure(url: &Url, heard: &Heard) -> object_store::Result<MicrosoftAzure> {
     builder.with_http_connector(heard.clone()).build()
 }
 
-/// What a file of the form that AWS uses says of a profile's keys.
+/// The `aws_` entries of a profile in an AWS credentials file.
 fn in_profile<'a>(text: &'a str, profile: &str) -> Vec<(&'a str, &'a str)> {
     let header = format!("[{profile}]");
     let lines = text.lines().map(str::trim);

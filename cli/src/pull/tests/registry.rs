@@ -1,4 +1,4 @@
-//! A registry that does what it is told, faults included, and a client that keeps count.
+//! A scripted registry with fault injection, and a client that counts bytes.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -169,7 +169,7 @@ impl Registry {
     }
 }
 
-/// Adds up what it is told of each blob: kept, left by an earlier pull, or received.
+/// Adds up the reported bytes of each blob: kept, left by an earlier pull, or received.
 #[derive(Debug, Default)]
 struct Watched {
     blobs: Mutex<HashMap<Digest, u64>>,

@@ -1,4 +1,4 @@
-//! `darner schedule` and `darner webhook`: what begins jobs by itself.
+//! `darner schedule` and `darner webhook`: triggers that start jobs automatically.
 
 use std::process::ExitCode;
 
@@ -136,7 +136,7 @@ impl Schedule {
                 names,
                 how,
             } => {
-                create(&common, &name, &cron, how.bringing(&names)).await?;
+                create(&common, &name, &cron, how.job_body(&names)).await?;
             }
             OfSchedules::Remove { common, name } => remove(&common, SCHEDULES, &name).await?,
         }
