@@ -1,23 +1,21 @@
-//! The guarded client of upstream registries: everything that leaves for a registry, and every
-//! rule about where it may go and what may come back.
+//! The guarded client for upstream registries. It sends all registry requests, restricts where they may go, and
+//! validates the responses.
 //!
-//! [`Upstreams`] knows the configured registries, some by a pattern, and no other is ever contacted. An
-//! [`Upstream`] is one of them: manifests and blobs in the operator's name or anonymously, and a client's
-//! own request in the client's name ([`Upstream::relay`]). Files of other hosts are read by [`files`].
+//! [`Upstreams`] holds the configured registries, by name or by pattern; no other registry is ever contacted. An
+//! [`Upstream`] is one of them. It fetches manifests and blobs anonymously or with the operator's credentials, and
+//! relays requests with a client's credentials ([`Upstream::relay`]). [`files`] reads from other hosts.
 //!
-//! What holds for all of it: credentials go to the host they belong to and nowhere else; token
-//! services are vetted; redirects are followed by hand and checked; nothing waits for ever, and
-//! nothing is larger than it may be; no secret is in an error or a log. Answers are checked against
-//! what was asked, but the digest of a blob is the task's business, and who may see what is the
-//! resolver's.
+//! Invariants: credentials go only to their own host; token services are vetted; redirects are followed manually and
+//! checked; every wait and size is bounded; errors and logs contain no secrets. Responses are validated against the
+//! request, but the task verifies blob digests and the resolver decides access.
 //!
 //! ```text
 //! Files ----> files (routes, versions, redirects) --------------------------------> dial
-//! Upstream --> health: the place to ask first, and next
-//!     '--> endpoint: what to ask, and what instead where that is refused --> answer: what was said
-//!             '--> ask: turn, deadline, retries --> wire: redirects, limits --> clients --> dial
-//!                    |-- ladder: which credentials next   |-- origin: what belongs to whom
-//!                    '-- token, challenge: what they are  '-- body: stalls, lengths
+//! Upstream --> health: failover between mirrors and the registry
+//!     '--> endpoint: requests and their fallbacks --> answer: response validation
+//!             '--> ask: slot, deadline, retries --> wire: redirects, limits --> clients --> dial
+//!                    |-- auth_steps: credential order  |-- origin: allowed hosts
+//!                    '-- token, challenge: tokens      '-- body: stalls, lengths
 //! ```
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates.
 
@@ -34,13 +32,13 @@ mod error;
 pub mod files;
 pub(crate) mod gzip;
 mod health;
-mod hearsay;
+mod peer_limits;
 pub(crate) mod hub;
-mod ladder;
+mod auth_steps;
 mod limit;
 mod metrics;
 mod origin;
-mod patience;
+mod timeouts;
 mod relay;
 mod routes;
 mod setup;
@@ -80,7 +78,7 @@ pub use error::{UpstreamError, UpstreamErrorKind};
 use files::Files;
 use health::Turns;
 use metrics::UpstreamMetrics;
-use patience::Patience;
+use timeouts::Patience;
 pub use relay::{Relay, Relayed};
 pub use setup::Setup;
 pub use sign_in::{Account, SignedIn};
@@ -88,9 +86,9 @@ use table::{Maker, Table};
 
 /// The largest manifest or index. The specification lets registries refuse larger ones.
 pub const MAX_MANIFEST: usize = 4 << 20;
-/// That anyone may read a repository is found out again after this time.
+/// How long a repository is cached as public.
 const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
-/// Such repositories remembered.
+/// How many public repositories are cached.
 const MAX_PUBLIC: u64 = 10_000;
 
 /// The configured registries, which may change while the process runs. Clones share them.
@@ -109,7 +107,7 @@ pub struct Upstream {
     bandwidth: Bandwidth,
 }
 
-/// One registry, in a caller's name.
+/// One registry, accessed with a client's credentials.
 #[derive(Debug)]
 pub struct AsCaller {
     upstream: Upstream,
@@ -122,23 +120,23 @@ struct Inner {
     registry: Endpoint,
     /// Asked before the registry itself, in this order.
     mirrors: Vec<Endpoint>,
-    /// Repositories that anyone could read a moment ago.
+    /// Repositories that recently allowed anonymous reads.
     public: LazyCache<RepositoryName, ()>,
 }
 
-/// In whose name upstream is asked.
+/// Which credentials are sent upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Access {
-    /// Nobody's: what anyone may see.
+    /// No credentials: only public content.
     Anonymous,
-    /// The operator's, where credentials are configured; else nobody's.
+    /// The operator's credentials if configured, else none.
     Configured,
 }
 
-/// What upstream says of a manifest without sending it.
+/// A manifest's metadata, as from a `HEAD` request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManifestHead {
-    /// Its digest: the one asked for, or the one that a tag means now. Not every registry tells.
+    /// The requested digest, or the one that the tag resolves to. Some registries omit it.
     pub digest: Option<Digest>,
     /// `Content-Type` without parameters; empty when upstream does not tell.
     pub media_type: String,
@@ -157,7 +155,7 @@ pub struct Manifest {
     pub bytes: Bytes,
 }
 
-/// A blob on its way.
+/// A blob download in progress.
 pub struct BlobBody {
     /// Upstream answered with the range asked for (206), not with everything (200).
     pub ranged: bool,
@@ -183,8 +181,7 @@ impl fmt::Debug for BlobBody {
 }
 
 impl Upstreams {
-    /// Sets a client up for each registry; reads their `ca_file`s. Where a name stands twice, the
-    /// first counts.
+    /// Creates a client for each registry and reads their `ca_file`s. Of duplicate names, the first wins.
     pub fn new(
         settings: &[settings::Upstream],
         metrics: &Metrics,
@@ -207,7 +204,7 @@ impl Upstreams {
         })
     }
 
-    /// The same, with these routes for what is no registry.
+    /// Sets the routes for hosts that are not registries.
     pub fn routed(self, routes: &[settings::Route]) -> Result<Self, UpstreamError> {
         let mut table = Table::clone(&self.table());
         table.routes = routes.to_vec();
@@ -216,8 +213,8 @@ impl Upstreams {
         Ok(self)
     }
 
-    /// From now on these are the registries. One that cannot be set up is left out; why is returned.
-    /// What is under way goes on as it began.
+    /// Replaces the registries. Those that cannot be set up are left out, and their errors are returned. Requests in
+    /// progress keep the old configuration.
     pub fn replace(&self, setups: Vec<Setup>) -> Vec<UpstreamError> {
         let (table, mut faults) = self.table().with(setups, &self.maker);
         faults.extend(self.files.reroute(&table.ways()).err());
@@ -233,20 +230,19 @@ impl Upstreams {
         *self.table.write() = Arc::new(table);
     }
 
-    /// The client for what is no registry.
+    /// The client for hosts that are not registries.
     pub fn files(&self) -> &Files {
         &self.files
     }
 
-    /// Where a URL leads whose host is what clients call a registry that the operator has put
-    /// elsewhere, at `http://`.
+    /// Rewrites a URL whose host is a registry's name to the `http://` address configured for that registry.
     pub fn own_url(&self, url: &Url) -> Option<Url> {
         let table = self.table();
         let inner = table.registries.get(&called(url)?)?;
         inner.registry.asker.wire.origin.moved(url)
     }
 
-    /// The registry whose own host a URL leads to, at no path of its own there.
+    /// The registry that serves a URL's host, unless it is configured with a path prefix.
     pub fn registry_at(&self, url: &Url) -> Option<RegistryName> {
         let table = self.table();
         let is_at = |inner: &&Arc<Inner>| inner.registry.asker.wire.origin.is_whole(url);
@@ -257,7 +253,7 @@ impl Upstreams {
         table.wildcard(&name).is_some().then_some(name)
     }
 
-    /// The same, with limits on how fast the bodies of blobs come.
+    /// Applies bandwidth limits to response bodies.
     pub fn limited(self, bandwidth: Bandwidth) -> Self {
         Self {
             files: self.files.limited(bandwidth.clone()),
@@ -266,7 +262,7 @@ impl Upstreams {
         }
     }
 
-    /// Whether a read from there would begin at once, and not wait for others of this node.
+    /// Whether a download from `supply` could start without queueing on this node.
     pub fn has_room(&self, supply: &Supply) -> bool {
         match supply {
             Supply::File(_) => self.files.has_room(),
@@ -291,7 +287,7 @@ impl Upstreams {
     }
 }
 
-/// What clients call a registry that they ask at this URL.
+/// The registry name in a URL: its host and port.
 fn called(url: &Url) -> Option<RegistryName> {
     let host = url.host_str()?;
     let name = match url.port() {
@@ -302,12 +298,12 @@ fn called(url: &Url) -> Option<RegistryName> {
 }
 
 impl Upstream {
-    /// As clients call it.
+    /// The registry's name as clients use it.
     pub fn name(&self) -> &RegistryName {
         &self.inner.name
     }
 
-    /// What a reference means, without the manifest itself.
+    /// Resolves a reference to the manifest's metadata.
     pub async fn head_manifest(
         &self,
         repository: &RepositoryName,
@@ -316,9 +312,9 @@ impl Upstream {
     ) -> Result<ManifestHead, UpstreamError> {
         let mut turns = Turns::new(&self.inner);
         loop {
-            let (endpoint, patience) = turns.next();
+            let (endpoint, retry_policy) = turns.next();
             let what = (repository, reference);
-            let head = endpoint.head_manifest(what, (access, patience)).await;
+            let head = endpoint.head_manifest(what, (access, retry_policy)).await;
             if let Some(settled) = turns.settle(endpoint, head) {
                 return settled.map_err(|fault| self.inner.blame(fault));
             }
@@ -334,22 +330,22 @@ impl Upstream {
     ) -> Result<Manifest, UpstreamError> {
         let mut turns = Turns::new(&self.inner);
         loop {
-            let (endpoint, patience) = turns.next();
+            let (endpoint, retry_policy) = turns.next();
             let what = (repository, reference);
-            // A body that was cut is asked for once more: it is small.
+            // Retry a truncated body once: manifests are small.
             let again = ConstantBuilder::default().with_max_times(1);
-            let manifest = (|| endpoint.manifest(what, (access, patience)))
+            let manifest = (|| endpoint.manifest(what, (access, retry_policy)))
                 .retry(again.with_delay(Duration::ZERO))
                 .when(|fault| matches!(fault, Fault::Broken(_) | Fault::Short { .. }));
-            let manifest = tokio::time::timeout(patience::MANIFEST, manifest).await;
-            let manifest = manifest.unwrap_or(Err(Fault::Silent(patience::MANIFEST)));
+            let manifest = tokio::time::timeout(timeouts::MANIFEST, manifest).await;
+            let manifest = manifest.unwrap_or(Err(Fault::TimedOut(timeouts::MANIFEST)));
             if let Some(settled) = turns.settle(endpoint, manifest) {
                 return settled.map_err(|fault| self.inner.blame(fault));
             }
         }
     }
 
-    /// What the registry has lately warned the users of a repository of: a `Warning` header.
+    /// The registry's most recent `Warning` header for a repository.
     pub async fn warning(&self, repository: &RepositoryName) -> Option<HeaderValue> {
         self.inner.registry.warning(repository).await
     }
@@ -363,19 +359,18 @@ impl Upstream {
     ) -> Result<u64, UpstreamError> {
         let mut turns = Turns::new(&self.inner);
         loop {
-            let (endpoint, patience) = turns.next();
+            let (endpoint, retry_policy) = turns.next();
             let what = (repository, digest);
-            let size = endpoint.head_blob(what, (access, patience)).await;
+            let size = endpoint.head_blob(what, (access, retry_policy)).await;
             if let Some(settled) = turns.settle(endpoint, size) {
                 return settled.map_err(|fault| self.inner.blame(fault));
             }
         }
     }
 
-    /// Reads `range` of a blob of `size` bytes in the operator's name. The whole is asked for
-    /// without a range, as every registry and cache on the way takes it; whether ranges work is
-    /// learnt from the first that is not the whole. Only what anyone may read: what comes is shared,
-    /// and the operator's credentials do not stand in for anybody's right.
+    /// Reads `range` of a blob of `size` bytes with the operator's credentials. A whole blob is requested without
+    /// `Range`, which every registry and cache accepts; the first partial read shows whether ranges work. Only public
+    /// blobs are read: the result is shared, so the operator's credentials must not grant clients access.
     pub async fn blob(
         &self,
         repository: &RepositoryName,
@@ -387,21 +382,21 @@ impl Upstream {
         public.map_err(|fault| self.inner.blame(fault))?;
         let mut turns = Turns::new(&self.inner);
         let opened = loop {
-            let (endpoint, patience) = turns.next();
+            let (endpoint, retry_policy) = turns.next();
             let part = (&range, size);
-            let opened = match endpoint.ask_blob((repository, digest), part, patience) {
+            let opened = match endpoint.ask_blob((repository, digest), part, retry_policy) {
                 Ok(ask) => endpoint.blob(ask, part).await,
                 Err(fault) => Err(fault),
             };
             if let Some(settled) = turns.settle(endpoint, opened) {
-                break settled.map(|opened| (opened, self.inner.place_of(endpoint)));
+                break settled.map(|opened| (opened, self.inner.mirror_index(endpoint)));
             }
         };
         let (opened, mirror) = opened.map_err(|fault| self.inner.blame(fault))?;
         Ok(self.body(opened, mirror))
     }
 
-    /// What came from mirrors of the registry was not what it should be: they are left out for a while.
+    /// Backs off from the registry's mirrors after receiving corrupt content.
     pub fn doubt_mirrors(&self) {
         let mirrors = self.inner.mirrors.iter();
         mirrors
@@ -409,13 +404,13 @@ impl Upstream {
             .for_each(|mirror| mirror.note(true));
     }
 
-    /// The registry, read in the name of whoever showed `shown`.
+    /// The registry, accessed with a client's `Authorization` header.
     pub fn as_caller(&self, shown: HeaderValue) -> AsCaller {
         let upstream = self.clone();
         AsCaller { upstream, shown }
     }
 
-    /// `mirror`: which of the registry's mirrors sends it. If that breaks off, the rest is read elsewhere.
+    /// `mirror` is the index of the mirror that sends the body. If it fails, the rest is read from another endpoint.
     fn body(
         &self,
         (ranged, range, answer): (bool, Range<u64>, ask::Answer),
@@ -436,8 +431,8 @@ impl Upstream {
         }
     }
 
-    /// Passes a client's own request on, in the client's name. Redirects are followed without its
-    /// credentials. 429 and 5xx are errors, so that no client is told to hammer.
+    /// Relays a client's request with its own credentials, which are dropped on redirects to other hosts. 429 and 5xx
+    /// become errors, so that clients do not retry against an overloaded registry.
     pub async fn relay(&self, request: Relay) -> Result<Relayed, UpstreamError> {
         let Inner { registry, .. } = &*self.inner;
         let passed = relay::relay(&registry.asker, request).await;
@@ -469,7 +464,7 @@ impl AsCaller {
         shown.set_sensitive(true);
         let part = (&range, size);
         let opened = match registry.ask_blob((repository, digest), part, Patience::LAST) {
-            Ok(ask) => registry.blob(ask.in_the_name_of(shown), part).await,
+            Ok(ask) => registry.blob(ask.with_client_auth(shown), part).await,
             Err(fault) => Err(fault),
         };
         let opened = opened.map_err(|fault| self.upstream.inner.blame(fault))?;
@@ -479,12 +474,12 @@ impl AsCaller {
 
 impl Inner {
     /// Which of the mirrors this is; `None` for the registry itself.
-    fn place_of(&self, endpoint: &Endpoint) -> Option<usize> {
+    fn mirror_index(&self, endpoint: &Endpoint) -> Option<usize> {
         let mut mirrors = self.mirrors.iter();
         mirrors.position(|mirror| std::ptr::eq(mirror, endpoint))
     }
 
-    /// Fails unless anyone may read the blob. Without credentials, reading it shows that.
+    /// Fails unless the blob is public. Without configured credentials, the read itself proves that.
     async fn check_public(
         &self,
         repository: &RepositoryName,
@@ -493,9 +488,9 @@ impl Inner {
         if !self.registry.asker.has_credentials() || self.public.contains_key(repository) {
             return Ok(());
         }
-        let anyones = (Access::Anonymous, Patience::LAST);
+        let anonymously = (Access::Anonymous, Patience::LAST);
         let what = (repository, digest);
-        self.registry.head_blob(what, anyones).await?;
+        self.registry.head_blob(what, anonymously).await?;
         self.public.insert(repository.clone(), ()).await;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! How much a registry still lets us ask, as its headers say: pure.
+//! Parses a registry's rate limit headers. Pure.
 //!
 //! Docker Hub sends `RateLimit-Limit: 100;w=21600` and `RateLimit-Remaining: 76;w=21600`; others
 //! follow the drafts of the IETF, in three headers or in one (`RateLimit: limit=100, remaining=50,
@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use http::HeaderMap;
 
-/// What the headers say.
+/// The remaining request quota, from the rate limit headers.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Allowance {
     pub(super) limit: Option<u64>,
     pub(super) remaining: Option<u64>,
-    /// When there is more again.
+    /// Time until the quota resets.
     pub(super) reset: Option<Duration>,
 }
 
@@ -41,7 +41,7 @@ impl Allowance {
         (found != Self::default()).then_some(found)
     }
 
-    /// How long to wait before the next request, when nothing is left and it says until when.
+    /// How long to back off, if the quota is used up and the reset time is known.
     pub(super) fn wait(&self) -> Option<Duration> {
         self.reset.filter(|_| self.remaining == Some(0))
     }
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_nothing() {
+    fn malformed_headers_are_ignored() {
         assert_eq!(of(&[]), None);
         assert_eq!(of(&[("ratelimit-limit", "many")]), None);
         assert_eq!(of(&[("ratelimit-remaining", "-1")]), None);

@@ -1,7 +1,7 @@
-//! What an answer says, checked against what was asked: pure.
+//! Validates a registry's response against the request. Pure.
 //!
-//! An answer is believed for its content, not for its status: balancers and consoles answer 200 with a page to whatever
-//! they are asked. What a digest proves needs no other proof.
+//! The status alone is not trusted: load balancers and web consoles answer any request with 200 and an HTML page.
+//! Content that matches its digest needs no further check.
 
 use std::ops::Range;
 
@@ -26,7 +26,7 @@ const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+j
 const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
 const SIGNED: &str = "application/vnd.docker.distribution.manifest.v1+prettyjws";
 const UNSIGNED: &str = "application/vnd.docker.distribution.manifest.v1+json";
-/// What the type of every manifest begins with. Servers of files say another, by the end of a tag.
+/// The prefix of every manifest media type. Static file servers send other types, guessed from the tag's suffix.
 const MANIFEST_TYPES: &str = "application/vnd.";
 /// The specification's limit.
 const MAX_WARNING: usize = 4096;
@@ -38,7 +38,7 @@ pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// `Docker-Content-Digest`. One of an algorithm that we do not know is as good as none.
+/// `Docker-Content-Digest`. A digest with an unknown algorithm is treated as missing.
 pub(super) fn content_digest(headers: &HeaderMap) -> Option<Digest> {
     headers.get(CONTENT_DIGEST)?.to_str().ok()?.parse().ok()
 }
@@ -67,12 +67,12 @@ fn is_media_type(text: &str) -> bool {
 }
 
 /// `Content-Type`, where it is that of a manifest.
-pub(super) fn told_type(headers: &HeaderMap) -> Option<String> {
+pub(super) fn header_manifest_type(headers: &HeaderMap) -> Option<String> {
     media_type(headers).filter(|told| told.starts_with(MANIFEST_TYPES))
 }
 
-/// What the headers of an answer say of a manifest; `None` where only the manifest itself can say what it is. The media
-/// type is empty where the headers have none.
+/// Describes a manifest from the response headers; `None` if the manifest must be fetched to identify it. The media
+/// type is empty if the headers have none.
 pub(super) fn head(reference: &Reference, headers: &HeaderMap) -> Option<ManifestHead> {
     let told = content_digest(headers);
     let digest = match reference {
@@ -80,8 +80,8 @@ pub(super) fn head(reference: &Reference, headers: &HeaderMap) -> Option<Manifes
         Reference::Digest(asked) => Some(*asked),
         Reference::Tag(_) => told,
     };
-    let media_type = told_type(headers);
-    // Whatever it is that says neither, it may be no registry.
+    let media_type = header_manifest_type(headers);
+    // A server that sends neither a digest nor a manifest type may not be a registry.
     if digest.is_none() || (told.is_none() && media_type.is_none()) {
         return None;
     }
@@ -97,7 +97,7 @@ fn differs(one: &Digest, other: &Digest) -> bool {
     one.algorithm() == other.algorithm() && one != other
 }
 
-/// The manifest that an answer brings.
+/// Reads and validates the manifest in a response.
 pub(super) async fn manifest(
     reference: &Reference,
     headers: &HeaderMap,
@@ -108,38 +108,38 @@ pub(super) async fn manifest(
     }
     let bytes = body.document(MAX_MANIFEST).await;
     let bytes = bytes.map_err(|fault| match fault {
-        Fault::Nonsense(_) => Fault::Large,
+        Fault::InvalidResponse(_) => Fault::Large,
         fault => fault,
     })?;
-    judged(reference, headers, bytes)
+    validate_manifest(reference, headers, bytes)
 }
 
-/// What was sent, if it is the manifest that was asked for.
-fn judged(reference: &Reference, headers: &HeaderMap, bytes: Bytes) -> Result<Manifest, Fault> {
+/// Checks that the body is the requested manifest.
+fn validate_manifest(reference: &Reference, headers: &HeaderMap, bytes: Bytes) -> Result<Manifest, Fault> {
     let asked = match reference {
         Reference::Digest(asked) => Some(*asked),
-        // `Docker-Content-Digest` may be that of another form of it.
+        // Ignore `Docker-Content-Digest`: it may be the digest of another format of the manifest.
         Reference::Tag(_) => None,
     };
     if asked.is_some_and(|asked| !asked.matches(&bytes)) {
-        return Err(Fault::Nonsense("a manifest of another digest"));
+        return Err(Fault::InvalidResponse("a manifest of another digest"));
     }
     let shape = Shape::of(&bytes);
     if asked.is_none() && shape.is_none() {
-        return Err(Fault::Nonsense("something that is no manifest"));
+        return Err(Fault::InvalidResponse("something that is no manifest"));
     }
     let written = shape.and_then(Shape::media_type);
-    let media_type = told_type(headers)
+    let media_type = header_manifest_type(headers)
         .or(written)
         .or_else(|| media_type(headers));
     Ok(Manifest {
         digest: asked.unwrap_or_else(|| Digest::sha256(&bytes)),
-        media_type: media_type.ok_or(Fault::Nonsense("a manifest without a media type"))?,
+        media_type: media_type.ok_or(Fault::InvalidResponse("a manifest without a media type"))?,
         bytes,
     })
 }
 
-/// What a manifest says of itself, or is by its shape.
+/// The media type that a manifest declares, or else the one inferred from its fields.
 pub(crate) fn written_type(manifest: &[u8]) -> Option<String> {
     Shape::of(manifest)?.media_type()
 }
@@ -163,7 +163,7 @@ struct Config {
 }
 
 impl Shape {
-    /// `None` for what is no manifest of any kind.
+    /// `None` if the bytes are not a manifest.
     fn of(bytes: &[u8]) -> Option<Self> {
         let shape: Self = serde_json::from_slice(bytes).ok()?;
         let is_manifest = shape.schema_version.is_some()
@@ -174,7 +174,7 @@ impl Shape {
         is_manifest.then_some(shape)
     }
 
-    /// By its shape as clients take it.
+    /// The declared type, or else the one that clients infer from the fields.
     fn media_type(self) -> Option<String> {
         let written = self.media_type.filter(|text| is_media_type(text));
         let is_image = self.config.is_some() || self.layers.is_some();
@@ -191,8 +191,8 @@ impl Shape {
     }
 }
 
-/// Which bytes of a content of `size` bytes an answer brings to a request for `asked`: `true` for
-/// just those, `false` for all of them.
+/// The byte range that a response delivers, for a blob of `size` bytes. The flag is `true` for exactly the range
+/// `asked`, `false` for the whole blob.
 pub(super) fn blob_range(
     status: StatusCode,
     headers: &HeaderMap,
@@ -208,7 +208,7 @@ pub(super) fn blob_range(
         _ => return Err(Fault::Status(status)),
     };
     match content_length(headers) {
-        Some(length) if length != range.end - range.start => Err(Fault::Nonsense(
+        Some(length) if length != range.end - range.start => Err(Fault::InvalidResponse(
             "a blob of another size than its manifest says",
         )),
         _ => Ok((ranged, range)),
@@ -221,19 +221,19 @@ fn check_content_range(headers: &HeaderMap, asked: &Range<u64>, size: u64) -> Re
         .and_then(|value| value.to_str().ok());
     let (range, total) = value
         .and_then(content_range)
-        .ok_or(Fault::Nonsense("a 206 without a readable Content-Range"))?;
+        .ok_or(Fault::InvalidResponse("a 206 without a readable Content-Range"))?;
     if range != *asked {
-        return Err(Fault::Nonsense("another range than the one asked for"));
+        return Err(Fault::InvalidResponse("another range than the one asked for"));
     }
     if total.is_some_and(|total| total != size) {
-        return Err(Fault::Nonsense(
+        return Err(Fault::InvalidResponse(
             "a blob of another size than its manifest says",
         ));
     }
     Ok(())
 }
 
-/// `bytes 0-9/10` or `bytes 0-9/*`: the range, and the total where it is told.
+/// Parses `bytes 0-9/10` or `bytes 0-9/*` into the range and the total size.
 pub(super) fn content_range(text: &str) -> Option<(Range<u64>, Option<u64>)> {
     let (unit, rest) = text.split_once(' ')?;
     let (range, total) = rest.trim().split_once('/')?;
@@ -312,7 +312,7 @@ mod tests {
 
     fn judge(reference: &str, list: &[(&'static str, &str)], body: &'static str) -> Option<String> {
         let reference = reference.parse().unwrap();
-        let manifest = judged(
+        let manifest = validate_manifest(
             &reference,
             &headers(list),
             Bytes::from_static(body.as_bytes()),
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_manifest_is_none_whatever_is_said_of_it() {
+    fn non_manifests_are_rejected_whatever_their_content_type() {
         const PAGE: &str = "<!DOCTYPE html><html></html>";
         for body in [
             PAGE,
@@ -387,14 +387,14 @@ mod tests {
                 );
             }
         }
-        // The digest proves what was asked for by it.
+        // Content that matches the requested digest is accepted.
         let digest = Digest::sha256(PAGE.as_bytes()).to_string();
         assert!(judge(&digest, &[("content-type", OCI_MANIFEST)], PAGE).is_some());
         assert_eq!(
             judge(&digest, &[("content-type", OCI_MANIFEST)], "{}"),
             None
         );
-        // A tag means what is sent, whatever digest the headers name.
+        // A tag resolves to the digest of the body, not to the one in the headers.
         let told = [("docker-content-digest", digest.as_str())];
         assert!(judge("v1", &told, r#"{"layers":[]}"#).is_some());
     }

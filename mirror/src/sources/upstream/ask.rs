@@ -1,5 +1,5 @@
-//! One request to a registry with everything around it: its turn, its deadline, what the registry wants to be shown,
-//! and another try where that may help. Bodies begin after this and are never retried here.
+//! Sends one request to a registry: waits for a connection slot, authenticates, retries and enforces the deadline.
+//! Response bodies are read afterwards and are never retried here.
 
 use backon::{ExponentialBuilder, Retryable as _};
 use darner_service::telemetry::with_causes;
@@ -16,15 +16,15 @@ use super::challenge::Challenge;
 use super::clients::Line;
 use super::credentials::Keyring;
 use super::error::Fault;
-use super::ladder::{self, Said, Shown, Step};
+use super::auth_steps::{self, Said, Shown, Step};
 use super::limit::{Permit, Slots};
 use super::metrics::{Counts, Kind};
-use super::patience::{self, Patience};
+use super::timeouts::{self, Patience};
 use super::setup::Setup;
 use super::token::{Key, Tokens};
 use super::wire::{Hop, Pass, Wire};
 
-/// Asks one registry.
+/// Sends requests to one registry.
 #[derive(Debug)]
 pub(super) struct Asker {
     pub(super) wire: Wire,
@@ -33,7 +33,6 @@ pub(super) struct Asker {
     stop: CancellationToken,
 }
 
-/// A request.
 #[derive(Debug)]
 pub(super) struct Ask {
     pub(super) method: Method,
@@ -41,23 +40,23 @@ pub(super) struct Ask {
     pub(super) headers: HeaderMap,
     pub(super) kind: Kind,
     pub(super) identity: Identity,
-    /// It may queue behind others: a read for the store, whose readers hear that it waits.
-    pub(super) in_turn: bool,
-    pub(super) patience: Patience,
+    /// Whether it may queue for long. True for downloads into the store, whose readers are told that it waits.
+    pub(super) may_queue: bool,
+    pub(super) retry_policy: Patience,
 }
 
-/// In whose name.
+/// Whose credentials a request is sent with.
 #[derive(Debug)]
 pub(super) enum Identity {
-    /// Ours; challenges are met.
+    /// This node's. It answers authentication challenges itself.
     Own(Key),
-    /// A client's, as it shows itself; the registry's answer is passed on, challenges too.
+    /// A client's `Authorization` header. The response is passed on, including challenges.
     Client(Option<HeaderValue>),
-    /// That of a client who shows nothing, for what anybody may have a token for.
-    Anybody(Key),
+    /// An anonymous client, for which this node fetches an anonymous token.
+    AnonymousClient(Key),
 }
 
-/// The headers of an answer, with its body to come.
+/// A response whose body has not been read yet.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: StatusCode,
@@ -66,20 +65,19 @@ pub(super) struct Answer {
 }
 
 impl Ask {
-    /// The same without the content. It is asked for once: where it fails, `GET` may do better.
+    /// Turns this into a `HEAD` request. It is not retried, because the caller falls back to `GET`.
     pub(super) fn head(mut self) -> Self {
         self.method = Method::HEAD;
-        self.patience = self.patience.once();
+        self.retry_policy = self.retry_policy.once();
         self
     }
 
-    /// The same in the name of whoever showed this.
-    pub(super) fn in_the_name_of(mut self, shown: HeaderValue) -> Self {
+    /// Sends the request with a client's `Authorization` header.
+    pub(super) fn with_client_auth(mut self, shown: HeaderValue) -> Self {
         self.identity = Identity::Client(Some(shown));
         self
     }
 
-    /// The same with one more header.
     pub(super) fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.insert(name, value);
         self
@@ -87,7 +85,7 @@ impl Ask {
 }
 
 impl Asker {
-    /// Whether the body of a blob could begin at once.
+    /// Whether a blob download could start without queueing.
     pub(super) fn has_room(&self) -> bool {
         self.slots.has_room()
     }
@@ -108,19 +106,19 @@ impl Asker {
         })
     }
 
-    /// Whether there is anything to show that not everybody has.
+    /// Whether the operator has configured credentials.
     pub(super) fn has_credentials(&self) -> bool {
         self.tokens.has_credentials()
     }
 
-    /// In our own name, with what `access` allows.
+    /// This node's own identity, with the credentials that `access` allows.
     pub(super) fn own(&self, repository: &str, access: super::Access) -> Identity {
         Identity::Own(self.tokens.key(repository, access))
     }
 
-    /// Asks. An answer in our own name is 2xx; one to a client is anything but 429 and 5xx.
+    /// Sends the request. `Ok` is a 2xx for this node's own requests, and any status but 429 and 5xx for a client's.
     pub(super) async fn ask(&self, ask: &Ask) -> Result<Answer, Fault> {
-        // What a request may take is large to keep on a stack.
+        // The future is too large for the stack.
         let answered = Box::pin(self.answered(ask));
         let answer = self.stop.run_until_cancelled(answered).await;
         answer.unwrap_or(Err(Fault::Stopping))
@@ -128,34 +126,34 @@ impl Asker {
 
     async fn answered(&self, ask: &Ask) -> Result<Answer, Fault> {
         let permit = self.turn(ask).await?;
-        let deadline = Instant::now() + ask.patience.headers;
-        let (first, last) = patience::PAUSES;
+        let deadline = Instant::now() + ask.retry_policy.headers;
+        let (first, last) = timeouts::RETRY_DELAYS;
         let backoff = ExponentialBuilder::default()
             .with_min_delay(first)
             .with_max_delay(last)
-            .with_max_times(ask.patience.retries)
+            .with_max_times(ask.retry_policy.retries)
             .with_jitter();
         let tries = (|| self.attempt(ask)).retry(backoff);
         let tries = tries.notify(|fault, delay| {
-            tracing::debug!(registry = %self.wire.registry(), fault = %with_causes(fault), ?delay, "asking upstream again");
+            tracing::debug!(registry = %self.wire.registry(), fault = %with_causes(fault), ?delay, "retrying an upstream request");
         });
-        // For the store another node may read sooner than this one finds a way.
-        let elsewhere = |fault: &Fault| ask.in_turn && fault.is_silent();
-        // Without a range it may be taken.
+        // Do not retry a download after a timeout: another node may reach the registry sooner.
+        let elsewhere = |fault: &Fault| ask.may_queue && fault.is_timed_out();
+        // Do not retry a refused range: the caller falls back to the whole blob.
         let whole = |fault: &Fault| ask.headers.contains_key(RANGE) && fault.is_refusal();
-        let tries = tries.when(|fault| fault.is_passing() && !elsewhere(fault) && !whole(fault));
+        let tries = tries.when(|fault| fault.is_transient() && !elsewhere(fault) && !whole(fault));
         let hop = timeout_at(deadline, tries).await;
-        let hop = hop.unwrap_or(Err(Fault::Silent(ask.patience.headers)))?;
+        let hop = hop.unwrap_or(Err(Fault::TimedOut(ask.retry_policy.headers)))?;
         Ok(self.answer(ask, hop, permit))
     }
 
-    /// A place among the connections. What does not queue has a client that waits for an answer.
+    /// Waits for a connection slot. The timeout is short unless `may_queue`, because a client waits for the response.
     async fn turn(&self, ask: &Ask) -> Result<Permit, Fault> {
         let bulk = ask.kind == Kind::Blob && ask.method == Method::GET;
-        let longest = if ask.in_turn {
-            patience::TURN
+        let longest = if ask.may_queue {
+            timeouts::DOWNLOAD_SLOT_WAIT
         } else {
-            patience::PLACE
+            timeouts::SLOT_WAIT
         };
         let permit = timeout(longest, self.slots.take(bulk)).await;
         permit.unwrap_or(Err(Fault::Full))
@@ -175,7 +173,7 @@ impl Asker {
         match &ask.identity {
             Identity::Own(key) => granted(Box::pin(self.as_ourselves(ask, key)).await?),
             Identity::Client(shown) => passable(self.as_client(ask, shown.clone()).await?),
-            Identity::Anybody(key) => passable(self.as_anybody(ask, key).await?),
+            Identity::AnonymousClient(key) => passable(self.as_anonymous_client(ask, key).await?),
         }
     }
 
@@ -184,8 +182,8 @@ impl Asker {
         self.wire.follow(ask, &Pass::home(shown), account).await
     }
 
-    /// Who gets nothing without credentials hears what the registry wants to be shown.
-    async fn as_anybody(&self, ask: &Ask, key: &Key) -> Result<Hop, Fault> {
+    /// Tries an anonymous token. If that is denied, the client gets the registry's challenge.
+    async fn as_anonymous_client(&self, ask: &Ask, key: &Key) -> Result<Hop, Fault> {
         match Box::pin(self.as_ourselves(ask, key)).await {
             Ok(hop) if !is_denied(&hop) => Ok(hop),
             Ok(_) | Err(Fault::Token(_)) => self.as_client(ask, None).await,
@@ -193,7 +191,7 @@ impl Asker {
         }
     }
 
-    /// Shows one after the other what may help ([`ladder`]).
+    /// Tries one credential after another, in the order of [`auth_steps`].
     async fn as_ourselves(&self, ask: &Ask, key: &Key) -> Result<Hop, Fault> {
         let kept = self.tokens.kept(key).await;
         let (mut shown, mut account) = match &kept {
@@ -205,7 +203,7 @@ impl Asker {
             guest: self.tokens.guest(key).await,
         };
         let mut challenge = None;
-        // What is wrong with the operator's credentials.
+        // Why the operator's credentials failed.
         let mut wrong = None;
         loop {
             let hop = Box::pin(self.as_guest(ask, key, (&mut pass, account))).await?;
@@ -221,7 +219,7 @@ impl Asker {
                 status,
                 has_challenge: challenge.is_some(),
             };
-            let access = match ladder::next(key.access, shown, said) {
+            let access = match auth_steps::next(key.access, shown, said) {
                 Step::Take if is_denied(&hop) => return wrong.map_or(Ok(hop), Err),
                 Step::Take => return Ok(hop),
                 Step::ShowNothing => {
@@ -254,8 +252,8 @@ impl Asker {
         }
     }
 
-    /// What meets a challenge in the name of `access`, or else in nobody's; whose that is, and why the operator's
-    /// credentials do not.
+    /// Answers a challenge with the credentials of `access`, falling back to an anonymous token. Returns the header,
+    /// the access that it stands for, and why the operator's credentials failed.
     async fn meet(
         &self,
         key: &Key,
@@ -268,19 +266,19 @@ impl Asker {
             match self.tokens.meet(&self.wire, &own, challenge).await {
                 Ok(Some(header)) => return Ok((Some(header), access, None)),
                 Ok(None) => {}
-                Err(fault) if fault.is_passing() || fault.is_limit() => return Err(fault),
+                Err(fault) if fault.is_transient() || fault.is_limit() => return Err(fault),
                 Err(fault) => wrong = Some(fault),
             }
         }
-        let anybodys = key.of(Access::Anonymous);
-        let met = self.tokens.meet(&self.wire, &anybodys, challenge).await;
+        let anonymous_key = key.of(Access::Anonymous);
+        let met = self.tokens.meet(&self.wire, &anonymous_key, challenge).await;
         match (met, wrong) {
             (Err(fault), wrong) if fault.is_refusal() => Err(wrong.unwrap_or(fault)),
             (met, wrong) => Ok((met?, Access::Anonymous, wrong)),
         }
     }
 
-    /// Where the registry leads to another that asks for a token, the anonymous one from there is shown.
+    /// If the registry redirects to another one that requires a token, retries with an anonymous token of that host.
     async fn as_guest(
         &self,
         ask: &Ask,
@@ -296,11 +294,11 @@ impl Asker {
             return Ok(hop);
         };
         let there = (&hop.url, service);
-        pass.guest = Some(self.tokens.welcome(&self.wire, key, there).await?);
+        pass.guest = Some(self.tokens.fetch_guest_token(&self.wire, key, there).await?);
         self.wire.follow(ask, pass, Some(account)).await
     }
 
-    /// What `/v2/` asks for: some registries say it nowhere else.
+    /// Gets the challenge from `/v2/`: some registries send it nowhere else.
     async fn ping_challenge(&self, account: Access) -> Option<Challenge> {
         let request = Request::new(Method::GET, self.wire.origin.ping());
         let answer = self.wire.exchange(request, (Kind::Token, Some(account)));
@@ -308,7 +306,7 @@ impl Asker {
     }
 }
 
-/// An answer to ourselves is what was asked for, or an error.
+/// For this node's own requests, any status but 2xx is an error.
 fn granted(hop: Hop) -> Result<Hop, Fault> {
     let status = hop.response.status();
     match status.is_success() {
@@ -317,8 +315,8 @@ fn granted(hop: Hop) -> Result<Hop, Fault> {
     }
 }
 
-/// An answer that a client may see: the registry's own refusals too, but not those of the storage
-/// behind it, which know nothing of the client.
+/// Filters responses for clients. A denial by the registry is passed on. A denial by its storage backend is an error,
+/// because the storage knows nothing about the client.
 fn passable(hop: Hop) -> Result<Hop, Fault> {
     let status = hop.response.status();
     match status.is_server_error() || (is_denied(&hop) && !hop.home) {

@@ -1,5 +1,5 @@
-//! A body on its way: counted, watched for stalls, checked for its length, and holding its place
-//! among the connections until it ends.
+//! Response bodies. A body is counted in metrics, watched for stalls, checked for its length, and holds its connection
+//! slot until it ends.
 
 use std::time::Duration;
 
@@ -18,24 +18,23 @@ use crate::sources::bandwidth::Bandwidth;
 /// A body as callers get it. After an error nothing follows.
 pub type ByteStream = BoxStream<'static, Result<Bytes, UpstreamError>>;
 
-/// Time spent waiting for bytes is looked at in windows of this length. It is also the longest
-/// silence.
+/// Stall detection measures the time spent waiting for bytes in windows of this length. It is also the idle timeout.
 const WINDOW: Duration = Duration::from_secs(20);
 /// Fewer bytes in a window (16 KiB/s) are a stall: the rest is fetched better elsewhere.
 const FLOOR: u64 = 20 * (16 << 10);
-/// The longest silence of a body that may come at any rate.
+/// The idle timeout of a body without a minimum rate.
 const SILENCE: Duration = Duration::from_secs(300);
-const LONG: &str = "a body larger than any of its kind may be";
-/// Once all bytes that are due have come, the end of the body is not waited for longer than this.
+const LONG: &str = "a body over the size limit";
+/// How long to wait for the end of the body after all expected bytes have arrived.
 const END: Duration = Duration::from_secs(1);
 
-/// Judges the rate of a body by the time it kept us waiting, so that a slow reader on our side is
-/// never taken for a slow upstream.
+/// Detects stalls. Only time spent waiting for upstream counts, so a slow reader on our side is never mistaken for a
+/// slow upstream.
 #[derive(Debug, Default)]
 struct Pace {
     waited: Duration,
     received: u64,
-    /// Any rate will do, and only a long silence is the end.
+    /// No minimum rate: only the idle timeout applies.
     any: bool,
 }
 
@@ -63,12 +62,11 @@ impl Pace {
     }
 }
 
-/// The body of an answer.
 #[derive(Debug)]
 pub(super) struct Body {
     response: reqwest::Response,
     pace: Pace,
-    /// Bytes that must come, when that is known.
+    /// The expected length, if known.
     due: Option<u64>,
     got: u64,
     received: Counter,
@@ -77,7 +75,7 @@ pub(super) struct Body {
 }
 
 impl Body {
-    /// `received` counts its bytes; `permit` is given back at its end.
+    /// `received` counts its bytes; `permit` is released when it ends.
     pub(super) fn new(
         response: reqwest::Response,
         received: Counter,
@@ -95,14 +93,14 @@ impl Body {
         }
     }
 
-    /// A body that has come already.
+    /// A body that is already in memory.
     pub(super) fn here(bytes: Bytes) -> Self {
         let response = http::Response::new(reqwest::Body::from(bytes));
         let (received, stop) = (Counter::default(), CancellationToken::new());
         Self::new(response.into(), received, stop, None)
     }
 
-    /// It comes as slowly as it likes: there may be no other place that has it.
+    /// Disables the minimum rate, for content that may have no other source.
     pub(super) fn at_any_rate(mut self) -> Self {
         self.pace.any = true;
         self
@@ -125,14 +123,14 @@ impl Body {
         self.got += chunk.len() as u64;
         self.received.inc_by(chunk.len() as u64);
         if self.due.is_some_and(|due| self.got > due) {
-            return Err(Fault::Nonsense("a body longer than it should be"));
+            return Err(Fault::InvalidResponse("a body longer than it should be"));
         }
         Ok(Some(chunk))
     }
 
     async fn chunk(&mut self) -> Result<Option<Bytes>, Fault> {
         if self.due == Some(self.got) {
-            // What was due has come, so whether the end comes properly does not matter any more.
+            // All expected bytes have arrived, so an unclean end does not matter.
             let end = timeout(END, self.response.chunk()).await;
             return Ok(end.ok().and_then(Result::ok).flatten());
         }
@@ -153,22 +151,22 @@ impl Body {
 
     /// The whole of a JSON document, when it is not longer than `limit`.
     pub(super) async fn document(self, limit: usize) -> Result<Bytes, Fault> {
-        gzip::unpacked(self.collect(limit).await?, limit).ok_or(Fault::Nonsense(LONG))
+        gzip::unpacked(self.collect(limit).await?, limit).ok_or(Fault::InvalidResponse(LONG))
     }
 
     async fn collect(mut self, limit: usize) -> Result<Bytes, Fault> {
         let mut whole = BytesMut::new();
         while let Some(chunk) = self.next().await? {
             if whole.len() + chunk.len() > limit {
-                return Err(Fault::Nonsense(LONG));
+                return Err(Fault::InvalidResponse(LONG));
             }
             whole.extend_from_slice(&chunk);
         }
         Ok(whole.freeze())
     }
 
-    /// The body as a stream whose errors `blame` makes, as fast as `bandwidth` allows. Its place
-    /// among the connections is free once it has ended, well or not.
+    /// Converts to a stream that is throttled by `bandwidth`; `blame` converts its errors. The connection slot is
+    /// released when the stream ends or fails.
     pub(super) fn into_stream(
         self,
         bandwidth: &Bandwidth,
@@ -278,7 +276,7 @@ mod tests {
         assert!(matches!(fault, Some(Fault::Short { got: 10, due: 11 })));
         assert_eq!(got, 10);
         let (_, fault) = drain(body(vec![(0, 10), (0, 1)]).with_length(10)).await;
-        assert!(matches!(fault, Some(Fault::Nonsense(_))));
+        assert!(matches!(fault, Some(Fault::InvalidResponse(_))));
         let (_, fault) = drain(body(vec![(0, 10)]).with_length(10)).await;
         assert!(fault.is_none());
     }

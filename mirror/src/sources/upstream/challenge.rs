@@ -1,7 +1,6 @@
-//! What a registry asks for before it answers: the challenges in `WWW-Authenticate`. Pure.
+//! Parses the authentication challenges in `WWW-Authenticate`. Pure.
 //!
-//! They are read as clients read them, and not by the grammar: registries leave out commas and quotes, and write
-//! letters that headers do not have.
+//! Parsing is as lenient as in container clients: registries omit commas and quotes, and send non-ASCII characters.
 
 use std::iter::Peekable;
 use std::str::Chars;
@@ -13,7 +12,7 @@ use url::Url;
 use super::error::Fault;
 use super::origin::Origin;
 
-/// What a registry asks for.
+/// The authentication that a registry requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Challenge {
     /// A token of this service.
@@ -22,13 +21,13 @@ pub(super) enum Challenge {
     Basic,
 }
 
-/// Where a token is had, and what is asked for there.
+/// A token service, and the parameters to request a token with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TokenService {
     pub(super) url: Url,
     pub(super) service: Option<String>,
     pub(super) scope: Option<String>,
-    /// It is known to belong to the registry. Others see no credentials, and may give an anonymous token.
+    /// Whether it is known to belong to the registry. Any other service gets only anonymous requests.
     pub(super) is_own: bool,
 }
 
@@ -40,7 +39,7 @@ struct Written {
 }
 
 impl Challenge {
-    /// The challenge to meet: a token before a password, and that before a token of another host.
+    /// Picks the challenge to answer: the registry's own token service, else Basic, else a foreign token service.
     pub(super) fn of(origin: &Origin, headers: &HeaderMap) -> Result<Option<Self>, Fault> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter();
         let all = values.flat_map(|value| known(value, |realm| origin.any_token_service(realm)));
@@ -53,7 +52,7 @@ impl Challenge {
         best.transpose()
     }
 
-    /// The anonymous token of a host that the registry has led to, if that asks for one.
+    /// The token service of a host that the registry redirected to. It gets only anonymous requests.
     pub(super) fn of_guest(origin: &Origin, headers: &HeaderMap) -> Option<TokenService> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter();
         let mut challenges =
@@ -67,11 +66,11 @@ impl Challenge {
         })
     }
 
-    /// Whether a client may be shown this header: every token service it names is the registry's.
+    /// Checks that a client may see this header: every token service in it must belong to the registry.
     pub(super) fn vet(origin: &Origin, value: &HeaderValue) -> Result<(), Fault> {
         let challenges = known(value, |realm| Ok((origin.token_service(realm)?, true)));
         if challenges.is_empty() {
-            return Err(Fault::Nonsense("a challenge of no kind that is known"));
+            return Err(Fault::InvalidResponse("a challenge with an unknown scheme"));
         }
         challenges.into_iter().try_for_each(|known| known.map(drop))
     }

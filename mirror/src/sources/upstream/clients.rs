@@ -10,7 +10,7 @@ use reqwest::{Client, ClientBuilder, Identity, redirect};
 
 use super::dial::Guard;
 use super::error::Fault;
-use super::patience;
+use super::retry_policy;
 use super::setup::{Authorities, Setup};
 use super::trust::{self, Beside};
 
@@ -21,16 +21,16 @@ const MAX_HEADERS_LENGTH: u32 = 1 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 
-/// What one registry is asked with, and where it sends us.
+/// The HTTP clients for a registry and for the hosts that it redirects to.
 #[derive(Debug)]
 pub(super) struct Clients {
     home: Client,
-    /// Shows nobody the certificate that is for the registry, and takes the system's authorities beside those given
-    /// for it. Where neither is given the same.
+    /// For other hosts. It sends no client certificate, and trusts the system's authorities besides the configured
+    /// ones. Same as `home` if neither is configured.
     away: Client,
 }
 
-/// The way to hosts: who may be dialled, and with which clients. Clones share their connections.
+/// An address guard with its HTTP clients. Clones share the connections.
 #[derive(Debug, Clone)]
 pub(super) struct Line(Arc<Kept>);
 
@@ -50,7 +50,7 @@ impl Line {
             is_loopback,
             clients: OnceLock::new(),
         }));
-        // What the operator has given is looked at before anything starts.
+        // Validate configured certificates at startup.
         let has_authorities = setup.authorities() != Authorities::System;
         if has_authorities || setup.settings.client_cert_file.is_some() {
             line.clients()?;
@@ -62,8 +62,8 @@ impl Line {
         &self.0.guard
     }
 
-    /// The clients, made when a host is first asked: each has its own copy of the system's
-    /// certificates, more than a mebibyte, and most registries that are known are never asked.
+    /// Builds the clients on first use: each has its own copy of the system's certificates (over 1 MiB), and most known
+    /// registries are never contacted.
     pub(super) fn clients(&self) -> Result<&Clients, Fault> {
         let Kept { clients, .. } = &*self.0;
         if let Some(clients) = clients.get() {
@@ -77,7 +77,7 @@ impl Line {
 impl Clients {
     fn new(kept: &Kept) -> Result<Self, Fault> {
         let identity = identity(&kept.setup.settings)?;
-        let home = client(kept, Beside::Nobody, identity.as_deref())?;
+        let home = client(kept, Beside::ListedOnly, identity.as_deref())?;
         let is_plain = identity.is_none() && kept.setup.authorities() == Authorities::System;
         let away = match is_plain {
             true => home.clone(),
@@ -86,7 +86,7 @@ impl Clients {
         Ok(Self { home, away })
     }
 
-    /// For requests to the registry itself, or to where it led us.
+    /// The client for the registry itself (`home`), or for a redirect target.
     pub(super) fn at(&self, home: bool) -> &Client {
         if home { &self.home } else { &self.away }
     }
@@ -100,14 +100,14 @@ fn client(kept: &Kept, beside: Beside, identity: Option<&str>) -> Result<Client,
             .user_agent(USER_AGENT)
             .redirect(redirect::Policy::none())
             .referer(false)
-            .connect_timeout(patience::CONNECT)
+            .connect_timeout(timeouts::CONNECT)
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(settings.max_connections)
             .tcp_nodelay(true)
             .dns_resolver(guard.clone());
         builder = tolerant(builder);
         if kept.is_loopback {
-            // No proxy leads to this machine; other tools of this field leave it out too.
+            // Bypass the proxy for loopback addresses, as other container tools do.
             builder = builder.no_proxy();
         }
         builder
@@ -136,7 +136,7 @@ fn client(kept: &Kept, beside: Beside, identity: Option<&str>) -> Result<Client,
     }
 }
 
-/// Takes headers as curl and Go's clients do.
+/// Parses response headers as leniently as curl and Go's clients.
 pub(super) fn tolerant(builder: ClientBuilder) -> ClientBuilder {
     builder
         .http1_max_headers(MAX_HEADERS)
@@ -145,7 +145,7 @@ pub(super) fn tolerant(builder: ClientBuilder) -> ClientBuilder {
         .http2_max_header_list_size(MAX_HEADERS_LENGTH)
 }
 
-/// The certificate that is shown to the registry, with its key, PEM.
+/// The client certificate and its key, PEM.
 fn identity(settings: &settings::Upstream) -> Result<Option<String>, Fault> {
     let (Some(certificate), Some(key)) = (&settings.client_cert_file, &settings.client_key_file)
     else {

@@ -1,7 +1,6 @@
-//! The operator's credentials for one registry: those the manager has told, a user name with a password
-//! file, a file in the form of Docker's `config.json`, or a credential helper. Of files nothing is kept
-//! here: they are read and helpers asked whenever credentials are needed, so that a change counts from
-//! the next token on.
+//! The operator's credentials for one registry: a login from the manager, a user name with a password file, a Docker
+//! `config.json`, or a credential helper. Files and helpers are consulted on every use, so a change takes effect with
+//! the next token.
 
 mod config;
 
@@ -23,12 +22,12 @@ use super::origin::Origin;
 use super::setup::Setup;
 use config::{DockerConfig, Entry};
 
-/// A client waits for what is asked with these credentials.
+/// Short, because a client is waiting for the request that needs the credentials.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Tokens of cloud registries have some kilobytes.
 const MAX_REPLY: u64 = 64 << 10;
 const HELPER_PREFIX: &str = "docker-credential-";
-/// What a helper calls the user when its secret is a refresh token.
+/// The user name that a helper returns when the secret is a refresh token.
 const TOKEN_USER: &str = "<token>";
 /// What the credentials of Docker Hub are kept under.
 const HUB: &str = "docker.io";
@@ -38,30 +37,30 @@ const HUB_SERVER: &str = "https://index.docker.io/v1/";
 /// Where the credentials of one registry come from.
 #[derive(Debug)]
 pub(super) struct Keyring {
-    told: Option<rules::Login>,
+    from_manager: Option<rules::Login>,
     given: Option<settings::Credentials>,
     file: Option<PathBuf>,
     helper: Option<String>,
-    /// The registry, as files may call it.
+    /// The names under which a `config.json` may list the registry.
     hosts: Vec<String>,
-    /// The registry, as helpers are told of it.
+    /// The server name that is passed to credential helpers.
     server: String,
 }
 
-/// What to show to a registry or its token service.
+/// Credentials for a registry or its token service.
 #[derive(Debug)]
 pub(super) enum Login {
     Password {
         username: String,
         password: Secret,
     },
-    /// Is traded for tokens (OAuth 2 refresh token).
+    /// An OAuth 2 refresh token, exchanged for access tokens.
     Identity(Secret),
-    /// Is shown as it is.
+    /// A token that is sent as it is.
     Bearer(Secret),
 }
 
-/// A helper's answer. It has no way to be printed.
+/// A helper's output. It has no `Debug`, so that the secret cannot be logged.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Reply {
@@ -76,7 +75,7 @@ impl Keyring {
         } = setup;
         let (hosts, server) = hosts(&settings.name, origin);
         Self {
-            told: login.clone(),
+            from_manager: login.clone(),
             given: settings.credentials.clone(),
             file: settings.credentials_file.clone(),
             helper: settings.credential_helper.clone(),
@@ -85,18 +84,18 @@ impl Keyring {
         }
     }
 
-    /// Whether there is nowhere to look.
+    /// Whether no source of credentials is configured.
     pub(super) fn is_empty(&self) -> bool {
         let of_files = self.given.is_some() || self.file.is_some() || self.helper.is_some();
-        self.told.is_none() && !of_files
+        self.from_manager.is_none() && !of_files
     }
 
     /// The credentials for a repository, as they are now.
     pub(super) async fn login(&self, repository: &str) -> Result<Option<Login>, Fault> {
-        if let Some(told) = &self.told {
+        if let Some(from_manager) = &self.from_manager {
             return Ok(Some(Login::Password {
-                username: told.username.clone(),
-                password: Secret::new(told.password.clone()),
+                username: from_manager.username.clone(),
+                password: Secret::new(from_manager.password.clone()),
             }));
         }
         if let Some(given) = &self.given {
@@ -137,7 +136,7 @@ fn hosts(name: &RegistryPattern, origin: &Origin) -> (Vec<String>, String) {
     (hosts, server)
 }
 
-/// Asks `docker-credential-<name> get`. A helper that has nothing says so by its exit status.
+/// Runs `docker-credential-<name> get`. A helper without credentials exits with a failure status.
 async fn ask(name: &str, server: &str) -> Result<Option<Login>, Fault> {
     ask_program(format!("{HELPER_PREFIX}{name}").as_ref(), server).await
 }
@@ -148,7 +147,7 @@ pub(super) async fn ask_program(program: &Path, server: &str) -> Result<Option<L
     let Some(reply) = asked.map_err(Fault::CredentialHelper)? else {
         return Ok(None);
     };
-    // The parser's own error may quote what it found.
+    // Drop the parser's error: it may quote the secret.
     let reply: Reply = serde_json::from_slice(&reply)
         .map_err(|_| Fault::Credentials("the credential helper's answer is not its JSON"))?;
     let secret = Secret::new(reply.secret);

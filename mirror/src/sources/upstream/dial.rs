@@ -1,12 +1,12 @@
-//! Which addresses may be dialled. A registry on the internet must not be able to point us, by a
-//! redirect or by DNS, at what only this machine or this network can reach.
+//! Decides which addresses may be dialled (SSRF protection). A registry on the internet must not be able to point us,
+//! by a redirect or by DNS, at addresses that only this machine or this network can reach.
 //!
-//! The upstream itself is wherever the operator says. Other hosts are reached only in the same
-//! class of address as the upstream's own, or a more public one. A name that leads outside and inside, as many do
-//! in a company's network, may lead on inside. This machine is open only to one that has never led elsewhere, and
-//! link-local addresses are dialled only where they were written themselves. Names are resolved here, checked
-//! and dialled as checked, so that a second look-up cannot change the answer. Where a proxy dials,
-//! it alone sees addresses, and only those written as such are checked.
+//! The upstream itself may be at any address that the operator configures. Other hosts must be in the same zone as the
+//! upstream, or in a more public one. If the upstream's name has both public and private addresses, as is common in
+//! company networks, private hosts are allowed. Loopback is allowed only if the name has never resolved to a public or
+//! private address. Link-local addresses are dialled only if they are configured literally. Names are resolved and
+//! checked here, and exactly those addresses are dialled, which prevents DNS rebinding. A proxy resolves names itself,
+//! so with a proxy only literal addresses are checked.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use url::{Host, Url};
 use super::error::Fault;
 use super::origin::Origin;
 
-/// Classes of addresses, from where anybody may send us to where only ourselves may.
+/// Classes of addresses, from the most public to the most restricted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Zone {
     Public,
@@ -35,7 +35,7 @@ pub(super) enum Zone {
 #[error("no address of the host is one that this upstream may send us to")]
 pub(super) struct Refused;
 
-/// The rule for one upstream. Clones share what it learnt.
+/// The address policy of one upstream. Clones share what it has learnt from DNS.
 #[derive(Debug, Clone)]
 pub(super) struct Guard(Arc<Rule>);
 
@@ -45,7 +45,7 @@ struct Rule {
     own: Option<Host>,
     /// Proxies are the operator's choice too.
     proxies: Vec<String>,
-    /// How far from the public others may lead us; not known before the upstream's own name was looked up.
+    /// The most restricted zone that redirects may lead to; `None` until the upstream's name is resolved.
     reach: Mutex<Option<Zone>>,
 }
 
@@ -58,7 +58,7 @@ impl Guard {
             Some(Host::Ipv4(address)) => Some(zone((*address).into())),
             Some(Host::Ipv6(address)) => Some(zone((*address).into())),
         };
-        // One link-local address that was written is no leave for the others.
+        // Configuring one link-local address does not allow the others.
         let reach = match reach {
             Some(Zone::Special) => Some(Zone::Private),
             reach => reach,
@@ -66,7 +66,7 @@ impl Guard {
         Self::of(own, reach)
     }
 
-    /// For whatever host, up to `reach`.
+    /// A guard without an upstream host that allows all zones up to `reach`.
     pub(super) fn within(reach: Zone) -> Self {
         Self::of(None, Some(reach))
     }
@@ -138,8 +138,8 @@ impl Guard {
     }
 }
 
-/// How far others may lead us once the upstream's own name leads to what was `found`. Who answers for the name can
-/// have it lead here at any time: that counts only if it always has.
+/// The allowed zone after the upstream's name resolved to `found`. The name's DNS server can return loopback at any
+/// time, so loopback is allowed only if the name has never resolved to a public or private address.
 fn learnt(before: Option<Zone>, found: &[SocketAddr]) -> Option<Zone> {
     let zones = || found.iter().map(|address| zone(address.ip()));
     let elsewhere = zones().filter(|zone| *zone <= Zone::Private).max();
@@ -205,7 +205,7 @@ fn zone_v6(address: Ipv6Addr) -> Zone {
             let [c, d] = low.to_be_bytes();
             zone_v4(Ipv4Addr::new(a, b, c, d))
         }
-        // Teredo (RFC 4380), which leads to whom it likes.
+        // Teredo (RFC 4380) can tunnel to any address.
         [0x2001, 0, ..] => Zone::Special,
         [first, ..] if first & 0xfe00 == 0xfc00 => Zone::Private,
         [first, ..] if first & 0xe000 == 0x2000 => Zone::Public,
@@ -290,12 +290,12 @@ mod tests {
     }
 
     #[test]
-    fn what_a_public_name_leads_to_besides_opens_no_more_than_the_network() {
+    fn mixed_dns_records_allow_at_most_private_addresses() {
         let guard = guard("https://r.example");
         let own = addresses(&["1.1.1.1", "10.0.0.1", "127.0.0.1", "169.254.1.1"]);
         let dialled = addresses(&["1.1.1.1", "10.0.0.1"]);
         assert_eq!(guard.admitted("r.example", own).unwrap(), dialled);
-        // Its storage is beside it.
+        // Its storage is in the same private network.
         let storage = addresses(&["10.0.0.2"]);
         assert!(guard.admitted("storage.example", storage).is_ok());
         for inside in ["127.0.0.1", "169.254.169.254"] {
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_turns_to_this_machine_opens_nothing_here() {
+    fn dns_rebinding_to_loopback_is_refused() {
         let here = addresses(&["127.0.0.1"]);
         let leads_here = |guard: &Guard| guard.admitted("storage.example", here.clone()).is_ok();
         let always = guard("http://r.example");

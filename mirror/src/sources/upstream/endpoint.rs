@@ -1,4 +1,4 @@
-//! Requests to one place that a registry's content can be had from, and what its answers must be.
+//! Manifest and blob requests to one endpoint: a registry, or one of its mirrors.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::ask::{Answer, Ask, Asker};
 use super::error::Fault;
 use super::health::Health;
 use super::metrics::Kind;
-use super::patience::Patience;
+use super::timeouts::Patience;
 use super::{Access, Manifest, ManifestHead};
 use crate::cache::{LazyCache, expiring_cache, lazy_cache};
 
@@ -28,10 +28,10 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.v2+json, \
      */*";
 
-/// What has been read to learn what it is, and is asked for next, takes at most this much memory.
+/// Memory limit for manifests fetched in place of a `HEAD`, which are kept for the `GET` that follows.
 const MAX_READ: u64 = 16 << 20;
 const READ_FOR: Duration = Duration::from_secs(60);
-/// Manifests whose type the registry does not say.
+/// How many media types are cached for manifests that the registry sends without one.
 const MAX_TYPES: u64 = 10_000;
 const TYPES_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -43,10 +43,10 @@ const WARNED_FOR: Duration = Duration::from_secs(60 * 60);
 pub(super) struct Endpoint {
     pub(super) asker: Asker,
     health: Mutex<Health>,
-    /// What was read to learn what it is.
+    /// Manifests fetched in place of a `HEAD`.
     known: LazyCache<(RepositoryName, Access, Digest), Manifest>,
     types: LazyCache<Digest, String>,
-    /// What the registry says to users of a repository, such as that it is about to go.
+    /// The last `Warning` header of each repository, such as a deprecation notice.
     warnings: LazyCache<RepositoryName, HeaderValue>,
 }
 
@@ -67,19 +67,19 @@ impl Endpoint {
         }
     }
 
-    /// Whether it is worth a try.
+    /// False while backing off after a failure.
     pub(super) fn is_up(&self) -> bool {
         let health = self.health.lock();
         health.is_up(Instant::now())
     }
 
-    /// Notes what came of a request.
+    /// Records whether a request failed.
     pub(super) fn note(&self, failed: bool) {
         let mut health = self.health.lock();
         health.note(Instant::now(), failed);
     }
 
-    /// Notes that nobody waits any longer for what was asked then, unless something has come since.
+    /// Records a failure for a request that was sent at `then` and abandoned, unless a response has arrived since.
     pub(super) fn given_up(&self, then: Instant) {
         let mut health = self.health.lock();
         if !health.has_answered_since(then) {
@@ -87,7 +87,7 @@ impl Endpoint {
         }
     }
 
-    /// Notes what came of a request where any answer is a good sign.
+    /// Records a result. Any response but a server error shows that the endpoint is up.
     pub(super) fn heard<T>(&self, result: &Result<T, Fault>) {
         match result {
             Ok(_) => self.note(false),
@@ -97,19 +97,19 @@ impl Endpoint {
         }
     }
 
-    /// What a reference means: by `HEAD`, and where that is refused or says too little, by the manifest itself.
+    /// Resolves a reference with `HEAD`. Falls back to `GET` if `HEAD` is refused or lacks headers.
     pub(super) async fn head_manifest(
         &self,
         (repository, reference): (&RepositoryName, &Reference),
-        (access, patience): (Access, Patience),
+        (access, retry_policy): (Access, Patience),
     ) -> Result<ManifestHead, Fault> {
-        let ask = self.ask_manifest((repository, reference), (access, patience));
+        let ask = self.ask_manifest((repository, reference), (access, retry_policy));
         let told = match self.asker.ask(&ask.head()).await {
             Ok(answer) => {
-                self.heed(repository, &answer.headers).await;
+                self.record_warning(repository, &answer.headers).await;
                 answer::head(reference, &answer.headers)
             }
-            Err(fault) if fault.is_for_get_alone() => None,
+            Err(fault) if fault.should_try_get() => None,
             Err(fault) => return Err(fault),
         };
         if let Some(told) = told {
@@ -122,7 +122,7 @@ impl Endpoint {
                 return Ok(ManifestHead { media_type, ..told });
             }
         }
-        let read = self.read((repository, reference), (access, patience));
+        let read = self.read((repository, reference), (access, retry_policy));
         let read = Box::pin(read).await?;
         let head = ManifestHead {
             digest: Some(read.digest),
@@ -138,7 +138,7 @@ impl Endpoint {
     pub(super) async fn manifest(
         &self,
         (repository, reference): (&RepositoryName, &Reference),
-        (access, patience): (Access, Patience),
+        (access, retry_policy): (Access, Patience),
     ) -> Result<Manifest, Fault> {
         if let Reference::Digest(digest) = reference {
             let key = (repository.clone(), access, *digest);
@@ -146,15 +146,15 @@ impl Endpoint {
                 return Ok(read);
             }
         }
-        let read = Box::pin(self.read((repository, reference), (access, patience))).await;
+        let read = Box::pin(self.read((repository, reference), (access, retry_policy))).await;
         // The operator's account may be allowed more requests for public content.
         let on_account = access == Access::Anonymous && self.asker.has_credentials();
         match read {
             Err(fault) if on_account && fault.is_limit() => {
                 let what = (repository, reference);
-                let head = Box::pin(self.head_manifest(what, (access, patience))).await;
+                let head = Box::pin(self.head_manifest(what, (access, retry_policy))).await;
                 head.map_err(|_| fault)?;
-                Box::pin(self.read(what, (Access::Configured, patience))).await
+                Box::pin(self.read(what, (Access::Configured, retry_policy))).await
             }
             read => read,
         }
@@ -163,20 +163,20 @@ impl Endpoint {
     async fn read(
         &self,
         (repository, reference): (&RepositoryName, &Reference),
-        (access, patience): (Access, Patience),
+        (access, retry_policy): (Access, Patience),
     ) -> Result<Manifest, Fault> {
-        let ask = self.ask_manifest((repository, reference), (access, patience));
+        let ask = self.ask_manifest((repository, reference), (access, retry_policy));
         let Answer { headers, body, .. } = self.asker.ask(&ask).await?;
-        self.heed(repository, &headers).await;
+        self.record_warning(repository, &headers).await;
         let manifest = answer::manifest(reference, &headers, body).await?;
-        if answer::told_type(&headers).is_none() {
+        if answer::header_manifest_type(&headers).is_none() {
             let media_type = manifest.media_type.clone();
             self.types.insert(manifest.digest, media_type).await;
         }
         Ok(manifest)
     }
 
-    async fn heed(&self, repository: &RepositoryName, headers: &HeaderMap) {
+    async fn record_warning(&self, repository: &RepositoryName, headers: &HeaderMap) {
         match answer::warning(headers) {
             Some(warning) => self.warnings.insert(repository.clone(), warning).await,
             None => self.warnings.invalidate(repository).await,
@@ -198,7 +198,7 @@ impl Endpoint {
         ask.with_header(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES))
     }
 
-    /// A blob's size: by `HEAD`, else by its first byte, else by the answer to a request for all of it.
+    /// Gets a blob's size with `HEAD`, else with a `GET` of the first byte, else with a `GET` of the whole blob.
     pub(super) async fn head_blob(
         &self,
         (repository, digest): (&RepositoryName, &Digest),
@@ -214,26 +214,26 @@ impl Endpoint {
                         return Ok(size);
                     }
                 }
-                Err(fault) if ask.method == Method::HEAD && fault.is_for_get_alone() => {}
-                Err(fault) if fault.is_about_range(&(0..1)) && !fault.is_missing() => {}
+                Err(fault) if ask.method == Method::HEAD && fault.should_try_get() => {}
+                Err(fault) if fault.should_try_whole_blob(&(0..1)) && !fault.is_missing() => {}
                 Err(fault) => return Err(fault),
             }
         }
         let answer = self.asker.ask(&ask()).await?;
-        total(&answer).ok_or(Fault::Nonsense("a blob without a size"))
+        total(&answer).ok_or(Fault::InvalidResponse("a blob without a size"))
     }
 
-    /// A request for `range` of a blob of `size` bytes, in our own name.
+    /// Builds a request for `range` of a blob of `size` bytes, with this node's credentials.
     pub(super) fn ask_blob(
         &self,
         (repository, digest): (&RepositoryName, &Digest),
         (range, size): (&Range<u64>, u64),
-        patience: Patience,
+        retry_policy: Patience,
     ) -> Result<Ask, Fault> {
         let rest = format!("blobs/{digest}");
-        let whose = (Access::Configured, patience);
+        let whose = (Access::Configured, retry_policy);
         let ask = Ask {
-            in_turn: true,
+            may_queue: true,
             ..self.ask(Kind::Blob, (repository, &rest), whose)
         };
         match *range == (0..size) {
@@ -242,7 +242,8 @@ impl Endpoint {
         }
     }
 
-    /// What comes of [`Endpoint::ask_blob`]. Where a part is refused, the whole is asked for, as clients do.
+    /// Sends a request from [`Endpoint::ask_blob`]. If the range is refused, falls back to the whole blob as clients
+    /// do.
     pub(super) async fn blob(
         &self,
         mut ask: Ask,
@@ -250,11 +251,11 @@ impl Endpoint {
     ) -> Result<(bool, Range<u64>, Answer), Fault> {
         let part = self.opened(&ask, (range, size)).await;
         match part {
-            Err(fault) if ask.headers.contains_key(RANGE) && fault.is_about_range(range) => {
+            Err(fault) if ask.headers.contains_key(RANGE) && fault.should_try_whole_blob(range) => {
                 let registry = self.asker.wire.registry();
-                tracing::debug!(%registry, fault = %with_causes(&fault), "a part of a blob is refused; all of it is asked for");
+                tracing::debug!(%registry, fault = %with_causes(&fault), "range request refused; requesting the whole blob");
                 ask.headers.remove(RANGE);
-                // Where that fails too, the refusal says more.
+                // If that fails too, the first error is the more useful one.
                 self.opened(&ask, (range, size)).await.map_err(|_| fault)
             }
             part => part,
@@ -267,7 +268,7 @@ impl Endpoint {
         (range, size): (&Range<u64>, u64),
     ) -> Result<(bool, Range<u64>, Answer), Fault> {
         let answer = self.asker.ask(ask).await?;
-        // A refusal of a caller is an answer too.
+        // With a client's credentials, a denial arrives as a response and not as an error.
         if !answer.status.is_success() {
             return Err(Fault::Status(answer.status));
         }
@@ -279,7 +280,7 @@ impl Endpoint {
         &self,
         kind: Kind,
         (repository, rest): (&RepositoryName, &str),
-        (access, patience): (Access, Patience),
+        (access, retry_policy): (Access, Patience),
     ) -> Ask {
         let origin = &self.asker.wire.origin;
         let repository = origin.repository(repository);
@@ -289,20 +290,20 @@ impl Endpoint {
             headers: HeaderMap::new(),
             kind,
             identity: self.asker.own(&repository, access),
-            in_turn: false,
-            patience,
+            may_queue: false,
+            retry_policy,
         }
     }
 }
 
 fn range_header(range: &Range<u64>, size: u64) -> Result<HeaderValue, Fault> {
     if range.start >= range.end || range.end > size {
-        return Err(Fault::Nonsense(
+        return Err(Fault::InvalidResponse(
             "nothing: the range asked for is not within the blob",
         ));
     }
     let text = format!("bytes={}-{}", range.start, range.end - 1);
-    HeaderValue::try_from(text).map_err(|_| Fault::Nonsense("nothing: the range fits in no header"))
+    HeaderValue::try_from(text).map_err(|_| Fault::InvalidResponse("nothing: the range fits in no header"))
 }
 
 /// A blob's size from an answer to a request for it, or for its first byte.

@@ -16,13 +16,13 @@ use http::StatusCode;
 
 use super::dial::Refused;
 
-/// What is wrong with a manifest that the registry has and that is not passed on.
+/// The error text for a manifest over the size limit.
 pub(crate) const TOO_LARGE: &str = "a manifest larger than 4 MiB, the most that is passed on";
 
-/// The longest `Retry-After` that a client's request outlasts.
-const SHORT_LIMIT: Duration = Duration::from_secs(5);
+/// The longest `Retry-After` that a client's request can wait for.
+const MAX_SHORT_RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// An upstream registry did not do what it was asked, or was not asked at all.
+/// A request to an upstream registry failed, or was not sent.
 #[derive(Debug)]
 pub struct UpstreamError {
     /// Such as `registry docker.io`.
@@ -30,20 +30,20 @@ pub struct UpstreamError {
     fault: Fault,
 }
 
-/// What an [`UpstreamError`] means to whoever asked.
+/// The class of an [`UpstreamError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum UpstreamErrorKind {
-    /// 401 or 403: not for whoever asked.
+    /// 401 or 403: access is denied.
     Denied,
     /// 404, or a registry that is not configured.
     NotFound,
-    /// No usable answer now; another time, perhaps: network, timeouts, 5xx, 429.
+    /// A temporary failure: network errors, timeouts, 5xx, 429.
     Unavailable,
-    /// An answer that cannot be right: wrong digest, wrong size, not the protocol.
+    /// An invalid response: wrong digest, wrong size, or a protocol violation.
     Invalid,
 }
 
-/// The fault itself, before it is known whose it is.
+/// The cause of an [`UpstreamError`], without the name of the registry or host.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Fault {
     #[error("is not among the configured upstreams, so it is never contacted")]
@@ -75,7 +75,7 @@ pub(super) enum Fault {
     #[error("broke off in the middle of a body")]
     Broken(#[source] reqwest::Error),
     #[error("did not answer within {} s", .0.as_secs())]
-    Silent(Duration),
+    TimedOut(Duration),
     #[error("has all of its max_connections in use")]
     Full,
     #[error("sent less than {floor} bytes in {} s", .window.as_secs())]
@@ -105,7 +105,7 @@ pub(super) enum Fault {
     #[error("gave no token")]
     Token(#[source] Arc<Fault>),
     #[error("sent nonsense: {0}")]
-    Nonsense(&'static str),
+    InvalidResponse(&'static str),
     #[error("has {}", TOO_LARGE)]
     Large,
     #[error("has another version of the file by now")]
@@ -133,7 +133,7 @@ impl Fault {
     pub(super) fn kind(&self) -> UpstreamErrorKind {
         match self {
             Self::Status(status) => kind_of_status(*status),
-            // The registry itself has said yes: a refusal behind it is no word on access.
+            // The registry has granted access, so a refusal by its storage is not a denial.
             Self::Storage(StatusCode::NOT_FOUND) | Self::Unknown | Self::Changed => {
                 UpstreamErrorKind::NotFound
             }
@@ -150,7 +150,7 @@ impl Fault {
             | Self::Network(_)
             | Self::Ended(..)
             | Self::Broken(_)
-            | Self::Silent(_)
+            | Self::TimedOut(_)
             | Self::Full
             | Self::Stalled { .. }
             | Self::Short { .. }
@@ -163,24 +163,24 @@ impl Fault {
             | Self::Realm(_)
             | Self::NoCredentials
             | Self::NoToken(_)
-            | Self::Nonsense(_)
+            | Self::InvalidResponse(_)
             | Self::Large
             | Self::Request(_) => UpstreamErrorKind::Invalid,
         }
     }
 
-    /// Whether the same request may do better at once.
-    pub(super) fn is_passing(&self) -> bool {
+    /// Whether an immediate retry may succeed.
+    pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Network(_) | Self::Ended(..) => true,
             Self::Status(status) => is_failure(*status),
             Self::Storage(status) => *status != StatusCode::NOT_FOUND,
-            Self::Token(fault) => fault.is_passing(),
+            Self::Token(fault) => fault.is_transient(),
             _ => false,
         }
     }
 
-    /// Whether this very request is refused: another may be taken.
+    /// Whether this particular request was refused; a different one may be accepted.
     pub(super) fn is_refusal(&self) -> bool {
         match self {
             Self::Status(StatusCode::NOT_IMPLEMENTED) => true,
@@ -193,9 +193,9 @@ impl Fault {
         }
     }
 
-    /// Whether `GET` may be answered where `HEAD` was not. A request that needs credentials needs them for both. Some
+    /// Whether to fall back to `GET` after `HEAD` failed with this. Not after a 401, since both need credentials. Some
     /// servers and proxies close the connection on a `HEAD`.
-    pub(super) fn is_for_get_alone(&self) -> bool {
+    pub(super) fn should_try_get(&self) -> bool {
         match self {
             Self::Ended(..) => true,
             Self::Network(error) => was_hung_up(error),
@@ -205,11 +205,11 @@ impl Fault {
         }
     }
 
-    /// Whether all of a blob may be had where this came of a request for `range`. A registry that fails for a moment
-    /// would begin anew what has come.
-    pub(super) fn is_about_range(&self, range: &Range<u64>) -> bool {
+    /// Whether to fall back to the whole blob after a request for `range` failed with this. Not after a transient
+    /// server error in the middle of a blob: that would restart the download.
+    pub(super) fn should_try_whole_blob(&self, range: &Range<u64>) -> bool {
         match self {
-            Self::Nonsense(_) => true,
+            Self::InvalidResponse(_) => true,
             Self::Status(StatusCode::UNAUTHORIZED) => false,
             Self::Status(status) | Self::Storage(status) if status.is_server_error() => {
                 range.start == 0 || self.is_refusal()
@@ -218,12 +218,11 @@ impl Fault {
         }
     }
 
-    /// Whether what was asked for is not there.
     pub(super) fn is_missing(&self) -> bool {
         self.kind() == UpstreamErrorKind::NotFound
     }
 
-    /// Whether the registry wants to be left alone.
+    /// Whether the registry is rate limiting us.
     pub(super) fn is_limit(&self) -> bool {
         match self {
             Self::Limited(_) => true,
@@ -232,21 +231,21 @@ impl Fault {
         }
     }
 
-    /// Whether the registry itself is out of reach, or out of order.
+    /// Whether the registry itself is unreachable or failing.
     pub(super) fn is_away(&self) -> bool {
         match self {
-            Self::Network(_) | Self::Ended(..) | Self::Silent(_) => true,
+            Self::Network(_) | Self::Ended(..) | Self::TimedOut(_) => true,
             Self::Status(status) => is_failure(*status),
             _ => false,
         }
     }
 
-    /// Whether nothing came within the time that it had: there may be no way from here, and one from elsewhere.
-    pub(super) fn is_silent(&self) -> bool {
+    /// Whether the request timed out. Another node may still be able to reach the registry.
+    pub(super) fn is_timed_out(&self) -> bool {
         match self {
-            Self::Silent(_) => true,
+            Self::TimedOut(_) => true,
             Self::Network(error) => error.is_timeout(),
-            Self::Token(fault) => fault.is_silent(),
+            Self::Token(fault) => fault.is_timed_out(),
             _ => false,
         }
     }
@@ -267,13 +266,13 @@ pub(super) fn was_hung_up(error: &reqwest::Error) -> bool {
     error.is_request() && !error.is_connect() && !error.is_timeout() && !was_refused(error)
 }
 
-/// Whether our own guard of addresses is at the bottom of it.
+/// Whether our own address guard caused the error.
 fn was_refused(error: &reqwest::Error) -> bool {
     let first: &dyn std::error::Error = error;
     std::iter::successors(Some(first), |error| error.source()).any(|error| error.is::<Refused>())
 }
 
-/// Whether a status says that something is out of order for now.
+/// Whether the status is a transient server error.
 fn is_failure(status: StatusCode) -> bool {
     status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
 }
@@ -298,7 +297,7 @@ impl UpstreamError {
         }
     }
 
-    /// About what `host` was asked for, which is no registry.
+    /// An error from a host that is not a registry.
     pub(super) fn of_host(host: &str, fault: Fault) -> Self {
         Self {
             whose: format!("host {host}"),
@@ -306,15 +305,15 @@ impl UpstreamError {
         }
     }
 
-    /// Whether it is worth asking again in a while, from here.
+    /// Whether a later retry from this node may succeed.
     pub fn may_pass(&self) -> bool {
         let unavailable = self.kind() == UpstreamErrorKind::Unavailable;
-        unavailable && !self.fault.is_silent() && !matches!(self.fault, Fault::Stopping)
+        unavailable && !self.fault.is_timed_out() && !matches!(self.fault, Fault::Stopping)
     }
 
-    /// Whether the registry limits requests and takes the next one while a client still waits.
+    /// Whether this is a rate limit that ends soon enough for a client to wait.
     pub fn is_short_limit(&self) -> bool {
-        matches!(self.fault, Fault::Limited(wait) if wait <= SHORT_LIMIT)
+        matches!(self.fault, Fault::Limited(wait) if wait <= MAX_SHORT_RETRY_AFTER)
     }
 
     /// For a registry that is not configured and therefore never contacted.
@@ -322,12 +321,12 @@ impl UpstreamError {
         Self::new(registry, Fault::Unknown)
     }
 
-    /// What it means to whoever asked.
+    /// The class of the error.
     pub fn kind(&self) -> UpstreamErrorKind {
         self.fault.kind()
     }
 
-    /// The status upstream answered with, when it is a status that made the error.
+    /// The HTTP status that caused the error, if any.
     pub fn status(&self) -> Option<u16> {
         self.fault.status().map(|status| status.as_u16())
     }

@@ -1,9 +1,9 @@
-//! The guarded client for what is no registry: files at any URL, and requests that only pass.
+//! The guarded client for hosts that are not registries: file downloads and proxied requests.
 //!
-//! The operator's [`super::routes`] say which hosts may be asked; what no route is about is asked at
-//! the ports of the web, and only where it is on the internet. Redirects are followed by hand, each
-//! as guarded as the first. A version of a file is read with the precondition that it is still that
-//! version, and the answer is checked for it all the same, since not every server heeds it.
+//! The operator's [`super::routes`] decide which hosts may be contacted. A host without a route is allowed only on
+//! ports 80 and 443, and only at public addresses. Redirects are followed manually, and each is checked like the first
+//! request. A file is read with a precondition on its version. The response's version is checked too, because some
+//! servers ignore preconditions.
 
 mod callers;
 mod client;
@@ -38,16 +38,16 @@ use super::metrics::{Counts, Kind};
 use super::origin::redirected;
 use super::routes::Routes;
 use super::setup::Authorities;
-use super::{BlobBody, patience, version};
+use super::{BlobBody, retry_policy, version};
 use crate::sources::bandwidth::Bandwidth;
 use client::Client;
 
-/// To the headers of the last response, redirects included. Some servers make a file only when it is asked for, and
+/// Timeout for the headers of the final response, redirects included. Some servers generate a file on request, and
 /// clients without the mirror would wait for it.
 pub(crate) const FILE_HEADERS_TIMEOUT: Duration = Duration::from_secs(300);
 /// As many as wget follows.
 const MAX_REDIRECTS: usize = 20;
-/// Exchanges at once with all hosts together.
+/// Concurrent requests to all hosts together.
 const MAX_EXCHANGES: usize = 64;
 /// The longest URL that can go on to another node in a header.
 const MAX_URL: usize = 8 << 10;
@@ -63,31 +63,31 @@ pub struct Files {
 #[derive(Debug)]
 struct Inner {
     routes: Routes,
-    /// One for each route, and one for what has none.
+    /// One for each route; the last is for URLs without a route.
     clients: Vec<Arc<Client>>,
     counts: Counts,
     slots: Slots,
     stop: CancellationToken,
 }
 
-/// What the host of a file says of it.
+/// A file's metadata, from its server.
 #[derive(Debug, Clone)]
 pub struct FileHead {
     /// 200 where the file can be read.
     pub status: StatusCode,
     /// All of the answer's headers.
     pub headers: HeaderMap,
-    /// The size of the whole, where it is told.
+    /// The size of the whole file, if known.
     pub size: Option<u64>,
-    /// By what this version is told from others.
+    /// Identifies this version of the file.
     pub validator: Option<Validator>,
-    /// What one caller reads is what another would read.
+    /// Whether the response may be shared between clients.
     pub shared: bool,
 }
 
-/// The answer to a request that only passes.
+/// The response to a proxied request.
 pub struct PassedAnswer {
-    /// Whatever the host said.
+    /// The status, unchanged.
     pub status: StatusCode,
     /// All of its headers.
     pub headers: HeaderMap,
@@ -104,7 +104,7 @@ impl std::fmt::Debug for PassedAnswer {
 }
 
 impl Files {
-    /// For these routes. What the operator has given is looked at before anything starts.
+    /// Creates the client for these routes, and validates their certificates.
     pub(super) fn new(
         ways: &[(Route, Authorities)],
         counts: Counts,
@@ -124,7 +124,7 @@ impl Files {
         })
     }
 
-    /// From now on these are the routes, for all clones; what is under way goes on as it began.
+    /// Replaces the routes for all clones. Requests in progress keep the old ones.
     ///
     /// # Errors
     /// A route cannot be used, and nothing is changed.
@@ -138,17 +138,17 @@ impl Files {
         self.current.read().clone()
     }
 
-    /// The same, with limits on how fast bodies come.
+    /// Applies bandwidth limits to response bodies.
     pub(super) fn limited(self, bandwidth: Bandwidth) -> Self {
         Self { bandwidth, ..self }
     }
 
-    /// What the routes say of a URL; `None` where none is about it.
+    /// Where the routes send a URL; `None` if no route matches.
     pub fn route(&self, url: &Url) -> Option<RouteTo> {
         self.inner().routes.way(url).to()
     }
 
-    /// Why a URL must not be asked for, as far as it tells.
+    /// Checks that a URL may be requested, without resolving its host.
     ///
     /// # Errors
     /// The reason.
@@ -161,13 +161,13 @@ impl Files {
         self.inner().slots.has_room()
     }
 
-    /// The URL without what does not say which file is meant.
+    /// The URL without the parts that do not identify the file, such as signatures.
     pub fn canonical(&self, url: &Url) -> Url {
         self.inner().routes.canonical(url)
     }
 
-    /// Whether another node's word on where the content of `task` is to be read fits that task, and
-    /// this node's routes let it be read for the cluster.
+    /// Checks a location that another node sent for `task`: it must match the task, and this node's routes must allow
+    /// sharing it.
     pub fn vet(&self, task: &Digest, size: u64, located: &Located) -> bool {
         let Ok(url) = Url::parse(&located.url) else {
             return false;
@@ -181,8 +181,7 @@ impl Files {
         shared && fits && located.url.len() <= MAX_URL && self.inner().check(&url).is_ok()
     }
 
-    /// What the host says of the file at `url` to who asks for it so; of where it redirects to, if that
-    /// `follows`.
+    /// Gets the metadata of the file at `url`. Follows redirects if `follows`.
     pub async fn head(&self, url: &Url, follows: bool) -> Result<FileHead, UpstreamError> {
         let head = self.inner().head(url, follows).await;
         head.map_err(|fault| self.blamed(url, fault))
@@ -242,8 +241,7 @@ impl Files {
         })
     }
 
-    /// Addresses of a host that something may be connected to in a client's name, without its being
-    /// read here.
+    /// The allowed addresses of a host, for tunnelling a client's connection.
     pub async fn addresses(&self, url: &Url) -> Result<Vec<std::net::SocketAddr>, UpstreamError> {
         let found = self.inner().addresses(url).await;
         found.map_err(|fault| blame(url, fault))
@@ -268,7 +266,7 @@ fn blame(url: &Url, fault: Fault) -> UpstreamError {
 }
 
 impl Inner {
-    /// With these routes; a host whose way has not changed keeps its connections.
+    /// A copy with these routes. Unchanged routes keep their connections.
     fn rerouted(&self, ways: &[(Route, Authorities)]) -> Result<Self, UpstreamError> {
         let to = |route: Option<&Route>, authorities: &Authorities| {
             let same = |client: &&Arc<Client>| {
@@ -323,19 +321,19 @@ impl Inner {
         }
     }
 
-    /// `HEAD`; a host that refuses that, as storage does to signed URLs, hangs up on it, or tells no size then, is asked
-    /// for one byte.
+    /// Sends `HEAD`. Falls back to a `GET` of one byte if the host refuses it (as storage services do for signed URLs),
+    /// closes the connection, or sends no size.
     async fn head(&self, url: &Url, follows: bool) -> Result<FileHead, Fault> {
         let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(false)).await;
         let _permit = permit.unwrap_or(Err(Fault::Full))?;
         let none = HeaderMap::new();
-        let answer = timely(self.reach(&Method::HEAD, url, &none, follows)).await;
+        let answer = with_headers_timeout(self.reach(&Method::HEAD, url, &none, follows)).await;
         let mut answer = match answer {
-            Ok(answer) if !is_for_get_alone(&answer) => answer,
-            Err(fault) if !fault.is_for_get_alone() => return Err(fault),
+            Ok(answer) if !should_try_get(&answer) => answer,
+            Err(fault) if !fault.should_try_get() => return Err(fault),
             _ => {
                 let one = HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0"))]);
-                timely(self.reach(&Method::GET, url, &one, follows)).await?
+                with_headers_timeout(self.reach(&Method::GET, url, &one, follows)).await?
             }
         };
         Ok(described(&mut answer))
@@ -361,12 +359,12 @@ impl Inner {
             let range = format!("bytes={}-{}", range.start, range.end - 1);
             headers.insert(RANGE, value(&range)?);
         }
-        let permit = timeout(patience::TURN, self.slots.take(true)).await;
+        let permit = timeout(timeouts::DOWNLOAD_SLOT_WAIT, self.slots.take(true)).await;
         let permit = permit.unwrap_or(Err(Fault::Full))?;
         let follows = shown.is_none();
-        let mut answer = timely(self.reach(&Method::GET, url, &headers, follows)).await?;
+        let mut answer = with_headers_timeout(self.reach(&Method::GET, url, &headers, follows)).await?;
         let (status, headers) = (answer.status(), std::mem::take(answer.headers_mut()));
-        // A range outside of the file is one of another version.
+        // An unsatisfiable range means that the file has changed.
         let gone = [
             StatusCode::PRECONDITION_FAILED,
             StatusCode::RANGE_NOT_SATISFIABLE,
@@ -376,7 +374,7 @@ impl Inner {
             return Err(Fault::Changed);
         }
         if !version::may_be_shared(&headers) && status.is_success() {
-            return Err(Fault::Nonsense("content that is not to be shared"));
+            return Err(Fault::InvalidResponse("content that is not to be shared"));
         }
         let (ranged, range) = blob_range(status, &headers, range, *size)?;
         Ok((ranged, range, self.body(answer, Some(permit))))
@@ -399,18 +397,18 @@ impl Inner {
         let has_body = body.is_some();
         *request.body_mut() = body;
         let sent = self.exchange(request);
-        // Nobody knows how long a body takes that comes from a client.
+        // No timeout if there is a request body: a client's upload can take any time.
         match has_body {
             true => self
                 .stop
                 .run_until_cancelled(sent)
                 .await
                 .unwrap_or(Err(Fault::Stopping)),
-            false => timely(sent).await,
+            false => with_headers_timeout(sent).await,
         }
     }
 
-    /// Asks, and if it `follows` redirects, also where that is redirected to.
+    /// Sends a request, and follows redirects if `follows`.
     async fn reach(
         &self,
         method: &Method,
@@ -427,7 +425,7 @@ impl Inner {
             let Some(location) = location else {
                 return Ok(response);
             };
-            let next = redirected(&url, location).ok_or(Fault::Redirect("to what is no URL"))?;
+            let next = redirected(&url, location).ok_or(Fault::Redirect("to an invalid URL"))?;
             if url.scheme() == "https" && next.scheme() != "https" {
                 return Err(Fault::Redirect("from https to something else"));
             }
@@ -436,7 +434,7 @@ impl Inner {
         Err(Fault::Redirects(MAX_REDIRECTS))
     }
 
-    /// Asks once.
+    /// Sends one request.
     async fn ask(
         &self,
         method: &Method,
@@ -455,7 +453,7 @@ impl Inner {
         self.check(request.url())?;
         let method = request.method().clone();
         let client = self.client(request.url()).get()?;
-        // A server may end an idle connection just as the next request comes. What only reads can be asked again.
+        // A server may close an idle connection just as a request arrives. Safe methods can be retried.
         let again = request.try_clone().filter(|_| method.is_safe());
         let mut answer = client.execute(request).await;
         if let (Err(error), Some(again)) = (&answer, again)
@@ -469,8 +467,8 @@ impl Inner {
     }
 }
 
-/// Whether the answer to a `HEAD` says too little, and one to `GET` may say more.
-fn is_for_get_alone(answer: &Response) -> bool {
+/// Whether to fall back to `GET` after this response to a `HEAD`.
+fn should_try_get(answer: &Response) -> bool {
     let (status, headers) = (answer.status(), answer.headers());
     let has_no_size = status.is_success()
         && version::validator(headers).is_some()
@@ -492,18 +490,18 @@ fn described(answer: &mut Response) -> FileHead {
     }
 }
 
-async fn timely<T>(work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+async fn with_headers_timeout<T>(work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
     let done = timeout(FILE_HEADERS_TIMEOUT, work).await;
-    done.unwrap_or(Err(Fault::Silent(FILE_HEADERS_TIMEOUT)))
+    done.unwrap_or(Err(Fault::TimedOut(FILE_HEADERS_TIMEOUT)))
 }
 
-/// Whether a request shows who asks: what it gets is that caller's alone.
+/// Whether a request carries credentials, which makes its response private to that client.
 pub fn shows_credentials(url: &Url, headers: &HeaderMap) -> bool {
     let in_url = !url.username().is_empty() || url.password().is_some();
     in_url || headers.contains_key(AUTHORIZATION) || headers.contains_key(COOKIE)
 }
 
-/// Whether an address is one of the internet.
+/// Whether an address is on the public internet.
 pub fn is_public(address: std::net::IpAddr) -> bool {
     zone(address) == Zone::Public
 }

@@ -1,6 +1,6 @@
-//! Which of several places to ask, and in which order: those before the registry itself are left out
-//! for a while after a failure, longer each time. The registry itself always comes last, and what it
-//! says counts; that it has been away a moment ago is for those to heed who can do without it.
+//! Failover between a registry's mirrors and the registry. A mirror that fails is skipped with exponential backoff. The
+//! registry comes last and its response is final. It is never skipped here; callers with an alternative can check
+//! whether it failed recently.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use tokio::time::Instant;
 
 use super::endpoint::Endpoint;
 use super::error::{Fault, UpstreamErrorKind};
-use super::patience::Patience;
+use super::timeouts::Patience;
 use super::{Inner, Upstream};
 
-const REST: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
-/// A registry that nobody waits for any longer is away if it was silent for this long.
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+/// An abandoned request counts as a failure if the registry was silent for this long.
 const SILENCE: Duration = Duration::from_secs(2);
 
-/// Whether a place has answered lately: pure.
+/// The backoff state of one endpoint. Pure.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     rest: Backoff,
@@ -40,23 +40,22 @@ impl Health {
             };
             return;
         }
-        self.rest.failed(now, REST);
+        self.rest.failed(now, BACKOFF_RANGE);
     }
 
-    /// Whether an answer has come since then.
     pub(super) fn has_answered_since(&self, when: Instant) -> bool {
         self.answered.is_some_and(|answered| answered >= when)
     }
 }
 
-/// The places one request is sent to, one after the other.
+/// The order in which one request tries the endpoints.
 pub(super) struct Turns<'a> {
     inner: &'a Inner,
-    /// Those that are up are not waited for long: another comes after them.
+    /// Healthy mirrors. They get a short timeout, because another endpoint comes next.
     mirrors: VecDeque<&'a Endpoint>,
-    /// Those that may only be slow, or up again. They are waited for if the registry itself is away.
+    /// Mirrors that timed out or are in backoff. They get the long timeout if the registry is unreachable.
     last: VecDeque<&'a Endpoint>,
-    /// Why there is no answer from the registry itself.
+    /// The registry's error, if it was unreachable.
     away: Option<Fault>,
 }
 
@@ -71,7 +70,7 @@ impl<'a> Turns<'a> {
         }
     }
 
-    /// The place to ask now, and how long to wait.
+    /// The next endpoint to try, with its retry policy.
     pub(super) fn next(&mut self) -> (&'a Endpoint, Patience) {
         if let Some(mirror) = self.mirrors.pop_front() {
             return (mirror, Patience::FIRST);
@@ -80,7 +79,7 @@ impl<'a> Turns<'a> {
         (last.unwrap_or(&self.inner.registry), Patience::LAST)
     }
 
-    /// What came of it, when that is the answer; `None` to ask the next.
+    /// Records an endpoint's result. Returns the final result, or `None` to try the next endpoint.
     pub(super) fn settle<T>(
         &mut self,
         asked: &'a Endpoint,
@@ -105,16 +104,16 @@ impl<'a> Turns<'a> {
             Err(fault) => fault,
         };
         self.note(asked, &fault);
-        if fault.is_silent() && self.away.is_none() {
+        if fault.is_timed_out() && self.away.is_none() {
             self.last.push_back(asked);
         }
-        // No place is left.
+        // No endpoint is left.
         let is_over = self.away.is_some() && self.last.is_empty();
         is_over.then(|| self.away.take().map(Err)).flatten()
     }
 
     fn note(&self, asked: &Endpoint, fault: &Fault) {
-        // A mirror need not have everything, nor for everybody: that is no failure of its own.
+        // A mirror may lack content or deny access: that does not count as a failure.
         let failed = matches!(
             fault.kind(),
             UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid
@@ -123,27 +122,27 @@ impl<'a> Turns<'a> {
         let fault = with_causes(fault);
         if failed {
             asked.note(true);
-            tracing::warn!(%registry, mirror, fault, "a mirror of the registry does not answer; the next is asked");
+            tracing::warn!(%registry, mirror, fault, "a mirror of the registry does not answer; trying the next endpoint");
         } else {
-            tracing::debug!(%registry, mirror, fault, "a mirror of the registry does not have it; the next is asked");
+            tracing::debug!(%registry, mirror, fault, "a mirror of the registry does not have it; trying the next endpoint");
         }
     }
 }
 
 impl Upstream {
-    /// Whether the registry could not be asked a moment ago, and has not answered since: who can do
-    /// without it need not wait for it.
+    /// Whether the registry failed recently and has not responded since. Callers with an alternative need not wait for
+    /// it.
     pub fn is_away(&self) -> bool {
         !self.inner.registry.is_up()
     }
 
-    /// Whether nobody is there to ask: it is away, and so is every mirror of it.
+    /// Whether the registry and all its mirrors are down.
     pub fn is_out_of_reach(&self) -> bool {
         let mut mirrors = self.inner.mirrors.iter();
         self.is_away() && mirrors.all(|mirror| !mirror.is_up())
     }
 
-    /// Whether the registry itself, and no mirror of it, lets a stranger read a repository.
+    /// Whether the registry itself, not a mirror, allows anonymous reads of a repository.
     pub async fn lets_in(&self, repository: &RepositoryName) -> bool {
         let registry = &self.inner.registry;
         let repository = registry.asker.wire.origin.repository(repository);
@@ -151,17 +150,17 @@ impl Upstream {
         registry.heard(&said);
         match said.map_err(|fault| self.inner.blame(fault)) {
             Ok(status) => !matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN),
-            // That is for those who are let in.
+            // A 429 means that access was granted.
             Err(error) => error.status() == Some(StatusCode::TOO_MANY_REQUESTS.as_u16()),
         }
     }
 
-    /// Whether a read could begin at once where it would be asked for first.
+    /// Whether the first endpoint has a free slot for a download.
     pub(super) fn has_room(&self) -> bool {
         Turns::new(&self.inner).next().0.asker.has_room()
     }
 
-    /// Nobody waits any longer for what it was asked then.
+    /// Records that the request sent at `then` was abandoned.
     pub fn given_up(&self, then: Instant) {
         if then.elapsed() >= SILENCE {
             self.inner.registry.given_up(then);
@@ -174,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_rests_longer_each_time_and_a_success_ends_it() {
+    fn backoff_doubles_and_a_success_resets_it() {
         let mut now = Instant::now();
         let mut health = Health::default();
         assert!(health.is_up(now));

@@ -1,8 +1,8 @@
-//! The Hugging Face Hub, asked as if it were a registry.
+//! Adapts the Hugging Face Hub to the registry API.
 //!
-//! [`Hub::execute`] stands where requests leave. It turns one of the distribution API into requests of the hub's own
-//! API, and the hub's answer into a registry's. So the rules for registries hold for the hub as well: who may read
-//! what, which node asks, what is served while it is away, and how long it is left alone after a 429.
+//! [`Hub::execute`] intercepts outgoing requests. It translates distribution API requests into the hub's API, and the
+//! responses back. So the rules for registries apply to the hub too: access control, which node reads upstream, what is
+//! served during an outage, and backoff after a 429.
 //!
 //! ```text
 //! /v2/                                  --> /api/whoami-v2
@@ -44,36 +44,36 @@ const MAX_REDIRECTS: usize = 3;
 /// Pages of a listing: the hub puts a thousand files on each.
 const MAX_PAGES: usize = 50;
 
-/// A registry's client asks for a manifest's headers, then for the manifest: the hub is asked once for both.
+/// A client sends `HEAD` and then `GET` for a manifest: one lookup at the hub serves both.
 const FRESH: Duration = Duration::from_secs(10);
-/// The files of a commit are the same for ever. This is how long a node that reads them remembers where they are.
+/// How long the file paths of a commit are cached. They never change.
 const KEPT_FOR: Duration = Duration::from_secs(60 * 60);
-/// Of so many repositories: a manifest has four mebibytes at most, and mostly some kilobytes.
+/// How many manifests are cached. Each is at most 4 MiB, and usually a few KiB.
 const MAX_KEPT: u64 = 32;
 
 /// The hub's client.
 #[derive(Debug)]
 pub(super) struct Hub {
     base: Url,
-    /// By repository, and by what was shown for it: what one caller may read says nothing about another. Locked while
-    /// the hub is asked, so that it is asked once.
+    /// Manifests by repository and credential, since access differs between clients. An entry is locked during the
+    /// lookup, which coalesces concurrent requests.
     known: LazyCache<(String, Option<HeaderValue>), Place>,
 }
 
 type Place = Arc<Mutex<Option<Known>>>;
 
-/// A manifest that was made here.
+/// A manifest generated from the hub's responses.
 #[derive(Debug, Clone)]
 struct Known {
     bytes: Bytes,
-    /// Where its blobs are.
+    /// The file path of each blob.
     paths: Arc<HashMap<Digest, String>>,
     made: Instant,
 }
 
 /// Why there is no manifest.
 enum Refused {
-    /// The answer says so: the hub's own, or one that is made here.
+    /// An error response, from the hub or generated here.
     Answered(Box<Response>),
     Failed(reqwest::Error),
 }
@@ -90,14 +90,14 @@ impl From<Response> for Refused {
     }
 }
 
-/// Requests in one caller's name.
+/// Sends requests with one client's credentials.
 struct Caller<'a> {
     client: &'a Client,
     shown: Option<HeaderValue>,
 }
 
 impl Upstream {
-    /// Where the hub has what is at this path and query; `None` for what is no hub.
+    /// The hub's URL for this path and query; `None` if this upstream is not the hub.
     pub(crate) fn at_hub(&self, rest: &str) -> Option<Url> {
         let hub = self.inner.registry.asker.wire.hub.as_ref()?;
         Url::parse(&format!("{}{rest}", hub.base)).ok()
@@ -105,7 +105,7 @@ impl Upstream {
 }
 
 impl Hub {
-    /// If `registry` is the hub, which is at `url`.
+    /// The adapter for the hub at `url`; `None` if `registry` is not the hub.
     pub(super) fn of(registry: &str, url: &str) -> Option<Self> {
         let mut base = Url::parse(url).ok().filter(|_| registry == REGISTRY)?;
         let place = base.path().trim_end_matches('/').to_owned();
@@ -134,24 +134,24 @@ impl Hub {
         };
         let path = request.url().path().strip_prefix(self.base.path());
         let Some(asked) = path.and_then(|path| path.strip_prefix("v2/")) else {
-            return client.execute(request).await.map(challenging);
+            return client.execute(request).await.map(with_basic_challenge);
         };
-        let answered = match divided(asked) {
+        let answered = match split_path(asked) {
             Some((name, "manifests", reference)) => {
                 let manifest = self.manifest(&caller, name, reference).await;
-                manifest.map(|known| described(&known, request.method()))
+                manifest.map(|known| manifest_response(&known, request.method()))
             }
             Some((name, "blobs", digest)) => self.blob(&caller, (name, digest), &request).await,
             _ => self.greet(&caller, asked.is_empty()).await,
         };
         match answered {
-            Ok(answer) => Ok(challenging(answer)),
-            Err(Refused::Answered(answer)) => Ok(challenging(*answer)),
+            Ok(answer) => Ok(with_basic_challenge(answer)),
+            Err(Refused::Answered(answer)) => Ok(with_basic_challenge(*answer)),
             Err(Refused::Failed(error)) => Err(error),
         }
     }
 
-    /// Whether the hub is there, and knows the caller.
+    /// Checks that the hub is up and accepts the caller's credentials.
     async fn greet(&self, caller: &Caller<'_>, is_ping: bool) -> Result<Response, Refused> {
         let answer = caller.get(self.at("api/whoami-v2")).await?;
         let status = answer.status();
@@ -210,7 +210,7 @@ impl Hub {
         }
     }
 
-    /// The manifest of a repository: one made no longer ago than `limit`, or a new one.
+    /// The manifest of a repository, from the cache if it is younger than `limit`.
     async fn known(
         &self,
         caller: &Caller<'_>,
@@ -262,8 +262,8 @@ impl Hub {
         Ok(listing)
     }
 
-    /// Anybody may list the files of a gated model. A registry gives a manifest only to those who may read what it
-    /// lists, so one of the files is asked for.
+    /// Checks access by requesting one file. The file list of a gated model is public, but a registry serves a manifest
+    /// only to clients that may read its content.
     async fn check(
         &self,
         caller: &Caller<'_>,
@@ -281,7 +281,7 @@ impl Hub {
         }
     }
 
-    /// What the API says there. Repositories that were renamed are redirected to.
+    /// Fetches a JSON document. Follows redirects, which the hub sends for renamed repositories.
     async fn json(&self, caller: &Caller<'_>, mut url: Url) -> Result<(Value, HeaderMap), Refused> {
         for _ in 0..=MAX_REDIRECTS {
             if url.origin() != self.base.origin() {
@@ -301,7 +301,7 @@ impl Hub {
             let mut bytes = BytesMut::new();
             while let Some(chunk) = answer.chunk().await? {
                 bytes.extend_from_slice(&chunk);
-                // No manifest could be made of it.
+                // Too large for a manifest.
                 if bytes.len() > MAX_MANIFEST {
                     return Err(missing());
                 }
@@ -338,15 +338,15 @@ impl Caller<'_> {
     }
 }
 
-/// The repository, what is asked of it, and by what.
-fn divided(asked: &str) -> Option<(&str, &str, &str)> {
+/// Splits a path into repository, resource kind and reference.
+fn split_path(asked: &str) -> Option<(&str, &str, &str)> {
     let (rest, reference) = asked.rsplit_once('/')?;
     let (name, what) = rest.rsplit_once('/')?;
     Some((name, what, reference))
 }
 
-/// A refusal that asks for what [`token`] takes. The hub's own challenge names no token service, as a registry's would.
-fn challenging(mut answer: Response) -> Response {
+/// Replaces a 401's challenge with Basic, which [`token`] converts. The hub's own challenge names no token service.
+fn with_basic_challenge(mut answer: Response) -> Response {
     if answer.status() == StatusCode::UNAUTHORIZED {
         let challenge = HeaderValue::from_static("Basic realm=\"a token of the hub as password\"");
         answer.headers_mut().insert(WWW_AUTHENTICATE, challenge);
@@ -354,7 +354,7 @@ fn challenging(mut answer: Response) -> Response {
     answer
 }
 
-/// A token in place of a name and a password.
+/// Converts Basic credentials into a bearer token: the password is the token.
 fn token(shown: &HeaderValue) -> Option<HeaderValue> {
     let account = Account::of_basic(shown)?;
     let token = format!("Bearer {}", account.password().reveal());
@@ -372,7 +372,7 @@ fn next_page(headers: &HeaderMap) -> Option<&str> {
     })
 }
 
-fn described(known: &Known, method: &Method) -> Response {
+fn manifest_response(known: &Known, method: &Method) -> Response {
     let digest = Digest::sha256(&known.bytes).to_string();
     let digest = HeaderValue::try_from(digest).unwrap_or(HeaderValue::from_static(""));
     let headers = [
@@ -391,7 +391,7 @@ fn missing() -> Refused {
     made(StatusCode::NOT_FOUND, &[], Bytes::new()).into()
 }
 
-/// An answer that is made here. It has no URL, so that nothing in it counts as said by the hub.
+/// A locally generated response. It has no URL, so that its headers are not attributed to the hub.
 fn made(status: StatusCode, headers: &[(HeaderName, HeaderValue)], body: Bytes) -> Response {
     let mut response = http::Response::new(reqwest::Body::from(body));
     *response.status_mut() = status;

@@ -1,4 +1,4 @@
-//! How much is asked of one registry: exchanges at once, and none of a kind while it asks us to wait with these.
+//! Limits on requests to one registry: concurrency, and backoff after rate limiting.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,28 +14,28 @@ use super::error::Fault;
 use super::metrics::{Counts, InUse, Kind};
 use super::{Access, Upstream};
 
-/// One in so many exchanges is kept free of blob bodies, so that manifests do not queue behind them.
+/// One in 4 slots is kept free of blob downloads, so that manifests do not queue behind them.
 const RESERVE: usize = 4;
-/// A registry that asks for more patience is asked again all the same.
+/// Caps `Retry-After`.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// A 429 that does not say for how long.
+/// The backoff after a 429 without `Retry-After`.
 const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 const MIN_WAIT: Duration = Duration::from_secs(1);
 
 impl Upstream {
-    /// For how long the registry has asked this node to leave it alone. What others say of that is not
-    /// passed on.
+    /// The remaining time of a rate limit that the registry sent to this node. Excludes reports from other nodes, so
+    /// that they are not passed on.
     pub fn quiet(&self) -> Duration {
         self.inner.registry.asker.wire.quiet()
     }
 
-    /// Leaves the registry alone for a moment, as it has asked another node.
+    /// Backs off briefly, because another node reports a rate limit.
     pub fn hear_quiet(&self, wait: Duration) {
         self.inner.registry.asker.wire.hear(wait);
     }
 }
 
-/// Exchanges at once with one registry. Clones share them.
+/// Limits concurrent requests to one registry. Clones share the slots.
 #[derive(Debug, Clone)]
 pub(super) struct Slots {
     all: Arc<Semaphore>,
@@ -43,7 +43,7 @@ pub(super) struct Slots {
     counts: Counts,
 }
 
-/// The right to one exchange, until the end of its body.
+/// A slot for one request, held until its body ends.
 #[derive(Debug)]
 pub(super) struct Permit {
     _bulk: Option<OwnedSemaphorePermit>,
@@ -61,7 +61,7 @@ impl Slots {
         }
     }
 
-    /// Whether the body of a blob would have to wait for nothing.
+    /// Whether a blob download could start without queueing.
     pub(super) fn has_room(&self) -> bool {
         self.bulk
             .available_permits()
@@ -88,8 +88,8 @@ async fn acquired(semaphore: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Fa
     permit.map_err(|_| Fault::Full)
 }
 
-/// What registries count by itself: Docker Hub counts `GET` of manifests for each account, or for each address that
-/// shows none, and nothing else.
+/// A class of requests that registries rate limit separately. Docker Hub counts only manifest `GET`s: per account, or
+/// per address for anonymous requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Counted {
     pub(super) kind: Kind,
@@ -97,12 +97,12 @@ pub(super) struct Counted {
     pub(super) account: Access,
 }
 
-/// Until when a registry wants to be left alone with what.
+/// When the rate limit of each class of requests ends.
 #[derive(Debug, Default)]
 pub(super) struct Limits(Mutex<HashMap<Counted, Instant>>);
 
 impl Limits {
-    /// Fails while the registry wants to be left alone with this.
+    /// Fails while this class is rate limited.
     pub(super) fn check(&self, counted: Counted) -> Result<(), Fault> {
         let until = self.0.lock().get(&counted).copied();
         let left = until.map_or(Duration::ZERO, |until| {
@@ -114,8 +114,7 @@ impl Limits {
         }
     }
 
-    /// Leaves the registry alone with this for so long at least, which is never longer than [`MAX_WAIT`]; for how long
-    /// that is now.
+    /// Backs off from this class for at least `wait`, capped at [`MAX_WAIT`]. Returns the remaining backoff.
     pub(super) fn keep(&self, counted: Counted, wait: Duration) -> Duration {
         let now = Instant::now();
         let mut limits = self.0.lock();
@@ -124,7 +123,7 @@ impl Limits {
         *until - now
     }
 
-    /// For how long manifests are not asked for anonymously: registries limit an address, which nodes share.
+    /// The remaining backoff for anonymous manifest `GET`s. Registries limit these by address, which nodes share.
     pub(super) fn left(&self) -> Duration {
         let now = Instant::now();
         let limits = self.0.lock();
@@ -143,8 +142,8 @@ impl Counted {
     }
 }
 
-/// `Retry-After` in seconds. A date is taken for the longest wait there is: our clock may differ
-/// from theirs.
+/// The backoff from `Retry-After`. A date counts as the longest wait, because the registry's clock may differ from
+/// ours.
 pub(super) fn wait(headers: &HeaderMap) -> Duration {
     let Some(value) = headers.get(RETRY_AFTER) else {
         return DEFAULT_WAIT;
@@ -190,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_limited_registry_is_left_alone_for_as_long_as_it_asks() {
+    async fn backoff_follows_retry_after() {
         for (header, seconds) in [
             (None, 5),
             (Some("0"), 1),

@@ -23,7 +23,7 @@ pub(super) enum Kind {
     /// Tag lists and referrers.
     List,
     Token,
-    /// What is no part of a registry.
+    /// A file from a host that is not a registry.
     File,
 }
 
@@ -124,7 +124,7 @@ impl UpstreamMetrics {
         new
     }
 
-    /// For hosts that are no registries, which are counted as one: nobody lists them all.
+    /// All file hosts share one label, because their number is unbounded.
     pub(super) fn of_files(&self) -> Counts {
         Counts {
             metrics: self.clone(),
@@ -132,7 +132,7 @@ impl UpstreamMetrics {
         }
     }
 
-    /// Registries of a pattern are counted as one: nobody knows how many there are.
+    /// All registries of a pattern share one label, because their number is unbounded.
     pub(super) fn of(&self, registry: &RegistryPattern) -> Counts {
         Counts {
             metrics: self.clone(),
@@ -142,7 +142,7 @@ impl UpstreamMetrics {
 }
 
 impl Counts {
-    /// An exchange has ended, with a status or without an answer.
+    /// Counts a request; `status` is `None` if there was no response.
     pub(super) fn request(&self, method: &Method, kind: Kind, status: Option<StatusCode>) {
         let label = RequestLabel {
             registry: self.registry.clone(),
@@ -182,7 +182,7 @@ impl Counts {
         self.metrics.rate_limited.get_or_create(&label).inc();
     }
 
-    /// What the registry's headers say of our allowance.
+    /// Records the quota from the registry's rate limit headers.
     pub(super) fn allowance(&self, allowance: &Allowance) {
         for (gauge, value) in [
             (&self.metrics.allowed, allowance.limit),
@@ -195,7 +195,7 @@ impl Counts {
         }
     }
 
-    /// The registry is left alone for this long.
+    /// Records a rate limit that lasts for `left`.
     pub(super) fn quiet(&self, left: Duration) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let until = (now.unwrap_or_default() + left).as_secs();

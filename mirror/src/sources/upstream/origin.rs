@@ -1,4 +1,4 @@
-//! Where an upstream registry is, and which other places it may send us to. Pure.
+//! An upstream registry's address, and the redirects and token services that are allowed for it. Pure.
 
 use darner_proto::name::RepositoryName;
 use darner_proto::pattern::RegistryPattern;
@@ -27,11 +27,10 @@ pub(super) struct Origin {
     base: Url,
     /// The path before `/v2/`.
     place: String,
-    /// What its repositories have there before their names, with a slash; as caches do that serve
-    /// several registries at one host.
+    /// The prefix of repository names, with a trailing slash. Caches that serve several registries on one host use it.
     project: String,
     is_hub: bool,
-    /// A token service elsewhere, by the operator's word.
+    /// A token service on another host, configured by the operator.
     token_service: Option<Url>,
 }
 
@@ -47,7 +46,7 @@ impl Origin {
                 "its url carries more than host, port and prefix; credentials go into username and password_file",
             ));
         }
-        let (place, project) = divided(base.path());
+        let (place, project) = split_at_v2(base.path());
         Ok(Self {
             base,
             place,
@@ -57,7 +56,7 @@ impl Origin {
         })
     }
 
-    /// The same with a token service of its own at another host, as `url` is written.
+    /// Sets the token service that the operator has configured.
     pub(super) fn with_token_service(self, url: Option<&str>) -> Result<Self, Fault> {
         let token_service = url.map(Url::parse).transpose();
         let token_service =
@@ -88,7 +87,7 @@ impl Origin {
         url
     }
 
-    /// `<place>/v2/`, which says what a registry wants to see.
+    /// `<place>/v2/`, which returns the registry's authentication challenge.
     pub(super) fn ping(&self) -> Url {
         let mut url = self.base.clone();
         url.set_path(&format!("{}/v2/", self.place));
@@ -107,7 +106,7 @@ impl Origin {
             .is_some_and(|host| hosts.contains(&host))
     }
 
-    /// As credentials are kept under: without the port that its scheme has anyway.
+    /// The key under which credentials are stored: the host, and the port unless it is the default.
     pub(super) fn host_and_port(&self) -> String {
         let host = self.base.host_str().unwrap_or_default();
         match self.base.port() {
@@ -130,8 +129,7 @@ impl Origin {
         self.place.is_empty() && self.project.is_empty()
     }
 
-    /// A URL with the registry's own host and port in place of what it has, where the operator has
-    /// put the registry at `http://`.
+    /// Rewrites `url` to the registry's host and port; `None` unless the registry has an `http://` host to itself.
     pub(super) fn moved(&self, url: &Url) -> Option<Url> {
         if self.base.scheme() != "http" || !self.has_host() {
             return None;
@@ -148,7 +146,7 @@ impl Origin {
         host_and_port(&self.base)
     }
 
-    /// The same of the token service that the operator has named.
+    /// The host and port of the configured token service.
     pub(super) fn given_token_host(&self) -> Option<(String, Option<u16>)> {
         host_and_port(self.token_service.as_ref()?)
     }
@@ -165,8 +163,8 @@ impl Origin {
         own.map(|(_, service)| *service)
     }
 
-    /// Where a redirect from `from` leads. Plain text will do for blobs, which their digests prove, as of a storage in
-    /// the registry's own network, and else where the operator has put the registry itself at `http://`.
+    /// Resolves and checks a redirect from `from`. Plain HTTP is allowed if the registry itself is at `http://`. It is
+    /// also allowed for blobs, which are verified by digest and may be on storage in the registry's own network.
     pub(super) fn redirect(
         &self,
         from: &Url,
@@ -175,8 +173,8 @@ impl Origin {
     ) -> Result<Url, Fault> {
         let target = redirected(from, location);
         let target = target.ok_or(Fault::Redirect("to something that is not a URL"))?;
-        let is_proved = kind == Kind::Blob && target.scheme() == "http";
-        if !is_proved && !self.may_use_scheme_of(&target) {
+        let is_verified_by_digest = kind == Kind::Blob && target.scheme() == "http";
+        if !is_verified_by_digest && !self.may_use_scheme_of(&target) {
             return Err(Fault::Redirect("to something that is not https"));
         }
         if has_credentials(&target) || target.host().is_none() {
@@ -189,7 +187,7 @@ impl Origin {
     /// own host, or on the host known to belong to it.
     pub(super) fn token_service(&self, realm: &str) -> Result<Url, Fault> {
         let url =
-            Url::parse(realm).map_err(|_| Fault::Nonsense("a token service that is no URL"))?;
+            Url::parse(realm).map_err(|_| Fault::InvalidResponse("a token service that is no URL"))?;
         let vetted = !has_credentials(&url)
             && (self.is_given_service(&url)
                 || self.may_use_scheme_of(&url)
@@ -200,7 +198,8 @@ impl Origin {
         Err(Fault::Realm(url.origin().ascii_serialization()))
     }
 
-    /// The same of any other host too, and whether it is for this registry: others get no credentials.
+    /// Like `token_service`, but accepts other hosts too. The flag is true if the service belongs to the registry; only
+    /// then does it get credentials.
     pub(super) fn any_token_service(&self, realm: &str) -> Result<(Url, bool), Fault> {
         let fault = match self.token_service(realm) {
             Ok(url) => return Ok((url, true)),
@@ -219,7 +218,7 @@ impl Origin {
     }
 
     fn is_on_own_host(&self, url: &Url) -> bool {
-        // What an operator runs at http:// or on this machine has its token service on a port of its own.
+        // A registry at `http://` or on this machine may have its token service on another port.
         let any_port = self.base.scheme() == "http" || self.is_loopback();
         url.host().is_some()
             && url.host() == self.base.host()
@@ -240,7 +239,6 @@ impl Origin {
         url.scheme() == "https" || (url.scheme() == "http" && self.base.scheme() == "http")
     }
 
-    /// Whether TLS is spoken with it.
     pub(super) fn is_secure(&self) -> bool {
         self.base.scheme() == "https"
     }
@@ -262,9 +260,8 @@ pub(super) fn redirected(from: &Url, location: &HeaderValue) -> Option<Url> {
     from.join(&text).ok()
 }
 
-/// What of a registry's path is before the last `/v2/`, and what is behind it. Where there is none, it
-/// comes after all.
-fn divided(path: &str) -> (String, String) {
+/// Splits a registry's path at the last `/v2/`. Without one, the whole path is the first part.
+fn split_at_v2(path: &str) -> (String, String) {
     let path = format!("{}/", path.trim_end_matches('/'));
     match path.rsplit_once("/v2/") {
         Some((place, project)) => (place.to_owned(), project.to_owned()),

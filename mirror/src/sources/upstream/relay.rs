@@ -1,5 +1,4 @@
-//! A client's own request, passed on to upstream in the client's own name, and what of the answer
-//! is passed back.
+//! Relays a client's request to upstream with the client's own credentials, and filters the response headers.
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -18,7 +17,7 @@ use super::body::{Body, ByteStream};
 use super::challenge::Challenge;
 use super::error::Fault;
 use super::metrics::Kind;
-use super::patience::Patience;
+use super::timeouts::Patience;
 
 /// A client's request.
 #[derive(Debug)]
@@ -45,9 +44,9 @@ pub struct Relayed {
     pub body: ByteStream,
 }
 
-/// What of a client's headers goes to upstream.
+/// Request headers that are forwarded to upstream.
 const TO_UPSTREAM: [HeaderName; 2] = [ACCEPT, RANGE];
-/// What of upstream's headers goes to a client.
+/// Response headers that are forwarded to the client.
 const TO_CLIENT: [HeaderName; 9] = [
     CONTENT_TYPE,
     CONTENT_LENGTH,
@@ -85,7 +84,7 @@ pub(super) async fn relay(asker: &Asker, request: Relay) -> Result<Passed, Fault
     }
 }
 
-/// A manifest, judged as public ones are: by what it is, and by `GET` where `HEAD` says too little.
+/// Relays a manifest request and validates it like a public one. Falls back to `GET` if `HEAD` lacks headers.
 async fn manifest(asker: &Asker, mut ask: Ask, reference: &Reference) -> Result<Passed, Fault> {
     let is_head = ask.method == Method::HEAD;
     if is_head {
@@ -100,10 +99,10 @@ async fn manifest(asker: &Asker, mut ask: Ask, reference: &Reference) -> Result<
                 return passed(asker, answer);
             }
             Ok(_) => {}
-            Err(fault) if fault.is_for_get_alone() => {}
+            Err(fault) if fault.should_try_get() => {}
             Err(fault) => return Err(fault),
         }
-        (ask.method, ask.patience) = (Method::GET, Patience::LAST);
+        (ask.method, ask.retry_policy) = (Method::GET, Patience::LAST);
     }
     let mut answer = asker.ask(&ask).await?;
     if !answer.status.is_success() {
@@ -120,7 +119,7 @@ async fn manifest(asker: &Asker, mut ask: Ask, reference: &Reference) -> Result<
         let value = HeaderValue::try_from(value);
         headers.insert(
             name,
-            value.map_err(|_| Fault::Nonsense("a type that is none"))?,
+            value.map_err(|_| Fault::InvalidResponse("an invalid media type"))?,
         );
     }
     if !is_head {
@@ -138,7 +137,7 @@ fn passed(asker: &Asker, answer: Answer) -> Result<Passed, Fault> {
             }
             Err(error) => {
                 let registry = asker.wire.registry();
-                tracing::warn!(%registry, %error, "a challenge is kept from a client");
+                tracing::warn!(%registry, %error, "not forwarding an unvetted authentication challenge to the client");
             }
         }
     }
@@ -149,7 +148,7 @@ fn passed(asker: &Asker, answer: Answer) -> Result<Passed, Fault> {
     })
 }
 
-/// What is asked, and for which manifest if it is one.
+/// Builds the upstream request. Also returns the reference if it is for a manifest.
 fn ask(asker: &Asker, request: Relay) -> Result<(Ask, Option<Reference>), Fault> {
     if !matches!(request.method, Method::GET | Method::HEAD) {
         return Err(Invalid::new("method", "is neither GET nor HEAD").into());
@@ -166,7 +165,7 @@ fn ask(asker: &Asker, request: Relay) -> Result<(Ask, Option<Reference>), Fault>
     }
     let identity = match shown {
         None if kind == Kind::List => {
-            Identity::Anybody(asker.tokens.key(&repository, Access::Anonymous))
+            Identity::AnonymousClient(asker.tokens.key(&repository, Access::Anonymous))
         }
         shown => Identity::Client(shown),
     };
@@ -174,7 +173,7 @@ fn ask(asker: &Asker, request: Relay) -> Result<(Ask, Option<Reference>), Fault>
         .wire
         .origin
         .url(&repository, rest, request.query.as_deref());
-    let patience = match request.method {
+    let retry_policy = match request.method {
         Method::HEAD if reference.is_some() => Patience::LAST.once(),
         _ => Patience::LAST,
     };
@@ -184,13 +183,13 @@ fn ask(asker: &Asker, request: Relay) -> Result<(Ask, Option<Reference>), Fault>
         headers: picked(&request.headers, &TO_UPSTREAM),
         kind,
         identity,
-        in_turn: false,
-        patience,
+        may_queue: false,
+        retry_policy,
     };
     Ok((ask, reference))
 }
 
-/// The repository, what is asked of it, and the rest of the path.
+/// Splits a path into the repository, the kind of request, and the rest.
 fn parsed(path: &str) -> Result<(RepositoryName, Kind, &str), Invalid> {
     let bad = || Invalid::new("path", "is no request of the distribution specification");
     let (rest, last) = path.rsplit_once('/').ok_or_else(bad)?;

@@ -1,4 +1,4 @@
-//! Which URLs may be asked for, and which of them are one file: the operator's routes. Pure.
+//! The operator's routes: which URLs may be requested, and which URLs name the same file. Pure.
 
 use darner_proto::pattern::{is_host_like, is_like};
 use darner_service::settings::{Route, RouteHost, RouteTo};
@@ -6,10 +6,10 @@ use url::{Host, Url};
 
 use super::dial::{Zone, zone};
 
-/// Without a route, hosts are asked at the ports of the web only.
+/// The only ports that are allowed without a route.
 const WEB_PORTS: [u16; 2] = [80, 443];
 
-/// What signs a URL at the storage of clouds, where no route says what does.
+/// Query parameters that sign URLs at cloud storage services; used if no route has `ignore_query`.
 const SIGNATURES: [(&str, &[&str]); 4] = [
     (
         "amazonaws.com",
@@ -43,16 +43,16 @@ const SIGNATURES: [(&str, &[&str]); 4] = [
     ),
 ];
 
-/// The routes, in the order they count.
+/// The routes, in order of precedence.
 #[derive(Debug, Default)]
 pub(super) struct Routes {
     routes: Vec<Route>,
 }
 
-/// What is to be done with a URL.
+/// The result of matching a URL against the routes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Way<'a> {
-    /// By which route; `None` when there is none for it.
+    /// The matching route and its index.
     pub(super) route: Option<(usize, &'a Route)>,
 }
 
@@ -95,7 +95,7 @@ impl Routes {
         }
     }
 
-    /// The URL without what does not say which file is meant.
+    /// The URL without the parts that do not identify the file, such as signatures.
     pub(super) fn canonical(&self, url: &Url) -> Url {
         let mut canonical = url.clone();
         canonical.set_fragment(None);
@@ -120,7 +120,7 @@ impl Routes {
     }
 }
 
-/// What signs a URL of a storage that is known.
+/// The signature parameters of a known storage service.
 fn signature(url: &Url) -> &'static [&'static str] {
     let host = url.host_str().unwrap_or_default();
     let known = SIGNATURES.iter().find(|(name, _)| {
@@ -130,7 +130,7 @@ fn signature(url: &Url) -> &'static [&'static str] {
     known.map_or(&[], |(_, names)| names)
 }
 
-/// The route to a host that is to be asked without us.
+/// A route that passes requests straight to a host, without sharing.
 pub(super) fn straight((name, port): (String, Option<u16>), private: bool) -> Route {
     Route {
         host: RouteHost { name, port },
@@ -142,12 +142,12 @@ pub(super) fn straight((name, port): (String, Option<u16>), private: bool) -> Ro
     }
 }
 
-/// How far the addresses of a route's hosts may be from the internet.
+/// The most restricted zone that a route's hosts may be in.
 pub(super) fn reach(route: Option<&Route>) -> Zone {
     let Some(route) = route else {
         return Zone::Public;
     };
-    // Whoever writes an address down means it.
+    // A literal address in a route is allowed in any zone.
     match Host::parse(&route.host.name) {
         Ok(Host::Ipv4(address)) => zone(address.into()),
         Ok(Host::Ipv6(address)) => zone(address.into()),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_say_which_file_is_left_out() {
+    fn canonical_urls_omit_signatures() {
         for (url, canonical) in [
             (
                 "https://files.example/x?X-Amz-Date=1&id=2&x-amz-signature=3&Expires=4#f",

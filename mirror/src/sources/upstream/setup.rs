@@ -1,5 +1,4 @@
-//! What a registry's client is made of: this node's settings, and what the manager adds to them that
-//! is in no file.
+//! The configuration of a registry's client: this node's settings, plus what the manager adds.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,18 +11,18 @@ use darner_service::{pem, settings};
 use super::Upstream;
 use super::error::Fault;
 
-/// One registry's, or those of a pattern. Two that are equal make clients that do the same.
+/// The configuration of one registry or pattern. Equal values produce equivalent clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setup {
-    /// As this node's file could say it.
+    /// The part that a settings file can express.
     pub settings: settings::Upstream,
-    /// Authorities to trust in place of the system's, PEM; counts more than `ca_file`.
+    /// Authorities to trust in place of the system's, PEM. Overrides `ca_file`.
     pub ca: Option<Arc<str>>,
-    /// To read with; counts more than what the settings name.
+    /// Overrides the credentials in the settings.
     pub login: Option<Login>,
 }
 
-/// Whom a server's certificate may be of.
+/// The certificate authorities that are trusted for a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Authorities {
     System,
@@ -44,7 +43,7 @@ impl From<&settings::Upstream> for Setup {
 }
 
 impl Setup {
-    /// The same for one of the registries that it is for.
+    /// The configuration of one registry that this pattern covers.
     pub(super) fn of(&self, registry: &RegistryName) -> Self {
         Self {
             settings: self.settings.of(registry),
@@ -53,7 +52,7 @@ impl Setup {
         }
     }
 
-    /// The same for one of the registry's mirrors: what belongs to the registry's own host stays there.
+    /// The configuration of one of the registry's mirrors, without the registry's password and client certificate.
     pub(super) fn of_mirror(&self, url: &str) -> Self {
         Self {
             settings: settings::Upstream {
@@ -78,27 +77,27 @@ impl Setup {
 }
 
 impl Upstream {
-    /// How long a tag's answer counts as fresh.
+    /// How long a resolved tag stays fresh.
     pub fn tag_ttl(&self) -> Duration {
         self.inner.setup.settings.tag_ttl
     }
 
-    /// While the registry cannot be asked, a tag's answer goes on for this long.
+    /// How long a stale tag is served while the registry is unreachable.
     pub fn tag_stale(&self) -> Duration {
         self.inner.setup.settings.tag_stale
     }
 
-    /// What the registry no longer has goes on for this long.
+    /// How long content is served after the registry has removed it.
     pub fn keep_removed(&self) -> Duration {
         self.inner.setup.settings.keep_removed
     }
 
-    /// Whether the registry always has something that anybody may read.
+    /// Whether the registry is known to always have public repositories.
     pub fn is_public(&self) -> bool {
         self.inner.setup.settings.public_registry
     }
 
-    /// Whether passwords that clients show for it go on to seeds, and seeds take them.
+    /// Whether clients' passwords for this registry are sent to seeds, and accepted by them.
     pub fn seeds_see_passwords(&self) -> bool {
         self.inner.setup.settings.seeds_see_passwords
     }

@@ -1,6 +1,6 @@
-//! A client's own user name and password, or the operator's credentials, and what they are worth at a
-//! registry: the password itself where it asks for that, else a token that its token service gives for
-//! them. The token service is vetted as for anything else ([`super::origin`]).
+//! Turns a client's or the operator's credentials into an `Authorization` header for a registry: the password itself
+//! for Basic authentication, else a token from its token service. The token service is vetted as usual
+//! ([`super::origin`]).
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::challenge::Challenge;
 use super::credentials::Login;
 use super::error::{Fault, UpstreamError};
 use super::metrics::Kind;
-use super::patience::Patience;
+use super::timeouts::Patience;
 use super::token::BASIC_LIFE;
 use super::{Access, Upstream};
 
@@ -27,18 +27,17 @@ pub struct Account {
     password: Secret,
 }
 
-/// What an account is shown to a registry as.
+/// The result of signing in at a registry.
 #[derive(Debug, Clone)]
 pub struct SignedIn {
     /// The `Authorization` header.
     pub header: HeaderValue,
-    /// For how long it is good, unless it is refused.
+    /// How long the header is valid, unless the registry rejects it.
     pub life: Duration,
 }
 
 impl Account {
-    /// From the value of an `Authorization` header of the scheme Basic. One without a user, as clients
-    /// send who have none, is nobody's.
+    /// Parses a Basic `Authorization` header. `None` if the user name is empty, as anonymous clients send it.
     pub fn of_basic(authorization: &HeaderValue) -> Option<Self> {
         let (scheme, encoded) = authorization.to_str().ok()?.split_once(' ')?;
         if !scheme.eq_ignore_ascii_case("basic") {
@@ -57,18 +56,18 @@ impl Account {
     }
 }
 
-/// What of the registry an account is to open.
+/// What a sign-in requests access to.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Opens<'a> {
-    /// Nothing yet: whether it is one.
+    /// No repository: only checks the account.
     Nothing,
     /// A repository, to read.
     Repository(&'a str),
 }
 
 impl Upstream {
-    /// What opens `repository` with a client's own account; without a repository, whether the registry
-    /// knows the account. `None` where it asks nobody for credentials.
+    /// Signs in with a client's account to read `repository`; without a repository, only checks the account. `None` if
+    /// the registry requires no authentication.
     pub async fn sign_in(
         &self,
         repository: Option<&RepositoryName>,
@@ -83,8 +82,7 @@ impl Upstream {
         signed_in.map_err(|fault| self.inner.blame(fault))
     }
 
-    /// What opens `repository` in the operator's name: what this node's own credentials are worth there. `None` where it
-    /// has none.
+    /// The `Authorization` header for `repository` from the operator's credentials; `None` if this node has none.
     pub async fn own_credential(
         &self,
         repository: &RepositoryName,
@@ -95,12 +93,12 @@ impl Upstream {
         credential.map_err(|fault| self.inner.blame(fault))
     }
 
-    /// Where the registry itself says whether it is one.
+    /// The registry's `/v2/` URL.
     pub fn api(&self) -> Url {
         self.inner.registry.asker.wire.origin.ping()
     }
 
-    /// What the registry itself says there to a stranger who asks whether it is one.
+    /// The status of an anonymous request to `/v2/`.
     pub async fn ping(&self) -> Result<StatusCode, UpstreamError> {
         let said = self.inner.registry.asker.ping().await;
         said.map_err(|fault| self.inner.blame(fault))
@@ -108,14 +106,14 @@ impl Upstream {
 }
 
 impl Asker {
-    /// What opens it with `account`; `None` where nobody is asked for anything.
+    /// Signs in with `account`; `None` if the registry requires no authentication.
     pub(super) async fn sign_in(
         &self,
         opens: Opens<'_>,
         account: &Account,
     ) -> Result<Option<SignedIn>, Fault> {
         let mut answer = self.ask(&self.asking(opens, None)).await?;
-        // A registry that hides repositories from strangers says only at `/v2/` what it wants to be shown.
+        // A registry that hides repositories from anonymous clients sends its challenge only at `/v2/`.
         if answer.status == StatusCode::NOT_FOUND && matches!(opens, Opens::Repository(_)) {
             drop(answer);
             answer = self.ask(&self.asking(Opens::Nothing, None)).await?;
@@ -128,7 +126,7 @@ impl Asker {
                 false => Ok(None),
             };
         };
-        // Its place among the connections is needed for what follows.
+        // Release the connection slot for the next request.
         drop(answer);
         let login = || Login::Password {
             username: account.username.clone(),
@@ -156,8 +154,7 @@ impl Asker {
         }))
     }
 
-    /// What the operator's credentials open a repository with; `None` where there are none for it, or nobody is asked
-    /// for any.
+    /// The header for a repository from the operator's credentials; `None` if there are none, or none are required.
     pub(super) async fn own_credential(
         &self,
         repository: &str,
@@ -177,14 +174,14 @@ impl Asker {
         self.tokens.meet(&self.wire, &key, &challenge).await
     }
 
-    /// What it says to who opens nothing and shows nothing.
+    /// The status of an anonymous request to `/v2/`.
     pub(super) async fn ping(&self) -> Result<StatusCode, Fault> {
         let answer = self.ask(&self.asking(Opens::Nothing, None)).await?;
         Ok(answer.status)
     }
 
-    /// What it says of a repository to somebody who shows no more than the token that anybody is given now:
-    /// one from before may still be good where nobody is given any.
+    /// The status of an anonymous request for a repository. It uses a new token, because a cached one may still work
+    /// after the registry has stopped issuing them.
     pub(super) async fn greet(&self, repository: &str) -> Result<StatusCode, Fault> {
         let opens = Opens::Repository(repository);
         let Answer {
@@ -204,7 +201,7 @@ impl Asker {
 
     fn asking(&self, opens: Opens<'_>, shown: Option<HeaderValue>) -> Ask {
         let origin = &self.wire.origin;
-        // Whether there is such a tag does not matter: who asks is asked for credentials first.
+        // The tag need not exist: the registry checks authentication first.
         let (method, url) = match opens {
             Opens::Nothing => (Method::GET, origin.ping()),
             Opens::Repository(name) => (Method::HEAD, origin.url(name, "manifests/latest", None)),
@@ -215,8 +212,8 @@ impl Asker {
             headers: HeaderMap::new(),
             kind: Kind::Manifest,
             identity: Identity::Client(shown),
-            in_turn: false,
-            patience: Patience::LAST,
+            may_queue: false,
+            retry_policy: Patience::LAST,
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The registries that are known now, by name or by pattern, as a whole: it is replaced when the manager
-//! changes what is set for them, and a request goes on with the one it began with.
+//! A snapshot of the configured registries, by name and by pattern. It is replaced when the manager changes the
+//! configuration; requests in progress keep the old one.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -19,16 +19,16 @@ use super::wildcard::Wildcard;
 use super::{Inner, MAX_PUBLIC, PUBLIC_FOR};
 use crate::cache::expiring_cache;
 
-/// Registries, and the operator's routes to what is none.
+/// The registries, and the operator's routes to other hosts.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Table {
     pub(super) registries: HashMap<RegistryName, Arc<Inner>>,
-    /// For names that are none of these; the closest pattern first.
+    /// For names that are not in `registries`; the most specific pattern first.
     wildcards: Vec<Arc<Wildcard>>,
     pub(super) routes: Vec<Route>,
 }
 
-/// What clients of registries are made with.
+/// Creates registry clients.
 #[derive(Debug, Clone)]
 pub(super) struct Maker {
     pub(super) metrics: UpstreamMetrics,
@@ -36,9 +36,8 @@ pub(super) struct Maker {
 }
 
 impl Table {
-    /// For these registries, and why some are left out that cannot be set up. Of a name that stands
-    /// twice, the first counts. A registry whose setup has not changed keeps its connections, its tokens
-    /// and what it has asked for.
+    /// Builds a table for `setups`, and returns the errors of those that were left out. Of duplicate names, the first
+    /// wins. An unchanged registry keeps its connections, tokens and rate limits.
     pub(super) fn with(&self, setups: Vec<Setup>, maker: &Maker) -> (Self, Vec<UpstreamError>) {
         let mut new = Self {
             routes: self.routes.clone(),
@@ -101,16 +100,15 @@ impl Table {
         }
     }
 
-    /// What covers a name that has no entry of its own.
+    /// The pattern that covers a name without an entry of its own.
     pub(super) fn wildcard(&self, name: &RegistryName) -> Option<&Wildcard> {
         let mut wildcards = self.wildcards.iter();
         let found = wildcards.find(|wildcard| wildcard.covers(name))?;
         (!self.registries.contains_key(name)).then_some(found)
     }
 
-    /// How what is no registry is reached: the operator's routes first. The hosts of registries, and of
-    /// their token services, have routes of their own after these: what is asked of them goes there
-    /// straight.
+    /// The routes for the file client: first the operator's, then those to the hosts of registries and their token
+    /// services, which pass requests straight through.
     pub(super) fn ways(&self) -> Vec<(Route, Authorities)> {
         let given = self.routes.iter();
         let given = given.map(|route| {
@@ -130,7 +128,7 @@ impl Table {
 }
 
 impl Maker {
-    /// One registry, over a line that it may share with others.
+    /// Creates one registry's client. `line` shares connections with other registries.
     pub(super) fn inner(
         &self,
         name: &RegistryName,

@@ -1,4 +1,4 @@
-//! The client against a registry that answers as each test says.
+//! Tests of the client against a scripted registry.
 
 mod auth;
 mod blobs;
@@ -22,10 +22,10 @@ use scripted::Scripted;
 
 use super::*;
 
-/// What no error and no log may show.
+/// A secret that must not appear in any error or log.
 const CANARY: &str = "canary-5ecre7";
 
-/// These headers, for tests of whoever reads some.
+/// Builds a header map.
 pub(crate) fn headers(list: &[(&'static str, &str)]) -> HeaderMap {
     let named = |(name, value): &(&'static str, &str)| {
         let name = http::HeaderName::from_static(name);

@@ -1,8 +1,8 @@
-//! Tokens and passwords that meet a registry's challenges. They are kept for as long as they are good, and fetched once
-//! however many ask.
+//! Fetches and caches the `Authorization` headers that answer a registry's challenges. Concurrent fetches of one token
+//! are coalesced.
 //!
-//! The operator's credentials may be wrong or expired. That is said once, and public images are read without
-//! them until they change.
+//! If the operator's credentials are wrong or expired, that is logged once, and public images are read without them
+//! until they change.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -35,15 +35,15 @@ use crate::cache::{LazyCache, expiring_cache, lazy_cache};
 const MAX_TOKENS: u64 = 10_000;
 /// The token specification's own default and minimum.
 const DEFAULT_LIFE: Duration = Duration::from_secs(60);
-/// No token is trusted to live longer: rights are taken away, too.
+/// Caps a token's lifetime, because access can be revoked.
 const MAX_LIFE: Duration = Duration::from_secs(3600);
-/// A token is not used in its last moments, which may be over when it arrives.
+/// A token is dropped up to this long before it expires, so that it does not expire in transit.
 const MAX_MARGIN: Duration = Duration::from_secs(30);
 /// A user name and password stay good until refused.
 pub(super) const BASIC_LIFE: Duration = MAX_LIFE;
-/// Refused credentials are shown again after this time, or when they have changed.
+/// Rejected credentials are retried after this time, or when they change.
 const REFUSED_FOR: Duration = Duration::from_secs(10 * 60);
-/// As much as the containers' library takes: tokens name every group of their user.
+/// The same limit as in the containers library. Tokens can be large: they list all groups of their user.
 const MAX_REPLY: usize = 1 << 20;
 
 /// What a token is good for.
@@ -53,12 +53,12 @@ pub(super) struct Key {
     pub(super) access: Access,
 }
 
-/// An `Authorization` header that met a challenge, and for how long it will.
+/// An `Authorization` header that answered a challenge, with its lifetime.
 #[derive(Debug, Clone)]
 struct Grant {
     header: HeaderValue,
     life: Duration,
-    /// Which credentials it was had for; see [`Tokens::mark`].
+    /// Hash of the credentials that it was issued for; see [`Tokens::mark`].
     login: u64,
 }
 
@@ -70,14 +70,14 @@ impl Expiry<Key, Grant> for ByLife {
     }
 }
 
-/// What meets one registry's challenges.
+/// The token cache of one registry.
 #[derive(Debug)]
 pub(super) struct Tokens {
     keyring: Keyring,
     cache: LazyCache<Key, Grant>,
-    /// For where the registry leads, by repository.
+    /// Anonymous tokens for redirect targets, by repository.
     guests: LazyCache<String, Guest>,
-    /// The credentials that were of no use for a repository.
+    /// Hashes of rejected credentials, by repository.
     refused: LazyCache<String, u64>,
     marks: RandomState,
     stop: CancellationToken,
@@ -103,7 +103,7 @@ impl Tokens {
         !self.keyring.is_empty()
     }
 
-    /// What a request for `repository` is sent with. Without credentials every access is anonymous.
+    /// The cache key for `repository`. Without credentials every access is anonymous.
     pub(super) fn key(&self, repository: &str, access: Access) -> Key {
         let access = match self.keyring.is_empty() {
             false => access,
@@ -115,8 +115,7 @@ impl Tokens {
         }
     }
 
-    /// What met the last challenge, and whose that is. In the place of credentials that were refused, what everybody
-    /// gets.
+    /// The cached header and its access. Falls back to the anonymous token if the credentials were rejected.
     pub(super) async fn kept(&self, key: &Key) -> Option<(HeaderValue, Access)> {
         if let Some(grant) = self.cache.get(key).await {
             return Some((grant.header, key.access));
@@ -124,12 +123,12 @@ impl Tokens {
         if key.access == Access::Anonymous || !self.refused.contains_key(&key.repository) {
             return None;
         }
-        let anybodys = key.of(Access::Anonymous);
-        let grant = self.cache.get(&anybodys).await?;
+        let anonymous_key = key.of(Access::Anonymous);
+        let grant = self.cache.get(&anonymous_key).await?;
         Some((grant.header, Access::Anonymous))
     }
 
-    /// The same of the operator's credentials alone, as they are now.
+    /// The cached header, unless the operator's credentials have changed since it was issued.
     pub(super) async fn current(&self, key: &Key) -> Result<Option<HeaderValue>, Fault> {
         let Some(grant) = self.cache.get(key).await else {
             return Ok(None);
@@ -142,7 +141,7 @@ impl Tokens {
         Ok(None)
     }
 
-    /// What was shown is good no more.
+    /// Evicts a header that the registry has rejected.
     pub(super) async fn forget(&self, key: &Key, shown: &HeaderValue) {
         for access in [Access::Anonymous, Access::Configured] {
             let key = key.of(access);
@@ -153,7 +152,7 @@ impl Tokens {
         }
     }
 
-    /// The registry refuses what the operator's credentials are worth.
+    /// Records that the registry has rejected the operator's credentials.
     pub(super) async fn refuse(&self, wire: &Wire, key: &Key, fault: &Fault) {
         if let Some(grant) = self.cache.remove(key).await {
             self.note_refused(wire, key, (grant.login, fault)).await;
@@ -164,11 +163,11 @@ impl Tokens {
         let before = self.refused.get(&key.repository).await;
         self.refused.insert(key.repository.clone(), login).await;
         if before != Some(login) {
-            tracing::warn!(registry = %wire.registry(), repository = key.repository, error = %with_causes(fault), "the credentials that are configured for a registry are of no use; what everybody may read is read without them");
+            tracing::warn!(registry = %wire.registry(), repository = key.repository, error = %with_causes(fault), "the credentials that are configured for a registry are of no use; reading public content anonymously");
         }
     }
 
-    /// Tells one login from another without keeping it.
+    /// Hashes a login, to detect changes without keeping the secret.
     fn mark(&self, login: Option<&Login>) -> u64 {
         let text = match login {
             Some(Login::Password { username, password }) => (username.as_str(), password.reveal()),
@@ -178,7 +177,7 @@ impl Tokens {
         self.marks.hash_one(text)
     }
 
-    /// Meets a challenge, when we can: `None` is for want of credentials.
+    /// Answers a challenge; `None` if it needs credentials that are not configured.
     pub(super) async fn meet(
         &self,
         wire: &Wire,
@@ -229,13 +228,13 @@ impl Tokens {
         })
     }
 
-    /// The token for where the registry led when it was last asked for the repository.
+    /// The cached token for the host that the registry last redirected this repository to.
     pub(super) async fn guest(&self, key: &Key) -> Option<Guest> {
         self.guests.get(&key.repository).await
     }
 
-    /// An anonymous token of a host to which the registry has led.
-    pub(super) async fn welcome(
+    /// Fetches and caches an anonymous token for a host that the registry redirected to.
+    pub(super) async fn fetch_guest_token(
         &self,
         wire: &Wire,
         key: &Key,
@@ -253,7 +252,7 @@ impl Tokens {
         Ok(guest)
     }
 
-    /// Asks the token service, for a repository or for nothing in particular, on an account whose limits count here.
+    /// Fetches a token, for a repository if one is given. `account` selects the rate limit that applies.
     async fn fetch(
         &self,
         wire: &Wire,
@@ -308,7 +307,7 @@ fn repository_at(url: &Url) -> Option<&str> {
 }
 
 impl Asker {
-    /// The token that the token service gives for a client's login, or to anybody.
+    /// Fetches a token for a client's login, or an anonymous one.
     pub(super) async fn token(
         &self,
         repository: Option<&str>,
@@ -324,14 +323,14 @@ impl Asker {
     }
 }
 
-/// As the token specification has it.
+/// A token request by the distribution token specification.
 fn query(service_url: &Url, asked: &[(&str, String)]) -> Request {
     let mut url = service_url.clone();
     url.query_pairs_mut().extend_pairs(asked);
     Request::new(Method::GET, url)
 }
 
-/// As OAuth 2 has it, with a refresh token.
+/// An OAuth 2 token request with a refresh token.
 fn refresh(service_url: &Url, asked: &[(&str, String)], token: &Secret) -> Request {
     let form = url::form_urlencoded::Serializer::new(String::new())
         .append_pair("grant_type", "refresh_token")
@@ -353,7 +352,7 @@ fn bearer(token: &str) -> Result<HeaderValue, Fault> {
     Ok(header)
 }
 
-/// The token service's answer. It has no way to be printed.
+/// The token service's response. It has no `Debug`, so that the token cannot be logged.
 #[derive(Deserialize)]
 struct Reply {
     token: Option<String>,
@@ -363,7 +362,7 @@ struct Reply {
 
 /// The token in a token service's answer, and for how long it is used.
 fn read(json: &[u8]) -> Result<(HeaderValue, Duration), Fault> {
-    // The parser's own error may quote what it found.
+    // Drop the parser's error: it may quote the token.
     let reply: Reply = serde_json::from_slice(json)
         .map_err(|_| Fault::NoToken("not the JSON of the token specification"))?;
     let token = reply.token.filter(|token| !token.is_empty());
@@ -371,14 +370,14 @@ fn read(json: &[u8]) -> Result<(HeaderValue, Duration), Fault> {
         .or(reply.access_token)
         .ok_or(Fault::NoToken("it has no token in it"))?;
     let seconds = reply.expires_in.as_ref().and_then(seconds);
-    // Clients take what is no time, or less than the least, for the least.
+    // Like other clients, use the minimum if the lifetime is invalid or too short.
     let life = seconds
         .unwrap_or(DEFAULT_LIFE)
         .clamp(DEFAULT_LIFE, MAX_LIFE);
     Ok((bearer(&token)?, life - MAX_MARGIN.min(life / 4)))
 }
 
-/// A time as services write it: as a number of any kind, or as text.
+/// Parses seconds from an integer, a float or a string: token services send all three.
 fn seconds(written: &Value) -> Option<Duration> {
     let number = written.as_f64().or_else(|| written.as_str()?.parse().ok());
     Duration::try_from_secs_f64(number?).ok()

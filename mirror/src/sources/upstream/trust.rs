@@ -1,9 +1,9 @@
-//! Whom a server's certificate may be of, where an operator has said so.
+//! TLS verification against certificates that the operator has configured.
 //!
-//! Many a registry of a small network has one certificate, which it has made for itself: an authority by its own
-//! word, as `openssl req -x509` makes them, and shown as the server's. The rules for chains (RFC 5280) leave no
-//! place for that. Go's programs, and so other clients of registries, take it where it is listed; so does this, if
-//! it is the very one, of that name, and of these days.
+//! Many small registries use one self-signed CA certificate, as `openssl req -x509` creates it, as their server
+//! certificate. RFC 5280 chain validation rejects that. Go programs, and so other registry clients, accept it if it is
+//! listed as trusted. So does this module, if it is exactly the listed certificate, matches the name, and is within its
+//! validity period.
 
 use std::sync::Arc;
 
@@ -19,17 +19,17 @@ use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
 use super::error::Fault;
 
-/// Whose certificates count.
+/// Which authorities are trusted besides the listed ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Beside {
-    /// Those that are listed.
-    Nobody,
-    /// The system's authorities, too: a registry of one's own may well keep its blobs at a cloud's storage.
+    /// Only the listed ones.
+    ListedOnly,
+    /// The system's too: a private registry may keep its blobs in cloud storage.
     System,
 }
 
-/// What is spoken with servers whose certificates are of the authorities in `listed`, PEM, or among them. `identity`
-/// is shown to them: a certificate and its key, PEM.
+/// A TLS configuration that trusts the certificates in `listed` (PEM), as authorities or as server certificates.
+/// `identity` is the client certificate and its key, PEM.
 pub(super) fn config(
     listed: &str,
     beside: Beside,
@@ -41,7 +41,7 @@ pub(super) fn config(
     let provider = Arc::new(default_provider());
     let nobody = Fault::Setup("its ca_file holds no authority");
     let chains: Arc<dyn ServerCertVerifier> = match beside {
-        Beside::Nobody => {
+        Beside::ListedOnly => {
             let roots = Arc::new(roots);
             let chains = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
             chains.build().map_err(|_| nobody)?
@@ -72,7 +72,7 @@ pub(super) fn config(
     Ok(config)
 }
 
-/// Takes what an authority signed that is listed, and what is listed itself.
+/// Accepts a certificate that is listed, or signed by a listed authority.
 #[derive(Debug)]
 struct Listed {
     chains: Arc<dyn ServerCertVerifier>,
@@ -93,7 +93,7 @@ impl ServerCertVerifier for Listed {
             return chains.verify_server_cert(end_entity, others, server_name, ocsp_response, now);
         }
         verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
-        check_days(end_entity, now)?;
+        check_validity_period(end_entity, now)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -122,7 +122,7 @@ impl ServerCertVerifier for Listed {
     }
 }
 
-fn check_days(certificate: &[u8], now: UnixTime) -> Result<(), Error> {
+fn check_validity_period(certificate: &[u8], now: UnixTime) -> Result<(), Error> {
     let bad = |_| Error::InvalidCertificate(CertificateError::BadEncoding);
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(bad)?;
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);

@@ -13,8 +13,7 @@ use super::answer::{content_length, content_range};
 /// A file that was changed less than this before the answer may change again without its date
 /// changing (RFC 9110, section 8.8.2.2).
 const SETTLED_AFTER: Duration = Duration::from_secs(1);
-/// What an answer may depend on without being another for another caller of ours: how it is
-/// encoded, which is always not at all, and who may read it in a browser.
+/// `Vary` values that do not prevent sharing: the encoding (always identity here), CORS headers and the range.
 const HARMLESS: [&str; 5] = [
     "accept-encoding",
     "origin",
@@ -23,11 +22,11 @@ const HARMLESS: [&str; 5] = [
     "range",
 ];
 
-/// The Hugging Face Hub says with its files of which commit they are, and that they depend on this, which is so for its
-/// pages alone.
+/// The Hugging Face Hub sends `Vary: Accept` with its files, although only its pages vary. Its files are recognised by
+/// this commit header.
 const OF_HUB: (HeaderName, &str) = (HeaderName::from_static("x-repo-commit"), "accept");
 
-/// By what the answer's version is told from others.
+/// The validator that identifies the response's version: a strong `ETag`, else `Last-Modified`.
 pub(super) fn validator(headers: &HeaderMap) -> Option<Validator> {
     let text = |name| headers.get(name)?.to_str().ok();
     if let Some(tag) = text(ETAG).and_then(Validator::strong_tag) {
@@ -61,7 +60,7 @@ pub(super) fn size(status: StatusCode, headers: &HeaderMap) -> Option<u64> {
     }
 }
 
-/// Whether one caller's answer is good for another.
+/// Whether the response may be shared between clients.
 pub(super) fn may_be_shared(headers: &HeaderMap) -> bool {
     let parts = |name| {
         let values = headers.get_all(name).into_iter();
@@ -114,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_one_callers_is_not_shared() {
+    fn private_responses_are_not_shared() {
         for list in [
             &[("cache-control", "max-age=0, No-Store")][..],
             &[("cache-control", "private")],

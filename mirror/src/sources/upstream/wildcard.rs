@@ -1,5 +1,5 @@
-//! The registries of one pattern: each is set up when it is first asked for, by whomever, and only those that
-//! were asked last are kept. They share their connections, and are counted as one.
+//! The registries that match one pattern. Each is set up on first use and kept in an LRU cache. They share their
+//! connections and their metrics label.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::routes::straight;
 use super::setup::{Authorities, Setup};
 use super::table::Maker;
 
-/// Of others it is forgotten which tokens they gave, and that they wanted to be left alone.
+/// An evicted registry loses its tokens and rate limits.
 const MAX_KEPT: usize = 100;
 const HTTPS: u16 = 443;
 
@@ -25,13 +25,13 @@ const HTTPS: u16 = 443;
 pub(super) struct Wildcard {
     pub(super) setup: Setup,
     line: Line,
-    /// The one that was asked last comes last.
+    /// The most recently used comes last.
     kept: Mutex<VecDeque<Arc<Inner>>>,
 }
 
 impl Wildcard {
     pub(super) fn new(setup: Setup) -> Result<Self, UpstreamError> {
-        // Whoever asks chooses the name, and so where it leads. No operator has written that.
+        // The client chooses the name, not the operator, so its addresses are not trusted.
         let guard = Guard::within(match setup.settings.private {
             true => Zone::Private,
             false => Zone::Public,
@@ -68,13 +68,13 @@ impl Wildcard {
         let made = maker.inner(name, self.setup.of(name), (Some(&self.line), counts));
         made.map(Arc::new)
             .inspect_err(
-                |error| tracing::error!(error = %with_causes(error), "a registry is not asked"),
+                |error| tracing::error!(error = %with_causes(error), "cannot set up a client for a registry"),
             )
             .ok()
     }
 
-    /// How its hosts are reached by whoever talks to them without us. `None` where it is for every registry: most
-    /// hosts are none, and a route for all would go before what is said of them.
+    /// The route for direct requests to the pattern's hosts. `None` for the catch-all pattern: most hosts are not
+    /// registries, and its route would override how they are handled.
     pub(super) fn route(&self) -> Option<(Route, Authorities)> {
         if self.setup.settings.name.is_every() {
             return None;
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_somebody_chose_leads_inside_only_where_that_is_said() {
+    fn patterns_reach_private_addresses_only_if_configured() {
         let names = ["*.r.example", "*"];
         let cases = names.map(|name| [(name, false, false), (name, true, true)]);
         for (name, private, inside) in cases.concat() {

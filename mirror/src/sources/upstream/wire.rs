@@ -1,8 +1,7 @@
-//! Requests as they go out to one registry: one at a time, and with the redirects that follow.
+//! Sends HTTP requests to one registry and follows their redirects.
 //!
-//! Credentials leave with a request only as long as it is at the registry's own scheme, host and
-//! port; the first redirect away from there leaves them behind for good, the client certificate too. A host to which
-//! that leads is shown nothing but an anonymous token of its own.
+//! Credentials and the client certificate go only to the registry's own scheme, host and port. After the first redirect
+//! to another host they are dropped for good. That host gets at most an anonymous token of its own.
 
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use super::ask::Ask;
 use super::clients::Line;
 use super::dial::Guard;
 use super::error::Fault;
-use super::hearsay::Hearsay;
+use super::peer_limits::Hearsay;
 use super::hub::Hub;
 use super::limit::{Counted, Limits, wait};
 use super::metrics::{Counts, Kind};
@@ -37,11 +36,11 @@ pub(super) struct Wire {
     line: Line,
     setup: Setup,
     pub(super) origin: Origin,
-    /// For what speaks another API than registries.
+    /// Set if this upstream is the Hugging Face Hub.
     pub(super) hub: Option<Hub>,
     limits: Limits,
-    /// What other nodes say of these.
-    hearsay: Hearsay,
+    /// Rate limits that other nodes report.
+    reported_limits: Hearsay,
     pub(super) counts: Counts,
 }
 
@@ -49,13 +48,13 @@ pub(super) struct Wire {
 #[derive(Debug)]
 pub(super) struct Hop {
     pub(super) response: Response,
-    /// It comes from the registry itself, not from where that redirected to.
+    /// Whether it comes from the registry itself, and not from a redirect target.
     pub(super) home: bool,
     /// Where it comes from.
     pub(super) url: Url,
 }
 
-/// What a request is sent with, each part to the one host that it is for.
+/// The `Authorization` headers of a request. Each is sent only to its own host.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Pass {
     /// For the registry itself.
@@ -64,7 +63,7 @@ pub(super) struct Pass {
     pub(super) guest: Option<Guest>,
 }
 
-/// A token for a host that a registry leads to.
+/// A token for a host that a registry redirects to.
 #[derive(Debug, Clone)]
 pub(super) struct Guest {
     pub(super) at: url::Origin,
@@ -90,7 +89,7 @@ impl Pass {
 }
 
 impl Wire {
-    /// Over a `line` that it shares with others, or one of its own.
+    /// Uses the shared `line` if one is given, else creates its own.
     pub(super) fn new(setup: &Setup, line: Option<Line>, counts: Counts) -> Result<Self, Fault> {
         let settings = &setup.settings;
         let origin = Origin::new(&settings.name, &settings.url)?;
@@ -105,18 +104,17 @@ impl Wire {
             setup: setup.clone(),
             origin,
             limits: Limits::default(),
-            hearsay: Hearsay::default(),
+            reported_limits: Hearsay::default(),
             counts,
         })
     }
 
-    /// As clients call it.
+    /// The registry's name as clients use it.
     pub(super) fn registry(&self) -> &RegistryPattern {
         &self.setup.settings.name
     }
 
-    /// How the registry's own host, and that of its token service, are reached by whoever talks to
-    /// them without us.
+    /// The routes for direct requests to the registry's host and to its token service.
     pub(super) fn routes(&self) -> Vec<(settings::Route, Authorities)> {
         let own = self.origin.route_host();
         // Small files of the hub are no blobs: they are shared by their URL.
@@ -138,43 +136,43 @@ impl Wire {
         own.into_iter().chain(services).chain(given).collect()
     }
 
-    /// Notes what the registry still allows, and waits when that is nothing.
-    fn heed(&self, headers: &HeaderMap, counted: Option<Counted>) {
+    /// Records the rate limit headers, and backs off if the quota is used up.
+    fn record_quota(&self, headers: &HeaderMap, counted: Option<Counted>) {
         let Some(allowance) = Allowance::of(headers) else {
             return;
         };
         self.counts.allowance(&allowance);
         if let (Some(wait), Some(counted)) = (allowance.wait(), counted) {
-            self.leave_alone(counted, wait);
+            self.back_off(counted, wait);
         }
     }
 
-    /// Leaves the registry alone with what it counts.
-    pub(super) fn leave_alone(&self, counted: Counted, wait: Duration) {
+    /// Backs off from this class of requests.
+    pub(super) fn back_off(&self, counted: Counted, wait: Duration) {
         self.counts.quiet(self.limits.keep(counted, wait));
     }
 
-    /// Another node says that the registry wants to be left alone.
+    /// Records a rate limit that another node reports.
     pub(super) fn hear(&self, wait: Duration) {
-        self.hearsay.hear(wait);
+        self.reported_limits.hear(wait);
     }
 
-    /// For how long the registry itself has asked this node to leave it alone, and others with it.
+    /// The remaining time of a rate limit that the registry sent to this node and that applies to other nodes too.
     pub(super) fn quiet(&self) -> Duration {
         self.limits.left()
     }
 
-    /// Fails while the registry wants to be left alone with this.
+    /// Fails while this class of requests is rate limited.
     fn check(&self, counted: Counted) -> Result<(), Fault> {
         self.limits.check(counted)?;
-        match self.hearsay.left() {
+        match self.reported_limits.left() {
             wait if wait > Duration::ZERO && counted.is_shared() => Err(Fault::Limited(wait)),
             _ => Ok(()),
         }
     }
 
-    /// Sends a request and follows where it is redirected to. `account` is counted for it by the registry; `None` for a
-    /// caller's own, whose limits are the caller's.
+    /// Sends a request and follows its redirects. `account` selects the rate limit that applies; it is `None` for a
+    /// client's credentials, which have their own limits.
     pub(super) async fn follow(
         &self,
         ask: &Ask,
@@ -205,8 +203,8 @@ impl Wire {
         Err(Fault::Redirects(MAX_REDIRECTS))
     }
 
-    /// One request to wherever a challenge leads, and the headers of its answer. Redirects of a `GET` are followed,
-    /// to another host without credentials.
+    /// Sends a request for a token or a challenge. Follows redirects of a `GET`, without credentials if the host
+    /// changes.
     pub(super) async fn exchange(
         &self,
         mut request: Request,
@@ -259,13 +257,13 @@ impl Wire {
         self.counts.request(&method, kind, status);
         let response = answer.map_err(|error| self.failed(error, home))?;
         if self.origin.owns(response.url()) {
-            self.heed(response.headers(), counted);
+            self.record_quota(response.headers(), counted);
         }
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             self.counts.rate_limited();
             let wait = wait(response.headers());
             if let Some(counted) = counted {
-                self.leave_alone(counted, wait);
+                self.back_off(counted, wait);
             }
             let limited = Fault::Limited(wait);
             tracing::warn!(registry = %self.registry(), "upstream {limited}");
@@ -274,13 +272,13 @@ impl Wire {
         Ok(response)
     }
 
-    /// A registry that wants another certificate, or any, says so once the connection is made, and
-    /// ends it. Whether its word is read before a request finds the connection ended is chance.
+    /// Classifies a connection error. A registry that rejects the client certificate sends an alert after the handshake
+    /// and closes the connection. The request may see the close before the alert.
     fn failed(&self, error: reqwest::Error, home: bool) -> Fault {
         let ended = error.is_request() && !error.is_connect() && !error.is_timeout();
         if !ended || !home || !self.origin.is_secure() {
             return match Fault::network(error) {
-                // Nothing but its own name has led there.
+                // No redirect was involved: the registry's own name resolved to a forbidden address.
                 Fault::Redirect(_) if home => Fault::Inside,
                 fault => fault,
             };
@@ -292,7 +290,7 @@ impl Wire {
         Fault::Ended(perhaps, error.without_url())
     }
 
-    /// The header that shows a user name and password.
+    /// Builds a Basic `Authorization` header.
     pub(super) fn basic(&self, user: &str, password: &Secret) -> Result<HeaderValue, Fault> {
         let password = password.reveal();
         // What follows a colon would be taken for the beginning of the password.

@@ -17,7 +17,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// A file's content. It has no way to be printed.
+/// A parsed file. It has no `Debug`, so that secrets cannot be logged.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct DockerConfig {
@@ -40,12 +40,12 @@ struct Auth {
 #[derive(Debug)]
 pub(super) enum Entry {
     Login(Login),
-    /// The helper of this name knows.
+    /// The name of the credential helper to run.
     Helper(String),
 }
 
 impl DockerConfig {
-    /// `None` for what is not of the format.
+    /// `None` if the format is invalid.
     pub(super) fn parse(json: &[u8]) -> Option<Self> {
         let value: serde_json::Value = serde_json::from_slice(json).ok()?;
         let known = ["auths", "credHelpers", "credsStore"];
@@ -54,7 +54,7 @@ impl DockerConfig {
         if new {
             return serde_json::from_value(value).ok();
         }
-        // The older file is what is now below "auths". Other settings of Docker's have another shape.
+        // `.dockercfg` has the entries of "auths" at the top level. Docker's other settings have another shape.
         let auths = serde_json::from_value(value).unwrap_or_default();
         Some(Self {
             auths,
@@ -63,7 +63,7 @@ impl DockerConfig {
     }
 
     /// The entry for a repository of a registry that is called any of `hosts`: a helper of its own,
-    /// else the entry with the longest path, else the store for all.
+    /// else the entry with the longest path, else the default credential store.
     pub(super) fn find(&self, hosts: &[String], repository: &str) -> Option<Entry> {
         for host in hosts {
             let helper = self.cred_helpers.iter();

@@ -1,5 +1,5 @@
-//! Files that are read in the name of a caller, with the headers it has shown. What a caller shows goes to
-//! the host it was shown for: redirects are not followed.
+//! Reads files with a client's own headers. Redirects are not followed, so that its credentials reach only the host
+//! that they are meant for.
 
 use std::ops::Range;
 
@@ -8,17 +8,17 @@ use http::{HeaderMap, Method};
 use tokio::time::timeout;
 use url::Url;
 
-use super::{FILE_HEADERS_TIMEOUT, Fault, FileHead, Files, Inner, described, timely};
+use super::{FILE_HEADERS_TIMEOUT, Fault, FileHead, Files, Inner, described, with_headers_timeout};
 use crate::sources::upstream::{BlobBody, UpstreamError};
 
 impl Files {
-    /// What the host says of the file at `url` to who shows these headers.
+    /// Gets the metadata of the file at `url`, with a client's headers.
     pub async fn head_as(&self, url: &Url, shown: &HeaderMap) -> Result<FileHead, UpstreamError> {
         let head = self.inner().head_as(url, shown).await;
         head.map_err(|fault| self.blamed(url, fault))
     }
 
-    /// As [`Files::read`], for who shows these headers.
+    /// Like [`Files::read`], with a client's headers.
     ///
     /// # Errors
     /// As there.
@@ -36,7 +36,7 @@ impl Inner {
     async fn head_as(&self, url: &Url, shown: &HeaderMap) -> Result<FileHead, Fault> {
         let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(false)).await;
         let _permit = permit.unwrap_or(Err(Fault::Full))?;
-        let mut answer = timely(self.ask(&Method::HEAD, url, shown)).await?;
+        let mut answer = with_headers_timeout(self.ask(&Method::HEAD, url, shown)).await?;
         Ok(described(&mut answer))
     }
 }

@@ -1,4 +1,4 @@
-//! The connections to the hosts of one route, and what of them it lets be reached.
+//! The HTTP client and address guard of one route.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 
-/// Made when it is first needed: it has its own copy of the system's certificates.
+/// Builds its HTTP client on first use, because that holds its own copy of the system's certificates.
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) route: Option<Route>,
@@ -28,7 +28,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// For a route, or for what has none.
+    /// `route` is `None` for URLs without a route.
     pub(super) fn new(route: Option<&Route>, authorities: Authorities) -> Self {
         Self {
             authorities,
@@ -58,11 +58,11 @@ impl Client {
                 .tcp_nodelay(true)
                 .dns_resolver(self.guard.clone());
             let builder = tolerant(builder);
-            // No proxy leads into this network.
+            // Bypass the proxy for private addresses.
             if inside { builder.no_proxy() } else { builder }
         };
         if let Some(listed) = self.authorities.pem()? {
-            let trust = trust::config(&listed, Beside::Nobody, None)?;
+            let trust = trust::config(&listed, Beside::ListedOnly, None)?;
             let client = builder().tls_backend_preconfigured(trust).build();
             return client.map_err(Fault::Client);
         }

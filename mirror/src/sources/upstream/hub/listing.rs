@@ -1,8 +1,7 @@
-//! The manifest that stands for a revision of the hub: what the hub says of the revision and of its files, in the form
-//! of an image's manifest. Pure.
+//! Represents a revision of the hub and its files as an image manifest. Pure.
 //!
-//! Large files, whose SHA-256 the hub tells, are its layers. It is the same for every node that asks: what changes
-//! without the files, such as how often they were downloaded, is left out.
+//! The layers are the large files, for which the hub provides a SHA-256. Volatile fields such as download counts are
+//! left out, so that every node generates the same manifest.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,9 +11,9 @@ use serde_json::{Value, json};
 
 pub(super) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const FILE: &str = "application/octet-stream";
-/// Numbers that change from one moment to the next. Old clients want them to be there.
+/// Volatile counters. They are zeroed and not removed, because old clients require them.
 const COUNTS: [&str; 2] = ["downloads", "likes"];
-/// Further things that do, or belong to the hub's own transfer protocol.
+/// Other fields that are volatile, or belong to the hub's own transfer protocol.
 const LEFT_OUT: [&str; 5] = [
     "downloadsAllTime",
     "trendingScore",
@@ -22,7 +21,7 @@ const LEFT_OUT: [&str; 5] = [
     "inference",
     "inferenceProviderMapping",
 ];
-/// The hub shows these to anybody, whoever may read the rest.
+/// These files are public even in gated repositories.
 const OPEN: [&str; 2] = [".gitattributes", "README.md"];
 
 /// A revision and its files.
@@ -50,7 +49,7 @@ struct Layer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct File {
     pub(crate) size: u64,
-    /// By what the hub's clients know it: its SHA-256, or the hash that git gives it.
+    /// The ID that the hub's clients use: its SHA-256, or its git hash.
     pub(crate) tag: String,
     /// Its SHA-256 as a digest, where the hub tells it.
     pub(crate) digest: Option<Digest>,
@@ -104,7 +103,7 @@ impl Listing {
         files.collect()
     }
 
-    /// A file that only those get who may read all of them.
+    /// A file that can be read only with access to the whole repository.
     pub(super) fn guarded(&self) -> Option<&str> {
         let files = || self.tree.iter().filter_map(file);
         let large = files().find(|(_, file)| file.digest.is_some());
@@ -166,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_anybody_may_read_proves_nothing() {
+    fn public_files_do_not_prove_access() {
         let small = |path: &str| json!({"type": "file", "path": path, "size": 1, "oid": "e"});
         let listing = |tree| Listing::new(json!({}), tree);
         assert_eq!(listing(vec![small("README.md")]).guarded(), None);

@@ -3,7 +3,7 @@ use super::*;
 
 const MANIFEST: &str = r#"{"layers":[]}"#;
 
-/// A registry that serves only who shows `token`, and its token service, in one.
+/// A registry that requires `token`, and its token service, in one server.
 async fn token_registry(token: &'static str) -> Scripted {
     Scripted::start(move |seen, _| {
         if seen.path == "/token" {
@@ -132,7 +132,7 @@ async fn a_refused_token_is_replaced_once() {
         if seen.path == "/token" {
             return answer(200, &[], format!(r#"{{"access_token":"t{before}"}}"#));
         }
-        // The first token is taken away after its first use.
+        // The first token is revoked after its first use.
         match seen.header("authorization") {
             "Bearer t1" if before < 3 => answer(200, &[("content-type", "a/b")], MANIFEST),
             "Bearer t5" => answer(200, &[("content-type", "a/b")], MANIFEST),
@@ -149,7 +149,7 @@ async fn a_refused_token_is_replaced_once() {
     }
     let seen = registry.seen();
     assert_eq!(at(&seen, "/token").len(), 2);
-    // What is asked of a stranger may be another token than what is asked of who shows an old one.
+    // The challenge for an anonymous request may differ from that for an expired token.
     assert_eq!(seen[4].header("authorization"), "");
     assert_eq!(seen.len(), 7);
 }
@@ -294,7 +294,7 @@ async fn secrets_are_in_no_debug_text() {
 }
 
 #[tokio::test]
-async fn credentials_that_are_refused_do_not_keep_from_what_everybody_may_read() {
+async fn rejected_credentials_do_not_block_public_content() {
     for refusal in [401, 403, 400] {
         let registry = Scripted::start(move |seen, _| match seen.path.as_str() {
             "/token" if seen.header("authorization").is_empty() => {

@@ -95,7 +95,7 @@ async fn answers_to_something_else_are_invalid() {
 }
 
 #[tokio::test]
-async fn who_is_refused_a_part_gets_everything() {
+async fn a_refused_range_falls_back_to_the_whole_blob() {
     for status in [400, 403, 405, 416, 501] {
         let registry = Scripted::start(move |seen, _| match seen.header("range") {
             "" => answer(200, &[("content-encoding", "gzip")], BLOB),
@@ -154,7 +154,7 @@ async fn a_redirect_to_another_host_takes_the_range_but_no_credentials() {
     let storage = Scripted::start(|seen, _| stored(seen)).await;
     let location = format!("{}/bucket/x?sig={CANARY}", storage.url_as_localhost());
     let registry = Scripted::start(move |seen, _| match seen.header("authorization") {
-        // Anybody may know of it; to read it, one has to be somebody.
+        // Its metadata is public; reading it needs credentials.
         "" if seen.method == Method::HEAD => answer(200, &[], BLOB),
         "" => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
         _ => answer(307, &[("location", &location)], ""),
@@ -170,7 +170,7 @@ async fn a_redirect_to_another_host_takes_the_range_but_no_credentials() {
 }
 
 #[tokio::test]
-async fn the_operators_credentials_read_only_what_anybody_may_read() {
+async fn the_operators_credentials_read_only_public_blobs() {
     let registry = Scripted::start(|seen, _| match seen.header("authorization") {
         "" => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
         _ => answer(200, &[], BLOB),
@@ -236,7 +236,7 @@ async fn a_blobs_size_where_storage_knows_only_get() {
 }
 
 #[tokio::test]
-async fn a_body_holds_its_place_until_it_ends() {
+async fn a_body_holds_its_slot_until_it_ends() {
     let registry = Scripted::start(|_, before| match before {
         0 => answer(200, &[], hanging(b"0123")),
         _ => answer(200, &[], BLOB),

@@ -1,4 +1,4 @@
-//! The certificate that is for a registry: it sees it, and nobody else does.
+//! The client certificate is sent to the registry and to no other host.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
-/// Signs everybody's certificate.
+/// Signs all certificates in these tests.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: rcgen::Certificate,
@@ -46,7 +46,7 @@ impl Authority {
     }
 }
 
-/// A host that knows who showed it a certificate.
+/// A host that records which requests came with a client certificate.
 struct Host {
     address: SocketAddr,
     /// For each request: its path, and whether a certificate was shown.

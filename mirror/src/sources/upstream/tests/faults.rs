@@ -10,13 +10,13 @@ async fn head(upstream: &Upstream) -> Result<ManifestHead, UpstreamError> {
 #[tokio::test]
 async fn statuses_mean_what_they_say_and_what_is_refused_to_head_may_be_had_by_get() {
     for (status, kind, requests) in [
-        // `/v2/` may say what is to be shown.
+        // `/v2/` may have the challenge.
         (401, UpstreamErrorKind::Denied, 2),
         (403, UpstreamErrorKind::Denied, 2),
         (404, UpstreamErrorKind::NotFound, 2),
         (400, UpstreamErrorKind::Invalid, 2),
         (429, UpstreamErrorKind::Unavailable, 2),
-        // Only these are asked again.
+        // Only these are retried.
         (500, UpstreamErrorKind::Unavailable, 4),
         (503, UpstreamErrorKind::Unavailable, 4),
     ] {
@@ -29,7 +29,7 @@ async fn statuses_mean_what_they_say_and_what_is_refused_to_head_may_be_had_by_g
 }
 
 #[tokio::test]
-async fn a_passing_fault_passes() {
+async fn a_transient_error_is_retried() {
     let registry = Scripted::start(|_, before| match before {
         0 | 1 => answer(502, &[], ""),
         _ => answer(200, &[], r#"{"mediaType":"a/b"}"#),
@@ -67,7 +67,7 @@ async fn a_limited_registry_is_not_asked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upstream_that_says_nothing_is_given_up() {
+async fn a_silent_upstream_times_out() {
     // Accepted by the system, never answered.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());

@@ -168,7 +168,7 @@ async fn a_redirect_is_guarded_as_the_first_request_is() {
     let (files, url) = for_server(&round);
     assert!(files.head(&url, true).await.is_err());
     assert_eq!(round.seen().len(), 21);
-    // Who follows by itself is told where to.
+    // A caller that follows redirects itself gets the location.
     let told = files.head(&url, false).await.unwrap();
     assert_eq!(
         (told.status.as_u16(), &told.headers["location"]),
@@ -178,7 +178,7 @@ async fn a_redirect_is_guarded_as_the_first_request_is() {
 }
 
 #[test]
-fn another_nodes_word_on_a_file_must_fit_its_task() {
+fn a_location_from_another_node_must_match_its_task() {
     let files = files(&[route("files.example:443", false)]);
     let url = Url::parse("https://files.example/a?id=1&Sig=mine").unwrap();
     let validator = Validator::strong_tag(TAG).unwrap();
@@ -207,7 +207,7 @@ fn another_nodes_word_on_a_file_must_fit_its_task() {
     assert!(!files.vet(&digest, 10, &located(&inside, TAG)));
 }
 
-/// Forms of addresses that lead to this machine, its network, or nowhere anybody should be led.
+/// Spellings of loopback, private and reserved addresses.
 const INSIDE: [&str; 40] = [
     "127.0.0.1",
     "127.1",

@@ -20,7 +20,7 @@ fn at(revision: &str) -> RepositoryName {
     format!("models/team/model/{revision}").parse().unwrap()
 }
 
-/// One model, whose files are for those with `token`, if there is one.
+/// One model. If `token` is given, its files require it.
 fn script(token: Option<&'static str>) -> impl Fn(&Seen, usize) -> axum::response::Response {
     move |seen, _| {
         let hash = Digest::sha256(WEIGHTS).hex();
@@ -83,14 +83,14 @@ async fn a_commit_is_an_image_and_its_large_files_are_layers() {
 }
 
 #[tokio::test]
-async fn a_list_that_anybody_may_see_opens_no_gated_model() {
+async fn a_public_file_list_gives_no_access_to_a_gated_model() {
     let registry = Scripted::start(script(Some("Bearer canary-5ecre7"))).await;
     let (commit, latest) = (at(COMMIT), tag());
-    let anybodys = hub(&registry);
-    let denied = anybodys.manifest(&commit, &latest, Access::Anonymous);
+    let anonymous_key = hub(&registry);
+    let denied = anonymous_key.manifest(&commit, &latest, Access::Anonymous);
     let kind = denied.await.unwrap_err().kind();
     assert_eq!(kind, UpstreamErrorKind::Denied);
-    // What the operator has as a password is a token there.
+    // The hub takes the operator's password as a token.
     let settings = settings::Upstream {
         credentials: credentials(),
         ..settings::Upstream::new(REGISTRY.parse().unwrap(), registry.url(), 4)

@@ -1,4 +1,4 @@
-//! Credentials from files and helpers, and that a change of them counts.
+//! Credentials from files and helpers, and how changes take effect.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -8,7 +8,7 @@ use super::*;
 
 const TYPE: (&str, &str) = ("content-type", "application/vnd.oci.image.manifest.v1+json");
 
-/// Answers whoever shows a password, and says which was shown.
+/// A registry that accepts the `wanted` passwords.
 async fn registry(wanted: &'static [&'static str]) -> Scripted {
     Scripted::start(move |seen, _| {
         if wanted.contains(&seen.header("authorization")) {
@@ -58,7 +58,7 @@ async fn a_changed_file_counts_from_the_next_refusal_on() {
 }
 
 #[tokio::test]
-async fn what_a_registry_hides_from_strangers_opens_with_an_account() {
+async fn an_account_opens_a_hidden_repository() {
     let registry = Scripted::start(|seen, _| match &*seen.path {
         _ if seen.header("authorization") == ONE => answer(200, &[TYPE], ""),
         "/v2/" => answer(401, &[("www-authenticate", "Basic realm=\"r\"")], ""),

@@ -117,7 +117,7 @@ async fn a_digest_counts_where_it_is_asked_for() {
     let head = upstream
         .head_manifest(&repository(), &by_digest, Access::Anonymous)
         .await;
-    // What it was asked for by proves it, whatever the header says.
+    // The requested digest verifies it, whatever the header says.
     assert_eq!(head.unwrap().media_type, INDEX);
 }
 
@@ -150,7 +150,7 @@ async fn what_the_digest_proves_is_taken_whatever_its_headers_say() {
 }
 
 #[tokio::test]
-async fn what_has_been_read_to_say_what_it_is_is_not_read_again() {
+async fn a_manifest_fetched_in_place_of_head_is_reused() {
     let registry = Scripted::start(|seen, _| match seen.method {
         Method::HEAD => answer(404, &[], ""),
         _ => answer(200, &[], BODY),
@@ -208,7 +208,7 @@ async fn a_type_that_head_does_not_say_is_found_out_once() {
 }
 
 #[tokio::test]
-async fn an_account_is_read_on_where_strangers_are_limited() {
+async fn anonymous_rate_limits_fall_back_to_the_operators_account() {
     let registry = Scripted::start(|seen, _| match (&seen.method, seen.path.as_str()) {
         (_, "/token") if seen.header("authorization").is_empty() => {
             answer(200, &[], r#"{"token":"anybodys"}"#)
@@ -238,7 +238,7 @@ async fn an_account_is_read_on_where_strangers_are_limited() {
     let upstream = plain(&registry);
     let manifest = upstream.manifest(&repository, &tag, Access::Anonymous);
     assert_eq!(manifest.await.unwrap_err().status(), Some(429));
-    // What is counted is one thing, what is not another.
+    // The rate limit applies only to the kind of request that it counts.
     let head = upstream.head_manifest(&repository, &tag, Access::Anonymous);
     assert!(head.await.is_ok());
 }

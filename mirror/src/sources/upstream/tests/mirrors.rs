@@ -1,4 +1,4 @@
-//! Several places for one registry's content.
+//! Failover between a registry and its mirrors.
 
 use futures_util::StreamExt as _;
 
@@ -37,7 +37,7 @@ async fn the_first_mirror_that_answers_is_enough() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mirror_that_fails_rests_and_is_asked_again_later() {
+async fn a_failed_mirror_is_retried_after_backoff() {
     let (registry, broken) = tokio::join!(answering(200), answering(500));
     let upstream = with_mirrors(&registry, &[&broken]);
     for _ in 0..3 {
@@ -50,7 +50,7 @@ async fn a_mirror_that_fails_rests_and_is_asked_again_later() {
 }
 
 #[tokio::test]
-async fn what_a_mirror_lacks_the_registry_has_and_what_that_says_counts() {
+async fn a_miss_at_a_mirror_falls_back_to_the_registry() {
     let (registry, empty) = tokio::join!(answering(200), answering(404));
     let upstream = with_mirrors(&registry, &[&empty]);
     for _ in 0..2 {
@@ -66,7 +66,7 @@ async fn what_a_mirror_lacks_the_registry_has_and_what_that_says_counts() {
 }
 
 #[tokio::test]
-async fn a_mirror_that_rests_is_asked_where_nobody_else_answers() {
+async fn a_mirror_in_backoff_is_the_last_resort() {
     let mirror = answering(200).await;
     let gone = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", gone.local_addr().unwrap());
@@ -107,7 +107,7 @@ async fn what_a_mirror_breaks_off_goes_on_at_the_registry() {
     assert!(read().await.is_err());
     assert_eq!(read().await.unwrap().concat(), BLOB);
     assert_eq!((broken.seen().len(), registry.seen().len()), (1, 1));
-    // So it is with one that has sent something else.
+    // The same holds for a mirror that has sent wrong content.
     let (registry, mirror) = tokio::join!(answering(200), answering(200));
     let upstream = with_mirrors(&registry, &[&mirror]);
     upstream.doubt_mirrors();

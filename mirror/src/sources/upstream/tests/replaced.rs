@@ -75,7 +75,7 @@ async fn what_has_not_changed_keeps_what_it_knows() {
         is_head: false,
         account: Access::Anonymous,
     };
-    wire.leave_alone(manifests, Duration::from_secs(30));
+    wire.back_off(manifests, Duration::from_secs(30));
     upstreams.replace(vec![Setup::from(&settings(registry.url()))]);
     assert!(upstream().quiet() > Duration::from_secs(20));
     let changed = settings::Upstream {

@@ -79,7 +79,7 @@ impl Scripted {
         format!("http://{}", self.address)
     }
 
-    /// The address under another name of this machine: another host to whoever compares them.
+    /// The same server under another host name.
     pub(super) fn url_as_localhost(&self) -> String {
         format!("http://localhost:{}", self.address.port())
     }

@@ -57,7 +57,7 @@ fn the_closest_name_counts_and_the_host_is_the_registry() {
 }
 
 #[test]
-fn whoever_names_a_thousand_has_few_remembered_and_one_counted() {
+fn a_pattern_bounds_its_clients_and_metric_labels() {
     let client = covering(&["*.example.test"]);
     let get = |at: usize| {
         let name = name(&format!("r{at}.example.test"));

@@ -45,6 +45,6 @@ fn a_registry_may_be_its_own_authority_where_that_is_listed() {
 #[test]
 fn a_list_without_certificates_is_refused() {
     for pem in ["", "no certificate"] {
-        assert!(config(pem, Beside::Nobody, None).is_err(), "{pem:?}");
+        assert!(config(pem, Beside::ListedOnly, None).is_err(), "{pem:?}");
     }
 }

@@ -1,8 +1,8 @@
-//! Which credentials a registry is shown next: pure.
+//! Decides which credentials to send to a registry next. Pure.
 //!
-//! What was good a moment ago, then what the registry asks for in its challenge: the operator's credentials, and after
-//! these an anonymous token. Registries refuse an expired token in many ways, and its challenge may differ from that of
-//! a request without one.
+//! First the cached token, then what the challenge requires: the operator's credentials, then an anonymous token.
+//! Registries reject an expired token in many ways, and the challenge may then differ from that for a request without a
+//! token.
 
 use http::StatusCode;
 
@@ -12,34 +12,33 @@ use super::Access;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shown {
     Nothing,
-    /// What met an earlier challenge.
+    /// A cached header from an earlier challenge.
     Kept,
-    /// What was fetched for this request.
+    /// A header fetched for this request.
     Fresh(Access),
 }
 
-/// What the answer says of credentials.
+/// The parts of a response that matter for authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Said {
     pub(super) status: StatusCode,
-    /// It says what it wants to see.
     pub(super) has_challenge: bool,
 }
 
-/// What comes next.
+/// The next step of authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    /// This is the answer.
+    /// Accept the response.
     Take,
-    /// The same again, with nothing.
+    /// Retry without credentials.
     ShowNothing,
-    /// `/v2/` may say what is wanted.
+    /// Get the challenge from `/v2/`.
     Ping,
-    /// The same again, with what meets the challenge.
+    /// Retry with credentials that answer the challenge.
     Show(Access),
 }
 
-/// Decides for a request in the name of `access`.
+/// The next step for a request that may use `access`.
 pub(super) fn next(access: Access, shown: Shown, said: Said) -> Step {
     let is_denied = matches!(
         said.status,
@@ -62,7 +61,7 @@ mod tests {
     #[test]
     fn credentials_are_renewed_then_left_out() {
         let (nothing, kept) = (Shown::Nothing, Shown::Kept);
-        let (own, anybodys) = (Shown::Fresh(Configured), Shown::Fresh(Anonymous));
+        let (own, anonymous) = (Shown::Fresh(Configured), Shown::Fresh(Anonymous));
         for (access, shown, status, has_challenge, step) in [
             (Anonymous, nothing, 200, false, Step::Take),
             (Anonymous, nothing, 401, true, Step::Show(Anonymous)),
@@ -81,8 +80,8 @@ mod tests {
             (Configured, own, 403, false, Step::Show(Anonymous)),
             // The request itself is refused.
             (Configured, own, 400, false, Step::Take),
-            (Configured, anybodys, 401, true, Step::Take),
-            (Anonymous, anybodys, 403, false, Step::Take),
+            (Configured, anonymous, 401, true, Step::Take),
+            (Anonymous, anonymous, 403, false, Step::Take),
             (Anonymous, kept, 500, false, Step::Take),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
@@ -99,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends() {
+    fn authentication_terminates() {
         for access in [Anonymous, Configured] {
             for status in [400, 401, 403] {
                 let said = Said {

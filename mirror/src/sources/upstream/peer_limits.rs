@@ -1,0 +1,67 @@
+//! Rate limits that other nodes report. Honouring one saves a request that the registry would refuse, but this node
+//! cannot verify it. So a report is honoured briefly, and further reports are then ignored for a while. No peer can
+//! keep this node from the registry for long.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// The longest time for which a report is honoured.
+const MAX_REPORTED_WAIT: Duration = Duration::from_secs(5);
+/// Reports are then ignored for this long, which is also the longest `Retry-After` that we honour.
+const IGNORE_REPORTS_FOR: Duration = Duration::from_secs(60);
+/// Shorter waits are ignored: they are the remainder of an old report that has circulated.
+const MIN_REPORTED_WAIT: Duration = Duration::from_secs(2);
+
+/// When the last accepted report expires.
+#[derive(Debug, Default)]
+pub(super) struct Hearsay(Mutex<Option<Instant>>);
+
+impl Hearsay {
+    /// Records another node's report that the registry is rate limiting for `wait`.
+    pub(super) fn hear(&self, wait: Duration) {
+        let now = Instant::now();
+        let mut until = self.0.lock();
+        let is_ignoring = until.is_some_and(|until| now < until + IGNORE_REPORTS_FOR);
+        if wait >= MIN_REPORTED_WAIT && !is_ignoring {
+            *until = Some(now + wait.min(MAX_REPORTED_WAIT));
+        }
+    }
+
+    /// The remaining backoff.
+    pub(super) fn left(&self) -> Duration {
+        let until = *self.0.lock();
+        until.map_or(Duration::ZERO, |until| {
+            until.saturating_duration_since(Instant::now())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_reports_cannot_block_a_registry() {
+        let reported_limits = Hearsay::default();
+        let mut quiet = 0;
+        for _ in 0..650 {
+            reported_limits.hear(Duration::from_secs(60));
+            quiet += u32::from(reported_limits.left() > Duration::ZERO);
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!(quiet, 50);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_and_repeated_reports_are_ignored() {
+        let reported_limits = Hearsay::default();
+        reported_limits.hear(Duration::from_millis(1900));
+        assert_eq!(reported_limits.left(), Duration::ZERO);
+        reported_limits.hear(Duration::from_secs(3));
+        assert_eq!(reported_limits.left(), Duration::from_secs(3));
+        reported_limits.hear(Duration::from_secs(60));
+        assert_eq!(reported_limits.left(), Duration::from_secs(3));
+    }
+}

@@ -1,0 +1,44 @@
+//! Timeouts and retry limits for registry requests. Callers with shorter deadlines give up on their own; the request
+//! continues, and the next caller gets its result.
+
+use std::time::Duration;
+
+/// The timeout and retry limit for one endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Patience {
+    /// Timeout for the headers of the final response, including tokens, redirects and retries.
+    pub(super) headers: Duration,
+    /// Tries after the first.
+    pub(super) retries: usize,
+}
+
+impl Patience {
+    /// For the last endpoint. Some caches send nothing until they have the whole layer, and clients wait for that.
+    pub(super) const LAST: Self = Self {
+        headers: Duration::from_secs(120),
+        retries: 2,
+    };
+    /// For an endpoint that has a fallback.
+    pub(super) const FIRST: Self = Self {
+        headers: Duration::from_secs(2),
+        retries: 0,
+    };
+
+    /// Disables retries.
+    pub(super) const fn once(self) -> Self {
+        Self { retries: 0, ..self }
+    }
+}
+
+/// TCP and TLS.
+pub(super) const CONNECT: Duration = Duration::from_secs(3);
+/// A manifest with its body.
+pub(super) const MANIFEST: Duration = Patience::LAST.headers;
+/// The longest wait for a connection slot while a client waits for the response.
+pub(super) const SLOT_WAIT: Duration = Duration::from_secs(8);
+/// The longest wait for a connection slot for a download. It queues behind other downloads, which take long on a slow
+/// link.
+pub(super) const DOWNLOAD_SLOT_WAIT: Duration = Duration::from_secs(10 * 60);
+/// The shortest and the longest delay before a retry.
+pub(super) const RETRY_DELAYS: (Duration, Duration) =
+    (Duration::from_millis(200), Duration::from_secs(2));
