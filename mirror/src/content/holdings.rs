@@ -1,6 +1,5 @@
-//! Tells the manager which images this node holds, and which of their blobs: read from the stores'
-//! records whenever the stores have changed. What was told already, and when to tell the rest, is
-//! [`darner_service::directory::holdings`]' business.
+//! Reports to the manager which images this node holds, and which of their blobs, by scanning the stores' records after
+//! each change. [`darner_service::directory::holdings`] decides what to send and when.
 
 mod manifest;
 #[cfg(test)]
@@ -28,14 +27,13 @@ use crate::content::store::{RepositoryRecords, Store, StoreEvent};
 pub(crate) use manifest::Manifest;
 use manifest::platform_of;
 
-/// After a change, others are waited for this long: a pull is one look, or a few.
-const SETTLE: Duration = Duration::from_secs(1);
-/// What buildx lists an image's attestations as: they are no images that anybody runs.
+/// Debounces changes, so that a pull causes only a few scans.
+const DEBOUNCE: Duration = Duration::from_secs(1);
+/// The platform that buildx gives to attestations, which are not runnable images.
 const OF_NO_PLATFORM: &str = "unknown/unknown";
-/// What changes without anything stored, such as what a tag means, is seen this late.
-const LOOK: Duration = Duration::from_secs(30);
+/// The periodic scan finds changes that store nothing, such as a moved tag.
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The stores, and who is told of them.
 #[derive(Debug)]
 pub(crate) struct Shelf {
     store: Store,
@@ -43,7 +41,7 @@ pub(crate) struct Shelf {
     holdings: Holdings,
 }
 
-/// Manifests that have been read: they never change.
+/// Parsed manifests by digest; they never change.
 type Known = HashMap<Digest, Manifest>;
 
 impl Shelf {
@@ -55,11 +53,11 @@ impl Shelf {
         }
     }
 
-    /// Looks whenever a store has changed, until the process drains.
+    /// Scans whenever a store has changed, until the process drains.
     pub(crate) async fn tell(self, shutdown: Shutdown) {
         let mut public = self.store.events();
         let mut private = self.private.as_ref().map(Store::events);
-        let mut looks = interval(LOOK);
+        let mut looks = interval(SCAN_INTERVAL);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut known = Known::new();
         loop {
@@ -73,7 +71,7 @@ impl Shelf {
                 () = shutdown.draining() => return,
             }
             tokio::select! {
-                () = tokio::time::sleep(SETTLE) => {}
+                () = tokio::time::sleep(DEBOUNCE) => {}
                 () = shutdown.draining() => return,
             }
             public = public.resubscribe();
@@ -92,42 +90,42 @@ impl Shelf {
     }
 }
 
-/// Until something is held or gone.
+/// Waits until content is added or removed.
 async fn changed(events: &mut Receiver<StoreEvent>) {
     if let Err(RecvError::Closed) = events.recv().await {
         std::future::pending::<()>().await;
     }
 }
 
-/// What is held now. `known` is what was read before, and what is worth reading again.
+/// Lists the held images. `known` caches parsed manifests between scans.
 fn look((store, private): &(Store, Option<Store>), known: &mut Known) -> HoldingsSnapshot {
-    let mut looking = Looking {
+    let mut scan = Looking {
         before: std::mem::take(known),
         known: Known::new(),
-        told: HoldingsSnapshot::default(),
+        snapshot: HoldingsSnapshot::default(),
     };
     for repository in store.repositories() {
-        looking.add(store, &repository, !repository.public);
+        scan.add(store, &repository, !repository.public);
     }
     if let Some(store) = private {
         for repository in store.repositories() {
-            looking.add(store, &repository, true);
+            scan.add(store, &repository, true);
         }
     }
-    *known = looking.known;
-    looking.told
+    *known = scan.known;
+    scan.snapshot
 }
 
 struct Looking {
     before: Known,
     known: Known,
-    told: HoldingsSnapshot,
+    snapshot: HoldingsSnapshot,
 }
 
 impl Looking {
     fn add(&mut self, store: &Store, repository: &RepositoryRecords, private: bool) {
         let mut platforms: HashMap<Digest, String> = HashMap::new();
-        // By what upstream may call it, for what it is listed in.
+        // The indexes that list each manifest: their tags name it too.
         let mut listed: BTreeMap<Digest, Vec<Digest>> = BTreeMap::new();
         let mut images = Vec::new();
         for digest in &repository.manifests {
@@ -143,7 +141,7 @@ impl Looking {
             }
         }
         for facts in images {
-            let name = name(repository, &facts.digest, &above(&facts.digest, &listed));
+            let name = name(repository, &facts.digest, &parent_indexes(&facts.digest, &listed));
             let platform = platforms.get(&facts.digest).map(String::as_str);
             let facts = self.with_platform(store, facts, platform);
             if facts.platform == OF_NO_PLATFORM {
@@ -169,7 +167,7 @@ impl Looking {
         Some(manifest)
     }
 
-    /// The platform is an index's word, or else that of the image's own configuration.
+    /// Takes the platform from an index, or else from the image's configuration.
     fn with_platform(
         &mut self,
         store: &Store,
@@ -197,18 +195,18 @@ impl Looking {
     }
 
     fn image(&mut self, store: &Store, key: ImageKey, name: HeldImageName, facts: Arc<ImageFacts>) {
-        let told = &mut self.told;
-        if let Some(held) = told.images.get_mut(&key) {
+        let snapshot = &mut self.snapshot;
+        if let Some(held) = snapshot.images.get_mut(&key) {
             let held = Arc::make_mut(held);
             if held.names.len() < MAX_NAMES {
                 held.names.push(name);
             }
             // An index of this repository may have named the platform that no other did.
-            told.facts.insert(facts.digest, facts);
+            snapshot.facts.insert(facts.digest, facts);
             return;
         }
-        if told.images.len() >= MAX_IMAGES {
-            told.left_off = told.left_off.saturating_add(1);
+        if snapshot.images.len() >= MAX_IMAGES {
+            snapshot.left_off = snapshot.left_off.saturating_add(1);
             return;
         }
         let blobs = facts.blobs.iter();
@@ -217,13 +215,13 @@ impl Looking {
             names: vec![name],
             blobs: Share::of(blobs.map(|blob| store.size_of(&blob.digest).is_some())),
         };
-        told.images.insert(key, Arc::new(held));
-        told.facts.insert(facts.digest, facts);
+        snapshot.images.insert(key, Arc::new(held));
+        snapshot.facts.insert(facts.digest, facts);
     }
 }
 
-/// The indexes that list it, and those that list these.
-fn above(image: &Digest, listed: &BTreeMap<Digest, Vec<Digest>>) -> BTreeSet<Digest> {
+/// The indexes that list `image`, directly or through other indexes.
+fn parent_indexes(image: &Digest, listed: &BTreeMap<Digest, Vec<Digest>>) -> BTreeSet<Digest> {
     let mut found = BTreeSet::new();
     let mut pending = vec![*image];
     while let Some(digest) = pending.pop() {

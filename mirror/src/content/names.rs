@@ -1,29 +1,28 @@
-//! What a name means and whether anyone may read it.
+//! Resolves tags and digests, and finds out whether a repository is public.
 //!
-//! Only what upstream shows to an anonymous caller is recorded and shared; about everything else
-//! the front end lets upstream decide, caller by caller. For every repository one node of the
-//! cluster, its *owner*, asks upstream on behalf of all; the others keep what it said, so that each
-//! can answer alone once everything else is gone.
+//! Only content that upstream serves anonymously is recorded and shared; for all other content the front end lets
+//! upstream decide for each client. One node, the repository's *owner*, asks upstream for the whole cluster. The other
+//! nodes cache its answers, so that each can answer alone during an outage.
 //!
-//! A look-up answers from this node's own fresh record, or else asks one place after another: [`plan::Search`] decides
-//! which, this file asks. [`nodes`] asks other nodes, [`upstream`] the registry. What upstream no longer has is
-//! answered as it was, where that is to be kept.
+//! A look-up uses this node's record if it is fresh, or else tries other sources in turn: [`plan::Search`] decides the
+//! order and this file sends the requests, through [`nodes`] to other nodes and through [`upstream`] to the registry.
+//! With `keep_removed`, content that upstream has removed is answered from the old records.
 //!
-//! A slow registry is asked once, for as long as it takes, while each caller waits as long as it likes.
+//! A slow registry gets one request, however long it takes; each caller has its own timeout.
 //!
-//! The bytes of blobs are [`crate::content::downloads`]'s business.
+//! [`crate::content::downloads`] fetches the bytes of blobs.
 
 mod answer;
 mod children;
 mod flights;
 mod freshness;
 mod nodes;
+mod outage_probe;
 mod plan;
 mod records;
 #[cfg(test)]
 pub(crate) mod tests;
 mod upstream;
-mod witness;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,13 +50,13 @@ use crate::sources::upstream::{Upstreams, written_type};
 
 /// No registry takes larger manifests (OCI distribution specification: at least 4 MiB).
 pub(crate) const MAX_MANIFEST: u64 = 4 << 20;
-/// After this time without an answer from upstream an old answer is better than none.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// After this time without an answer from upstream, a stale answer is used if there is one.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this time a node that has just started has found a scheduler and other nodes.
 const STARTING: Duration = Duration::from_secs(2);
-/// What upstream no longer has and is kept is not asked for again this soon, or for its `tag_ttl` where that is shorter.
+/// How long upstream's "not found" for kept content is cached; the registry's `tag_ttl` applies if it is shorter.
 const MISSING_FOR: Duration = Duration::from_secs(10);
-/// So much of it is remembered.
+/// The maximum number of cached "not found" answers.
 const MISSING: u64 = 10_000;
 
 /// The node's resolver. Clones share it.
@@ -73,14 +72,14 @@ struct Inner {
     swarm: Swarm,
     peers: Peers,
     flights: Flights<Lookup, Answer>,
-    /// What upstream does not have and is kept, and when it said so.
+    /// When upstream last answered "not found" for content that may be kept.
     missing: LazyCache<(Source, Target), Instant>,
-    out_of_order: witness::OutOfOrder,
+    out_of_order: outage_probe::OutOfOrder,
     started: Instant,
     shutdown: Shutdown,
 }
 
-/// A look-up under way.
+/// The key by which concurrent look-ups are coalesced.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Lookup {
     source: Source,
@@ -127,7 +126,7 @@ impl Resolver {
                 peers,
                 flights: Flights::new(shutdown),
                 missing: expiring_cache(MISSING, MISSING_FOR),
-                out_of_order: witness::out_of_order(),
+                out_of_order: outage_probe::out_of_order(),
                 started: Instant::now(),
                 shutdown: shutdown.clone(),
             }),
@@ -140,8 +139,8 @@ impl Resolver {
         self.look_up(source, target).await.into()
     }
 
-    /// The manifest that a tag means at this moment, as an order wants it: neither what is known of the tag counts nor
-    /// what is kept in its place. A mirror that has seeds asks them: upstream may be out of its reach.
+    /// The manifest that a tag means right now, as the manager's orders need it: cached and stale answers are not used.
+    /// A mirror asks the seeds if there are any, since it may be unable to reach upstream itself.
     pub async fn manifest_now(&self, source: &Source, tag: &Tag) -> ResolveReply {
         let target = Target::Manifest(Reference::Tag(tag.clone()));
         let swarm = &self.inner.swarm;
@@ -164,13 +163,13 @@ impl Resolver {
         self.look_up(source, Target::Blob(*digest)).await.into()
     }
 
-    /// A blob's size by upstream's own word: a manifest may have been wrong about it. `None` when that
-    /// cannot be, or upstream does not say.
+    /// Asks upstream for a blob's size, since a manifest may be wrong about it. `None` if upstream cannot be asked or
+    /// gives no size.
     pub async fn measure(&self, source: &Source, digest: &Digest) -> Option<u64> {
         upstream::measure(self, source, digest).await
     }
 
-    /// Has this node know what a tag means before a client asks, if a seed can say it. Nothing waits for that.
+    /// Resolves a tag in the background before a client asks, if this node is a seed or knows one.
     pub fn learn(&self, source: &Source, tag: &Tag) {
         let target = Target::Manifest(Reference::Tag(tag.clone()));
         let swarm = &self.inner.swarm;
@@ -180,8 +179,8 @@ impl Resolver {
         }
     }
 
-    /// Answers another node: as the repository's owner, or only from what is held. Never asks a
-    /// third node as an owner, so that two that take each other for the owner do not ask in circles.
+    /// Answers another node, as the repository's owner or only from this node's records. Never forwards the request to
+    /// another owner: two nodes that each take the other for the owner would loop.
     pub async fn answer(&self, request: ResolveRequest) -> ResolveReply {
         let ResolveRequest {
             source,
@@ -249,7 +248,7 @@ impl Resolver {
         }
     }
 
-    /// What `target` is in `source`, and where this node has that from.
+    /// Resolves `target` in `source`. The answer includes where it came from.
     pub async fn look_up(&self, source: &Source, target: Target) -> Answer {
         match self.held(source, &target, Limit::Fresh).await {
             Some(found) => Answer::Found(found),
@@ -271,7 +270,7 @@ impl Resolver {
         records.look(source, target, limit, lives).await
     }
 
-    /// Joins the look-up that is under way, or begins it.
+    /// Joins the look-up in progress, or starts one.
     fn join(&self, source: &Source, target: &Target, by: By) -> Flight<Answer> {
         let lookup = Lookup {
             source: source.clone(),
@@ -303,7 +302,7 @@ impl Resolver {
         }
     }
 
-    /// Asks one place after another until one has an answer.
+    /// Tries the sources in turn until one has an answer.
     async fn search(&self, source: &Source, target: &Target, by: By) -> Answer {
         let swarm = &self.inner.swarm;
         let owners = match by {
@@ -344,7 +343,7 @@ impl Resolver {
 
     async fn ask_upstream(&self, source: &Source, target: &Target) -> Answer {
         let began = Instant::now();
-        let answer = timeout(PATIENCE, self.join(source, target, By::Upstream)).await;
+        let answer = timeout(UPSTREAM_TIMEOUT, self.join(source, target, By::Upstream)).await;
         answer.unwrap_or_else(|_| {
             if let Some(upstream) = self.inner.upstreams.get(&source.registry) {
                 upstream.given_up(began);

@@ -1,8 +1,8 @@
-//! Carries out the removals that the manager orders: an image with the blobs that no other image
-//! here needs, or any one content, as it was held when the removal was asked for.
+//! Carries out the manager's removal orders: an image with the blobs that no other image here needs, or a single
+//! content. Only content that was held at the time of the order is removed.
 //!
-//! What tags led to it is forgotten, too, so that upstream is asked anew. What is being downloaded is
-//! left alone: it came later.
+//! Tags that point to it are forgotten too, so that upstream is asked again. Downloads in progress are not affected:
+//! they are newer than the order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -19,17 +19,17 @@ use crate::content::store::{Forgotten, RepositoryRecords, Store, StoreError};
 #[cfg(test)]
 mod tests;
 
-/// After a failure, until the removal is tried again.
+/// The delay before a failed removal is retried.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// The stores, and who says what is to go from them.
+/// Applies removal orders to the stores.
 #[derive(Debug)]
 pub(crate) struct Remover {
     stores: Vec<Store>,
     orders: Orders,
 }
 
-/// What goes.
+/// The contents and records to remove.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Plan {
     contents: Vec<Digest>,
@@ -70,7 +70,7 @@ impl Remover {
         }
     }
 
-    /// Says whether it is done.
+    /// Returns `false` if the removal must be retried.
     async fn one(&self, removal: Removal) -> bool {
         let before = SystemTime::now().checked_sub(removal.age);
         let Some(before) = before else {
@@ -90,23 +90,23 @@ impl Remover {
                 true
             }
             Ok(Err(error)) => {
-                tracing::warn!(digest = %removal.key, %error, "what is to be removed cannot be");
+                tracing::warn!(digest = %removal.key, %error, "cannot remove content; will retry");
                 false
             }
-            // The process ends.
+            // The process is shutting down.
             Err(_) => false,
         }
     }
 }
 
-/// Removes what `key` is, if it was here `before`. Says how many bytes went. Blocks.
+/// Removes `key` if it was written no later than `before`. Returns the bytes freed. Blocks.
 fn remove(store: &Store, key: &Digest, before: SystemTime) -> Result<u64, StoreError> {
     match store.written_at(key) {
         Some(written) if written <= before => {}
         _ => return Ok(0),
     }
     let plan = plan(store, key);
-    // Records first: nobody is to be told of an image whose parts are going.
+    // Records first, so that no look-up returns an image whose blobs are being removed.
     store.forget(&plan.records)?;
     Ok(store.remove(&plan.contents))
 }
@@ -126,7 +126,7 @@ fn plan(store: &Store, key: &Digest) -> Plan {
         let children = listed.iter().map(|(child, _)| *child);
         images.extend(children.filter(|child| !listed_elsewhere(child)));
     }
-    // By these upstream was said to mean it.
+    // Indexes that list it are removed too, since their tags resolve to it.
     let indexes = manifests.iter().filter(|(_, other)| lists(other, key));
     let mut gone: BTreeSet<_> = indexes.map(|(digest, _)| *digest).collect();
     gone.extend(&images);
@@ -169,7 +169,7 @@ fn blobs(manifest: &Manifest) -> Vec<Digest> {
     }
 }
 
-/// `manifests` and `blobs`, with what repositories know of them.
+/// A plan to remove `manifests` and `blobs`, with their tags and links in all repositories.
 fn with_records(
     repositories: &[RepositoryRecords],
     manifests: BTreeSet<Digest>,

@@ -1,6 +1,5 @@
-//! Content that a disk has lost is had again, from other nodes or else from upstream, before
-//! somebody asks for it. The store says what was lost; what cannot be had now is had when it is asked
-//! for.
+//! Fetches corrupt or missing content again, from other nodes or upstream, before a client asks for it. The store
+//! reports the damage. Content that cannot be fetched now is fetched on demand.
 
 use std::time::Duration;
 
@@ -19,14 +18,14 @@ use crate::content::downloads::{Reading, Tasks};
 use crate::content::names::Resolver;
 use crate::content::store::{LinkRecord, Store, StoreEvent};
 
-/// Contents that wait to be had again; of a disk that loses more the rest is had when asked for.
+/// The length of the repair queue; further damaged content is fetched on demand.
 const WAITING: usize = 1024;
 /// Repositories that one content is tried from.
 const MAX_SOURCES: usize = 4;
-/// Pauses before each further attempt: for nodes that start again, and for registries that are away.
+/// Delays before each retry, to wait for restarting nodes and unreachable registries.
 const PAUSES: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(120)];
 
-/// Has lost content again.
+/// Fetches damaged content again.
 #[derive(Debug)]
 pub(crate) struct Repair {
     store: Store,
@@ -41,7 +40,7 @@ struct Label {
 }
 
 impl Repair {
-    /// What `store` loses will come by `tasks`, and manifests by `resolver`.
+    /// Repairs `store`, fetching blobs through `tasks` and manifests through `resolver`.
     pub(crate) fn new(store: Store, tasks: Tasks, resolver: Resolver, metrics: &Metrics) -> Self {
         let repairs = Family::<Label, Counter>::default();
         // Both are there from the start, so that a first failure shows as a change.
@@ -80,9 +79,9 @@ impl Repair {
             let outcome = if repaired { "repaired" } else { "failed" };
             self.repairs.get_or_create(&Label { outcome }).inc();
             if repaired {
-                tracing::info!(%digest, size, "content that the disk had lost is here again");
+                tracing::info!(%digest, size, "fetched corrupt or missing content again");
             } else {
-                tracing::warn!(%digest, size, "content that the disk has lost cannot be had now; it is when it is asked for");
+                tracing::warn!(%digest, size, "cannot fetch corrupt or missing content now; it will be fetched on demand");
             }
         }
     }
@@ -104,7 +103,7 @@ impl Repair {
         false
     }
 
-    /// Where it may be read, those first that anybody was last seen to read.
+    /// The repositories to fetch it from, the most recently public first.
     fn sources(&self, digest: &Digest) -> Vec<(Source, LinkRecord)> {
         let mut links = self.store.links_to(digest);
         let public = |source: &Source| self.store.public_since(source).unwrap_or(0);
@@ -118,7 +117,7 @@ impl Repair {
             let reference = Reference::Digest(*digest);
             let reply = self.resolver.manifest(source, &reference).await;
             if !matches!(reply, ResolveReply::Found(_)) {
-                tracing::debug!(%digest, %source, "a lost manifest cannot be had");
+                tracing::debug!(%digest, %source, "cannot fetch a lost manifest");
             }
             return;
         }
@@ -128,18 +127,18 @@ impl Repair {
             Err(error) => Err(error),
         };
         if let Err(error) = came {
-            tracing::debug!(%digest, %source, %error, "lost content cannot be had");
+            tracing::debug!(%digest, %source, %error, "cannot fetch lost content");
         }
     }
 }
 
-/// Hears what was lost while something else is being repaired.
+/// Queues damaged content, also while a repair is running.
 async fn listen(store: Store, lost: mpsc::Sender<(Digest, u64)>) {
     let mut events = store.events();
     loop {
         match events.recv().await {
             Ok(StoreEvent::Damaged(digest, size)) => {
-                // Beyond the bound it is had when it is asked for.
+                // If the queue is full, the content is fetched on demand.
                 let _ = lost.try_send((digest, size));
             }
             Ok(StoreEvent::Held(_) | StoreEvent::Withdrawn(_)) | Err(RecvError::Lagged(_)) => {}

@@ -1,14 +1,14 @@
-//! The way to the rest of the cluster: sessions with the schedulers, and requests to other peers.
+//! Connects this node to the cluster: sessions with the schedulers, and requests to peers.
 //!
-//! [`sessions`] decides what each scheduler is told and [`keepers`] who counts as one (both pure),
-//! [`link`] keeps one connection, [`peers`] fetches from other nodes, [`apart`] stands in for the
-//! schedulers where they are to hear of nothing. This file is the driver that joins them. What is
-//! done with pieces, parents and leases is the task's business; the store is not known here.
+//! [`sessions`] decides what to send to each scheduler and [`keepers`] which hosts act as schedulers (both pure).
+//! [`link`] maintains one connection, [`peers`] fetches from other nodes, and [`private`] replaces the schedulers for
+//! private content. This file is the driver that connects them. Tasks decide what to do with pieces, parents and
+//! leases; this module does not use the store.
 
-mod apart;
 pub mod keepers;
 mod link;
 pub mod peers;
+mod private;
 pub mod sessions;
 
 use std::collections::HashMap;
@@ -29,44 +29,42 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub use apart::Seeds;
+pub use private::Seeds;
 use keepers::Table;
 use link::{LinkEvent, Session};
 pub use peers::{Credential, PeerError, Peers};
 use sessions::{Input, Output, Sessions, TaskEvent};
 
-/// Inputs that wait for the driver. It only routes, so a longer queue would only hide a stall.
+/// The length of the driver's input queue. It only routes, so a longer queue would only hide a stall.
 const INPUTS: usize = 4096;
-/// What a task has not yet taken of what its scheduler said. A task that lets this many wait is
-/// stuck; its lease then lapses by itself.
+/// The length of a task's queue of scheduler events. A task that lets it fill is stuck, and its lease expires.
 const TASK_EVENTS: usize = 256;
-/// Leases for tasks that this node does not have yet.
-const BEGINNINGS: usize = 1024;
-/// Parts of what the node holds go out at this pace.
+/// The length of the queue of leases for tasks that this node does not have yet.
+const NEW_LEASES: usize = 1024;
+/// The tick of the state machines, which paces announcements.
 const TURN: Duration = Duration::from_millis(100);
-/// A search that has no answer by then has none.
 const FIND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the node holds, as the swarm needs to know it.
+/// Callbacks that tell the swarm what the node holds and sends.
 #[derive(Clone)]
 pub struct Inventory {
     /// Every key held.
     pub keys: Arc<dyn Fn() -> Vec<Digest> + Send + Sync>,
-    /// Whether this one is.
+    /// Whether a key is held.
     pub holds: Arc<dyn Fn(&Digest) -> bool + Send + Sync>,
     /// Runs of pieces being sent now, and the bytes of pieces sent so far.
     pub sending: Arc<dyn Fn() -> (u32, u64) + Send + Sync>,
 }
 
-/// Two machines with one id hear of each other at least this often.
-const TWIN_FOR: Duration = Duration::from_secs(180);
+/// Two machines with the same id take each other's session at least this often.
+const DUPLICATE_ID_WARNING_FOR: Duration = Duration::from_secs(180);
 
-/// Who schedules.
+/// The hosts that may act as schedulers.
 #[derive(Debug)]
 pub struct Schedulers {
-    /// By a manager's word, or a list.
+    /// From the manager, or from a fixed list.
     pub named: watch::Receiver<Arc<Membership>>,
-    /// The members that keep the table when none of those can be reached; `None` without gossip.
+    /// The members that act as schedulers when no named one is reachable; `None` without gossip.
     pub keepers: Option<watch::Receiver<Vec<Arc<Member>>>>,
 }
 
@@ -80,17 +78,17 @@ pub struct Swarm {
     finds: Arc<Mutex<HashMap<u64, oneshot::Sender<Vec<Host>>>>>,
     next_find: Arc<AtomicU64>,
     stopped: CancellationToken,
-    /// The schedulers that are dialled, if none of them has answered.
+    /// The schedulers' URLs if none is connected; otherwise empty.
     silent: Arc<Mutex<Vec<String>>>,
-    /// When a scheduler last said that another machine has this node's id, and its words.
-    twin: Twin,
+    /// When a scheduler last reported that another machine has this node's id, and its message.
+    duplicate_id: Twin,
 }
 
 type Twin = Arc<Mutex<Option<(Instant, String)>>>;
 
 impl Swarm {
-    /// Attends the schedulers as `me`. Leases for tasks that are not running come
-    /// out of the receiver, each with the scheduler that gave it.
+    /// Connects to the schedulers as `me`. The receiver yields leases for tasks that are not running, each with the
+    /// scheduler that granted it.
     pub fn start(
         me: Host,
         schedulers: Schedulers,
@@ -99,7 +97,7 @@ impl Swarm {
         shutdown: &Shutdown,
     ) -> (Self, mpsc::Receiver<(HostId, Lease)>) {
         let (inputs, incoming) = mpsc::channel(INPUTS);
-        let (begin, beginnings) = mpsc::channel(BEGINNINGS);
+        let (begin, new_leases) = mpsc::channel(NEW_LEASES);
         let seeds = schedulers.named.borrow().seeds.clone();
         let (owners, owners_seen) = watch::channel(seeds);
         let swarm = Self {
@@ -111,7 +109,7 @@ impl Swarm {
             next_find: Arc::default(),
             stopped: CancellationToken::new(),
             silent: Arc::default(),
-            twin: Arc::default(),
+            duplicate_id: Arc::default(),
         };
         let driver = Driver {
             swarm: swarm.clone(),
@@ -126,18 +124,18 @@ impl Swarm {
             epoch: Instant::now(),
         };
         shutdown.spawn(driver.run(schedulers, incoming));
-        (swarm, beginnings)
+        (swarm, new_leases)
     }
 
-    /// Ends the sessions: this node is gone for its schedulers. What is told afterwards is lost.
+    /// Ends the sessions with all schedulers. Later inputs are dropped.
     pub fn stop(&self) {
         self.stopped.cancel();
     }
 
-    /// Whether another machine has this node's id, or none of the schedulers can be reached, and which those are.
+    /// Describes a current problem: another machine has this node's id, or no scheduler is reachable.
     pub fn trouble(&self) -> Option<String> {
-        let twin = self.twin.lock().clone();
-        if let Some((_, words)) = twin.filter(|(heard, _)| heard.elapsed() < TWIN_FOR) {
+        let duplicate_id = self.duplicate_id.lock().clone();
+        if let Some((_, words)) = duplicate_id.filter(|(heard, _)| heard.elapsed() < DUPLICATE_ID_WARNING_FOR) {
             return Some(words);
         }
         let silent = self.silent.lock();
@@ -150,13 +148,13 @@ impl Swarm {
         &self.me
     }
 
-    /// Among whom repositories find their owner: the seeds, or without seeds some mirrors. May
-    /// include this node; empty while no scheduler or manager has ever said.
+    /// The candidates for owning a repository: the seeds, or without seeds some mirrors. May include this node; empty
+    /// until a scheduler or manager has sent a list.
     pub fn owners(&self) -> Vec<Host> {
         self.owners.borrow().clone()
     }
 
-    /// Who holds `key`, as its schedulers know within two seconds; empty when nobody answers.
+    /// Asks the schedulers for the holders of `key`; empty if none answers within two seconds.
     pub async fn find(&self, key: &Digest) -> Vec<Host> {
         let request = self.next_find.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
@@ -167,7 +165,7 @@ impl Swarm {
         found.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// Tells the schedulers of further keys this node holds.
+    /// Announces further keys that this node holds.
     pub fn announce(&self, keys: Vec<Digest>) {
         // Losing one announcement under overload is repaired by the next session's full listing.
         if self.inputs.try_send(Input::Held(keys)).is_err() {
@@ -175,7 +173,7 @@ impl Swarm {
         }
     }
 
-    /// Registers a task; what its scheduler says comes out of the receiver.
+    /// Registers a task; the receiver yields its scheduler's events.
     pub async fn join(&self, join: Join) -> mpsc::Receiver<TaskEvent> {
         let (events, received) = mpsc::channel(TASK_EVENTS);
         self.tasks.lock().insert(join.task, events);
@@ -203,7 +201,7 @@ struct Driver {
     inventory: Inventory,
     identity: Identity,
     shutdown: Shutdown,
-    /// When it began.
+    /// When the driver started.
     epoch: Instant,
 }
 
@@ -219,19 +217,18 @@ impl Driver {
         let Schedulers { mut named, keepers } = schedulers;
         let known = named.borrow_and_update().clone();
         self.members_changed(&known);
-        // Without gossip nobody is there to say anything.
+        // Without gossip the list stays empty.
         let mut keepers = keepers.unwrap_or_else(|| watch::channel(Vec::new()).1);
         self.table.keep(&keepers.borrow_and_update());
         let mut turns = tokio::time::interval(TURN);
         turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // A fixed list has nobody behind it who could change it: what it said holds.
-        let (mut may_change, mut may_pass) = (true, true);
+        // A fixed list has no sender: its channel is closed, and its value stays valid.
+        let (mut named_open, mut keepers_open) = (true, true);
         let mut waited = false;
-        // At once: a node is to know of its schedulers when its first client comes.
+        // Tick immediately, so that the node knows its schedulers before its first client arrives.
         self.take(Input::Turn, &events);
         loop {
-            // Most of the time nothing is to be told little by little, and a node that has nothing to do
-            // sleeps.
+            // Tick only while something is pending, so that an idle node sleeps.
             let waits = self.table.waits() || self.sessions.waits();
             if waits && !waited {
                 turns.reset();
@@ -240,14 +237,14 @@ impl Driver {
             let input = tokio::select! {
                 () = self.shutdown.cancelled() => break,
                 () = self.swarm.stopped.cancelled() => break,
-                changed = named.changed(), if may_change => {
-                    may_change = changed.is_ok();
+                changed = named.changed(), if named_open => {
+                    named_open = changed.is_ok();
                     let now = named.borrow_and_update().clone();
                     self.members_changed(&now);
                     continue;
                 }
-                changed = keepers.changed(), if may_pass => {
-                    may_pass = changed.is_ok();
+                changed = keepers.changed(), if keepers_open => {
+                    keepers_open = changed.is_ok();
                     self.table.keep(&keepers.borrow_and_update());
                     continue;
                 }
@@ -271,8 +268,8 @@ impl Driver {
         }
     }
 
-    /// After a session has begun or ended, or another scheduler is dialled.
-    fn tell_silence(&self) {
+    /// Updates the list of unreachable schedulers after a connection has changed.
+    fn update_unreachable(&self) {
         let is_heard = self.links.values().any(|link| link.session.is_some());
         let urls = self.links.values().map(|link| link.url.clone());
         *self.swarm.silent.lock() = match is_heard {
@@ -281,7 +278,7 @@ impl Driver {
         };
     }
 
-    /// A scheduler that counts from now on is told what is held now, as all are when something was missed.
+    /// Fills in the held keys: for a newly connected scheduler, or for all after store events were missed.
     fn with_keys(&self, mut input: Input) -> Input {
         if let Input::Up { keys, .. } | Input::Inventory(keys) = &mut input {
             *keys = (self.inventory.keys)();
@@ -289,7 +286,7 @@ impl Driver {
         input
     }
 
-    /// The manager's word on seeds counts until a scheduler, which knows who lives, has spoken.
+    /// Uses the manager's list of seeds until a scheduler, which knows which are alive, sends its own.
     fn members_changed(&mut self, membership: &Membership) {
         if self.owners.borrow().is_empty() && !membership.seeds.is_empty() {
             self.owners.send_replace(membership.seeds.clone());
@@ -306,9 +303,9 @@ impl Driver {
                 if let Some(link) = self.links.get_mut(&scheduler) {
                     link.session = Some(session);
                 }
-                self.tell_silence();
+                self.update_unreachable();
                 Input::Up {
-                    // Filled in when it counts.
+                    // Filled in by `with_keys`.
                     keys: Vec::new(),
                     scheduler,
                 }
@@ -318,7 +315,7 @@ impl Driver {
                 if let Some(link) = self.links.get_mut(&scheduler) {
                     link.session = None;
                 }
-                self.tell_silence();
+                self.update_unreachable();
                 Input::Down(scheduler)
             }
         }
@@ -333,7 +330,7 @@ impl Driver {
                     sending: self.inventory.sending.clone(),
                     connector: self.connector(&scheduler),
                     epoch: self.epoch,
-                    twin: self.swarm.twin.clone(),
+                    duplicate_id: self.swarm.duplicate_id.clone(),
                 };
                 self.shutdown.spawn(link::run(
                     scheduler.clone(),
@@ -350,19 +347,19 @@ impl Driver {
                         session: None,
                     },
                 );
-                self.tell_silence();
+                self.update_unreachable();
             }
             Output::Disconnect(scheduler) => {
                 if let Some(link) = self.links.remove(&scheduler) {
                     link.stop.cancel();
                 }
-                self.tell_silence();
+                self.update_unreachable();
             }
             Output::Send(scheduler, message) => self.send(&scheduler, message),
             Output::Notify(task, event) => self.notify(&task, event),
             Output::Begin(scheduler, lease) => {
                 if self.begin.try_send((scheduler, lease)).is_err() {
-                    tracing::warn!("a lease was left to lapse: too many tasks begin at once");
+                    tracing::warn!("dropping a lease: too many tasks start at once");
                 }
             }
             Output::Owners(owners) => {
@@ -387,7 +384,7 @@ impl Driver {
         }
     }
 
-    /// To a scheduler; where the table is kept among members, to that very member.
+    /// The connector for a scheduler. A keeper must present that particular member's certificate.
     fn connector(&self, scheduler: &HostId) -> Connector {
         match self.table.member(scheduler) {
             Some(member) => {
@@ -406,18 +403,18 @@ impl Driver {
         if let Err(TrySendError::Full(_)) = session.outgoing.try_send(message)
             && !session.overrun.is_cancelled()
         {
-            tracing::warn!(%scheduler, "the scheduler does not keep up with what it is told: the session begins anew");
+            tracing::warn!(%scheduler, "the send queue to the scheduler is full; restarting the session");
             session.overrun.cancel();
         }
     }
 
     fn notify(&self, task: &TaskId, event: TaskEvent) {
         let tasks = self.swarm.tasks.lock();
-        // One that has just ended hears nothing, and need not.
+        // Events for a task that has just ended are dropped.
         if let Some(events) = tasks.get(task)
             && let Err(TrySendError::Full(_)) = events.try_send(event)
         {
-            tracing::warn!(%task, "a task does not take what its scheduler says");
+            tracing::warn!(%task, "dropping a scheduler event: the task's queue is full");
         }
     }
 }

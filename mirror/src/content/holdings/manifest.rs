@@ -9,14 +9,14 @@ use serde::Deserialize;
 
 use crate::content::names::links;
 
-/// A manifest that has been read.
+/// A parsed manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Manifest {
     /// Lists blobs.
     Image(Arc<ImageFacts>),
     /// Lists manifests, each with its platform where the index says so.
     Index(Vec<(Digest, String)>),
-    /// Neither, as far as can be told.
+    /// Neither, or not parsable.
     Other,
 }
 
@@ -33,7 +33,7 @@ struct Entry {
     platform: Option<Platform>,
 }
 
-/// As an index and an image's configuration write it.
+/// A platform as written in an index or an image's configuration.
 #[derive(Deserialize)]
 struct Platform {
     #[serde(default)]
@@ -45,9 +45,9 @@ struct Platform {
 }
 
 impl Manifest {
-    /// The manifest in `bytes`, whose digest this is.
+    /// Parses `bytes`, which must have this digest.
     pub(crate) fn read(digest: &Digest, bytes: &[u8]) -> Self {
-        // Bounded by that parser; what it takes can be read again.
+        // That parser enforces limits, so input that it accepts is safe to parse again.
         let links = links(bytes);
         let Ok(document) = serde_json::from_slice::<Document>(bytes) else {
             return Self::Other;

@@ -1,4 +1,4 @@
-//! A store with a few texts in it, for the tests of all who look through what is held.
+//! A store with a few texts in it, for tests of code that scans held content.
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -43,7 +43,7 @@ pub(crate) fn source(repository: &str) -> Source {
     }
 }
 
-/// How a manifest lists a text.
+/// The descriptor of a text in a manifest.
 pub(crate) fn entry(text: &str) -> serde_json::Value {
     json!({ "digest": digest(text).to_string(), "size": text.len() })
 }

@@ -6,7 +6,7 @@ use super::*;
 use crate::content::store::{LinkRecord, TagRecord};
 
 impl Fixture {
-    /// As the resolver keeps it.
+    /// Stores a manifest as the resolver does.
     async fn manifest(&self, source: &Source, text: &str) -> Digest {
         let digest = self.put(text).await;
         let link = LinkRecord {
@@ -41,45 +41,45 @@ fn image(layers: &[&str]) -> String {
 const CONFIG: &str = r#"{"os":"linux","architecture":"amd64"}"#;
 
 #[tokio::test]
-async fn an_image_is_told_by_its_tags_its_platform_and_the_share_that_is_held() {
+async fn an_image_is_reported_with_tags_platform_and_held_blobs() {
     let fixture = fixture();
     let debian = source("library/debian");
     let manifest = fixture.manifest(&debian, &image(&["one", "two"])).await;
     fixture.tag(&debian, "12", manifest);
     fixture.put("one").await;
-    let told = fixture.look();
+    let snapshot = fixture.look();
     let key = ImageKey {
         digest: manifest,
         private: true,
     };
-    let held = &told.images[&key];
+    let held = &snapshot.images[&key];
     let shares = [0, 1, 2].map(|at| held.blobs.has(at));
     assert_eq!(shares, [false, true, false]);
-    assert_eq!(told.facts[&manifest].platform, "");
+    assert_eq!(snapshot.facts[&manifest].platform, "");
     assert_eq!(held.names[0].tags[0].tag.as_str(), "12");
 
-    // Upstream lets anybody read it, and the rest has come.
+    // The repository becomes public, and the remaining blobs arrive.
     fixture.store.set_public(&debian, 1).unwrap();
     fixture.put("two").await;
     fixture.put(CONFIG).await;
-    let told = fixture.look();
+    let snapshot = fixture.look();
     let key = ImageKey {
         private: false,
         ..key
     };
-    assert!(told.images[&key].blobs.is_all());
-    assert_eq!(told.facts[&manifest].platform, "linux/amd64");
-    assert_eq!(told.images.len(), 1);
+    assert!(snapshot.images[&key].blobs.is_all());
+    assert_eq!(snapshot.facts[&manifest].platform, "linux/amd64");
+    assert_eq!(snapshot.images.len(), 1);
 }
 
 #[tokio::test]
-async fn an_index_is_told_by_the_images_it_lists() {
+async fn an_index_is_reported_through_its_images() {
     let fixture = fixture();
     let repository = source("a/b");
     let held = image(&["one"]);
     let mut listed = entry(&held);
     listed["platform"] = json!({ "os": "linux", "architecture": "arm64" });
-    // As buildx lists what it attests of an image; it is held, and told by nobody.
+    // An attestation as buildx lists it: held, but not reported.
     let attestation = image(&["in-toto"]);
     let mut attested = entry(&attestation);
     attested["platform"] = json!({ "os": "unknown", "architecture": "unknown" });
@@ -89,11 +89,11 @@ async fn an_index_is_told_by_the_images_it_lists() {
     fixture.tag(&repository, "latest", index);
     let manifest = fixture.manifest(&repository, &held).await;
     fixture.tag(&repository, "arm", manifest);
-    // The same image in another repository, where nothing has a name.
+    // The same image in another repository, without tags.
     fixture.manifest(&source("c"), &held).await;
-    let told = fixture.look();
-    assert_eq!(told.images.len(), 1, "{told:?}");
-    let image = told.images.values().next().unwrap();
+    let snapshot = fixture.look();
+    assert_eq!(snapshot.images.len(), 1, "{snapshot:?}");
+    let image = snapshot.images.values().next().unwrap();
     let names = image.names.iter().map(|name| {
         let tags = name.tags.iter().map(|tag| tag.tag.to_string());
         (name.source.repository.to_string(), tags.collect::<Vec<_>>())
@@ -101,15 +101,15 @@ async fn an_index_is_told_by_the_images_it_lists() {
     let names: BTreeMap<_, _> = names.collect();
     assert_eq!(names["a/b"], ["arm", "latest"]);
     assert!(names["c"].is_empty());
-    assert_eq!(told.facts[&manifest].platform, "linux/arm64");
+    assert_eq!(snapshot.facts[&manifest].platform, "linux/arm64");
 
     // An index may list indexes.
     let above =
         json!({ "schemaVersion": 2, "manifests": [{ "digest": index.to_string(), "size": 1 }] });
     let above = fixture.manifest(&repository, &above.to_string()).await;
     fixture.tag(&repository, "nested", above);
-    let told = fixture.look();
-    let name = &told.images.values().next().unwrap().names[0];
+    let snapshot = fixture.look();
+    let name = &snapshot.images.values().next().unwrap().names[0];
     assert_eq!(
         name.indexes,
         BTreeSet::from([index, above])
@@ -120,14 +120,14 @@ async fn an_index_is_told_by_the_images_it_lists() {
 }
 
 #[tokio::test]
-async fn what_is_told_is_bounded() {
+async fn the_report_is_bounded() {
     let fixture = fixture();
     for n in 0..MAX_IMAGES + 3 {
         let layer = n.to_string();
         let repository = source(&format!("a/r{n}"));
         fixture.manifest(&repository, &image(&[&layer])).await;
     }
-    let told = fixture.look();
-    assert_eq!((told.images.len(), told.left_off), (MAX_IMAGES, 3));
-    assert_eq!(told.facts.len(), MAX_IMAGES);
+    let snapshot = fixture.look();
+    assert_eq!((snapshot.images.len(), snapshot.left_off), (MAX_IMAGES, 3));
+    assert_eq!(snapshot.facts.len(), MAX_IMAGES);
 }

@@ -1,4 +1,4 @@
-//! What a look-up ends in, and its form between nodes.
+//! The result of a look-up, and its conversion to and from the reply between nodes.
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -13,13 +13,13 @@ use crate::sources::upstream::written_type;
 /// What a name means, and whether anyone may read it.
 #[derive(Debug, Clone)]
 pub enum Answer {
-    /// It is there, and public.
+    /// It exists and is public.
     Found(Found),
     /// Anonymous readers are refused: only upstream can say whether this caller may read it.
     NotPublic,
-    /// Upstream says to anonymous readers that there is no such thing.
+    /// Upstream answers "not found" to anonymous clients.
     NotFound,
-    /// It says so now; this is what it was when anybody could last read it.
+    /// Upstream has removed it; this is the last public answer.
     Removed(Found),
     /// Upstream cannot be asked and nothing is held.
     Unavailable {
@@ -33,7 +33,6 @@ pub enum Answer {
 /// Public content, as upstream described it.
 #[derive(Debug, Clone)]
 pub struct Found {
-    /// Its digest.
     pub digest: Digest,
     /// As upstream sent it; empty for a blob.
     pub media_type: String,
@@ -41,9 +40,9 @@ pub struct Found {
     pub size: u64,
     /// A manifest's bytes, which have the digest; empty for a blob.
     pub content: Bytes,
-    /// Where those bytes, or for a blob the word of it, came from.
+    /// The source of the manifest's bytes, or of the answer about a blob.
     pub from: ServedFrom,
-    /// Milliseconds since upstream said so.
+    /// Milliseconds since upstream confirmed it.
     pub age_ms: u64,
     /// Milliseconds for which the repository still counts as public.
     pub public_ms: u64,
@@ -82,8 +81,8 @@ pub(super) fn digest_of(target: &Target) -> Option<&Digest> {
     }
 }
 
-/// What another node said, if it fits the question. The bytes were checked against their digest
-/// when they arrived.
+/// Converts another node's reply; `None` if it does not match the request. The bytes were verified against their digest
+/// on arrival.
 pub(super) fn accept(reply: ResolveReply, target: &Target, host: &Host) -> Option<Answer> {
     let is_seed = host.role == Role::Seed;
     let found = match reply {
@@ -113,7 +112,7 @@ pub(super) fn accept(reply: ResolveReply, target: &Target, host: &Host) -> Optio
         },
         age_ms: found.age_ms,
         public_ms: found.public_ms,
-        // Where a mirror is asked what a tag means, upstream is not there to say it.
+        // A mirror is asked about a tag only while upstream is unreachable.
         stale: found.stale || !is_seed && digest_of(target).is_none(),
     }))
 }
@@ -151,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mirrors_word_is_only_as_good_as_the_digest() {
+    fn a_mirror_is_trusted_only_for_what_the_digest_proves() {
         let tag = Target::Manifest(Reference::Tag("v1".parse().unwrap()));
         let manifest = br#"{"mediaType":"a/b"}"#;
         let found = |role| match accept(reply(manifest, 19), &tag, &host("other", role)) {
@@ -163,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn who_answered_is_remembered() {
+    fn the_source_of_an_answer_is_recorded() {
         let tag = Target::Manifest(Reference::Tag("v1".parse().unwrap()));
         let from = |role| match accept(reply(b"m", 1), &tag, &host("other", role)) {
             Some(Answer::Found(found)) => found.from,

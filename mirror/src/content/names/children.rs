@@ -1,5 +1,5 @@
 //! What a manifest refers to: a bounded parser of OCI and Docker schema 2 manifests and indexes.
-//! Anything else is content like any other, about whose parts nothing is known.
+//! Other documents are treated as opaque content without children.
 
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MAX_SIZE;
@@ -43,8 +43,8 @@ pub(super) fn config(bytes: &[u8]) -> Option<Digest> {
     document.config?.digest.parse().ok()
 }
 
-/// What the manifest in `bytes` links its repository to. Nothing, when the bytes are not a
-/// manifest whose parts can be told: their sizes are then asked for one by one.
+/// The blobs and manifests that the manifest in `bytes` refers to. Empty if it cannot be parsed: their sizes are then
+/// requested one by one.
 pub(crate) fn links(bytes: &[u8]) -> Vec<(Digest, LinkRecord)> {
     if depth(bytes) > MAX_DEPTH {
         return Vec::new();
@@ -79,7 +79,7 @@ fn link(child: Descriptor, manifest: bool) -> Option<(Digest, LinkRecord)> {
     }
     let record = LinkRecord {
         manifest,
-        // What a manifest is upstream says, or its own bytes: lists may say anything of it.
+        // An index may be wrong about a manifest's media type; only upstream or the manifest itself is trusted.
         media_type: if manifest {
             String::new()
         } else {

@@ -1,8 +1,7 @@
-//! Look-ups under way, so that any number of callers who want to know the same thing at the same
-//! time cost one.
+//! Coalesces concurrent look-ups of the same key into one (single flight).
 //!
-//! A look-up goes on when its callers have left, so that the next one has the answer of a registry that is slower
-//! than clients are patient.
+//! A look-up continues after its callers have left. So if a registry is slower than the clients' timeout, the next
+//! client still gets the answer.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -16,20 +15,20 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Look-ups that go on by themselves at the same time. Others live as long as their callers, which the listeners
+/// The limit on look-ups that continue without callers. Further ones end with their callers, whose number the listeners
 /// limit.
-const MOST: usize = 1000;
-/// No look-up goes on by itself for longer.
-const LONGEST: Duration = Duration::from_secs(120);
+const MAX_DETACHED: usize = 1000;
+/// The timeout for a look-up without callers.
+const DETACHED_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// One look-up, shared by all callers who asked.
+/// One look-up, shared by all its callers.
 pub(super) type Flight<T> = Shared<BoxFuture<'static, T>>;
 
-/// Look-ups under way by what they are about. Clones share them.
+/// Look-ups in progress, by key. Clones share them.
 #[derive(Debug)]
 pub(super) struct Flights<K, T: Clone> {
     live: Arc<Mutex<Live<K, T>>>,
-    by_themselves: Arc<Semaphore>,
+    detached: Arc<Semaphore>,
     shutdown: Shutdown,
 }
 
@@ -50,12 +49,12 @@ where
                 next: 0,
                 flights: HashMap::new(),
             })),
-            by_themselves: Arc::new(Semaphore::new(MOST)),
+            detached: Arc::new(Semaphore::new(MAX_DETACHED)),
             shutdown: shutdown.clone(),
         }
     }
 
-    /// Joins the look-up about `key`, or begins it.
+    /// Joins the look-up for `key`, or starts it.
     pub(super) fn join<F>(&self, key: K, begin: impl FnOnce() -> F) -> Flight<T>
     where
         F: Future<Output = T> + Send + 'static,
@@ -67,14 +66,14 @@ where
         }
         live.next += 1;
         let number = live.next;
-        let landing = Landing {
+        let guard = Landing {
             live: self.live.clone(),
             key: key.clone(),
             number,
         };
         let lookup = begin();
         let flight = async move {
-            let _landing = landing;
+            let _guard = guard;
             lookup.await
         }
         .boxed()
@@ -83,19 +82,19 @@ where
             live.flights.insert(key, (number, weak));
         }
         drop(live);
-        self.go_on(flight.clone());
+        self.detach(flight.clone());
         flight
     }
 
-    fn go_on(&self, flight: Flight<T>) {
-        let Ok(place) = self.by_themselves.clone().try_acquire_owned() else {
+    fn detach(&self, flight: Flight<T>) {
+        let Ok(permit) = self.detached.clone().try_acquire_owned() else {
             return;
         };
         let shutdown = self.shutdown.clone();
         self.shutdown.spawn(async move {
-            let _place = place;
+            let _permit = permit;
             tokio::select! {
-                _ = timeout(LONGEST, flight) => {}
+                _ = timeout(DETACHED_TIMEOUT, flight) => {}
                 () = shutdown.draining() => {}
             }
         });
@@ -113,7 +112,7 @@ impl<K: Hash + Eq, T: Clone> Drop for Landing<K, T> {
     fn drop(&mut self) {
         let mut live = self.live.lock();
         let Live { flights, .. } = &mut *live;
-        // Another may have begun between the last caller's leaving and this.
+        // A new look-up with this key may have started since the last caller left.
         if flights
             .get(&self.key)
             .is_some_and(|(number, _)| *number == self.number)
@@ -172,13 +171,13 @@ mod tests {
     async fn a_look_up_goes_on_without_callers_until_it_has_taken_too_long() {
         let flights = Flights::<u8, u32>::new(&Shutdown::default());
         let slow = async {
-            tokio::time::sleep(LONGEST / 2).await;
+            tokio::time::sleep(DETACHED_TIMEOUT / 2).await;
             7
         };
         drop(flights.join(1, || slow));
         assert_eq!(flights.join(1, || async { unreachable!() }).await, 7);
         drop(flights.join(1, std::future::pending));
-        tokio::time::sleep(LONGEST + Duration::from_secs(1)).await;
+        tokio::time::sleep(DETACHED_TIMEOUT + Duration::from_secs(1)).await;
         assert!(flights.live.lock().flights.is_empty());
         assert_eq!(flights.join(1, || async { 8 }).await, 8);
     }

@@ -1,33 +1,30 @@
-//! How long a statement of the upstream registry counts: pure arithmetic over unix milliseconds.
+//! When upstream's answers become stale and expire: pure arithmetic over unix milliseconds.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A repository counts as public for this long after an anonymous request to it was answered.
 pub(super) const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
-/// While upstream cannot be asked, what it last said about access goes on for this long; about
-/// tags, at most.
+/// While upstream is unreachable, its last answer about access is used for this long, and one about a tag for at most
+/// this long.
 pub(crate) const STRETCHED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Whether a statement still counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Standing {
-    /// It counts.
     Fresh,
-    /// It counts while upstream cannot be asked.
+    /// Stale: usable only while upstream cannot be asked.
     Stretched,
-    /// It does not count.
     Expired,
 }
 
-/// How old a statement is, and what follows from that.
+/// The age and freshness of an answer from upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Statement {
     pub(super) age_ms: u64,
     pub(super) standing: Standing,
 }
 
-/// Judges what upstream said at `said_ms`. A statement from the future, which a clock that was set
-/// back leaves behind, has an unknown age and does not count.
+/// Rates an answer that upstream gave at `said_ms`. One from the future, left by a clock that was set back, has an
+/// unknown age and is expired.
 pub(super) fn judge(
     said_ms: u64,
     now_ms: u64,
@@ -49,20 +46,20 @@ pub(super) fn judge(
     Statement { age_ms, standing }
 }
 
-/// Whether a statement takes the place of what is known: it is no older, or what is known comes from a
-/// clock that was ahead, and would else stand in the way until the time has come.
+/// Whether an answer replaces the stored record: if it is no older, or the record is from the future. A record from a
+/// clock that was ahead would otherwise block all updates until its time.
 pub(super) fn replaces(said_ms: u64, known_ms: u64, now_ms: u64) -> bool {
     said_ms >= known_ms || known_ms > now_ms
 }
 
-/// For how long a verdict of this age goes on: within its own time, or for a stale answer within
-/// the stretch.
+/// How many more milliseconds a "public" verdict of this age is valid: within [`PUBLIC_FOR`], or within
+/// [`STRETCHED_FOR`] for a stale answer.
 pub(super) fn public_left(age_ms: u64, stale: bool) -> u64 {
     verdict_life(stale).saturating_sub(age_ms)
 }
 
-/// The inverse of [`public_left`] at the node that was told: when the verdict was given, going by
-/// `asked_ms`, the moment before the answer was made, so that it never counts longer than meant.
+/// The inverse of [`public_left`] at the receiving node: the time of the verdict. It counts from `asked_ms`, when the
+/// request was sent, so that transit time never extends the verdict.
 pub(super) fn public_since(asked_ms: u64, left_ms: u64, stale: bool) -> u64 {
     let life = verdict_life(stale);
     (asked_ms + left_ms.min(life)).saturating_sub(life)
@@ -72,9 +69,9 @@ fn verdict_life(stale: bool) -> u64 {
     millis(if stale { STRETCHED_FOR } else { PUBLIC_FOR })
 }
 
-/// The time of day.
+/// Unix time in milliseconds.
 pub(crate) fn now_ms() -> u64 {
-    // A clock before 1970 makes every statement one from the future: nothing counts, nothing fails.
+    // With a clock before 1970 every record is from the future and thus expired, which is safe.
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, millis)

@@ -1,4 +1,4 @@
-//! Asks other nodes about a repository, and keeps what they say.
+//! Asks other nodes about a repository, and records their answers.
 
 use std::time::Duration;
 
@@ -16,14 +16,13 @@ use super::records::Limit;
 use super::{Resolver, freshness};
 use crate::content::downloads::ServedFrom;
 
-/// A holder only looks into its records.
-const HOLDER_PATIENCE: Duration = Duration::from_secs(1);
-/// Another mirror is given so long for a manifest whose digest upstream has named: there is time left to
-/// read it there.
-const MIRROR_PATIENCE: Duration = Duration::from_secs(3);
+/// Short, since a holder only reads its records.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for fetching a manifest from another mirror; it leaves time to fall back to upstream.
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Resolver {
-    /// What this node or another last knew.
+    /// The last known answer, from this node or another.
     pub(super) async fn last_known(&self, source: &Source, target: &Target) -> Option<Found> {
         match self.held(source, target, Limit::Stretched).await {
             Some(found) => Some(found),
@@ -31,7 +30,7 @@ impl Resolver {
         }
     }
 
-    /// What was there and upstream no longer has, where that is kept.
+    /// The last known answer for content that upstream has removed; `None` without `keep_removed`.
     pub(super) async fn removed(&self, source: &Source, target: &Target) -> Option<Found> {
         let upstream = self.inner.upstreams.get(&source.registry)?;
         if upstream.keep_removed().is_zero() {
@@ -48,21 +47,21 @@ impl Resolver {
             .min_by_key(|found| found.age_ms)
     }
 
-    /// The manifest that a tag means, from the mirror that reads it for all. Seeds read for themselves.
+    /// Fetches a manifest from the mirror that owns the repository. `None` if the owners are seeds, which read upstream
+    /// themselves.
     pub(super) async fn of_mirror(&self, source: &Source, digest: &Digest) -> Option<Found> {
         let swarm = &self.inner.swarm;
         let owners = plan::owners(source, &swarm.owners(), &swarm.me().id);
         let mirror = owners.into_iter().find(|host| host.role != Role::Seed)?;
         let target = Target::Manifest(Reference::Digest(*digest));
         let request = self.request(source, &target, Ask::Owner);
-        match self.ask_node(&mirror, &request, MIRROR_PATIENCE).await {
+        match self.ask_node(&mirror, &request, MIRROR_TIMEOUT).await {
             Some(Answer::Found(found)) => Some(found),
             _ => None,
         }
     }
 
-    /// Has the next seed learn what upstream has just told this one, so that the repository's tags are known when
-    /// this seed is gone.
+    /// Asks the next seed to learn the tag too, so that it stays known if this seed fails.
     pub(super) fn pass_on(&self, source: &Source, target: &Target) {
         let swarm = &self.inner.swarm;
         if swarm.me().role != Role::Seed {
@@ -73,22 +72,22 @@ impl Resolver {
         };
         let (resolver, request) = (self.clone(), self.request(source, target, Ask::Learn));
         self.inner.shutdown.spawn(async move {
-            resolver.ask_node(&seed, &request, HOLDER_PATIENCE).await;
+            resolver.ask_node(&seed, &request, HOLDER_TIMEOUT).await;
         });
     }
 
-    /// Asks another node and keeps what it says. `None` when it gives no usable answer in time.
+    /// Asks another node and records its answer. `None` if no usable answer arrives in time.
     pub(super) async fn ask_node(
         &self,
         host: &Host,
         request: &ResolveRequest,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Option<Answer> {
         let asked_ms = freshness::now_ms();
-        let reply = match timeout(patience, self.inner.peers.resolve(host, request)).await {
+        let reply = match timeout(time_limit, self.inner.peers.resolve(host, request)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) => {
-                tracing::debug!(host = %host.id, source = %request.source, %error, "a node does not say what it knows of a repository");
+                tracing::debug!(host = %host.id, source = %request.source, %error, "a look-up at another node failed");
                 return None;
             }
             Err(_) => {
@@ -100,33 +99,33 @@ impl Resolver {
             && host.role == Role::Seed
             && let Some(upstream) = self.inner.upstreams.get(&request.source.registry)
         {
-            // What the registry has told one of us holds for all.
+            // The registry's rate limit applies to the whole cluster.
             upstream.hear_quiet(*quiet);
         }
         let refuses = matches!(reply, ResolveReply::NotPublic | ResolveReply::NotFound);
         if refuses && host.role != Role::Seed {
-            // Nothing proves that: upstream is asked whether it is so.
+            // A mirror's refusal cannot be verified, so upstream is asked.
             return None;
         }
         let answer = accept(reply, &request.target, host);
         match &answer {
             Some(Answer::Found(found)) => self.keep(request, found, asked_ms).await,
-            // Who says so may not have known it as public.
+            // The seed may not know that the repository was public, so this node checks for an outage itself.
             Some(Answer::NotPublic) => return Some(self.denied(&request.source).await),
             Some(_) => {}
             None => {
-                tracing::warn!(host = %host.id, source = %request.source, "a node's answer does not fit the question");
+                tracing::warn!(host = %host.id, source = %request.source, "a node's answer does not match the request");
             }
         }
         answer
     }
 
-    /// Keeps what another node said, no younger than it is: ages count from before the question.
+    /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
     async fn keep(&self, request: &ResolveRequest, found: &Found, asked_ms: u64) {
         let records = &self.inner.records;
         let source = &request.source;
         let since = match request.ask {
-            // The verdict may be older than any that counts otherwise, but not than what was said of it.
+            // The verdict may be past the usual limits, but it is no older than the answer itself.
             Ask::Removed => asked_ms.saturating_sub(found.age_ms),
             _ => freshness::public_since(asked_ms, found.public_ms, found.stale),
         };
@@ -140,7 +139,7 @@ impl Resolver {
                 if let Reference::Tag(tag) = reference {
                     let mut checked = asked_ms.saturating_sub(found.age_ms);
                     if found.from != ServedFrom::Seed {
-                        // It goes on from mirror to mirror while upstream is away, and never counts as fresh.
+                        // Mirrors pass tags on to each other during an outage; such a tag must never be fresh.
                         checked = checked.min(asked_ms.saturating_sub(self.fresh_for_ms(source)));
                     }
                     records.keep_tag(source, tag, found.digest, checked);
@@ -149,8 +148,8 @@ impl Resolver {
         }
     }
 
-    /// The manager says that a tag means this by now. Only upstream or a seed can say that: where something else
-    /// is known, the next look-up asks them.
+    /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are trusted with tags, so a
+    /// differing record is just marked stale, and the next look-up asks them.
     pub fn doubt(&self, source: &Source, tag: &Tag, digest: &Digest) {
         let latest = freshness::now_ms().saturating_sub(self.fresh_for_ms(source));
         self.inner.records.age_tag(source, tag, digest, latest);
@@ -162,8 +161,7 @@ impl Resolver {
         u64::try_from(fresh.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Whether only mirrors can be asked: there is no seed, and upstream is out of reach. Then their word on a tag
-    /// is better than none.
+    /// Whether there is no seed and upstream is unreachable. Only then is a mirror's answer about a tag used.
     fn is_left_to_mirrors(&self, source: &Source) -> bool {
         let swarm = &self.inner.swarm;
         let mut owners = swarm.owners();
@@ -189,7 +187,7 @@ impl Resolver {
         self.youngest(&holders, (source, target), limit).await
     }
 
-    /// The youngest of what these nodes hold; of what cannot change, the first that comes.
+    /// The newest answer of these nodes. For a digest, whose content cannot change, the first answer.
     pub(super) async fn youngest(
         &self,
         holders: &[Host],
@@ -203,7 +201,7 @@ impl Resolver {
         let request = self.request(source, target, ask);
         let mut asked: FuturesUnordered<_> = holders
             .iter()
-            .map(|host| self.ask_node(host, &request, HOLDER_PATIENCE))
+            .map(|host| self.ask_node(host, &request, HOLDER_TIMEOUT))
             .collect();
         let mut youngest: Option<Found> = None;
         while let Some(answer) = asked.next().await {

@@ -1,7 +1,7 @@
-//! Where an answer is looked for, in which order, and which nodes are trusted with it: pure.
+//! Decides where a look-up asks, in which order, and which nodes it trusts. Pure.
 //!
-//! Any node may answer for what is named by its digest, which proves the bytes. Nothing proves what a tag means. So
-//! only seeds are asked for tags, and without seeds each node asks upstream itself.
+//! Any node may answer for a digest, since the bytes can be verified. A tag cannot be verified, so only seeds are asked
+//! for tags; without seeds each node asks upstream itself.
 
 use std::collections::VecDeque;
 
@@ -12,8 +12,8 @@ use darner_proto::rendezvous;
 
 use super::answer::digest_of;
 
-/// Owners that are tried before this node asks upstream itself. The second is there for the moment
-/// in which the first is gone and no other node has noticed yet.
+/// Owners that are tried before this node asks upstream itself. The second covers the time in which the first has
+/// failed and is still listed.
 const MAX_OWNERS: usize = 2;
 /// Holders of records that are asked while upstream is out of reach.
 const MAX_HOLDERS: usize = 4;
@@ -25,11 +25,11 @@ pub(super) enum Place {
     Owner(Host),
     /// Upstream, asked by this node.
     Upstream,
-    /// What this node, or else another, heard last.
+    /// The last known answer, from this node or another.
     LastKnown,
 }
 
-/// A look-up: the places that are left to be asked.
+/// The sources that a look-up has not tried yet.
 #[derive(Debug)]
 pub(super) struct Search {
     places: VecDeque<Place>,
@@ -38,7 +38,7 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Asks `owners`, then upstream, then for what was known last.
+    /// Tries `owners`, then upstream, then the last known answer.
     pub(super) fn new(owners: Vec<Host>) -> Self {
         let owners = owners.into_iter().map(Place::Owner);
         Self {
@@ -47,8 +47,8 @@ impl Search {
         }
     }
 
-    /// The place to ask now. What was known last comes before a registry that was out of reach a moment ago: a pull
-    /// asks half a dozen times, and would wait each time.
+    /// The source to try now. The last known answer comes before a registry that was just unreachable: a pull makes
+    /// half a dozen look-ups, and each would wait.
     pub(super) fn next(&mut self, is_out_of_reach: bool) -> Option<Place> {
         if is_out_of_reach && self.places.front() == Some(&Place::Upstream) {
             self.prefer_last_known();
@@ -56,13 +56,13 @@ impl Search {
         self.places.pop_front()
     }
 
-    /// The registry is being asked there, and takes long: better an old answer than none, else it is waited for.
+    /// `place` is still waiting for a slow registry. Tries a stale answer first, then waits for `place` again.
     pub(super) fn pending(&mut self, place: Place) {
         self.places.push_front(place);
         self.prefer_last_known();
     }
 
-    /// Upstream cannot be asked from there. Another owner would say the same; this node may be luckier.
+    /// The last source cannot reach upstream. Other owners are skipped, as they would fail too; this node may not.
     pub(super) fn unavailable(&mut self, detail: String) {
         self.detail = detail;
         self.places
@@ -78,7 +78,7 @@ impl Search {
     }
 }
 
-/// Those of `hosts` who may say what `target` is.
+/// The `hosts` that are trusted to resolve `target`.
 pub(super) fn trusted(target: &Target, mut hosts: Vec<Host>) -> Vec<Host> {
     hosts.retain(|host| digest_of(target).is_some() || host.role == Role::Seed);
     hosts
@@ -103,8 +103,7 @@ pub(super) fn next_seed(source: &Source, owners: &[Host], me: &HostId) -> Option
     seeds.find(|host| host.id != *me).cloned()
 }
 
-/// Those who hold what is asked for, each once and without this node. Who holds the content itself
-/// comes before who holds only its repository's records.
+/// Other nodes to ask, deduplicated: holders of the content first, then holders of the repository's records.
 pub(super) fn holders(of_content: Vec<Host>, of_records: Vec<Host>, me: &HostId) -> Vec<Host> {
     let mut chosen: Vec<Host> = Vec::new();
     for host in of_content.into_iter().chain(of_records) {
@@ -139,7 +138,7 @@ mod tests {
         }
     }
 
-    /// The places that a look-up asks, by what each of them says.
+    /// The sources that a look-up tries, given their answers in `said`.
     fn asked(owners: &[&str], is_out_of_reach: bool, said: &[&str]) -> String {
         let mut search = Search::new(owners.iter().map(|name| host(name)).collect());
         let (mut asked, mut said) = (Vec::new(), said.iter());
@@ -224,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_tag_means_no_mirror_says() {
+    fn mirrors_are_not_trusted_with_tags() {
         let mut mirror = host("a");
         mirror.role = Role::Mirror;
         let hosts = vec![mirror, host("b")];

@@ -1,7 +1,7 @@
 //! What this node knows of repositories: reads and writes the store's records of them.
 //!
-//! A record answers only as far as [`Limit`] lets it, only while its repository counts as public,
-//! and for a manifest only together with the manifest's bytes.
+//! A record is used only if it is within the [`Limit`] and its repository is still public. A manifest's record also
+//! needs the manifest's bytes.
 
 use std::time::Duration;
 
@@ -22,18 +22,17 @@ use crate::sources::upstream::written_type;
 pub(super) enum Limit {
     /// Within its freshness time.
     Fresh,
-    /// Beyond it, because upstream cannot be asked.
+    /// Stale too, because upstream cannot be asked.
     Stretched,
-    /// Beyond it, because upstream no longer has it.
+    /// Stale too, because upstream has removed the content.
     Removed,
 }
 
-/// For how long what upstream said counts: without asking again, and beyond that.
+/// Lifetimes of records, each as a pair: how long it is fresh, and when it expires.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Lives {
-    /// Of a tag.
     pub(super) tag: (Duration, Duration),
-    /// Of who may read the repository.
+    /// For the verdict that the repository is public.
     pub(super) public: (Duration, Duration),
 }
 
@@ -57,7 +56,7 @@ impl Records {
         Self { store }
     }
 
-    /// The answer that is held, if there is one.
+    /// Answers from the records, if possible.
     pub(super) async fn look(
         &self,
         source: &Source,
@@ -84,7 +83,7 @@ impl Records {
             }
             Target::Blob(digest) => {
                 let link = self.store.link(source, digest)?;
-                // A manifest may be wrong about a size; what is held is what it is.
+                // A manifest may be wrong about a size; the size of held content is certain.
                 let size = self.store.size_of(digest).unwrap_or(link.size);
                 let known = !link.manifest;
                 known.then(|| found(*digest, String::new(), size, (public, public)))
@@ -129,7 +128,7 @@ impl Records {
         match content.read(0..content.size()).await {
             Ok(bytes) => Some(bytes),
             Err(error) => {
-                tracing::warn!(%digest, %error, "a held manifest cannot be read; it is asked for anew");
+                tracing::warn!(%digest, %error, "cannot read a stored manifest; fetching it again");
                 None
             }
         }
@@ -140,8 +139,7 @@ impl Records {
         self.store.link(source, digest)
     }
 
-    /// Keeps a manifest and what it says about its parts. A store that has no room keeps what it
-    /// can: the answer does not depend on it.
+    /// Stores a manifest and its links. A full store keeps what it can: the answer does not depend on it.
     pub(super) async fn keep_manifest(
         &self,
         source: &Source,
@@ -150,9 +148,9 @@ impl Records {
         bytes: &Bytes,
     ) {
         if self.store.size_of(digest).is_none() {
-            kept(source, self.store.put(digest, bytes.clone()).await);
+            log_failure(source, self.store.put(digest, bytes.clone()).await);
         }
-        let mut links = self.told(source, bytes);
+        let mut links = self.merged_links(source, bytes);
         let longest = children::MAX_MEDIA_TYPE.min(media_type.len());
         let itself = LinkRecord {
             manifest: true,
@@ -160,12 +158,12 @@ impl Records {
             size: bytes.len() as u64,
         };
         links.push((*digest, itself));
-        kept(source, self.store.add_links(source, &links));
+        log_failure(source, self.store.add_links(source, &links));
     }
 
-    /// What a manifest says of its parts, as far as nothing is known of them. Where two manifests
-    /// differ about a size, upstream is asked.
-    fn told(&self, source: &Source, bytes: &Bytes) -> Vec<(Digest, LinkRecord)> {
+    /// A manifest's links; existing records take precedence. If two manifests disagree about a size, the link is
+    /// forgotten so that upstream is asked.
+    fn merged_links(&self, source: &Source, bytes: &Bytes) -> Vec<(Digest, LinkRecord)> {
         let mut links = children::links(bytes);
         let mut forgotten = Forgotten::default();
         links.retain_mut(|(digest, link)| {
@@ -180,31 +178,31 @@ impl Records {
             !differ
         });
         if !forgotten.links.is_empty() {
-            kept(source, self.store.forget(&forgotten));
+            log_failure(source, self.store.forget(&forgotten));
         }
         links
     }
 
-    /// Keeps that a blob of this size is part of the repository.
+    /// Records that a blob of this size is part of the repository.
     pub(super) fn keep_blob(&self, source: &Source, digest: &Digest, size: u64) {
         let link = LinkRecord {
             manifest: false,
             media_type: String::new(),
             size,
         };
-        kept(source, self.store.add_links(source, &[(*digest, link)]));
+        log_failure(source, self.store.add_links(source, &[(*digest, link)]));
     }
 
-    /// Keeps what upstream said a tag means, unless something newer is known.
+    /// Records what a tag means, unless a newer record exists.
     pub(super) fn keep_tag(&self, source: &Source, tag: &Tag, digest: Digest, checked_ms: u64) {
         let (known, now) = (self.store.tag(source, tag), freshness::now_ms());
         if known.is_none_or(|known| freshness::replaces(checked_ms, known.checked_ms, now)) {
             let record = TagRecord { digest, checked_ms };
-            kept(source, self.store.set_tag(source, tag, &record));
+            log_failure(source, self.store.set_tag(source, tag, &record));
         }
     }
 
-    /// What is known of a tag, unless it is `digest`, counts as said at `latest_ms` or before.
+    /// Backdates a tag's record to `latest_ms` at the latest, unless it already points to `digest`.
     pub(super) fn age_tag(&self, source: &Source, tag: &Tag, digest: &Digest, latest_ms: u64) {
         let known = self.store.tag(source, tag);
         if let Some(known) = known.filter(|known| known.digest != *digest) {
@@ -212,36 +210,35 @@ impl Records {
                 checked_ms: known.checked_ms.min(latest_ms),
                 ..known
             };
-            kept(source, self.store.set_tag(source, tag, &record));
+            log_failure(source, self.store.set_tag(source, tag, &record));
         }
     }
 
-    /// Keeps that anyone could read the repository at `since_ms`. Says whether these are the first
-    /// records of it.
+    /// Records that the repository was public at `since_ms`. Returns whether that is the first such record.
     pub(super) fn keep_public(&self, source: &Source, since_ms: u64) -> bool {
         let (known, now) = (self.store.public_since(source), freshness::now_ms());
         if known.is_none_or(|known| freshness::replaces(since_ms, known, now)) {
-            kept(source, self.store.set_public(source, since_ms));
+            log_failure(source, self.store.set_public(source, since_ms));
         }
         known.is_none()
     }
 
-    /// For how long the repository still counts as public, fresh or for a stale answer.
+    /// For how many more milliseconds the verdict that the repository is public stays fresh.
     pub(super) fn public_left(&self, source: &Source) -> u64 {
         let since = self.store.public_since(source).unwrap_or(0);
         let age = freshness::now_ms().saturating_sub(since);
         freshness::public_left(age, false)
     }
 
-    /// The registry's repositories that anyone could read, and when.
+    /// The registry's public repositories, and when each was last confirmed as public.
     pub(super) fn public(&self, registry: &RegistryName) -> Vec<(Source, u64)> {
         self.store.public_repositories(registry)
     }
 
-    /// Anonymous readers are refused from now on.
+    /// Records that the repository is no longer public.
     pub(super) fn forget_public(&self, source: &Source) {
         if self.store.public_since(source).is_some() {
-            kept(source, self.store.forget_public(source));
+            log_failure(source, self.store.forget_public(source));
         }
     }
 }
@@ -265,12 +262,12 @@ fn found(
     }
 }
 
-fn kept(source: &Source, result: Result<(), StoreError>) {
+fn log_failure(source: &Source, result: Result<(), StoreError>) {
     match result {
         Ok(()) => {}
         Err(StoreError::Full { .. }) => {
             tracing::debug!(%source, "the store has no room for a record")
         }
-        Err(error) => tracing::warn!(%source, %error, "a record is not kept"),
+        Err(error) => tracing::warn!(%source, %error, "cannot store a record"),
     }
 }

@@ -186,7 +186,7 @@ async fn a_pull_costs_one_head_and_one_get_and_the_next_nothing() {
 }
 
 #[tokio::test]
-async fn many_at_once_cost_what_one_costs() {
+async fn concurrent_look_ups_are_coalesced() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let node = Node::start("me", &fake, MINUTE, &[]).await;
@@ -384,7 +384,7 @@ async fn of_several_holders_the_youngest_answer_counts_and_is_kept() {
 }
 
 #[tokio::test]
-async fn what_a_registry_asks_one_node_for_all_nodes_do() {
+async fn a_rate_limit_on_one_node_applies_to_all() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
     let owner = Node::start("owner", &fake, MINUTE, &[]).await;
@@ -392,7 +392,7 @@ async fn what_a_registry_asks_one_node_for_all_nodes_do() {
     let first = Node::start("first", &fake, MINUTE, seeds).await;
     let second = Node::start("second", &fake, MINUTE, seeds).await;
     fake.fail(Some(StatusCode::TOO_MANY_REQUESTS));
-    // Whichever node: the owner asks once by HEAD and once by GET, and nobody asks again in its place.
+    // Across all nodes, the owner sends one HEAD and one GET, and no other node retries.
     for node in [&first, &second, &first] {
         let reply = node.tag("a", "v1").await;
         assert!(
@@ -436,7 +436,7 @@ async fn an_owner_is_told_of_a_limit_that_another_has_met() {
 }
 
 #[tokio::test]
-async fn what_a_clock_that_was_ahead_has_left_is_replaced() {
+async fn records_from_the_future_are_replaced() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let node = Node::start("me", &fake, MINUTE, &[]).await;

@@ -1,7 +1,6 @@
-//! Asks the registry about a repository, anonymously and on behalf of the whole cluster, and keeps what it says.
+//! Asks the registry about a repository, anonymously and for the whole cluster, and records its answers.
 //!
-//! Upstream's answer to any anonymous request for content of the repository is also its word that
-//! the repository is public.
+//! Any successful anonymous request for content also confirms that the repository is public.
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source, Tag};
@@ -17,7 +16,7 @@ use crate::sources::upstream::{
     Access, Manifest, Upstream, UpstreamError, UpstreamErrorKind, written_type,
 };
 
-/// What upstream says of `target`, whatever is known of it.
+/// Asks upstream about `target`, even if a fresh record exists.
 pub(super) async fn ask(resolver: &Resolver, source: &Source, target: &Target) -> Answer {
     let asking = match Asking::of(resolver, source) {
         Ok(asking) => asking,
@@ -32,7 +31,7 @@ pub(super) async fn ask(resolver: &Resolver, source: &Source, target: &Target) -
     }
 }
 
-/// A blob's size by upstream's own word, whatever manifests say of it.
+/// Asks upstream for a blob's size, ignoring what manifests say.
 pub(super) async fn measure(resolver: &Resolver, source: &Source, digest: &Digest) -> Option<u64> {
     let asking = Asking::of(resolver, source).ok()?;
     Some(asking.blob(digest).await.ok()?.size)
@@ -45,7 +44,7 @@ struct Asking<'a> {
 }
 
 impl<'a> Asking<'a> {
-    /// Or why it cannot be asked.
+    /// Fails if the registry is not configured on this node.
     fn of(resolver: &'a Resolver, source: &'a Source) -> Result<Self, String> {
         let registry = &source.registry;
         let upstream = resolver.inner.upstreams.get(registry);
@@ -58,15 +57,15 @@ impl<'a> Asking<'a> {
         })
     }
 
-    /// Whether this may go on being served though upstream does not have it: then each pull by each node asks for
-    /// everything. A tag that was never here may be pushed at any moment, and a client waits for that.
+    /// Whether `target` may still be served after upstream has removed it. Then "not found" is cached, or every pull on
+    /// every node would ask again. It is not cached for an unknown tag: a client may be waiting for its push.
     async fn is_kept(&self, target: &Target) -> bool {
         let keeps = !self.upstream.keep_removed().is_zero();
         let held = self.resolver.held(self.source, target, Limit::Removed);
         keeps && (digest_of(target).is_some() || held.await.is_some())
     }
 
-    /// Whether upstream has just said that it does not have what is kept.
+    /// Whether a "not found" for `target` is cached.
     async fn is_missing(&self, target: &Target) -> bool {
         let missing = &self.resolver.inner.missing;
         let missed = missing.get(&(self.source.clone(), target.clone())).await;
@@ -119,8 +118,8 @@ impl<'a> Asking<'a> {
             }
             None => Answer::NotFound,
         };
-        // An old registry names no digest, and some name one by `HEAD` that they do not have. What the manifest itself
-        // is counts.
+        // Old registries send no digest, and some answer `HEAD` with a digest that they do not have. Then the manifest
+        // is fetched by its tag.
         let answer = match answer {
             Answer::NotFound => {
                 let read = self
@@ -142,7 +141,7 @@ impl<'a> Asking<'a> {
         Ok(Answer::Found(Found { age_ms, ..found }))
     }
 
-    /// The manifest that upstream has just named.
+    /// Gets the manifest for a digest that upstream has just returned.
     async fn named(&self, digest: &Digest, media_type: &str) -> Answer {
         if let Some(found) = self.held_manifest(digest, media_type).await {
             return Answer::Found(found);
@@ -158,7 +157,7 @@ impl<'a> Asking<'a> {
         let asked_ms = freshness::now_ms();
         let reference = Reference::Digest(*digest);
         let repository = &self.source.repository;
-        // The bytes are here: what is missing is upstream's word that they are this repository's.
+        // The bytes are held; upstream only has to confirm that they belong to this repository.
         if self.resolver.inner.records.holds_manifest(digest) {
             let head = self
                 .upstream
@@ -222,7 +221,7 @@ impl<'a> Asking<'a> {
         })
     }
 
-    /// A manifest that upstream has just sent.
+    /// Records a manifest that upstream has just sent.
     async fn read(&self, manifest: Manifest, asked_ms: u64) -> Found {
         self.public(asked_ms);
         let records = &self.resolver.inner.records;

@@ -15,7 +15,7 @@ fn index(images: &[&str]) -> String {
 }
 
 impl Fixture {
-    /// With the layers it lists, under this tag.
+    /// Stores a manifest and its layers under this tag.
     async fn keep(&self, repository: &str, tag: &str, text: &str, layers: &[&str]) {
         let source = source(repository);
         let mut links = Vec::new();
@@ -62,7 +62,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn an_image_goes_with_what_no_other_needs_and_its_names() {
+async fn an_image_is_removed_with_its_tags_and_unshared_blobs() {
     let fixture = fixture();
     let (one, other) = (image(&["own", "shared"]), image(&["other", "shared"]));
     fixture.keep("a", "1", &one, &["own", "shared"]).await;
@@ -100,7 +100,7 @@ async fn with_an_image_goes_the_index_that_names_it_and_with_an_index_its_images
 }
 
 #[tokio::test]
-async fn what_has_come_since_stays_and_any_content_can_go() {
+async fn newer_content_stays_and_a_single_blob_can_be_removed() {
     let fixture = fixture();
     let one = image(&["layer"]);
     fixture.keep("a", "1", &one, &["layer"]).await;

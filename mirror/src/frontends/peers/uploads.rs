@@ -157,7 +157,7 @@ impl Uploads {
 
     /// When [`Event::Tick`] is due if nothing else happens.
     pub fn next(&self) -> Option<Duration> {
-        // Who asked first has waited longest; what is one child's alone may come before that.
+        // The first request times out first; a reservation may end before that.
         let first = self.waiting.front()?.asked_at + QUEUE_TIMEOUT;
         if self.tasks.values().all(PieceSpread::is_open_to_all) {
             return Some(first);

@@ -1,20 +1,19 @@
-//! Whom this node takes for its schedulers: those named, or the members that keep the table among
-//! themselves when none of those can be reached. Pure.
+//! Decides which hosts this node uses as schedulers: the *named* ones, or, if none of them is reachable, the *keepers*:
+//! gossip members that stand in for them. Pure.
 //!
 //! ```text
 //! named --(none connected for a while)--> kept among members --(one connected)--> named
 //! ```
-//! Those named are dialled all the while. The first that is back takes over what the keepers had
-//! before these are left, so no download is without a scheduler in between. Where nobody is named
-//! the members keep the table from the beginning.
+//! The node keeps dialling the named schedulers. The first that returns takes over the tasks before the keepers are
+//! disconnected, so no download is without a scheduler in between. If no scheduler is named, the keepers are used from
+//! the start.
 //!
-//! Membership takes a slow member for dead now and then, on one node sooner than on another. A keeper with
-//! which a session is open stays one for a while all the same, so that nodes do not differ for so little:
-//! a session with one that is dead ends by itself.
+//! Gossip sometimes declares a slow member dead, on some nodes sooner than on others. So that nodes still agree, a
+//! keeper with an open session stays a keeper for a grace period; the session with a dead one ends by itself.
 //!
-//! When the keepers take over, all nodes connect to all of them at once. Until a node is connected to
-//! each, or a while has passed, it counts none as connected: otherwise a download would be moved from
-//! one to the next as they come, and two nodes would have it at different ones.
+//! When the keepers take over, all nodes connect to all of them at once. A node treats none as connected until all are,
+//! or a timeout has passed. Otherwise a download would move from keeper to keeper as they connect, and two nodes would
+//! register it with different ones.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,39 +25,39 @@ use darner_service::gossip::members::{KEEPERS, rank};
 
 use super::sessions::Input;
 
-/// Turns, tenths of a second, without any scheduler before the keepers are attended. Sooner than a
-/// download without one helps itself.
-const PATIENCE: u32 = 3;
-/// At the start those named get this long to be connected to.
-const FIRST_PATIENCE: u32 = 20;
-/// Turns that keepers are waited for when they take over.
-const GATHERING: u32 = 8;
-/// Turns that a keeper which membership has dropped stays one while the session with it is open. Who was
-/// wrongly taken for dead is back among the members sooner.
-const LINGERING: u32 = 150;
-/// What a keeper goes by: never the name of a scheduler of the same node.
+/// Turns (tenths of a second) without any scheduler before failing over to the keepers. Shorter than the time for which
+/// a download waits for a scheduler.
+const FAILOVER_TURNS: u32 = 3;
+/// The same at startup, when the named schedulers get longer to connect.
+const STARTUP_FAILOVER_TURNS: u32 = 20;
+/// Turns to wait for all keepers to connect when they take over.
+const CONNECT_TURNS: u32 = 8;
+/// Turns for which a keeper with an open session stays one after gossip has dropped it. A member that was wrongly
+/// declared dead rejoins sooner.
+const GRACE_TURNS: u32 = 150;
+/// Appended to a keeper's id, so that it differs from that of a scheduler on the same node.
 const SUFFIX: &str = ".mirror";
 
-/// Who counts as a scheduler.
+/// Selects the schedulers that this node uses.
 #[derive(Debug)]
 pub struct Table {
     scheme: &'static str,
     named: BTreeMap<HostId, String>,
-    /// By membership.
+    /// The keepers according to gossip.
     members: BTreeMap<HostId, Keeper>,
-    /// And those that count: some that membership has just dropped are among them.
+    /// The chosen keepers, including some that gossip has just dropped.
     keepers: BTreeMap<HostId, Keeper>,
     /// Keepers with which a session is open.
     attended: BTreeSet<HostId>,
-    /// Of those named.
+    /// The named schedulers that are connected.
     connected: BTreeSet<HostId>,
-    /// Turns left before the keepers are attended.
-    patience: u32,
-    /// Whether the keepers are attended.
+    /// Turns left before failing over to the keepers.
+    failover_in: u32,
+    /// Whether the keepers are in use.
     kept: bool,
-    /// Something has changed that nobody has been told.
+    /// The set of schedulers has changed, and the sessions have not been told yet.
     stale: bool,
-    /// Keepers that are connected and do not count yet; `None` once they do.
+    /// Connected keepers that are not reported to the sessions yet; `None` once they are.
     gathered: Option<BTreeSet<HostId>>,
     /// Turns left to wait for more of them.
     gathering: u32,
@@ -68,12 +67,12 @@ pub struct Table {
 struct Keeper {
     member: HostId,
     url: String,
-    /// Turns left once membership has dropped it.
-    lingering: u32,
+    /// Turns of the grace period that are left once gossip has dropped it.
+    grace_left: u32,
 }
 
 impl Table {
-    /// Nobody counts yet. Keepers are dialled with `scheme`.
+    /// Starts without schedulers. Keepers are dialled with `scheme`.
     pub fn new(scheme: &'static str) -> Self {
         Self {
             scheme,
@@ -82,15 +81,15 @@ impl Table {
             keepers: BTreeMap::new(),
             attended: BTreeSet::new(),
             connected: BTreeSet::new(),
-            patience: FIRST_PATIENCE,
+            failover_in: STARTUP_FAILOVER_TURNS,
             kept: false,
             stale: true,
             gathered: Some(BTreeSet::new()),
-            gathering: GATHERING,
+            gathering: CONNECT_TURNS,
         }
     }
 
-    /// The schedulers that are named are now these: id and URL.
+    /// Sets the named schedulers: id and URL.
     pub fn name(&mut self, schedulers: Vec<(HostId, String)>) {
         self.named = schedulers.into_iter().collect();
         let named = &self.named;
@@ -98,14 +97,14 @@ impl Table {
         self.stale = true;
     }
 
-    /// The members that keep the table are now these.
+    /// Sets the keepers according to gossip.
     pub fn keep(&mut self, members: &[Arc<Member>]) {
         let keeper = |member: &Arc<Member>| {
             let scheduler = member.place.as_ref()?.scheduler();
             let keeper = Keeper {
                 member: member.id.clone(),
                 url: format!("{}://{scheduler}", self.scheme),
-                lingering: LINGERING,
+                grace_left: GRACE_TURNS,
             };
             let id = format!("{}{SUFFIX}", member.id).parse();
             Some((id.unwrap_or_else(|_| member.id.clone()), keeper))
@@ -114,13 +113,13 @@ impl Table {
         self.choose();
     }
 
-    /// Of the members, and of those that only membership takes for dead, the first ones keep the table.
+    /// Chooses the highest ranked of the members and of the dropped keepers that are in their grace period.
     fn choose(&mut self) {
         let Self {
             members, attended, ..
         } = self;
         let dropped = self.keepers.iter().filter(|(id, keeper)| {
-            !members.contains_key(*id) && attended.contains(*id) && keeper.lingering > 0
+            !members.contains_key(*id) && attended.contains(*id) && keeper.grace_left > 0
         });
         let mut chosen: Vec<_> = members.iter().chain(dropped).collect();
         chosen.sort_by_key(|(_, keeper)| Reverse(rank(&keeper.member)));
@@ -134,7 +133,7 @@ impl Table {
         self.keepers = chosen;
     }
 
-    /// Whose certificate a keeper has to show; `None` for a scheduler that is named.
+    /// The member whose certificate a keeper must present; `None` for a named scheduler.
     pub fn member(&self, scheduler: &HostId) -> Option<&HostId> {
         if self.named.contains_key(scheduler) {
             return None;
@@ -142,7 +141,7 @@ impl Table {
         self.keepers.get(scheduler).map(|keeper| &keeper.member)
     }
 
-    /// Takes in what has happened, and says what of it the sessions are to be told, and what else.
+    /// Processes an input, and returns the inputs to pass on to the sessions.
     pub fn apply(&mut self, input: Input) -> Vec<Input> {
         match &input {
             Input::Up { scheduler, .. } if self.named.contains_key(scheduler) => {
@@ -152,12 +151,12 @@ impl Table {
                 self.attended.insert(scheduler.clone());
                 if let Some(gathered) = &mut self.gathered {
                     gathered.insert(scheduler.clone());
-                    return self.count_in();
+                    return self.report_connected();
                 }
             }
             Input::Down(scheduler) => {
                 if self.connected.remove(scheduler) {
-                    self.patience = PATIENCE;
+                    self.failover_in = FAILOVER_TURNS;
                 }
                 if let Some(gathered) = &mut self.gathered {
                     gathered.remove(scheduler);
@@ -171,23 +170,23 @@ impl Table {
         }
         let mut out = vec![input];
         out.extend(self.decide());
-        out.extend(self.count_in());
+        out.extend(self.report_connected());
         out
     }
 
-    /// Whether a turn would bring anything nearer. Where not, there is no need of one.
+    /// Whether anything waits for a turn; if not, turns can be skipped.
     pub fn waits(&self) -> bool {
         let mut dropped = self.keepers.iter();
         self.stale
             || self.are_gathered()
-            || (self.connected.is_empty() && self.patience > 0)
+            || (self.connected.is_empty() && self.failover_in > 0)
             || (self.kept && self.gathering > 0)
-            || dropped.any(|(id, keeper)| !self.members.contains_key(id) && keeper.lingering > 0)
+            || dropped.any(|(id, keeper)| !self.members.contains_key(id) && keeper.grace_left > 0)
     }
 
     fn turn(&mut self) {
         if self.connected.is_empty() {
-            self.patience = self.patience.saturating_sub(1);
+            self.failover_in = self.failover_in.saturating_sub(1);
         }
         if self.kept {
             self.gathering = self.gathering.saturating_sub(1);
@@ -195,8 +194,8 @@ impl Table {
         let mut is_over = false;
         for (id, keeper) in &mut self.keepers {
             if !self.members.contains_key(id) {
-                keeper.lingering = keeper.lingering.saturating_sub(1);
-                is_over |= keeper.lingering == 0;
+                keeper.grace_left = keeper.grace_left.saturating_sub(1);
+                is_over |= keeper.grace_left == 0;
             }
         }
         if is_over {
@@ -206,18 +205,18 @@ impl Table {
 
     fn decide(&mut self) -> Option<Input> {
         let alone = self.connected.is_empty();
-        let kept = alone && (self.named.is_empty() || self.kept || self.patience == 0);
+        let kept = alone && (self.named.is_empty() || self.kept || self.failover_in == 0);
         if kept != self.kept {
             self.stale = true;
             self.gathered = Some(BTreeSet::new());
-            self.gathering = GATHERING;
+            self.gathering = CONNECT_TURNS;
         }
         self.kept = kept;
         std::mem::take(&mut self.stale).then(|| Input::Schedulers(self.schedulers()))
     }
 
-    /// The keepers that are connected, once they count. What they are to know is for the caller to say.
-    fn count_in(&mut self) -> Vec<Input> {
+    /// Reports the connected keepers once the wait for them is over. The caller fills in the keys.
+    fn report_connected(&mut self) -> Vec<Input> {
         if !self.are_gathered() {
             return Vec::new();
         }
@@ -289,7 +288,7 @@ mod tests {
         })
     }
 
-    /// Who counts as connected from now on.
+    /// The schedulers that are reported as connected.
     fn counted(inputs: Vec<Input>) -> Vec<String> {
         let up = |input| match input {
             Input::Up { scheduler, .. } => Some(scheduler.to_string()),
@@ -361,7 +360,7 @@ mod tests {
                 assert_eq!(counted, ["a.mirror", "b.mirror", "c.mirror"]);
             } else {
                 table.apply(Input::Down(id("a.mirror")));
-                let late = (0..GATHERING).map(|_| counted(table.apply(Input::Turn)));
+                let late = (0..CONNECT_TURNS).map(|_| counted(table.apply(Input::Turn)));
                 let late: Vec<_> = late.flatten().collect();
                 assert_eq!(late, ["c.mirror"]);
             }
@@ -393,16 +392,16 @@ mod tests {
             assert_eq!(told(table.apply(Input::Turn)), None, "it is only slow");
             table.keep(&keepers(&first));
             assert_eq!(told(table.apply(Input::Turn)), None);
-            // It is dead for good, or membership says so for long.
+            // It is really dead, or its grace period ends.
             table.keep(&keepers(&without));
             let after = if ends {
                 told(table.apply(Input::Down(id(&format!("{slow}.mirror")))))
             } else {
-                (0..LINGERING).find_map(|_| told(table.apply(Input::Turn)))
+                (0..GRACE_TURNS).find_map(|_| told(table.apply(Input::Turn)))
             };
             assert_eq!(after, with_suffix(&without));
         }
-        // One that comes before the others takes the place of the last of them at once.
+        // A higher ranked member replaces the lowest ranked keeper immediately.
         let mut table = Table::new("https");
         table.keep(&keepers(&without));
         table.apply(Input::Turn);
@@ -419,14 +418,14 @@ mod tests {
         table.name(vec![(id("s"), "u".to_owned())]);
         table.keep(&keepers(&["a"]));
         assert_eq!(told(table.apply(Input::Turn)), strings(&["s"]));
-        for _ in 2..FIRST_PATIENCE {
+        for _ in 2..STARTUP_FAILOVER_TURNS {
             assert_eq!(told(table.apply(Input::Turn)), None);
         }
         assert_eq!(told(table.apply(Input::Turn)), strings(&["s", "a.mirror"]));
     }
 
     proptest! {
-        /// A turn is left out where nothing waits for one: so it must change nothing there.
+        /// The driver skips turns while nothing waits, so such a turn must change nothing.
         #[test]
         fn where_nothing_waits_a_turn_changes_nothing(steps in prop::collection::vec((0u8..10, 0usize..4), 0..100)) {
             const NAMES: [&str; 4] = ["a", "b", "c", "d"];

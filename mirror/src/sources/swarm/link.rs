@@ -1,4 +1,4 @@
-//! The connection to one scheduler: dials, attends, and dials again for as long as it is wanted.
+//! The connection to one scheduler: connects, runs a session, and reconnects until it is stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,24 +19,23 @@ use tonic::transport::Endpoint;
 
 use super::Twin;
 
-/// Messages to a scheduler that wait to be sent. One that does not take this many is as good as
-/// gone: the session is ended and a new one begun.
+/// The length of the queue of messages to a scheduler. If it overflows, the session is restarted.
 pub(super) const OUTGOING: usize = 1024;
-/// The node says it lives this often while it sends pieces, and how busy it is.
+/// The heartbeat interval while the node uploads pieces; these heartbeats report its load.
 const BUSY_HEARTBEAT: Duration = Duration::from_secs(1);
-/// And this often while it sends none; a scheduler takes three times the silence for its end.
+/// The heartbeat interval while it uploads none. A scheduler drops a node that is silent for three times as long.
 const HEARTBEAT: Duration = Duration::from_millis(1500);
-/// A scheduler that says nothing for so long is asked whether it is there,
+/// An HTTP/2 ping is sent to a scheduler that is silent for this long.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2500);
-/// and is gone when it has not answered by then. A process on a machine that is very busy takes its time.
+/// The timeout for that ping; generous, since a process on an overloaded machine answers slowly.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between attempts: doubling from the first to the last.
+/// The first and the longest delay between attempts; it doubles each time.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// Where another machine has this node's id, the two take the session from each other: less often each time.
-const BACKOFF_OF_TWINS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// A session that has lasted for so long was taken by no twin.
-const LASTING: Duration = Duration::from_secs(90);
+/// The back-off when another machine has this node's id, and the two keep taking each other's session.
+const DUPLICATE_ID_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// A session that has lasted this long resets the back-off for a duplicate id.
+const STABLE_SESSION: Duration = Duration::from_secs(90);
 /// A scheduler's message names at most some dozens of hosts.
 const MAX_MESSAGE: usize = 1 << 20;
 
@@ -54,9 +53,9 @@ pub(super) enum LinkEvent {
 /// An open session.
 #[derive(Debug)]
 pub(super) struct Session {
-    /// What is put in here reaches the scheduler.
+    /// The queue of messages to the scheduler.
     pub(super) outgoing: mpsc::Sender<NodeMessage>,
-    /// Something did not fit in there: the session ends, and the next one tells everything anew.
+    /// Cancelled when the queue overflows: the session ends, and the next one announces everything again.
     pub(super) overrun: CancellationToken,
 }
 
@@ -66,19 +65,19 @@ pub(super) struct Node {
     /// Runs of pieces being sent now, and the bytes of pieces sent so far.
     pub(super) sending: Arc<dyn Fn() -> (u32, u64) + Send + Sync>,
     pub(super) connector: Connector,
-    /// From when on heartbeats are counted: those to all schedulers are due at the same moments.
+    /// The start of the heartbeat schedule, so that heartbeats to all schedulers are due at the same moments.
     pub(super) epoch: Instant,
-    pub(super) twin: Twin,
+    pub(super) duplicate_id: Twin,
 }
 
-/// A heartbeat says how busy a node is, once it sends anything.
+/// Creates heartbeats, which report the node's load once it has uploaded anything.
 struct Pulse<'a> {
     node: &'a Node,
     told: u64,
 }
 
 impl Pulse<'_> {
-    /// What is said now, and when the next is due.
+    /// The heartbeat to send now, and the interval until the next.
     fn beat(&mut self) -> (NodeMessage, Duration) {
         let (busy, sent) = (self.node.sending)();
         let sent_bytes = sent.saturating_sub(self.told);
@@ -93,7 +92,7 @@ impl Pulse<'_> {
         (NodeMessage::Load(Load { busy, sent_bytes }), next)
     }
 
-    /// The next of the moments that are `period` apart. A node that wakes once says it to everybody.
+    /// The next multiple of `period` since the epoch, so that the node wakes once for all schedulers.
     fn next(&self, period: Duration) -> Instant {
         let passed = self.node.epoch.elapsed().as_nanos();
         let into = passed % period.as_nanos();
@@ -111,7 +110,7 @@ pub(super) async fn run(
     stop: CancellationToken,
 ) {
     let mut pause = BACKOFF.0;
-    let mut beside_twin = BACKOFF_OF_TWINS.0;
+    let mut duplicate_id_pause = DUPLICATE_ID_BACKOFF.0;
     loop {
         let began = Instant::now();
         let session = attend(&scheduler, &url, &me, &events);
@@ -125,20 +124,20 @@ pub(super) async fn run(
                 pause = BACKOFF.0;
             }
             Err(AttendError::Broken(status)) if status.code() == Code::Aborted => {
-                if began.elapsed() >= LASTING {
-                    beside_twin = BACKOFF_OF_TWINS.0;
+                if began.elapsed() >= STABLE_SESSION {
+                    duplicate_id_pause = DUPLICATE_ID_BACKOFF.0;
                 }
-                tracing::warn!(%scheduler, error = %status.message(), again_in = ?beside_twin, "another machine has this node's id");
-                *me.twin.lock() = Some((Instant::now(), status.message().to_owned()));
-                pause = beside_twin;
-                beside_twin = (beside_twin * 2).min(BACKOFF_OF_TWINS.1);
+                tracing::warn!(%scheduler, error = %status.message(), again_in = ?duplicate_id_pause, "another machine has this node's id");
+                *me.duplicate_id.lock() = Some((Instant::now(), status.message().to_owned()));
+                pause = duplicate_id_pause;
+                duplicate_id_pause = (duplicate_id_pause * 2).min(DUPLICATE_ID_BACKOFF.1);
             }
             Err(AttendError::Broken(status)) => {
                 tracing::warn!(%scheduler, error = %status.message(), "the session with the scheduler broke");
                 pause = BACKOFF.0;
             }
             Err(error) => {
-                tracing::debug!(%scheduler, %url, error = %with_causes(&error), "the scheduler cannot be attended");
+                tracing::debug!(%scheduler, %url, error = %with_causes(&error), "cannot open a session with the scheduler");
                 pause = (pause * 2).clamp(BACKOFF.0, BACKOFF.1);
             }
         }
@@ -166,7 +165,7 @@ enum AttendError {
     Refused(#[source] tonic::Status),
     #[error("the session broke")]
     Broken(#[source] tonic::Status),
-    #[error("it does not keep up with what it is told")]
+    #[error("its send queue is full")]
     Overrun,
 }
 
@@ -226,7 +225,7 @@ async fn attend(
                 continue;
             }
         };
-        // Welcome comes first: only a scheduler that has taken the Hello is up.
+        // Welcome comes first: a scheduler is up only once it has accepted the Hello.
         if matches!(message, SchedulerMessage::Welcome { .. }) && !told {
             told = true;
             let session = Session {

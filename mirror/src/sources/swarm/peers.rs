@@ -1,5 +1,5 @@
 //! Requests to other nodes' pieces listeners: availability streams, runs of pieces, look-ups in a
-//! repository's records. What comes back is parsed here and judged by the caller.
+//! repository's records. This module parses the responses; the caller verifies their content.
 
 mod channels;
 mod head;
@@ -35,15 +35,13 @@ pub use permits::Credential;
 use permits::Permits;
 pub use runs::{MAX_RUN, PieceBody};
 
-/// From the request to the headers of the answer.
+/// From the request to the response headers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// An availability stream says something at least every second; one that is silent this long is
-/// dead.
-const SILENCE: Duration = Duration::from_secs(5);
+/// An availability stream sends a frame at least every second; one that is silent this long is dead.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Kept-alive connections to one peer.
 const IDLE_PER_PEER: usize = 8;
-/// Given up before the other side does, so that no request is sent into a connection that is just
-/// being closed.
+/// Shorter than the server's idle timeout, so that no request is sent on a connection that is being closed.
 const IDLE_FOR: Duration = Duration::from_secs(50);
 /// A reply to a look-up carries a manifest of up to 4 MiB and little else.
 const MAX_REPLY: usize = (4 << 20) + (64 << 10);
@@ -52,16 +50,15 @@ const MAX_REPLY: usize = (4 << 20) + (64 << 10);
 #[derive(Debug, Clone)]
 pub struct Peers {
     client: Client<Connector, Full<Bytes>>,
-    /// What pieces come over.
+    /// The connections for piece requests.
     channels: Channels,
     scheme: &'static str,
     /// This node's id, for the header.
     me: HeaderValue,
-    /// With tickets, what is not public is asked for, of seeds alone.
+    /// The ticket cache, if this client fetches private content; it then talks only to seeds.
     permits: Option<Arc<Permits>>,
 }
 
-/// What a node is asked.
 struct Request {
     method: Method,
     path: String,
@@ -80,7 +77,7 @@ impl Request {
     }
 }
 
-/// A peer did not do what it was asked.
+/// A request to a peer has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// No connection.
@@ -89,42 +86,42 @@ pub enum PeerError {
     /// The connection broke.
     #[error("the connection to the peer broke")]
     Broken(#[source] io::Error),
-    /// At its address is another, by its certificate.
-    #[error("who answers at the peer's address is {0}")]
+    /// The certificate at the peer's address belongs to another host.
+    #[error("the host at the peer's address is {0}")]
     Another(HostId),
     /// No answer in time.
     #[error("the peer does not answer")]
     Silent,
-    /// All its upload slots are taken, or what was wanted is on its way to another.
+    /// All its upload slots are taken, or the wanted pieces are reserved for another child.
     #[error("the peer is busy")]
     Busy {
-        /// When to ask again, if it said.
+        /// The delay before a retry, if the peer sent one.
         again: Option<Duration>,
     },
-    /// It has none of what was asked for.
+    /// It has none of the requested content.
     #[error("the peer does not hold it")]
     NotHeld,
-    /// It answered something else.
+    /// An unexpected HTTP status.
     #[error("the peer answered {0}")]
     Status(u16),
-    /// Its answer makes no sense.
+    /// A malformed response.
     #[error("the peer's answer is not valid")]
     Invalid(#[from] Invalid),
 }
 
 impl Peers {
-    /// A client with its own connections, of the node that is called `me`.
+    /// A client for the node `me`, with its own connections.
     ///
     /// # Errors
-    /// The id cannot stand in a header.
+    /// The id is not a valid header value.
     pub fn new(me: &HostId, identity: &Identity, shutdown: &Shutdown) -> Result<Self, PeerError> {
         Self::of(me, (identity, PeerRole::NODES), shutdown)
     }
 
-    /// One that asks seeds for what is not public, and shows them what `credential` gives it.
+    /// A client that fetches private content from seeds, with the credentials that `credential` returns.
     ///
     /// # Errors
-    /// The id cannot stand in a header.
+    /// The id is not a valid header value.
     pub fn private(
         me: &HostId,
         identity: &Identity,
@@ -154,7 +151,7 @@ impl Peers {
             client,
             channels,
             scheme: identity.scheme(),
-            me: me.map_err(|_| Invalid::new("host id", "is no header"))?,
+            me: me.map_err(|_| Invalid::new("host id", "is not a valid header value"))?,
             permits: None,
         })
     }
@@ -176,8 +173,7 @@ impl Peers {
         Ok(reply.try_into()?)
     }
 
-    /// What `host` has of `task`, now and as it comes. A seed that has no such task begins one, to
-    /// read it from `sources`.
+    /// Streams which pieces of `task` the peer has. A seed that has no such task starts one, to read it from `sources`.
     pub async fn availability(
         &self,
         host: &Host,
@@ -206,7 +202,7 @@ impl Peers {
         ))
     }
 
-    /// The size of what `host` holds or is getting as `task`, and in what time it is to go, if it is.
+    /// The size of `task` at `host`, held or downloading, and the time until it expires there, if it does.
     pub async fn size(
         &self,
         host: &Host,
@@ -221,10 +217,10 @@ impl Peers {
         Ok((size, ends_in.map(Duration::from_millis)))
     }
 
-    /// Tells a peer that bytes it sent do not match their hash, so that it looks at its own copy.
+    /// Tells a peer that bytes it sent do not match their hash, so that it verifies its own copy.
     pub async fn doubt(&self, host: &Host, task: &TaskId) {
         let asked = Request::new(Method::POST, format!("/tasks/{task}/doubt"));
-        // Advice, not a duty: a peer that cannot be told is no worse than one that will not listen.
+        // Best effort: the peer is free to ignore the report anyway.
         let _ = self.about(host, task, None, asked).await;
     }
 
@@ -234,7 +230,7 @@ impl Peers {
             .map_err(|_| PeerError::Silent)?
     }
 
-    /// Where a path is at a peer, for this client.
+    /// Adds the prefix for public or private requests.
     fn path(&self, path: &str) -> String {
         let prefix = match self.permits {
             Some(_) => PRIVATE_PREFIX,
@@ -256,7 +252,7 @@ impl Peers {
         let sent = self.client.request(request).await;
         let response = sent.map_err(|error| PeerError::Unreachable(error.into()))?;
         if let Some(Caller::Known(peer)) = response.extensions().get()
-            && !is_it(peer, host)
+            && !is_expected_peer(peer, host)
         {
             return Err(PeerError::Another(peer.id.clone()));
         }
@@ -264,13 +260,13 @@ impl Peers {
     }
 }
 
-/// Whether who answered is who was asked: an address may be another's by now. What a seed says counts for
-/// more, so that it is one is for its certificate to say.
-fn is_it(peer: &Peer, host: &Host) -> bool {
+/// Checks that the answering peer is the host we dialled, since addresses get reused. Seeds are trusted more, so a
+/// seed's certificate must also say that it is one.
+fn is_expected_peer(peer: &Peer, host: &Host) -> bool {
     peer.id == host.id && (host.role != Role::Seed || peer.role == Role::Seed.into())
 }
 
-/// Tells where a file can be read. In headers, since a URL in the request's own might be logged.
+/// Adds a file's URL and validator. They go into headers, since the request's URL might be logged.
 fn locate(headers: &mut HeaderMap, sources: &[Supply]) -> Result<(), Invalid> {
     let located = sources.iter().find_map(|supply| match supply {
         Supply::File(located) => Some(located),
@@ -281,7 +277,7 @@ fn locate(headers: &mut HeaderMap, sources: &[Supply]) -> Result<(), Invalid> {
     };
     let value = |text: &str| {
         let value = HeaderValue::from_str(text);
-        value.map_err(|_| Invalid::new("file", "has a URL or validator that is no header"))
+        value.map_err(|_| Invalid::new("file", "has a URL or validator that is not a valid header value"))
     };
     let mut url = value(&located.url)?;
     url.set_sensitive(true);
@@ -326,7 +322,7 @@ fn header<B>(response: &Response<B>, name: &'static str) -> Result<u64, PeerErro
         .get(name)
         .and_then(|value| value.to_str().ok());
     let number = value.and_then(|value| value.parse().ok());
-    Ok(number.ok_or_else(|| Invalid::new(name, "is missing or no number"))?)
+    Ok(number.ok_or_else(|| Invalid::new(name, "is missing or not a number"))?)
 }
 
 async fn read_bounded(mut response: Response<Incoming>) -> Result<Bytes, PeerError> {
@@ -349,7 +345,7 @@ async fn next_frame(
         if let Some(frame) = split_frame(buffer)? {
             return Ok(Some(frame));
         }
-        let chunk = tokio::time::timeout(SILENCE, chunk(response))
+        let chunk = tokio::time::timeout(STREAM_TIMEOUT, chunk(response))
             .await
             .map_err(|_| PeerError::Silent)??;
         match chunk {
@@ -376,7 +372,7 @@ fn split_frame(buffer: &mut BytesMut) -> Result<Option<Availability>, Invalid> {
     frame.try_into().map(Some)
 }
 
-/// A frame as the sender writes it.
+/// Encodes a frame with its length prefix.
 pub fn encode_frame(frame: &Availability) -> Bytes {
     let frame = wire::Availability::from(frame);
     let length = frame.encoded_len();
@@ -404,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_taken_for_a_seed_without_a_seeds_certificate() {
+    fn a_seed_needs_a_seeds_certificate() {
         let host = |role| Host {
             id: "a".parse().unwrap(),
             address: "127.0.0.1:1".to_owned(),
@@ -419,10 +415,10 @@ mod tests {
             not_before: 0,
             not_after: 1,
         };
-        assert!(is_it(&peer("a", Role::Seed), &host(Role::Seed)));
-        assert!(is_it(&peer("a", Role::Mirror), &host(Role::Mirror)));
-        assert!(!is_it(&peer("a", Role::Mirror), &host(Role::Seed)));
-        assert!(!is_it(&peer("b", Role::Seed), &host(Role::Seed)));
+        assert!(is_expected_peer(&peer("a", Role::Seed), &host(Role::Seed)));
+        assert!(is_expected_peer(&peer("a", Role::Mirror), &host(Role::Mirror)));
+        assert!(!is_expected_peer(&peer("a", Role::Mirror), &host(Role::Seed)));
+        assert!(!is_expected_peer(&peer("b", Role::Seed), &host(Role::Seed)));
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! What this node has told which scheduler, and what follows from what it hears: pure.
+//! Decides what this node sends to each scheduler, and handles the schedulers' messages. Pure.
 //!
-//! What belongs to whom follows from rendezvous order among the schedulers that are connected. The
-//! first for a task keeps it. The first two for a key are told that the node holds it ([`holdings`]):
-//! so the loss of one costs no announcement, and no scheduler needs memory for all.
+//! Tasks and keys are assigned by rendezvous order among the connected schedulers. A task registers with the first. A
+//! held key is announced to the first two ([`holdings`]), so the loss of one needs no new announcement, and no
+//! scheduler needs memory for all keys.
 //!
 //! ```text
 //! task:   alone --(a scheduler is up)--> attended --(it goes down, another is up)--> attended
@@ -12,9 +12,9 @@
 //! When a scheduler comes up that ranks before a task's present one, the task moves to it, and its
 //! lease moves along as a claim. The download goes on meanwhile with the parents it knows.
 //!
-//! Nodes may see different schedulers for a while, and so two of them may keep the same task. Only
-//! the word of the one that this node attends for the task counts: under the lease of another nobody
-//! reads a second time, it is told of what comes anyway (*also*), which its nodes can fetch.
+//! Nodes may see different schedulers for a while, so two schedulers may manage the same task. This node obeys only the
+//! one that it registered the task with. A lease from another causes no second upstream read: the node just reports its
+//! progress there too (*also*), so that the nodes of that scheduler can fetch the pieces.
 
 mod finds;
 mod holdings;
@@ -37,15 +37,15 @@ use finds::Finds;
 use holdings::{Holdings, KEEPERS};
 use rates::Rates;
 
-/// Nodes tell a scheduler that comes back what they hold spread over so many turns, two seconds: as
-/// long as it waits before it grants a lease. What it needs earlier it asks for.
-const PATIENCE: u32 = 20;
-/// Turns without any scheduler after which none is expected back soon: who then begins a download need not
-/// wait for one. It is longer than it takes members to keep the table themselves, see [`super::keepers`].
-const GONE: u32 = 30;
+/// Nodes spread their announcements to a returning scheduler over this many turns: two seconds, as long as it waits
+/// before it grants a lease. It asks for keys that it needs earlier.
+const JITTER_TURNS: u32 = 20;
+/// After this many turns without any scheduler, new downloads no longer wait for one. Longer than the failover to the
+/// keepers, see [`super::keepers`].
+const EXPECT_TURNS: u32 = 30;
 
-/// Tasks that join another scheduler in one turn. It ends the session of a node that says a thousand things at once,
-/// and so does this node when as many wait to be sent.
+/// The limit on tasks that move to another scheduler in one turn. A scheduler ends a session that sends a thousand
+/// messages at once, and so does this node when as many are queued.
 const JOINS: usize = 256;
 
 /// What happens to the sessions.
@@ -55,57 +55,51 @@ pub enum Input {
     Schedulers(Vec<(HostId, String)>),
     /// A session is open. `keys` is everything the node holds.
     Up {
-        /// The scheduler.
         scheduler: HostId,
         /// Content held complete, and repository records.
         keys: Vec<Digest>,
     },
     /// A session has ended.
     Down(HostId),
-    /// A scheduler said something.
+    /// A message from a scheduler.
     Received(HostId, SchedulerMessage),
     /// A task of this node begins.
     Join(Join),
     /// It has gained pieces, or read bytes.
     Gained(Progress),
-    /// A transfer from one of its parents has ended: told to the scheduler with what it gained.
+    /// A transfer from one of its parents has ended; its throughput is reported with the next progress.
     Fetched {
-        /// The task.
         task: TaskId,
-        /// Who sent.
         parent: HostId,
-        /// How much came.
         bytes: u64,
-        /// From the beginning of the answer to the last byte.
+        /// From the start of the response to the last byte.
         took: Duration,
     },
-    /// It is over.
+    /// It has ended.
     Leave(TaskId, Outcome),
     /// One of its parents failed.
     ParentFailed(TaskId, HostId, FailureKind),
     /// It cannot use its lease.
     LeaseReturn(TaskId, u64, ReturnReason),
-    /// The task that this scheduler's lease was to begin cannot begin.
+    /// The task for this scheduler's lease cannot start.
     Declined(HostId, Lease),
     /// The node holds further content or records.
     Held(Vec<Digest>),
     /// The node no longer holds these.
     Withdrawn(Vec<Digest>),
-    /// Some of what it gained and lost has not been said: it holds these now, and nothing else. [`super::Swarm`] fills
-    /// them in, as those of [`Input::Up`].
+    /// The full set of held keys, after store events were missed. [`super::Swarm`] fills it in, as for [`Input::Up`].
     Inventory(Vec<Digest>),
-    /// A tenth of a second has passed: the next part of what is still to be told may go out.
+    /// A tenth of a second has passed: the next batch of pending messages may be sent.
     Turn,
-    /// Who holds this?
+    /// Looks up the holders of a key.
     Find {
-        /// Chosen by the asker.
+        /// Chosen by the caller.
         request: u64,
-        /// What is looked for.
         key: Digest,
     },
 }
 
-/// What is to be done.
+/// An action for the driver.
 #[derive(Debug, PartialEq)]
 pub enum Output {
     /// Keep a session with this scheduler.
@@ -116,21 +110,21 @@ pub enum Output {
     Send(HostId, NodeMessage),
     /// Tell a task.
     Notify(TaskId, TaskEvent),
-    /// This scheduler's lease has come for a task that this node does not have: it is to begin one, and the lease is to
-    /// be received again once that has joined.
+    /// A lease for a task that this node does not have. The node must start the task, and feed the lease in again once
+    /// the task has joined.
     Begin(HostId, Lease),
-    /// The hosts that repositories find their owners among.
+    /// The candidates for owning a repository.
     Owners(Vec<Host>),
     /// A scheduler asks whether the node holds this.
     Check(HostId, Digest),
-    /// The answer to [`Input::Find`]; empty when there is nobody to ask.
+    /// The answer to [`Input::Find`]; empty if there is no scheduler or no holder.
     Found(u64, Vec<Host>),
 }
 
 /// What a task hears from its scheduler.
 #[derive(Debug, Clone, PartialEq)]
 pub enum TaskEvent {
-    /// A scheduler has been told of the task.
+    /// The task is registered with a scheduler.
     Attended,
     /// There is no scheduler.
     Alone {
@@ -143,14 +137,14 @@ pub enum TaskEvent {
     Parents {
         /// Best first.
         parents: Vec<Parent>,
-        /// Whose piece maps count.
+        /// The hosts whose piece maps are trusted.
         signers: Vec<(HostId, SigningKey)>,
     },
     /// Read from upstream.
     Lease(Lease),
-    /// The lease with this number has passed to another.
+    /// The lease with this number has passed to another node.
     LeaseRevoked(u64),
-    /// Nobody holds it and nobody can read it.
+    /// No node holds the content or can read it upstream.
     NoSource(ReturnReason),
 }
 
@@ -160,12 +154,12 @@ pub struct Sessions {
     schedulers: BTreeMap<HostId, String>,
     connected: BTreeSet<HostId>,
     tasks: BTreeMap<TaskId, Registration>,
-    /// Some of them are to join another scheduler with the next turn.
+    /// Some tasks must move to another scheduler in the next turn.
     misplaced: bool,
     holdings: Holdings,
     finds: Finds,
     owners: Vec<Host>,
-    /// Turns since the last scheduler was there, up to [`GONE`].
+    /// Turns without a connected scheduler, up to [`EXPECT_TURNS`].
     alone: u32,
 }
 
@@ -179,26 +173,26 @@ struct Registration {
 }
 
 impl Sessions {
-    /// Sessions of the node `me`. A scheduler that comes back is told what it holds after a number of
-    /// turns that differs from node to node, so that not all tell at once.
+    /// Sessions of the node `me`. Each node delays its announcements to a returning scheduler by a different number of
+    /// turns, so that they do not all arrive at once.
     pub fn of(me: &HostId) -> Self {
         // Any fixed key will do.
         let rank = rendezvous::rank(&Digest::Sha256([0; 32]), me);
-        let turns = u32::try_from(rank % u64::from(PATIENCE)).unwrap_or(0);
+        let turns = u32::try_from(rank % u64::from(JITTER_TURNS)).unwrap_or(0);
         Self {
-            holdings: Holdings::with_patience(turns),
+            holdings: Holdings::with_delay(turns),
             ..Self::default()
         }
     }
 
-    /// Who may help, by the manager's word. It counts until a scheduler, which knows who lives, has spoken.
+    /// Uses the manager's list of owners until a scheduler, which knows which are alive, sends its own.
     pub fn presume(&mut self, owners: &[Host]) {
         if self.owners.is_empty() {
             self.owners = owners.to_vec();
         }
     }
 
-    /// Takes in what happened and says what is to be done about it.
+    /// Processes an input and returns the actions.
     pub fn apply(&mut self, input: Input) -> Vec<Output> {
         let mut out = Vec::new();
         match input {
@@ -257,14 +251,14 @@ impl Sessions {
         out
     }
 
-    /// Whether a turn would bring anything nearer. Where not, there is no need of one.
+    /// Whether anything waits for a turn; if not, turns can be skipped.
     pub fn waits(&self) -> bool {
         self.misplaced || self.holdings.waits() || self.finds.waits() || self.expects()
     }
 
-    /// Whether there is no scheduler now, and soon may be one.
+    /// Whether no scheduler is connected, but one is expected soon.
     fn expects(&self) -> bool {
-        !self.schedulers.is_empty() && self.connected.is_empty() && self.alone < GONE
+        !self.schedulers.is_empty() && self.connected.is_empty() && self.alone < EXPECT_TURNS
     }
 
     fn set_schedulers(&mut self, schedulers: Vec<(HostId, String)>, out: &mut Vec<Output>) {
@@ -286,7 +280,7 @@ impl Sessions {
                 self.alone = 0;
             }
         }
-        // Last: whoever loses his scheduler by it hears that there will be another.
+        // This comes last, so that tasks that lose their scheduler are told to expect the new one.
         for id in &gone {
             self.down(id, out);
         }
@@ -397,7 +391,7 @@ impl Sessions {
         }
     }
 
-    /// Whether this scheduler's word on the task counts here.
+    /// Whether the task is registered with this scheduler.
     fn keeps(&self, scheduler: &HostId, task: &TaskId) -> bool {
         let registration = self.tasks.get(task);
         registration.is_some_and(|one| one.scheduler.as_ref() == Some(scheduler))
@@ -463,7 +457,7 @@ impl Sessions {
 }
 
 impl Registration {
-    /// Tells one more scheduler of this node's part, so that its nodes find the pieces here.
+    /// Joins the task at a further scheduler, so that its nodes find the pieces here.
     fn attend_also(&mut self, scheduler: HostId, claim: LeaseClaim, out: &mut Vec<Output>) {
         let join = Join {
             lease: Some(claim.clone()),

@@ -1,8 +1,8 @@
-//! A member for tests of whoever knows some.
+//! A cluster member for tests.
 
 use darner_proto::id::{Host, Role, SigningKey};
 
-/// One that nobody reaches.
+/// A host with an unreachable address.
 pub(crate) fn host(name: &str, role: Role) -> Host {
     Host {
         id: name.parse().unwrap(),

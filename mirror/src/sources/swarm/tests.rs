@@ -1,4 +1,4 @@
-//! A scheduler that does not keep up with what it is told.
+//! A scheduler that reads its messages too slowly.
 
 use darner_proto::geometry::{Geometry, MIN_PIECE_LENGTH};
 use darner_proto::id::Role;
@@ -13,10 +13,10 @@ use tonic::{Request, Response, Status, Streaming};
 use super::testing::host;
 use super::*;
 
-/// Nothing here takes longer on a machine that works at all.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Long enough for any working machine.
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Welcomes every node, and leaves it to the test to hear what it says.
+/// Welcomes every node, and leaves reading its messages to the test.
 struct Slow {
     sessions: mpsc::Sender<Session>,
 }
@@ -75,7 +75,7 @@ fn attend(url: String, shutdown: &Shutdown) -> Swarm {
 }
 
 #[tokio::test]
-async fn what_a_scheduler_had_no_room_for_it_is_told_in_a_new_session() {
+async fn dropped_messages_are_made_up_for_in_a_new_session() {
     let shutdown = Shutdown::default();
     let (url, mut sessions) = slow_scheduler(&shutdown).await;
     let swarm = attend(url, &shutdown);
@@ -92,7 +92,7 @@ async fn what_a_scheduler_had_no_room_for_it_is_told_in_a_new_session() {
     };
     let mut heard = swarm.join(join).await;
     while heard.recv().await != Some(TaskEvent::Attended) {}
-    // It hears nothing meanwhile, and all of it afterwards.
+    // The scheduler reads nothing during this loop, and everything afterwards.
     for piece in 0..pieces {
         let progress = Progress {
             task,
@@ -119,6 +119,6 @@ async fn what_a_scheduler_had_no_room_for_it_is_told_in_a_new_session() {
             runs.into_iter().for_each(|run| known.insert_range(run));
         }
     };
-    let told = tokio::time::timeout(PATIENCE, all).await;
+    let told = tokio::time::timeout(TEST_TIMEOUT, all).await;
     told.expect("it is never told what was dropped");
 }

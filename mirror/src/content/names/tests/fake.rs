@@ -20,7 +20,7 @@ pub(crate) const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 struct Shelf {
     content: HashMap<String, (String, Bytes)>,
     tags: HashMap<String, Digest>,
-    /// Who may read a repository that is not public, by what they show.
+    /// The accepted `Authorization` values, by private repository.
     private: HashMap<String, Vec<String>>,
     asked: Vec<String>,
     failing: Option<StatusCode>,
@@ -60,7 +60,7 @@ impl Fake {
         self.shelf.lock()
     }
 
-    /// As a mirror is told of it.
+    /// A mirror's settings for this registry.
     pub(crate) fn settings(&self, tag_ttl: Duration) -> settings::Upstream {
         let url = format!("http://{}", self.address);
         settings::Upstream {
@@ -118,7 +118,7 @@ impl Fake {
         self.allow(repository, &["Bearer good"]);
     }
 
-    /// Only who shows one of these may read the repository from now on.
+    /// Makes the repository private, with these accepted `Authorization` values.
     pub(crate) fn allow(&self, repository: &str, shown: &[&str]) {
         let shown = shown.iter().map(|text| (*text).to_owned()).collect();
         self.shelf().private.insert(repository.to_owned(), shown);
@@ -129,12 +129,12 @@ impl Fake {
         self.shelf().failing = status;
     }
 
-    /// Answers 404 from now on to who may not read a repository.
+    /// Answers unauthorised requests with 404 from now on.
     pub(crate) fn hide_private(&self) {
         self.shelf().hides = true;
     }
 
-    /// The token service refuses everybody from now on.
+    /// The token service refuses all requests from now on.
     pub(crate) fn refuse_tokens(&self) {
         self.shelf().without_tokens = true;
     }

@@ -1,9 +1,9 @@
-//! What manifests say of others, and of sizes, may be wrong.
+//! Manifests may be wrong about the types and sizes of their children.
 
 use super::*;
 
 #[tokio::test]
-async fn what_a_manifest_is_no_list_says() {
+async fn an_index_does_not_decide_a_manifests_media_type() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let plain = fake.put("a", IMAGE, br#"{"schemaVersion":2,"layers":[]}"#);
@@ -11,7 +11,7 @@ async fn what_a_manifest_is_no_list_says() {
     let node = Node::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
     found(node.tag("a", "plain").await);
-    // The same manifests elsewhere, in a list that calls them something else.
+    // The same manifests in another repository, in an index with wrong media types.
     let list = |digest: Digest| serde_json::json!({"digest": digest.to_string(), "size": 1, "mediaType": "application/x"});
     let index = serde_json::json!({
         "schemaVersion": 2, "manifests": [list(image.manifest), list(plain)],

@@ -1,4 +1,4 @@
-//! Tags that are moved or pushed a moment before somebody asks.
+//! Tags that are moved or pushed just before a look-up.
 
 use super::*;
 
@@ -20,7 +20,7 @@ async fn a_missing_tag_is_asked_for_once_by_a_crowd_and_is_there_when_it_is_push
     for reply in futures_util::future::join_all(crowd).await {
         assert_eq!(reply, ResolveReply::NotFound);
     }
-    // Some registries have for `GET` what they have not for `HEAD`.
+    // Some registries answer 404 to `HEAD` for content that they serve to `GET`.
     for method in ["HEAD", "GET"] {
         assert_eq!(fake.asked(&format!("{method} /v2/a/manifests/v1")), 1);
     }
@@ -29,7 +29,7 @@ async fn a_missing_tag_is_asked_for_once_by_a_crowd_and_is_there_when_it_is_push
 }
 
 #[tokio::test]
-async fn an_order_goes_by_what_the_tag_means_now_and_so_does_who_hears_of_it() {
+async fn an_order_refreshes_the_tag_and_so_do_notified_mirrors() {
     let fake = Fake::start().await;
     let before = fake.image("a", 10);
     let owner = Node::start("owner", &fake, MINUTE, &[]).await;
@@ -56,7 +56,7 @@ async fn an_order_goes_by_what_the_tag_means_now_and_so_does_who_hears_of_it() {
 }
 
 #[tokio::test]
-async fn an_order_by_tag_is_not_carried_out_by_what_was_known_while_upstream_is_away() {
+async fn an_order_by_tag_fails_while_upstream_is_down() {
     let fake = Fake::start().await;
     let image = fake.image("a", 10);
     let node = Node::start("me", &fake, MINUTE, &[]).await;

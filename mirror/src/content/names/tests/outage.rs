@@ -1,4 +1,4 @@
-//! A registry that is away, and one that refuses everybody.
+//! A registry that is unreachable, and one that refuses all requests.
 
 use super::*;
 
@@ -32,7 +32,7 @@ async fn what_is_known_does_not_wait_again_for_a_registry_that_is_away() {
         assert!(found(node.tag("a", "v1").await).stale);
     }
     assert_eq!(fake.asked(""), asked);
-    // For what is not known it is asked each time, and any answer ends it.
+    // Unknown names still go upstream each time, and any answer ends the back-off.
     let unknown = node.tag("b", "v1").await;
     assert!(matches!(unknown, ResolveReply::Unavailable { .. }));
     assert!(fake.asked("") > asked);
@@ -60,7 +60,7 @@ async fn without_upstream_a_verdict_lasts_a_day_and_no_longer() {
     );
 }
 
-/// A node beside a registry that always has something public, which it asks about tags every time.
+/// A node with `public_registry` set and a `tag_ttl` of zero.
 async fn beside_public(fake: &Fake) -> Node {
     let settings = settings::Upstream {
         public_registry: true,
@@ -70,7 +70,7 @@ async fn beside_public(fake: &Fake) -> Node {
 }
 
 #[tokio::test]
-async fn a_registry_that_refuses_everybody_is_out_of_order() {
+async fn refusing_all_requests_is_an_outage() {
     let fake = Fake::start().await;
     let image = fake.image("a/b", 1000);
     fake.image("c/d", 10);
@@ -84,7 +84,7 @@ async fn a_registry_that_refuses_everybody_is_out_of_order() {
         assert_eq!((tag.digest, tag.stale), (image.manifest, true));
         assert!(found(node.tag("c/d", "v1").await).stale);
     }
-    // One witness will do for all.
+    // One probe covers all repositories.
     assert_eq!(fake.asked("/manifests/latest"), 1);
     let unknown = node.tag("e/f", "v1").await;
     assert_eq!(unknown, ResolveReply::NotPublic);
@@ -124,14 +124,14 @@ async fn a_token_from_before_does_not_vouch_for_a_registry_that_gives_none() {
         found(node.tag(repository, "v1").await);
     }
     fake.refuse_tokens();
-    // The token for this one is over, that for the other is not.
+    // The token for `a` has expired, that for `b` has not.
     fake.allow("a", &["Bearer new"]);
     assert!(found(node.tag("a", "v1").await).stale);
     assert!(!found(node.tag("b", "v1").await).stale);
 }
 
 #[tokio::test]
-async fn who_never_knew_a_repository_as_public_ends_nobodys_records_of_it() {
+async fn a_refusal_from_a_seed_without_records_keeps_ours() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
     fake.image("b", 1000);

@@ -1,4 +1,4 @@
-//! What upstream no longer has.
+//! Content that upstream has removed.
 
 use super::*;
 use crate::content::store::TagRecord;
@@ -13,7 +13,7 @@ async fn keeping(name: &str, fake: &Fake, keep_removed: Duration) -> Node {
     Node::start_with((name, Role::Seed), settings, &[]).await
 }
 
-/// Has upstream have said all that the node knows of `a` so long ago.
+/// Backdates the node's records of `a` by `days`.
 fn age(node: &Node, image: &fake::Image, days: u32) {
     let then = freshness::now_ms() - u64::from(days) * 24 * 3_600_000;
     node.store.set_public(&source("a"), then).unwrap();
@@ -52,7 +52,7 @@ async fn it_is_served_for_as_long_as_it_is_to_be_kept() {
 }
 
 #[tokio::test]
-async fn it_is_not_there_where_nobody_wants_it_kept_or_it_was_private() {
+async fn it_is_not_served_without_keep_removed_or_if_private() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let plain = keeping("plain", &fake, Duration::ZERO).await;
@@ -70,7 +70,7 @@ async fn it_is_not_there_where_nobody_wants_it_kept_or_it_was_private() {
     }
 }
 
-/// Each pull asks for all of it.
+/// Each pull looks up the tag, the manifest and the blobs.
 #[tokio::test]
 async fn upstream_is_not_asked_for_it_at_every_pull() {
     let fake = Fake::start().await;
@@ -95,7 +95,7 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
 }
 
 #[tokio::test]
-async fn others_hear_of_it_and_keep_it_no_longer() {
+async fn passing_it_on_does_not_extend_its_lifetime() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let holder = keeping("holder", &fake, 30 * DAY).await;

@@ -1,8 +1,8 @@
-//! Whose word counts on what a tag means.
+//! Which nodes are trusted to resolve a tag.
 
 use super::*;
 
-/// Has a node say that `v1` of the repository means something else.
+/// Makes the node's record of `v1` point to another digest.
 fn mislead(node: &Node, repository: &str, digest: Digest) {
     let record = crate::content::store::TagRecord {
         digest,
@@ -33,7 +33,7 @@ async fn without_seeds_each_asks_what_a_tag_means_and_one_reads_the_manifest() {
 }
 
 #[tokio::test]
-async fn a_mirrors_word_on_a_tag_is_shown_to_be_old_and_counts_only_while_upstream_is_away() {
+async fn a_tag_from_a_mirror_is_stale_and_used_only_in_an_outage() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let mirror = |name| (name, Role::Mirror);
@@ -46,7 +46,7 @@ async fn a_mirrors_word_on_a_tag_is_shown_to_be_old_and_counts_only_while_upstre
         .youngest(holders, (&source("a"), &v1()), Limit::Stretched)
         .await;
     assert!(told.unwrap().stale);
-    // So others hear it from this one, too.
+    // This node passes it on as stale, too.
     assert!(found(node.held("a", v1()).await).stale);
     let asked = fake.asked("HEAD ");
     let tag = found(node.tag("a", "v1").await);
@@ -55,7 +55,7 @@ async fn a_mirrors_word_on_a_tag_is_shown_to_be_old_and_counts_only_while_upstre
 }
 
 #[tokio::test]
-async fn what_a_mirror_says_is_not_there_upstream_is_asked_for() {
+async fn a_mirrors_not_found_is_checked_upstream() {
     let (fake, empty) = (Fake::start().await, Fake::start().await);
     let image = fake.image("a", 1000);
     let owner = Node::start_as(("owner", Role::Mirror), &empty, MINUTE, &[]).await;

@@ -1,4 +1,4 @@
-//! Random schedules of asking, sending, hanging up and time passing.
+//! Random schedules of requests, uploads, disconnects and passing time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ enum AccessStep {
         want: Range<u32>,
     },
     Gain(u32),
-    ContentFollower(u64),
+    Watch(u64),
     End {
         which: usize,
         sent: bool,
@@ -43,13 +43,13 @@ fn step() -> impl Strategy<Value = AccessStep> {
             want: first..(first + count).min(PIECES),
         }),
         2 => (0..PIECES).prop_map(AccessStep::Gain),
-        1 => (0..5u64).prop_map(AccessStep::ContentFollower),
+        1 => (0..5u64).prop_map(AccessStep::Watch),
         3 => (0..8usize, any::<bool>()).prop_map(|(which, sent)| AccessStep::End { which, sent }),
         2 => (0..400u64).prop_map(AccessStep::Pass),
     ]
 }
 
-/// What the driver knows, and what must always be true of it.
+/// A model of the driver that checks the invariants.
 struct World {
     uploads: Uploads,
     source: bool,
@@ -58,7 +58,7 @@ struct World {
     last: u64,
     open: BTreeMap<u64, Range<u32>>,
     sending: BTreeSet<u64>,
-    /// All that have ever been sent.
+    /// All requests that were ever served.
     served: BTreeSet<u64>,
 }
 
@@ -119,7 +119,7 @@ impl World {
                 });
             }
             AccessStep::Gain(_) => self.apply(Event::Has(holding(&held, self.source))),
-            AccessStep::ContentFollower(child) => self.apply(Event::Watched {
+            AccessStep::Watch(child) => self.apply(Event::Watched {
                 child: Child(child),
                 holding: holding(&held, self.source),
             }),
@@ -148,7 +148,7 @@ impl World {
         }
     }
 
-    /// Whatever came before: as sendings end and time passes everybody is answered.
+    /// Finishes uploads and advances the time; every request must then have an answer.
     fn settle(&mut self) {
         for _ in 0..100 {
             if let Some(request) = self.sending.pop_first() {
@@ -177,7 +177,7 @@ proptest! {
             world.take(step);
         }
         world.settle();
-        // A piece that is here can be had, if only after asking again.
+        // A held piece can always be fetched, after one retry at most.
         let held: Vec<_> = world.held.iter().collect();
         for piece in held {
             let before = world.last;

@@ -105,7 +105,7 @@ fn ask_for(
 /// Advances the time until the action, which must be the next one.
 fn until_told(uploads: &mut Uploads, action: Action) -> Duration {
     loop {
-        let due = uploads.next().expect("somebody waits");
+        let due = uploads.next().expect("a request is queued");
         let actions = uploads.apply(due, Event::Tick);
         if !actions.is_empty() {
             assert_eq!(actions, [action]);
@@ -115,7 +115,7 @@ fn until_told(uploads: &mut Uploads, action: Action) -> Duration {
 }
 
 #[test]
-fn what_is_out_waits_while_a_first_copy_is_passed_on() {
+fn a_second_copy_waits_while_the_first_is_passed_on() {
     let mut uploads = Uploads::new(16);
     let send = |request, piece| Action::Send {
         request,
@@ -208,7 +208,7 @@ fn served(uploads: &mut Uploads, ms: u64, first: u64) -> Vec<u64> {
 }
 
 #[test]
-fn what_somebody_waits_for_goes_before_what_nobody_does() {
+fn background_requests_are_served_last() {
     let mut uploads = Uploads::new(1);
     assert_eq!(ask(&mut uploads, 0, (1, 1), 0..1).len(), 1);
     for (request, awaited) in [(2, false), (3, false), (4, true), (5, true)] {
@@ -219,7 +219,7 @@ fn what_somebody_waits_for_goes_before_what_nobody_does() {
 }
 
 #[test]
-fn what_waits_elsewhere_is_sent_at_once_or_not_at_all() {
+fn immediate_requests_are_never_queued() {
     let mut uploads = Uploads::new(1);
     let held = PieceSet::full(4);
     let at_once = |uploads: &mut Uploads, ms, request, child| {
@@ -250,7 +250,7 @@ fn what_waits_elsewhere_is_sent_at_once_or_not_at_all() {
 }
 
 #[test]
-fn what_nobody_waits_for_does_not_stand_still() {
+fn background_requests_do_not_starve() {
     let mut uploads = Uploads::new(1);
     assert_eq!(ask(&mut uploads, 0, (1, 1), 0..1).len(), 1);
     assert_eq!(ask_for(&mut uploads, 1, (2, 2), (0..4, false)), []);
@@ -301,14 +301,14 @@ fn on_a_slow_link_too_a_source_sends_everything_once_before_anything_twice() {
             Action::Send { request, .. } => Some(*request),
             _ => None,
         });
-        request = begun.expect("somebody waits");
+        request = begun.expect("a request is queued");
         order.push(request);
     }
     assert_eq!(order, [1, 3, 4, 5, 6, 7, 8, 9, 2]);
 }
 
 #[test]
-fn in_a_full_queue_what_nobody_waits_for_makes_place() {
+fn a_full_queue_drops_background_requests() {
     let mut uploads = Uploads::new(1);
     ask(&mut uploads, 0, (1, 1), 0..1);
     let places = uploads.places() as u64;
@@ -356,7 +356,7 @@ fn ask_of(
 
 /// A request lists the pieces that were available at its time.
 #[test]
-fn who_waits_for_what_is_out_is_to_ask_anew_for_what_has_come_since() {
+fn a_queued_child_is_told_to_retry_for_a_new_piece() {
     let mut uploads = Uploads::new(16);
     let mut held = PieceSet::empty(16);
     held.insert_range(0..2);

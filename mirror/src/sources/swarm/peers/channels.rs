@@ -1,6 +1,6 @@
-//! Connections that carry requests for pieces. Bytes go from the socket, or from TLS, straight into the
-//! piece that they belong to: an HTTP library would put a buffer of its own and a task for each connection
-//! between. What is asked and what the answer means is left to [`super::Peers`].
+//! A pool of connections for piece requests. Bytes go from the socket, or from TLS, straight into their piece: an HTTP
+//! library would add a buffer and a task for each connection. [`super::Peers`] builds the requests and interprets the
+//! responses.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,10 +20,10 @@ use tokio::time::Instant;
 use super::head::{self, Head, MAX_HEAD};
 use super::{IDLE_FOR, IDLE_PER_PEER, PeerError};
 
-/// Connections that are kept for whoever asks next, to all peers together.
+/// The limit on idle connections to all peers together.
 const MAX_IDLE: usize = 512;
-/// Those that nobody uses are looked at this often: whether they are over, or not wanted any more.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// How often idle connections are checked for being closed or expired.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node's connections. Clones share them.
 #[derive(Debug, Clone)]
@@ -36,12 +36,12 @@ struct Inner {
     idle: Mutex<Idle>,
 }
 
-/// Connections that nobody uses, by their address, the one that was used last at the end.
+/// Idle connections by address, the most recently used last.
 #[derive(Debug, Default)]
 struct Idle {
     channels: HashMap<String, Vec<(Instant, Stream)>>,
     count: usize,
-    /// Whether somebody looks at them.
+    /// Whether the cleanup task is running.
     watched: bool,
 }
 
@@ -54,7 +54,7 @@ impl Channels {
         }))
     }
 
-    /// Asks `host`; the answer's body is still to come.
+    /// Sends a request to `host`, and returns once the response head has arrived.
     pub(super) async fn ask(
         &self,
         host: &Host,
@@ -62,20 +62,19 @@ impl Channels {
         headers: &HeaderMap,
     ) -> Result<(Response<()>, Body), PeerError> {
         let request = head::request(&host.address, path, headers);
-        // A connection may end just as it is used again. Then nobody has answered, and to ask for pieces
-        // twice does no harm.
+        // The peer may close a connection just as it is reused. Piece requests are idempotent, so retrying is safe.
         while let Some(mut stream) = self.idle_to(&host.address) {
-            is(&stream, host)?;
-            if let Ok((head, come)) = exchange(&mut stream, &request).await {
-                return self.answer(host, stream, head?, come);
+            check_peer(&stream, host)?;
+            if let Ok((head, buffered)) = exchange(&mut stream, &request).await {
+                return self.answer(host, stream, head?, buffered);
             }
         }
         let connector = self.0.connector.clone();
         let mut stream = connector.open(&host.address).await?;
-        is(&stream, host)?;
+        check_peer(&stream, host)?;
         let exchanged = exchange(&mut stream, &request).await;
-        let (head, come) = exchanged.map_err(PeerError::Broken)?;
-        self.answer(host, stream, head?, come)
+        let (head, buffered) = exchanged.map_err(PeerError::Broken)?;
+        self.answer(host, stream, head?, buffered)
     }
 
     fn answer(
@@ -83,13 +82,13 @@ impl Channels {
         host: &Host,
         stream: Stream,
         head: Head,
-        come: BytesMut,
+        buffered: BytesMut,
     ) -> Result<(Response<()>, Body), PeerError> {
         let mut body = Body {
             left: head.length,
-            come: come.freeze(),
+            buffered: buffered.freeze(),
             stream: Some(stream),
-            home: head.stays.then(|| (self.clone(), host.address.clone())),
+            pool: head.keep_alive.then(|| (self.clone(), host.address.clone())),
         };
         body.end();
         Ok((head.response, body))
@@ -103,7 +102,7 @@ impl Channels {
         self.0.idle.lock()
     }
 
-    /// Keeps a connection for whoever asks there next.
+    /// Returns a connection to the pool.
     fn keep(&self, address: String, stream: Stream) {
         let mut idle = self.idle();
         let kept = idle.channels.get(&address).map_or(0, Vec::len);
@@ -119,12 +118,12 @@ impl Channels {
         }
     }
 
-    /// Looks at those that nobody uses for as long as there are any.
+    /// Drops closed and expired connections until none is idle.
     async fn watch(self, shutdown: Shutdown) {
         loop {
             tokio::select! {
                 () = shutdown.draining() => return *self.idle() = Idle::default(),
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(CLEANUP_INTERVAL) => {}
             }
             let mut idle = self.idle();
             idle.tidy();
@@ -137,12 +136,12 @@ impl Channels {
 }
 
 impl Idle {
-    /// One to `address` that is not over yet.
+    /// Takes a usable connection to `address`.
     fn take(&mut self, address: &str) -> Option<Stream> {
         let channels = self.channels.get_mut(address)?;
         while let Some((since, mut stream)) = channels.pop() {
             self.count -= 1;
-            if is_wanted(since) && is_quiet(&mut stream) {
+            if is_unexpired(since) && is_quiet(&mut stream) {
                 return Some(stream);
             }
         }
@@ -152,24 +151,24 @@ impl Idle {
 
     fn tidy(&mut self) {
         for channels in self.channels.values_mut() {
-            channels.retain_mut(|(since, stream)| is_wanted(*since) && is_quiet(stream));
+            channels.retain_mut(|(since, stream)| is_unexpired(*since) && is_quiet(stream));
         }
         self.channels.retain(|_, channels| !channels.is_empty());
         self.count = self.channels.values().map(Vec::len).sum();
     }
 }
 
-fn is_wanted(since: Instant) -> bool {
+fn is_unexpired(since: Instant) -> bool {
     since.elapsed() < IDLE_FOR
 }
 
-/// Whether nothing comes from the other side, and no end either.
+/// Whether the peer has neither sent data nor closed the connection.
 fn is_quiet(stream: &mut Stream) -> bool {
     stream.read(&mut [0]).now_or_never().is_none()
 }
 
-/// An address may be another's by now.
-fn is(stream: &Stream, host: &Host) -> Result<(), PeerError> {
+/// Checks the peer's certificate, since addresses get reused.
+fn check_peer(stream: &Stream, host: &Host) -> Result<(), PeerError> {
     match stream.caller() {
         Caller::Known(peer) if peer.id != host.id => Err(PeerError::Another(peer.id)),
         _ => Ok(()),
@@ -185,26 +184,26 @@ impl From<ConnectError> for PeerError {
     }
 }
 
-/// What an answer begins with, and what came behind it.
+/// A response head, and the bytes that were read after it.
 type Answered = (Result<Head, PeerError>, BytesMut);
 
-/// Sends a request and reads the head of its answer. An error means that nothing was answered.
+/// Sends a request and reads the response head. An error means that no byte of a response arrived.
 async fn exchange(stream: &mut Stream, request: &[u8]) -> io::Result<Answered> {
     stream.write_all(request).await?;
     stream.flush().await?;
-    let mut come = BytesMut::with_capacity(MAX_HEAD);
+    let mut buffered = BytesMut::with_capacity(MAX_HEAD);
     loop {
-        let read = stream.read_buf(&mut come).await;
+        let read = stream.read_buf(&mut buffered).await;
         match read {
-            Ok(0) if come.is_empty() => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Err(error) if come.is_empty() => return Err(error),
-            Ok(0) => return Ok((Err(cut_off()), come)),
-            Err(error) => return Ok((Err(PeerError::Broken(error)), come)),
+            Ok(0) if buffered.is_empty() => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Err(error) if buffered.is_empty() => return Err(error),
+            Ok(0) => return Ok((Err(cut_off()), buffered)),
+            Err(error) => return Ok((Err(PeerError::Broken(error)), buffered)),
             Ok(_) => {}
         }
-        match head::take(&mut come).transpose() {
-            Some(taken) => return Ok((taken.map_err(PeerError::from), come)),
-            None => come.reserve(1),
+        match head::take(&mut buffered).transpose() {
+            Some(taken) => return Ok((taken.map_err(PeerError::from), buffered)),
+            None => buffered.reserve(1),
         }
     }
 }
@@ -213,35 +212,35 @@ fn cut_off() -> PeerError {
     PeerError::Broken(io::ErrorKind::UnexpectedEof.into())
 }
 
-/// The body of an answer.
+/// A response body.
 #[derive(Debug)]
 pub(super) struct Body {
-    /// Bytes of it that have not been taken.
+    /// Bytes that have not been read yet.
     left: u64,
-    /// What came with the head.
-    come: Bytes,
+    /// Bytes that were read together with the head.
+    buffered: Bytes,
     stream: Option<Stream>,
-    /// Where the connection is kept once the body is over, if another request may follow on it.
-    home: Option<(Channels, String)>,
+    /// The pool and address to return the connection to; `None` if it cannot be reused.
+    pool: Option<(Channels, String)>,
 }
 
 impl Body {
-    /// Bytes that have not been taken yet.
+    /// Bytes that have not been read yet.
     pub(super) fn left(&self) -> u64 {
         self.left
     }
 
-    /// Takes what there is, as far as `room` has room; 0 at the end.
+    /// Reads the available bytes that fit into `room`; returns 0 at the end.
     pub(super) async fn read(&mut self, room: impl BufMut) -> Result<usize, PeerError> {
         let left = usize::try_from(self.left).unwrap_or(usize::MAX);
         let mut room = room.limit(left);
         let Some(stream) = self.stream.as_mut().filter(|_| left > 0) else {
             return Ok(0);
         };
-        let read = match self.come.len().min(room.remaining_mut()) {
+        let read = match self.buffered.len().min(room.remaining_mut()) {
             0 => stream.read_buf(&mut room).await,
             here => {
-                room.put(self.come.split_to(here));
+                room.put(self.buffered.split_to(here));
                 Ok(here)
             }
         };
@@ -254,13 +253,13 @@ impl Body {
         Ok(read)
     }
 
-    /// Gives the connection back when the body is over, unless more came than the body.
+    /// Returns the connection to the pool at the end of the body, unless extra bytes followed.
     fn end(&mut self) {
         if self.left > 0 {
             return;
         }
-        let home = self.home.take().filter(|_| !self.come.has_remaining());
-        if let (Some(stream), Some((channels, address))) = (self.stream.take(), home) {
+        let pool = self.pool.take().filter(|_| !self.buffered.has_remaining());
+        if let (Some(stream), Some((channels, address))) = (self.stream.take(), pool) {
             channels.keep(address, stream);
         }
     }

@@ -1,13 +1,12 @@
-//! The heads of a request and of its answer (RFC 9112) as they go over a connection that carries
-//! nothing but requests for pieces. What an answer's headers mean is not told here.
+//! Writes request heads and parses response heads (RFC 9112) for connections that carry only piece requests. The caller
+//! interprets the headers.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use darner_proto::invalid::Invalid;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 
-/// A head of an answer is no longer than this: a peer of ours sends some 200 bytes.
+/// The limit on a response head; Darner's peers send about 200 bytes.
 pub(super) const MAX_HEAD: usize = 8 << 10;
-/// And has no more headers.
 const MAX_HEADERS: usize = 32;
 
 /// A request without a body.
@@ -25,29 +24,29 @@ pub(super) fn request(address: &str, path: &str, headers: &HeaderMap) -> Bytes {
     head.freeze()
 }
 
-/// The head of an answer.
+/// A response head.
 #[derive(Debug)]
 pub(super) struct Head {
     pub(super) response: Response<()>,
-    /// Bytes of its body.
+    /// The length of the body.
     pub(super) length: u64,
     /// Whether another request may follow on the connection.
-    pub(super) stays: bool,
+    pub(super) keep_alive: bool,
 }
 
-/// Takes the head of an answer from the front of what has come, once it is all there.
-pub(super) fn take(come: &mut BytesMut) -> Result<Option<Head>, Invalid> {
+/// Removes a response head from the front of the buffer; `None` while it is incomplete.
+pub(super) fn take(received: &mut BytesMut) -> Result<Option<Head>, Invalid> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut answer = httparse::Response::new(&mut headers);
-    let parsed = answer.parse(come).map_err(|error| bad(error.to_string()))?;
+    let parsed = answer.parse(received).map_err(|error| bad(error.to_string()))?;
     let httparse::Status::Complete(length) = parsed else {
-        return match come.len() < MAX_HEAD {
+        return match received.len() < MAX_HEAD {
             true => Ok(None),
             false => Err(bad("is longer than 8 KiB".to_owned())),
         };
     };
     let head = head(&answer)?;
-    come.advance(length);
+    received.advance(length);
     Ok(Some(head))
 }
 
@@ -60,7 +59,7 @@ fn head(answer: &httparse::Response<'_, '_>) -> Result<Head, Invalid> {
         let name = HeaderName::try_from(field.name);
         let value = HeaderValue::from_bytes(field.value);
         let (Ok(name), Ok(value)) = (name, value) else {
-            return Err(bad(format!("has a field {:?} that is none", field.name)));
+            return Err(bad(format!("has a field {:?} that is not valid", field.name)));
         };
         response.headers_mut().append(name, value);
     }
@@ -68,7 +67,7 @@ fn head(answer: &httparse::Response<'_, '_>) -> Result<Head, Invalid> {
     if headers.contains_key(header::TRANSFER_ENCODING) {
         return Err(bad("has a body whose length it does not say".to_owned()));
     }
-    // Who says two lengths might mean either (RFC 9112, section 6.3).
+    // Two lengths are ambiguous (RFC 9112, section 6.3).
     let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter();
     let length = lengths.next().and_then(|value| value.to_str().ok());
     let length = length.filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
@@ -79,7 +78,7 @@ fn head(answer: &httparse::Response<'_, '_>) -> Result<Head, Invalid> {
     let closes = options.any(|value| !value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
     Ok(Head {
         length,
-        stays: answer.version == Some(1) && !closes,
+        keep_alive: answer.version == Some(1) && !closes,
         response,
     })
 }
@@ -114,17 +113,17 @@ mod tests {
     #[test]
     fn a_head_is_taken_once_it_is_whole_and_nothing_behind_it() {
         let body = ANSWER.len() - 5;
-        for come in 0..ANSWER.len() {
-            let mut bytes = BytesMut::from(&ANSWER[..come]);
+        for received in 0..ANSWER.len() {
+            let mut bytes = BytesMut::from(&ANSWER[..received]);
             let taken = take(&mut bytes).unwrap();
-            assert_eq!(taken.is_some(), come >= body, "{come} bytes");
+            assert_eq!(taken.is_some(), received >= body, "{received} bytes");
             let Some(head) = taken else {
-                assert_eq!(bytes.len(), come);
+                assert_eq!(bytes.len(), received);
                 continue;
             };
-            assert_eq!((head.length, head.stays), (5, true));
+            assert_eq!((head.length, head.keep_alive), (5, true));
             assert_eq!(head.response.headers()["darner-first-piece"], "3");
-            assert_eq!(bytes, ANSWER[body..come]);
+            assert_eq!(bytes, ANSWER[body..received]);
         }
     }
 
@@ -135,7 +134,7 @@ mod tests {
             "HTTP/1.0 200 OK\r\ncontent-length: 0\r\n\r\n",
         ] {
             let head = take(&mut BytesMut::from(head)).unwrap().unwrap();
-            assert!(!head.stays);
+            assert!(!head.keep_alive);
         }
     }
 
@@ -169,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_as_no_peer_of_ours_sends_them() {
+    fn mutated_heads_do_not_panic() {
         darner_mutate::each(&[ANSWER], |bytes| {
             let _ = take(&mut BytesMut::from(bytes));
         });

@@ -9,8 +9,8 @@ use http::Method;
 use super::{PeerError, Peers, Request, header};
 
 impl Peers {
-    /// Asks `host` to hold content, for a time if one is given. Says how many bytes of it are there: it
-    /// is held when all are, and until then is to be asked for again.
+    /// Asks `host` to hold content, for `term` if given. Returns how many bytes it has; the caller repeats the request
+    /// until it has all.
     pub async fn hold(
         &self,
         host: &Host,

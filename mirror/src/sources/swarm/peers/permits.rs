@@ -1,5 +1,5 @@
-//! The tickets that seeds have given this node, and how it comes by one: it shows the seed the
-//! credential that its client showed here. Nobody but a seed, by its certificate, is shown one.
+//! Gets and caches seeds' tickets for private content. The node gets a ticket by sending its client's credential, and
+//! sends that only to a host with a seed's certificate.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use tokio::time::Instant;
 
 use super::{PeerError, Peers, Request, read_bounded};
 
-/// A ticket is asked for anew when less than this is left of it.
+/// A ticket is renewed when less than this is left of its lifetime.
 const MARGIN: Duration = Duration::from_secs(5);
-/// Tickets held; beyond it those that are over go.
+/// The limit on cached tickets; at the limit, expired ones are evicted.
 const MAX_HELD: usize = 10_000;
 
-/// What opens a repository, from whoever showed it last.
+/// Returns the credential that a client last sent for a repository.
 pub type Credential = Arc<dyn Fn(&Source) -> Option<HeaderValue> + Send + Sync>;
 
-/// The tickets.
+/// The ticket cache.
 pub(super) struct Permits {
     pub(super) credential: Credential,
     held: Mutex<HashMap<(HostId, TaskId), Permit>>,
@@ -78,7 +78,7 @@ impl Permits {
 }
 
 impl Peers {
-    /// Asks a seed about what is not public, showing it the client's own credential.
+    /// Asks a seed about private content, with the client's own credential.
     pub async fn resolve_private(
         &self,
         seed: &Host,
@@ -110,12 +110,11 @@ impl Peers {
             asked.headers.insert(TICKET, ticket);
         }
         let answer = self.answered(host, asked).await;
-        self.honoured(host, task, answer)
+        self.forget_rejected_ticket(host, task, answer)
     }
 
-    /// A ticket that is not honoured is not shown again: a seed that was started anew knows none that it
-    /// gave before.
-    pub(super) fn honoured<T>(
+    /// Forgets a ticket that the seed has rejected: after a restart a seed accepts none of its earlier tickets.
+    pub(super) fn forget_rejected_ticket<T>(
         &self,
         host: &Host,
         task: &TaskId,
@@ -127,8 +126,8 @@ impl Peers {
         answer
     }
 
-    /// A ticket for `task` at `seed`; `source` is where this node's client has it from, or else the
-    /// one of the last ticket. None is needed for what is public.
+    /// A ticket for `task` at `seed`; `None` for public content. `source` is the repository that the client pulls from,
+    /// by default that of the last ticket.
     pub(super) async fn ticket(
         &self,
         seed: &Host,
@@ -175,7 +174,7 @@ impl Peers {
             return Err(PeerError::NotHeld);
         };
         let mut ticket = HeaderValue::try_from(ticket)
-            .map_err(|_| Invalid::new("ticket", "fits in no header"))?;
+            .map_err(|_| Invalid::new("ticket", "is not a valid header value"))?;
         ticket.set_sensitive(true);
         Ok(Permit {
             source,

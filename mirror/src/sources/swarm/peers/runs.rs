@@ -26,12 +26,12 @@ pub struct PieceBody {
 }
 
 impl PieceBody {
-    /// Bytes that have not been read yet: nothing comes behind them.
+    /// Bytes of the body that have not been read yet.
     pub fn left(&self) -> u64 {
         self.body.left()
     }
 
-    /// Reads what there is, as far as `room` has room; 0 at the end.
+    /// Reads the available bytes that fit into `room`; returns 0 at the end.
     ///
     /// # Errors
     /// The connection breaks.
@@ -41,7 +41,7 @@ impl PieceBody {
 }
 
 impl Peers {
-    /// A run of the wanted pieces; which one, the peer chooses.
+    /// Requests a run of the wanted pieces; the peer chooses which.
     pub async fn pieces(
         &self,
         host: &Host,
@@ -69,12 +69,12 @@ impl Peers {
             Ok(Err(error)) => Err(error),
             Err(_) => Err(PeerError::Silent),
         };
-        let (response, body) = self.honoured(host, task, answer)?;
+        let (response, body) = self.forget_rejected_ticket(host, task, answer)?;
         run(want, &response, body)
     }
 }
 
-/// The run that an answer to a request for `want` says it brings.
+/// Parses which run a response carries, and checks that it is part of `want`.
 fn run(want: &[Range<u32>], response: &Response<()>, body: Body) -> Result<PieceBody, PeerError> {
     let bad = || Invalid::new("piece run", "is not what was asked for");
     let first = u32::try_from(header(response, FIRST_PIECE)?).map_err(|_| bad())?;

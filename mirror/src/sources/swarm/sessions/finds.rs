@@ -1,7 +1,7 @@
-//! Questions who holds a key, and whom they are put to: pure.
+//! Decides which schedulers are asked for the holders of a key. Pure.
 //!
-//! The first two schedulers in the key's order know. The second is asked too when the first knows
-//! nobody (it may have begun a moment ago), is gone, or lets it wait (it may be gone without a word).
+//! The first two schedulers in the key's order know its holders. The second is asked too if the first knows none (it
+//! may have just started), disconnects, or is slow (it may have failed silently).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,13 @@ use darner_proto::scheduler::NodeMessage;
 
 use super::{KEEPERS, Output};
 
-/// Turns, tenths of a second, before the next is asked as well. One that has to ask the nodes first
-/// takes up to eight.
-const PATIENCE: u32 = 3;
-/// Schedulers asked for one answer, while they come and go.
+/// Turns (tenths of a second) before the next scheduler is asked too. One that must first ask the nodes takes up to
+/// eight.
+const HEDGE_TURNS: u32 = 3;
+/// The limit on schedulers asked for one search, which matters while they connect and disconnect.
 const MAX_ASKED: usize = 4;
 
-/// Questions under way. Whoever asks gives up by itself, so they are few.
+/// Searches in progress. They are few, since callers time out.
 #[derive(Debug, Default)]
 pub(super) struct Finds {
     open: BTreeMap<u64, Find>,
@@ -28,7 +28,7 @@ pub(super) struct Finds {
 struct Find {
     key: Digest,
     asked: BTreeSet<HostId>,
-    /// Of those asked.
+    /// The asked schedulers that have not answered yet.
     waiting: BTreeSet<HostId>,
     turns: u32,
 }
@@ -75,7 +75,7 @@ impl Finds {
         }
     }
 
-    /// `scheduler` is no longer among those `connected`.
+    /// Handles the loss of `scheduler`, which is no longer in `connected`.
     pub(super) fn down(
         &mut self,
         connected: &BTreeSet<HostId>,
@@ -92,7 +92,7 @@ impl Finds {
         });
     }
 
-    /// Whether any is under way.
+    /// Whether any search is in progress.
     pub(super) fn waits(&self) -> bool {
         !self.open.is_empty()
     }
@@ -100,7 +100,7 @@ impl Finds {
     pub(super) fn turn(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<Output>) {
         for (request, find) in &mut self.open {
             find.turns += 1;
-            if find.turns == PATIENCE {
+            if find.turns == HEDGE_TURNS {
                 find.ask(connected, *request, out);
             }
         }
@@ -108,7 +108,7 @@ impl Finds {
 }
 
 impl Find {
-    /// Puts it to one more. `false` when there is nobody else.
+    /// Asks one more scheduler; `false` if none is left.
     fn ask(&mut self, connected: &BTreeSet<HostId>, request: u64, out: &mut Vec<Output>) -> bool {
         if self.asked.len() >= MAX_ASKED {
             return false;

@@ -1,4 +1,4 @@
-//! Who is told what the node holds, and at what pace: pure.
+//! Decides which held keys are announced to which scheduler, and at what pace. Pure.
 //!
 //! ```text
 //! scheduler: --(up)--> listing, part by part --(the last part)--> listed --(deltas)--+
@@ -22,26 +22,25 @@ pub(super) const KEEPERS: usize = 2;
 /// Keys in one part: 35 KB. A part goes out every turn, a tenth of a second, so 50,000 keys, the
 /// most a scheduler keeps, take five seconds, half of what it waits for a listing.
 const PART: usize = 1024;
-/// What the node gains and loses is told at once so often between two turns, and what follows together at the next: a
-/// store that makes room, or finds files that it did not know, has thousands of news in a moment, and a scheduler ends
-/// the session of a node that says too much.
-const AT_ONCE: u32 = 8;
+/// The number of changes between two turns that are announced immediately; later ones are batched. Eviction or a scan
+/// of the store causes thousands of changes at once, and a scheduler ends a session that sends too many.
+const MAX_IMMEDIATE: u32 = 8;
 
-/// What the node holds, and what of it is still to be told.
+/// The held keys and the pending announcements.
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
     keys: BTreeSet<Digest>,
-    /// Keys that came or went and have not been told.
-    untold: BTreeSet<Digest>,
-    /// News told since the last turn.
+    /// Added or removed keys that have not been announced yet.
+    unannounced: BTreeSet<Digest>,
+    /// Announcements since the last turn.
     told: u32,
     listings: BTreeMap<HostId, Listing>,
-    /// Schedulers that were up before: all nodes come back to them at the same moment.
+    /// Schedulers that were connected before: all nodes reconnect to them at the same moment.
     seen: BTreeSet<HostId>,
-    patience: u32,
+    reconnect_delay: u32,
 }
 
-/// What one scheduler is still to be told.
+/// The pending announcements for one scheduler.
 #[derive(Debug)]
 struct Listing {
     /// Turns to wait before the first part.
@@ -50,14 +49,14 @@ struct Listing {
 }
 
 impl Holdings {
-    pub(super) fn with_patience(patience: u32) -> Self {
+    pub(super) fn with_delay(reconnect_delay: u32) -> Self {
         Self {
-            patience,
+            reconnect_delay,
             ..Self::default()
         }
     }
 
-    /// `scheduler` comes to those `connected`. `keys` is everything the node holds.
+    /// Handles a new session with `scheduler`, which is not in `connected` yet. `keys` is everything the node holds.
     pub(super) fn up(
         &mut self,
         connected: &BTreeSet<HostId>,
@@ -67,8 +66,8 @@ impl Holdings {
     ) {
         self.replace(keys);
         if connected.is_empty() {
-            // Nobody has been told anything that would have to be put right.
-            self.untold.clear();
+            // No connected scheduler has an earlier announcement to correct.
+            self.unannounced.clear();
         }
         let mut with = connected.clone();
         with.insert(scheduler.clone());
@@ -86,7 +85,7 @@ impl Holdings {
         }
         let is_new = self.seen.insert(scheduler.clone());
         let listing = Listing {
-            wait: if is_new { 0 } else { self.patience },
+            wait: if is_new { 0 } else { self.reconnect_delay },
             parts: listing(&its),
         };
         self.listings.insert(scheduler.clone(), listing);
@@ -99,7 +98,7 @@ impl Holdings {
         }
     }
 
-    /// `scheduler` is gone, these are left `connected`: the next in order takes over what it kept.
+    /// Handles the loss of `scheduler`: its keys go to the next in order among those still `connected`.
     pub(super) fn down(&mut self, connected: &BTreeSet<HostId>, scheduler: &HostId) {
         self.listings.remove(scheduler);
         let mut with = connected.clone();
@@ -144,27 +143,27 @@ impl Holdings {
         self.news(connected, keys, out);
     }
 
-    /// The node holds these and nothing else: how that differs from what was said is told with the next turns.
+    /// Replaces the set of held keys; the difference is announced in the next turns.
     pub(super) fn replace(&mut self, keys: Vec<Digest>) {
         let keys = keys.into_iter().collect();
-        self.untold.extend(self.keys.symmetric_difference(&keys));
+        self.unannounced.extend(self.keys.symmetric_difference(&keys));
         self.keys = keys;
     }
 
     fn news(&mut self, connected: &BTreeSet<HostId>, keys: Vec<Digest>, out: &mut Vec<Output>) {
-        if self.untold.is_empty() && self.told < AT_ONCE && keys.len() <= PART {
+        if self.unannounced.is_empty() && self.told < MAX_IMMEDIATE && keys.len() <= PART {
             self.tell(connected, keys, out);
         } else {
-            self.untold.extend(keys);
+            self.unannounced.extend(keys);
         }
     }
 
-    /// Says of each of these keys whether it is held, as it is now.
+    /// Announces or withdraws each key, according to whether it is held now.
     fn tell(&mut self, connected: &BTreeSet<HostId>, keys: Vec<Digest>, out: &mut Vec<Output>) {
         self.told += 1;
         let (held, gone): (Vec<_>, _) = keys.into_iter().partition(|key| self.keys.contains(key));
         for (scheduler, keys) in by_keeper(connected, &held) {
-            // One whose listing is not over must not take it for complete.
+            // A scheduler must not take an unfinished listing for complete.
             let listed = !self.listings.contains_key(scheduler);
             let message = NodeMessage::Inventory { keys, listed };
             out.push(Output::Send(scheduler.clone(), message));
@@ -174,13 +173,13 @@ impl Holdings {
         }
     }
 
-    /// The next part for everyone who waits for one, and of the news.
+    /// Sends the next batch of changes, and the next part of each listing.
     pub(super) fn turn(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<Output>) {
         self.told = 0;
-        let news: Vec<_> = self.untold.iter().take(PART).copied().collect();
+        let news: Vec<_> = self.unannounced.iter().take(PART).copied().collect();
         if let Some(last) = news.last() {
-            self.untold = self.untold.split_off(last);
-            self.untold.remove(last);
+            self.unannounced = self.unannounced.split_off(last);
+            self.unannounced.remove(last);
             self.tell(connected, news, out);
         }
         let waiting: Vec<_> = self.listings.keys().cloned().collect();
@@ -192,9 +191,9 @@ impl Holdings {
         }
     }
 
-    /// Whether anybody waits for a part, or news for a turn.
+    /// Whether a listing or a change is pending.
     pub(super) fn waits(&self) -> bool {
-        !(self.listings.is_empty() && self.untold.is_empty())
+        !(self.listings.is_empty() && self.unannounced.is_empty())
     }
 
     fn next_part(&mut self, scheduler: &HostId, out: &mut Vec<Output>) {
@@ -215,7 +214,7 @@ impl Holdings {
             wait: 0,
             parts: VecDeque::new(),
         });
-        // The listing itself ends with the last part; what comes in between does not say so.
+        // Only the last part may mark the listing as complete, so new parts go before it.
         let ends =
             |part: &mut NodeMessage| matches!(part, NodeMessage::Inventory { listed: true, .. });
         let open = listing.parts.pop_back_if(ends);
@@ -243,7 +242,7 @@ fn still_true(part: NodeMessage, held: &BTreeSet<Digest>) -> NodeMessage {
     }
 }
 
-/// A listing in parts. There is always a last one, which says so.
+/// Splits a listing into parts. There is always a last one, marked `listed`.
 fn listing(keys: &[Digest]) -> VecDeque<NodeMessage> {
     let count = keys.len().div_ceil(PART).max(1);
     let mut chunks = keys.chunks(PART);
@@ -280,7 +279,7 @@ fn keepers<'a>(connected: &'a BTreeSet<HostId>, key: &Digest) -> Vec<&'a HostId>
 mod tests {
     use super::*;
 
-    /// What every scheduler knows, after these schedulers came and went.
+    /// Applies the announcements in `out` to a model of what each scheduler knows.
     fn told(out: &[Output], knows: &mut BTreeMap<HostId, BTreeSet<Digest>>) {
         for output in out {
             match output {
@@ -306,11 +305,11 @@ mod tests {
     }
 
     #[test]
-    fn whoever_comes_and_goes_each_key_is_known_to_its_two_keepers_and_nobody_else() {
+    fn each_key_is_known_to_exactly_its_first_two_schedulers() {
         let keys: Vec<_> = (0u32..3000)
             .map(|n| Digest::sha256(&n.to_be_bytes()))
             .collect();
-        let mut holdings = Holdings::with_patience(3);
+        let mut holdings = Holdings::with_delay(3);
         let mut connected = BTreeSet::new();
         let mut knows: BTreeMap<HostId, BTreeSet<Digest>> = BTreeMap::new();
         for (name, comes) in [
@@ -344,9 +343,9 @@ mod tests {
         }
     }
 
-    /// A store makes room, or finds thousands of files, and has an event for each.
+    /// A store that evicts or finds thousands of files has an event for each.
     #[test]
-    fn thousands_of_news_are_few_messages() {
+    fn thousands_of_changes_are_batched() {
         let keys = (0u32..20_000).map(|n| Digest::sha256(&n.to_be_bytes()));
         let (mut holdings, mut knows) = (Holdings::default(), BTreeMap::new());
         let scheduler: HostId = "a".parse().expect("valid");
@@ -355,7 +354,7 @@ mod tests {
         for (turn, key) in keys.enumerate() {
             let mut out = Vec::new();
             holdings.held(&connected, vec![key], &mut out);
-            // One that is soon gone again, and one that goes and comes back.
+            // One key is soon withdrawn, another is withdrawn and added again.
             match turn % 4 {
                 0 => holdings.withdrawn(&connected, vec![key], &mut out),
                 1 => {
@@ -384,9 +383,9 @@ mod tests {
         assert!(messages <= 2, "{messages}");
     }
 
-    /// The store has had more news than wait for whoever tells them.
+    /// The store's event queue has overflowed.
     #[test]
-    fn what_came_and_went_unsaid_is_told_when_all_is_looked_at_anew() {
+    fn missed_changes_are_announced_after_a_full_inventory() {
         let keys: Vec<_> = (0u32..3000)
             .map(|n| Digest::sha256(&n.to_be_bytes()))
             .collect();
@@ -423,7 +422,7 @@ mod tests {
         let keys: Vec<_> = (0u32..3000)
             .map(|n| Digest::sha256(&n.to_be_bytes()))
             .collect();
-        let mut holdings = Holdings::with_patience(2);
+        let mut holdings = Holdings::with_delay(2);
         let (nobody, scheduler) = (BTreeSet::new(), "a".parse().expect("valid"));
         let mut out = Vec::new();
         holdings.up(&nobody, &scheduler, keys.clone(), &mut out);

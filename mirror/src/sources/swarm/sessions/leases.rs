@@ -1,5 +1,4 @@
-//! Leases of the upstream read, as schedulers give and take them: pure. Whether one is used is decided
-//! by the task.
+//! Tracks the leases for upstream reads that schedulers grant and revoke. Pure. The task decides whether to use one.
 
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::scheduler::{Lease, LeaseClaim, NodeMessage, ReturnReason};
@@ -15,7 +14,7 @@ impl Sessions {
             lease: lease.lease,
             ranges: lease.ranges.clone(),
         };
-        // An invitation is no claim.
+        // A lease without ranges only invites the node to join, so there is nothing to claim.
         if claim.ranges.is_empty() {
             return;
         }
@@ -38,7 +37,7 @@ impl Sessions {
             return;
         };
         if registration.scheduler.as_ref() != Some(scheduler) {
-            // It is still told of what comes.
+            // That scheduler still gets progress reports.
             return;
         }
         let claim = registration.join.lease.as_ref();

@@ -1,5 +1,5 @@
-//! How fast parents send to this node, for the scheduler to choose by: pure. Told along with the
-//! next progress of the task, so that it costs no message.
+//! Measures the parents' throughput, by which the scheduler chooses parents. Pure. It is reported with the task's next
+//! progress, so that it costs no message.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -7,13 +7,13 @@ use std::time::Duration;
 use darner_proto::id::HostId;
 use darner_proto::scheduler::{MAX_RATES, ParentRate};
 
-/// A transfer of less says more about the way than about the parent.
-const LEAST: u64 = 256 << 10;
+/// Smaller transfers measure latency rather than the parent's throughput.
+const MIN_TRANSFER: u64 = 256 << 10;
 /// Parents measured between two reports, in one task. A node fetches from eight at a time, and some
 /// change in between.
 const MAX_MEASURED: usize = 32;
 
-/// What has come from each parent since the last report; they are few.
+/// The bytes and time for each parent since the last report; a list, since they are few.
 #[derive(Debug, Default)]
 pub(super) struct Rates(Vec<(HostId, Received)>);
 
@@ -26,7 +26,7 @@ struct Received {
 impl Rates {
     /// A transfer from `parent` has ended.
     pub(super) fn received(&mut self, parent: HostId, bytes: u64, took: Duration) {
-        if bytes < LEAST || took.is_zero() {
+        if bytes < MIN_TRANSFER || took.is_zero() {
             return;
         }
         if let Some((_, so_far)) = self.0.iter_mut().find(|(id, _)| *id == parent) {
@@ -37,7 +37,7 @@ impl Rates {
         }
     }
 
-    /// What is to be reported, and counts no longer: the parents that sent most.
+    /// Returns the rates of the parents that sent most, and resets the measurements.
     pub(super) fn take(&mut self) -> Vec<ParentRate> {
         let mut all = std::mem::take(&mut self.0);
         all.sort_by_key(|(_, one)| Reverse(one.bytes));

@@ -5,7 +5,7 @@ use darner_proto::scheduler::ParentRate;
 
 mod leases;
 
-/// The ninth, for all of a content of four pieces.
+/// Lease number 9, for all four pieces of a content.
 fn lease_of(task: TaskId) -> Lease {
     Lease {
         task,
@@ -84,7 +84,7 @@ fn a_task_without_a_scheduler_is_told_so_and_joins_when_one_comes() {
 }
 
 #[test]
-fn who_begins_long_after_the_last_scheduler_was_lost_does_not_wait_for_one() {
+fn a_task_does_not_wait_for_a_scheduler_that_is_long_gone() {
     let mut sessions = two_schedulers();
     let expected = |sessions: &mut Sessions, content: &[u8]| {
         let out = sessions.apply(Input::Join(join(content)));
@@ -95,7 +95,7 @@ fn who_begins_long_after_the_last_scheduler_was_lost_does_not_wait_for_one() {
     };
     for lost in [b"first", b"again"] {
         assert!(expected(&mut sessions, lost));
-        for _ in 0..GONE {
+        for _ in 0..EXPECT_TURNS {
             assert!(sessions.waits());
             sessions.apply(Input::Turn);
         }
@@ -107,7 +107,7 @@ fn who_begins_long_after_the_last_scheduler_was_lost_does_not_wait_for_one() {
 }
 
 #[test]
-fn who_loses_his_scheduler_to_another_expects_that() {
+fn a_task_whose_scheduler_is_replaced_expects_the_new_one() {
     let mut sessions = two_schedulers();
     up(&mut sessions, "s-1");
     sessions.apply(Input::Join(join(b"content")));
@@ -231,7 +231,7 @@ fn a_task_moves_to_its_owner_when_that_comes_up_and_away_when_it_goes() {
     assert_eq!(joined_at(&out).expect("moves back").0, id("s-1"));
 }
 
-/// A scheduler takes no more than some thousand messages at once, and neither does the way to it.
+/// A scheduler accepts only a few thousand messages at once, and the send queue is bounded too.
 #[test]
 fn a_node_with_thousands_of_tasks_joins_a_new_scheduler_with_few_at_a_time() {
     let mut sessions = two_schedulers();
@@ -281,7 +281,7 @@ fn a_search_ends_when_its_scheduler_does() {
     assert_eq!(out, [Output::Found(6, Vec::new())]);
 }
 
-/// Whom a question is put to.
+/// The schedulers that a search is sent to.
 fn asked(out: &[Output]) -> Vec<HostId> {
     let asked = |output: &Output| match output {
         Output::Send(to, NodeMessage::Find { .. }) => Some(to.clone()),
@@ -311,7 +311,7 @@ fn holder() -> Host {
 }
 
 #[test]
-fn a_search_goes_to_the_second_that_knows_when_the_first_knows_nobody_is_gone_or_is_silent() {
+fn a_search_falls_back_to_the_second_scheduler() {
     let join = owned_by_second();
     for what in ["knows nobody", "is gone", "is silent"] {
         let mut sessions = two_schedulers();
@@ -328,13 +328,13 @@ fn a_search_goes_to_the_second_that_knows_when_the_first_knows_nobody_is_gone_or
         assert_eq!(asked(&out), [id("s-1")], "{what}");
         let out = found(&mut sessions, &id("s-1"), &[holder()]);
         assert_eq!(out, [Output::Found(5, vec![holder()])]);
-        // What comes late is nobody's answer any more.
+        // A late answer is ignored.
         assert!(found(&mut sessions, &id("s-2"), &[holder()]).is_empty());
     }
 }
 
 #[test]
-fn a_search_that_neither_knows_ends_with_nobody_and_a_stranger_has_no_answer() {
+fn a_search_without_holders_ends_empty_and_ignores_unasked_schedulers() {
     let mut sessions = two_schedulers();
     up(&mut sessions, "s-1");
     up(&mut sessions, "s-2");

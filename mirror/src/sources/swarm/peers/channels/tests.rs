@@ -47,7 +47,7 @@ impl Scene {
         self.channels.ask(&self.host, "/pieces", &headers).await
     }
 
-    /// Asks and takes the whole body.
+    /// Sends a request and reads the whole body.
     async fn whole(&self) -> Result<Vec<u8>, PeerError> {
         let (_, mut body) = self.ask().await?;
         let mut bytes = Vec::new();
@@ -55,7 +55,7 @@ impl Scene {
         Ok(bytes)
     }
 
-    /// A connection that has been used once: the peer's end of it.
+    /// The peer's end of a connection that has been used once.
     async fn used(&self) -> TcpStream {
         let peer = async {
             let mut stream = self.accept().await;
@@ -117,7 +117,7 @@ async fn a_connection_that_has_ended_costs_no_request() {
     let peer = async {
         let mut stream = scene.accept().await;
         serve(&mut stream, ANSWER).await;
-        // Gone before the next request, and then with it.
+        // The connection closes before the next request, and then during one.
         drop(stream);
         let mut stream = scene.accept().await;
         serve(&mut stream, ANSWER).await;
@@ -191,13 +191,13 @@ async fn a_body_fills_what_room_there_is_and_no_more_than_its_length() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn connections_that_nobody_uses_are_given_up() {
+async fn idle_connections_expire() {
     let scene = Scene::new().await;
     let mut stream = scene.used().await;
     assert_eq!(scene.idle(), 1);
     let kept = Instant::now();
     assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
-    assert!((IDLE_FOR..IDLE_FOR + 2 * LOOK_EVERY).contains(&kept.elapsed()));
+    assert!((IDLE_FOR..IDLE_FOR + 2 * CLEANUP_INTERVAL).contains(&kept.elapsed()));
     assert_eq!(scene.idle(), 0);
 
     let mut stream = scene.used().await;
@@ -206,7 +206,7 @@ async fn connections_that_nobody_uses_are_given_up() {
 }
 
 #[tokio::test]
-async fn only_so_many_are_kept() {
+async fn idle_connections_are_limited() {
     let scene = Scene::new().await;
     let peer = async {
         let mut streams = Vec::new();

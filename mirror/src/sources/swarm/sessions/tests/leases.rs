@@ -1,4 +1,4 @@
-//! Leases that come for downloads that have begun, or not, from the scheduler that counts, or from another.
+//! Leases for running and unknown tasks, from the task's own scheduler or from another.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn a_lease_for_an_unknown_task_begins_one() {
 }
 
 #[test]
-fn a_lease_of_another_views_scheduler_is_met_by_what_comes_and_not_read() {
+fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
     let mut sessions = two_schedulers();
     up(&mut sessions, "s-1");
     up(&mut sessions, "s-2");
@@ -69,7 +69,7 @@ fn a_task_begun_under_another_views_lease_is_told_to_both() {
     up(&mut sessions, "s-2");
     let mut join = owned_by_second();
     let lease = lease_of(join.task);
-    // As many come to nothing as there may be: of none of them anything is left.
+    // Any number of leases whose tasks never start leave no state behind.
     for n in 0..2000u32 {
         let task = Digest::sha256(&n.to_le_bytes());
         let begun = Lease {

@@ -1,8 +1,7 @@
-//! A part of the swarm that no scheduler hears of: downloads of what is not public.
+//! A swarm without schedulers for downloads of private content, which schedulers must not learn of.
 //!
-//! Its tasks know two sources: the seed that comes first for their repository, and upstream. That seed
-//! reads upstream, once for everybody; every other node has the content from it, or, when it does not
-//! do what it is asked, from the next and last from upstream itself.
+//! The first seed in the repository's rendezvous order reads upstream, once for the cluster. Other nodes fetch from
+//! that seed, and fall back to the next seeds and finally to upstream.
 
 use std::sync::Arc;
 
@@ -22,12 +21,12 @@ use super::{INPUTS, Swarm};
 /// Leases here last as long as their task does.
 const FOR_EVER: u32 = u32::MAX;
 
-/// Which seeds private content can be had from. Clones share it.
+/// Selects the seeds from which private content is fetched. Clones share it.
 #[derive(Clone)]
 pub struct Seeds {
     me: HostId,
     owners: watch::Receiver<Vec<Host>>,
-    /// What opens a repository, if a seed may be shown it.
+    /// Returns a repository's credential, if it may be sent to a seed.
     credential: Credential,
 }
 
@@ -40,7 +39,7 @@ impl std::fmt::Debug for Seeds {
 }
 
 impl Seeds {
-    /// The seeds that `swarm` knows; content comes from them where `credential` has something to show them.
+    /// Uses the seeds that `swarm` knows, for repositories for which `credential` returns a value.
     pub fn of(swarm: &Swarm, credential: Credential) -> Self {
         Self {
             me: swarm.me.id.clone(),
@@ -49,7 +48,7 @@ impl Seeds {
         }
     }
 
-    /// Whom to have content of `source` from, in this order. None when this node is to read it.
+    /// The seeds to fetch content of `source` from, in order. Empty if this node must read upstream itself.
     pub fn before_me(&self, source: &Source) -> Vec<Host> {
         if (self.credential)(source).is_none() {
             return Vec::new();
@@ -64,7 +63,7 @@ impl Seeds {
             .collect()
     }
 
-    /// What a task that begins is told.
+    /// The first events for a new task.
     fn begin(&self, join: &Join) -> Vec<TaskEvent> {
         let source = join.sources.first();
         let mut seeds = source.map_or_else(Vec::new, |source| self.before_me(source));
@@ -126,7 +125,7 @@ async fn run(swarm: Swarm, seeds: Seeds, mut inputs: mpsc::Receiver<Input>, shut
         };
         let (task, events) = match input {
             Input::Join(join) => (join.task, seeds.begin(&join)),
-            // There is no other reader to give it to.
+            // There is no other node to pass the lease to.
             Input::LeaseReturn(task, _, reason) => (task, vec![TaskEvent::NoSource(reason)]),
             _ => continue,
         };
@@ -139,7 +138,7 @@ fn notify(swarm: &Swarm, task: &TaskId, events: Vec<TaskEvent>) {
     let Some(told) = tasks.get(task) else { return };
     for event in events {
         if told.try_send(event).is_err() {
-            tracing::warn!(%task, "a private download does not take what it is told");
+            tracing::warn!(%task, "dropping an event: the private download's queue is full");
         }
     }
 }

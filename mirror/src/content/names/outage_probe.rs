@@ -1,8 +1,8 @@
-//! What it means when a registry refuses everybody what anybody could read: that the repository is private
-//! now, or that the registry is out of order. For hours in September 2025 Docker Hub refused everybody everything.
+//! Decides why a registry refuses anonymous access to a repository that was public: the repository may be private now,
+//! or the registry may have an outage. Docker Hub has refused all requests for hours (September 2025).
 //!
-//! Another repository that anybody could read is the witness. Only where strangers are let into that one is
-//! a refusal believed; without a witness it always is.
+//! The mirror probes another public repository. It believes the refusal only if the probe succeeds, or if there is no
+//! repository to probe.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use super::answer::Answer;
 use super::freshness::{self, PUBLIC_FOR, STRETCHED_FOR, Standing};
 use crate::cache::{LazyCache, expiring_cache};
 
-/// A registry that has just refused somebody says soon whether it lets another in, or is in trouble.
-const WITNESS_PATIENCE: Duration = Duration::from_secs(2);
-/// For so long no other witness is asked for.
+/// A registry that has just answered also answers the probe quickly, unless it has an outage.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a failed probe is cached.
 const OUT_OF_ORDER_FOR: Duration = Duration::from_secs(10);
-/// Registries of which that is remembered.
+/// The maximum number of cached failed probes.
 const MAX_OUT_OF_ORDER: u64 = 1000;
 
-/// Registries that refuse everybody what anybody may read.
+/// Registries that refuse anonymous access to all public repositories.
 pub(super) type OutOfOrder = LazyCache<RegistryName, ()>;
 
 pub(super) fn out_of_order() -> OutOfOrder {
@@ -29,12 +29,11 @@ pub(super) fn out_of_order() -> OutOfOrder {
 }
 
 impl Resolver {
-    /// Anonymous readers are refused `source`. Unless its registry is out of order, nothing of it is public
-    /// from now on.
+    /// Handles a refused anonymous request: `source` is no longer public, unless its registry has an outage.
     pub(super) async fn denied(&self, source: &Source) -> Answer {
         if self.refuses_all(source).await {
             return Answer::Unavailable {
-                detail: "the registry refuses everybody what anybody may read".to_owned(),
+                detail: "the registry refuses access to public repositories".to_owned(),
             };
         }
         self.inner.records.forget_public(source);
@@ -53,15 +52,15 @@ impl Resolver {
         known.retain(|(_, since)| {
             freshness::judge(*since, now, (PUBLIC_FOR, lasts)).standing != Standing::Expired
         });
-        let Some(witness) = witness(source, &known) else {
+        let Some(witness) = probe_target(source, &known) else {
             return false;
         };
         let refused = async {
             let asked = upstream.lets_in(&witness.repository);
-            if timeout(WITNESS_PATIENCE, asked).await == Ok(true) {
+            if timeout(PROBE_TIMEOUT, asked).await == Ok(true) {
                 return None;
             }
-            tracing::warn!(%registry, %source, %witness, "the registry refuses everybody what anybody could read, and is taken for out of order");
+            tracing::warn!(%registry, %source, %witness, "the registry refuses access to public repositories, and is taken for out of order");
             Some(())
         };
         let out_of_order = &self.inner.out_of_order;
@@ -70,9 +69,9 @@ impl Resolver {
     }
 }
 
-/// Of the repositories that anybody could read, and when, the one to ask about when `refused` is one of
-/// them: of somebody else if there is one, and of those the one heard of last.
-fn witness<'a>(refused: &Source, known: &'a [(Source, u64)]) -> Option<&'a Source> {
+/// Picks a repository to probe when `refused` is denied: in another namespace if possible, the most recently public
+/// first. `None` if `refused` is not among the `known` public repositories.
+fn probe_target<'a>(refused: &Source, known: &'a [(Source, u64)]) -> Option<&'a Source> {
     if known.iter().all(|(known, _)| known != refused) {
         return None;
     }
@@ -91,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_witness_is_of_somebody_else_if_there_is_one() {
+    fn the_probe_prefers_another_namespace() {
         let source = |repository: &str| Source {
             registry: "docker.io".parse().unwrap(),
             repository: repository.parse().unwrap(),
@@ -104,11 +103,11 @@ mod tests {
             (&["a/1", "b/1", "c/1", "a/2"][..], Some("c/1")),
             (&["a/1", "a/2", "a/3"], Some("a/3")),
             (&["a/1"], None),
-            // Nobody knows it as public: there is nothing to doubt.
+            // It was not known as public, so the refusal is believed.
             (&["b/1", "c/1"], None),
         ] {
             let known = known(names);
-            let chosen = witness(&source("a/1"), &known);
+            let chosen = probe_target(&source("a/1"), &known);
             assert_eq!(chosen, expected.map(source).as_ref(), "{names:?}");
         }
     }
