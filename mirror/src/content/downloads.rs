@@ -1,9 +1,8 @@
-//! Brings one content to this node, however many clients ask for it.
+//! Downloads each blob to this node once, however many clients request it.
 //!
-//! [`Tasks::open`] finds the content in the store, joins the download that is under way, or begins
-//! one. A download is decided by [`state`] (pure), carried out by `driver`, and seen through
-//! [`shared`]; a client reads behind it with [`follower`]. This is the only place where the swarm,
-//! the upstream registries and the store meet.
+//! [`Tasks::open`] finds the content in the store, joins a running download, or starts one. [`state`] (pure) makes the
+//! decisions, `driver` carries them out, and [`shared`] exposes the progress; clients read through [`follower`]. This
+//! is the only module that connects the swarm, the upstream registries and the store.
 
 pub mod buffers;
 mod driver;
@@ -67,7 +66,7 @@ pub enum ServedFrom {
 }
 
 impl ServedFrom {
-    /// What comes from this other node.
+    /// The source label for bytes from `host`.
     fn of(host: &Host) -> Self {
         match host.role {
             Role::Seed => Self::Seed,
@@ -75,7 +74,7 @@ impl ServedFrom {
         }
     }
 
-    /// As it stands in `X-Darner-Source`.
+    /// The value of the `X-Darner-Source` header.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Store => "store",
@@ -97,9 +96,9 @@ impl EncodeLabelValue for ServedFrom {
 pub enum Reading {
     /// It is in the store.
     Stored(Content),
-    /// It is on its way.
+    /// It is being downloaded.
     Arriving(Arriving),
-    /// The store cannot take it: it can only be passed on, see [`passing`].
+    /// The store cannot take it, so it can only be passed through: see [`passing`].
     Bypass,
 }
 
@@ -109,7 +108,7 @@ pub enum TaskError {
     /// The download has ended without it.
     #[error("the download ended without the content ({0:?})")]
     Ended(Ended),
-    /// The store refused it for another reason than want of room.
+    /// The store failed for a reason other than lack of space.
     #[error("the store cannot hold the content")]
     Store(#[source] StoreError),
 }
@@ -120,29 +119,28 @@ pub struct Tasks {
     inner: Arc<Inner>,
 }
 
-/// What downloads need.
+/// The dependencies of downloads.
 #[derive(Debug)]
 pub struct Parts {
-    /// Where content ends up.
+    /// Stores the downloaded content.
     pub store: Store,
-    /// Where it comes from first.
+    /// The upstream registries.
     pub upstreams: Upstreams,
-    /// Who else has it.
+    /// Finds other nodes that hold the content.
     pub swarm: Swarm,
-    /// How to ask them.
+    /// The client for requests to other nodes.
     pub peers: Peers,
-    /// What pieces are received into.
+    /// The pool of buffers for incoming pieces.
     pub buffers: Buffers,
-    /// How fast pieces may come.
+    /// The node's bandwidth limits.
     pub bandwidth: Bandwidth,
-    /// For what is not public: what upstream is read with in callers' names. Without it everything
-    /// is read in the operator's.
+    /// Clients' credentials for reading private content upstream. If `None`, all reads use the operator's credentials.
     pub credentials: Option<CredentialCache>,
-    /// What this node's statements about pieces are signed with.
+    /// Signs the piece hashes that this node computes.
     pub signer: Arc<PieceSigner>,
-    /// What is counted.
+    /// Download metrics.
     pub metrics: TaskMetrics,
-    /// The process's end.
+    /// The process's shutdown signal.
     pub shutdown: Shutdown,
 }
 
@@ -154,11 +152,11 @@ struct Inner {
     tracker: TaskTracker,
     precedence: Precedence,
     intake: Intake,
-    /// Places for what passes without being kept.
+    /// Limits concurrent pass-through transfers.
     passing: Arc<Semaphore>,
 }
 
-/// A download under way.
+/// A running download.
 #[derive(Debug, Clone)]
 struct Live {
     shared: Arc<Shared>,
@@ -168,7 +166,6 @@ struct Live {
 type Prepared = (Live, Context, mpsc::Receiver<Event>, mpsc::Receiver<Ended>);
 
 impl Tasks {
-    /// No downloads yet.
     pub fn new(parts: Parts) -> Self {
         Self {
             inner: Arc::new(Inner {
@@ -183,12 +180,11 @@ impl Tasks {
         }
     }
 
-    /// What downloads run on.
     pub(crate) fn parts(&self) -> &Parts {
         &self.inner.parts
     }
 
-    /// Brings the content here, or finds it here. One download per digest however many call.
+    /// Finds the content in the store or downloads it. Concurrent calls for one digest share one download.
     pub async fn open(
         &self,
         digest: &Digest,
@@ -199,7 +195,8 @@ impl Tasks {
         self.open_from(digest, size, sources).await
     }
 
-    /// As [`Tasks::open_from`], for who does not wait: no faster than `limit`, unless somebody else wants it.
+    /// Like [`Tasks::open_from`], for background downloads: throttled to `limit` unless a client wants the same
+    /// content.
     pub async fn open_slowly(
         &self,
         digest: &Digest,
@@ -210,7 +207,7 @@ impl Tasks {
         self.open_at(digest, size, sources, Some(limit)).await
     }
 
-    /// As [`Tasks::open`], to be read at any of `sources`; without one, only from other nodes.
+    /// Like [`Tasks::open`], with several possible `sources`. If there are none, only other nodes are asked.
     pub async fn open_from(
         &self,
         digest: &Digest,
@@ -233,15 +230,15 @@ impl Tasks {
         if size == 0 {
             return self.empty(digest).await;
         }
-        let beginning = Beginning {
+        let start = Beginning {
             sources: sources.clone(),
             lease: None,
             clean: false,
         };
         let joins = self.running(digest).is_some();
-        match self.live(digest, size, beginning).await {
+        match self.live(digest, size, start).await {
             Ok(live) => {
-                // Whoever began it may have known of a worse place.
+                // The running download may have started with worse sources.
                 for source in sources.into_iter().filter(|_| joins) {
                     let _ = live.events.send(Event::Supplied(source)).await;
                 }
@@ -256,52 +253,52 @@ impl Tasks {
                     reader,
                 )))
             }
-            // It was committed between the look into the store and the attempt to begin.
+            // The content may have been committed since the store lookup above.
             Err(error) => match self.inner.parts.store.get(digest) {
                 Some(content) => Ok(Reading::Stored(content)),
                 None if matches!(error, StoreError::Full { .. }) => {
-                    tracing::warn!(%digest, %error, "content passes without being kept");
+                    tracing::warn!(%digest, %error, "cannot store the content; passing it through");
                     Ok(Reading::Bypass)
                 }
                 None => {
-                    tracing::error!(%digest, %error, "content passes without being kept");
+                    tracing::error!(%digest, %error, "cannot store the content; passing it through");
                     Ok(Reading::Bypass)
                 }
             },
         }
     }
 
-    /// What is visible of a download under way.
+    /// The progress of a running download.
     pub fn running(&self, digest: &Digest) -> Option<Arc<Shared>> {
         let cell = self.inner.live.lock().get(digest).cloned()?;
         Some(cell.get()?.shared.clone())
     }
 
-    /// Children have had these pieces from here.
+    /// Records that these pieces were uploaded to children.
     pub fn copied(&self, digest: &Digest, pieces: Range<u32>) {
         self.note(digest, Event::Copied { pieces });
     }
 
-    /// A child wants pieces of this for somebody who waits.
+    /// Records that a child requested pieces that a client is waiting for.
     pub fn wanted(&self, digest: &Digest) {
         self.note(digest, Event::Wanted);
     }
 
-    /// So many children follow what is here.
+    /// Records how many children follow this download.
     pub fn followed(&self, digest: &Digest, children: u32) {
         self.note(digest, Event::Followed { children });
     }
 
-    /// A download under way can read at `supply`, too.
+    /// Adds a source to a running download.
     pub async fn supply(&self, digest: &Digest, supply: Supply) {
         let cell = self.inner.live.lock().get(digest).cloned();
         if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
-            // One that has ended needs none.
+            // Fails only if the download has ended.
             let _ = live.events.send(Event::Supplied(supply)).await;
         }
     }
 
-    /// What only steers a download, and does no harm when it is lost because too much happens.
+    /// Sends a hint to a download. It is dropped if the queue is full, which is harmless.
     fn note(&self, digest: &Digest, event: Event) {
         let cell = self.inner.live.lock().get(digest).cloned();
         if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
@@ -315,7 +312,7 @@ impl Tasks {
         self.inner.tracker.wait().await;
     }
 
-    /// Begins what schedulers lease to this node unasked, for as long as they do.
+    /// Starts downloads for the leases that schedulers grant unrequested, until the channel closes.
     pub async fn take_leases(self, mut leases: mpsc::Receiver<(HostId, Lease)>) {
         while let Some((scheduler, lease)) = leases.recv().await {
             let tasks = self.clone();
@@ -331,14 +328,14 @@ impl Tasks {
         if store.size_of(&lease.task).is_some() {
             return swarm.tell(Input::Held(vec![lease.task])).await;
         }
-        let beginning = Beginning {
+        let start = Beginning {
             sources: lease.sources.iter().cloned().map(Into::into).collect(),
-            // Without ranges it is an invitation.
+            // A lease without ranges only invites this node to join the download.
             lease: (!lease.ranges.is_empty()).then(|| (scheduler.clone(), lease.clone())),
             clean: false,
         };
         let fresh = !self.inner.live.lock().contains_key(&lease.task);
-        match self.live(&lease.task, lease.size, beginning).await {
+        match self.live(&lease.task, lease.size, start).await {
             Ok(live) if !fresh && !lease.ranges.is_empty() => {
                 let _ = live
                     .events
@@ -347,7 +344,7 @@ impl Tasks {
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(task = %lease.task, %error, "a lease is returned: the store cannot take the content");
+                tracing::warn!(task = %lease.task, %error, "returning a lease: the store cannot take the content");
                 swarm.tell(Input::Declined(scheduler, lease)).await;
             }
         }
@@ -366,11 +363,11 @@ impl Tasks {
         &self,
         digest: &Digest,
         size: u64,
-        beginning: Beginning,
+        start: Beginning,
     ) -> Result<Live, StoreError> {
         let cell = self.inner.live.lock().entry(*digest).or_default().clone();
         let live = cell
-            .get_or_try_init(|| self.begin(digest, size, beginning))
+            .get_or_try_init(|| self.begin(digest, size, start))
             .await
             .cloned();
         if live.is_err() {
@@ -379,9 +376,10 @@ impl Tasks {
         live
     }
 
-    /// Nothing has come of `cell`. Whoever waits for it tries next, and others must find that one.
+    /// Removes `cell` after a failed start. It stays while another caller waits on it: that caller retries, and later
+    /// ones must find its download.
     fn forget(&self, digest: &Digest, cell: &Arc<OnceCell<Live>>) {
-        /// The map's and the caller's.
+        /// The references held by the map and by the caller.
         const OURS: usize = 2;
         let mut live = self.inner.live.lock();
         let present = live.get(digest);
@@ -396,17 +394,17 @@ impl Tasks {
         &self,
         digest: &Digest,
         size: u64,
-        beginning: Beginning,
+        start: Beginning,
     ) -> Result<Live, StoreError> {
         let partial = self.inner.parts.store.begin(digest, size).await?;
         let (live, context, events, stops) = self.prepare(digest, partial);
         self.inner.parts.metrics.began();
         let tasks = self.clone();
         let download = async move {
-            let sources = driver::run(context.clone(), beginning, events, stops).await;
+            let sources = driver::run(context.clone(), start, events, stops).await;
             let cell = tasks.inner.live.lock().remove(&context.shared.task);
             drop(cell);
-            let Some(sources) = to_read_again(&context.shared, sources) else {
+            let Some(sources) = retry_sources(&context.shared, sources) else {
                 return;
             };
             tasks.read_clean(&context.shared.task, size, sources).await;
@@ -416,28 +414,28 @@ impl Tasks {
         Ok(live)
     }
 
-    /// What came did not have the digest, whoever is to blame: once more, from upstream alone.
+    /// Retries from upstream only, after a digest mismatch whose cause is unknown.
     async fn read_clean(&self, digest: &Digest, size: u64, sources: Vec<Supply>) {
         let Ok(partial) = self.inner.parts.store.begin(digest, size).await else {
             return;
         };
         let (live, context, events, stops) = self.prepare(digest, partial);
         match self.inner.live.lock().entry(*digest) {
-            // A client came first: its download is as good as this one would be.
+            // A client has already started a new download, which is as good.
             Entry::Occupied(_) => return,
             Entry::Vacant(place) => place.insert(Arc::new(OnceCell::new_with(Some(live)))),
         };
         self.inner.parts.metrics.began();
-        let beginning = Beginning {
+        let start = Beginning {
             sources,
             lease: None,
             clean: true,
         };
-        driver::run(context, beginning, events, stops).await;
+        driver::run(context, start, events, stops).await;
         self.inner.live.lock().remove(digest);
     }
 
-    /// A download into `partial`: what others see of it, and what its driver runs on.
+    /// Builds the shared progress and the driver's context for a download into `partial`.
     fn prepare(&self, digest: &Digest, partial: Partial) -> Prepared {
         let parts = &self.inner.parts;
         let shared = Arc::new(Shared::new(*digest, partial));
@@ -453,7 +451,7 @@ impl Tasks {
             shared,
             events,
             stops,
-            // The reader keeps to the limits itself, and says so.
+            // The upstream reader applies the limits itself, so that it can report when it is throttled.
             upstreams: parts.upstreams.clone().limited(Bandwidth::default()),
             swarm: parts.swarm.clone(),
             peers: parts.peers.clone(),
@@ -473,8 +471,8 @@ impl Tasks {
     }
 }
 
-/// Where to read once more what did not have its digest: rather not where that came from.
-fn to_read_again(shared: &Shared, sources: Vec<Supply>) -> Option<Vec<Supply>> {
+/// The sources for a retry after a digest mismatch, with those already read last; `None` if there was no mismatch.
+fn retry_sources(shared: &Shared, sources: Vec<Supply>) -> Option<Vec<Supply>> {
     let view = shared.view();
     if !matches!(view.phase, Phase::Failed(Ended::Mismatch)) {
         return None;

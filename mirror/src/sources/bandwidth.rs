@@ -1,14 +1,12 @@
-//! How many bytes a second go in and out: one [`Limit`] for each direction, shared by all transfers
-//! of the node.
+//! Bandwidth limits: one [`Limit`] for each direction, shared by all transfers of the node.
 //!
-//! A limit is a schedule of when the next byte is due. Who moves bytes takes a place in it and waits
-//! for that, so transfers are served in the order in which they ask; each asks for a little at a
-//! time, so all get the same share. What has not come yet is not read from the socket meanwhile: the
-//! sender waits too, and nothing piles up here.
+//! A limit is a schedule of when the next byte is due. A transfer reserves a time slot and waits for it, so transfers
+//! are served in order. Each reserves a little at a time, so all get equal shares. A throttled transfer does not read
+//! from its socket, so the sender slows down too and nothing is buffered here.
 //!
-//! Where a limit is tight, what nobody waits for leaves it to what somebody does: see [`Urgency`].
+//! When a limit is saturated, background transfers yield to those that clients wait for: see [`Urgency`].
 //!
-//! A limit may change: who waits then takes a new place by the new one.
+//! When a limit changes, waiting transfers reserve new slots at the new rate.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,18 +22,17 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A timer that fires late by less than this costs no bandwidth; by so much a second may hold more
-/// than its share after a pause.
+/// The burst allowance after a pause. A timer that fires late by less than this costs no bandwidth.
 const CREDIT: Duration = Duration::from_millis(20);
-/// One place in the schedule is worth this much time, so that a transfer never waits long for others.
+/// Slots are short, so that a transfer never waits long for others.
 const TURNS_PER_SECOND: u64 = 50;
-/// Nobody takes less: a call per packet would cost more than the packet.
+/// The smallest slot in bytes: a call per packet would cost more than the packet.
 const LEAST_TURN: u64 = 16 << 10;
 
-/// What somebody waits for has a limit nearly for itself for so long after it last had to wait.
-const TIGHT: Duration = Duration::from_secs(1);
-/// What nobody waits for has this part of it meanwhile, so that it does not stand still.
-const LEFT_OVER: u32 = 10;
+/// A limit counts as saturated for this long after an awaited transfer last had to wait.
+const SATURATED_FOR: Duration = Duration::from_secs(1);
+/// Background transfers get a tenth of a saturated limit, so that they do not starve.
+const BACKGROUND_DIVISOR: u32 = 10;
 
 /// Seconds that transfers have waited.
 type Waited = Counter<f64, AtomicU64>;
@@ -52,15 +49,15 @@ pub struct Bandwidth {
     limits: Family<Label, Gauge>,
 }
 
-/// So many bytes a second, or as many as there are. Clones share the schedule.
+/// A rate limit in bytes per second; unlimited by default. Clones share the schedule.
 #[derive(Debug, Clone, Default)]
 pub struct Limit {
     shared: Arc<Shared>,
     urgency: Urgency,
 }
 
-/// Whether somebody waits for a transfer, or it brings what may be wanted later. Clones share it, and
-/// it may change while the transfer runs.
+/// Whether a client waits for a transfer, or it runs in the background. Clones share it, and it may change during the
+/// transfer.
 #[derive(Debug, Clone)]
 pub struct Urgency(Arc<AtomicBool>);
 
@@ -71,18 +68,18 @@ impl Default for Urgency {
 }
 
 impl Urgency {
-    /// `awaited` is whether somebody waits.
+    /// `awaited` is whether a client waits.
     pub fn new(awaited: bool) -> Self {
         Self(Arc::new(AtomicBool::new(awaited)))
     }
 
-    /// Whether somebody waits.
+    /// Whether a client waits.
     pub fn is_awaited(&self) -> bool {
-        // It orders nothing else.
+        // Relaxed ordering suffices: the flag synchronises nothing else.
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Somebody waits from now on, or nobody does any more.
+    /// Sets whether a client waits.
     pub fn set(&self, awaited: bool) {
         self.0.store(awaited, Ordering::Relaxed);
     }
@@ -90,9 +87,9 @@ impl Urgency {
 
 #[derive(Debug)]
 struct Shared {
-    /// 0 for as many as there are.
+    /// Bytes per second; 0 for unlimited.
     rate: AtomicU64,
-    /// The rate is another now.
+    /// Notified when the rate changes.
     changed: Notify,
     began: Instant,
     schedule: Mutex<Schedule>,
@@ -115,10 +112,10 @@ impl Default for Shared {
 #[derive(Debug, Default)]
 struct Schedule {
     free_at: Duration,
-    /// What somebody waits for has had to wait, not long before this.
-    tight_until: Duration,
-    /// What nobody waits for is not due earlier than this while that holds.
-    left_over_at: Duration,
+    /// The limit counts as saturated until this time.
+    saturated_until: Duration,
+    /// The earliest start of the next background transfer while the limit is saturated.
+    background_at: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -127,7 +124,7 @@ struct Label {
 }
 
 impl Bandwidth {
-    /// As set; what is not set is not limited.
+    /// Creates the limits from `settings`; unset ones are unlimited.
     pub fn new(settings: &settings::Limits, metrics: &Metrics) -> Self {
         let limits: Family<Label, Gauge> = Family::default();
         let waits: Family<Label, Counter<f64, AtomicU64>> = Family::default();
@@ -154,7 +151,7 @@ impl Bandwidth {
         bandwidth
     }
 
-    /// These are the limits from now on.
+    /// Changes the limits, also for running transfers.
     pub fn set(&self, settings: &settings::Limits) {
         let set = |direction, limit: &Limit, rate: Option<u64>| {
             limit.set(rate.map_or(0, |rate| rate.max(1)));
@@ -184,18 +181,18 @@ impl Bandwidth {
 }
 
 impl Limit {
-    /// `rate` bytes a second, counted nowhere.
+    /// A limit of `rate` bytes per second, without metrics.
     pub(crate) fn of(rate: u64) -> Self {
         Self::new(rate.max(1), Waited::default())
     }
 
-    /// Lets `rate` bytes a second through from now on; 0 for as many as there are.
+    /// Changes the rate; 0 for unlimited.
     fn set(&self, rate: u64) {
         let shared = &self.shared;
         if shared.rate.swap(rate, Ordering::AcqRel) == rate {
             return;
         }
-        // What was planned by the old rate does not count.
+        // Discard slots reserved at the old rate.
         *shared.schedule() = Schedule {
             free_at: shared.began.elapsed(),
             ..Schedule::default()
@@ -222,7 +219,7 @@ impl Limit {
         }
     }
 
-    /// How many bytes are to be moved between two calls of [`Limit::take`], of `most`.
+    /// How many bytes to transfer between two calls of [`Limit::take`]; at most `most`.
     pub fn turn(&self, most: u64) -> u64 {
         match self.shared.rate() {
             0 => most,
@@ -230,13 +227,13 @@ impl Limit {
         }
     }
 
-    /// Waits until what was taken before is through, and takes `bytes` more.
+    /// Waits until earlier reservations have passed, and reserves `bytes`.
     pub async fn take(&self, bytes: u64) {
         let shared = &self.shared;
         let awaited = self.urgency.is_awaited();
         if !awaited {
             let until = |schedule: &mut Schedule, now, cost| {
-                let until = schedule.stand_back(now, cost);
+                let until = schedule.background_start(now, cost);
                 until.unwrap_or(now)
             };
             shared.wait(bytes, until).await;
@@ -255,15 +252,15 @@ impl Shared {
         self.schedule.lock()
     }
 
-    /// Waits until the moment that `find` finds in the schedule for `bytes`, which cost so much time;
-    /// when the rate changes meanwhile, until the one it finds then.
+    /// Waits until the time that `find` computes from the schedule, the current time and the duration of `bytes`. Calls
+    /// `find` again if the rate changes meanwhile.
     async fn wait(
         &self,
         bytes: u64,
         mut find: impl FnMut(&mut Schedule, Duration, Duration) -> Duration,
     ) {
         loop {
-            // Before the rate is looked at, so that no change is missed.
+            // Subscribe before reading the rate, so that no change is missed.
             let changed = self.changed.notified();
             let rate = self.rate();
             if rate == 0 {
@@ -278,7 +275,7 @@ impl Shared {
             let waiting = tokio::time::timeout(wait, changed).await;
             let waited = self.began.elapsed().saturating_sub(now);
             self.waited.inc_by(waited.as_secs_f64());
-            // It is due.
+            // The timeout means that the slot is due.
             if waiting.is_err() {
                 return;
             }
@@ -292,23 +289,23 @@ fn cost(bytes: u64, rate: u64) -> Duration {
 }
 
 impl Schedule {
-    /// When what takes `cost` is due; `awaited` is whether somebody waits for it.
+    /// Reserves a slot of length `cost` and returns its start. `awaited` is whether a client waits for the transfer.
     fn take(&mut self, now: Duration, cost: Duration, awaited: bool) -> Duration {
         let due = self.free_at.max(now.saturating_sub(CREDIT));
         self.free_at = due.saturating_add(cost);
         if awaited && due > now {
-            self.tight_until = due + TIGHT;
+            self.saturated_until = due + SATURATED_FOR;
         }
         due
     }
 
-    /// Until when what nobody waits for, and takes `cost`, leaves its place to what somebody does.
-    fn stand_back(&mut self, now: Duration, cost: Duration) -> Option<Duration> {
-        if now >= self.tight_until {
+    /// When a background transfer may start while awaited ones are throttled; `None` if it need not wait.
+    fn background_start(&mut self, now: Duration, cost: Duration) -> Option<Duration> {
+        if now >= self.saturated_until {
             return None;
         }
-        let at = self.left_over_at.max(now);
-        self.left_over_at = at.saturating_add(cost * LEFT_OVER);
+        let at = self.background_at.max(now);
+        self.background_at = at.saturating_add(cost * BACKGROUND_DIVISOR);
         Some(at)
     }
 }
@@ -351,12 +348,12 @@ mod tests {
         };
         let moved = futures_util::future::join_all((0..7).map(|_| transfer(limit.clone()))).await;
         let (least, most) = (moved.iter().min().unwrap(), moved.iter().max().unwrap());
-        // One was the first, and had what a pause leaves.
+        // The first transfer also got the burst allowance.
         assert!(most - least <= 2 * limit.turn(MIB), "{moved:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_waits_for_leaves_a_tight_limit_to_the_rest() {
+    async fn background_transfers_yield_when_saturated() {
         let limit = Limit::of(8 * MIB);
         let ahead = Urgency::new(false);
         let begun = Instant::now();
@@ -375,8 +372,8 @@ mod tests {
         assert!(pull > all * 8 / 10, "{pull} of {all}");
         assert!((all / 20..all * 2 / 10).contains(&preheat), "{preheat}");
 
-        // Alone it has everything, after a moment.
-        tokio::time::sleep(TIGHT).await;
+        // Once the limit is no longer saturated, the background transfer gets all of it.
+        tokio::time::sleep(SATURATED_FOR).await;
         let begun = Instant::now();
         let alone = limit.for_urgency(&ahead);
         for _ in 0..2 * TURNS_PER_SECOND {
@@ -384,13 +381,13 @@ mod tests {
         }
         let took = begun.elapsed();
         assert!((1900..2100).contains(&took.as_millis()), "{took:?}");
-        // A client has come for it.
+        // A client now waits for it.
         ahead.set(true);
         assert!(alone.urgency.is_awaited());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_counts_for_who_waits_already() {
+    async fn a_rate_change_applies_to_waiting_transfers() {
         let limit = Limit::of(MIB);
         limit.take(100 * MIB).await;
         let begun = Instant::now();
@@ -448,8 +445,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is taken when: between any two moments no more goes through than the rate, the
-        /// credit and one turn allow.
+        /// In any interval, no more passes than the rate, the credit and one slot allow.
         #[test]
         fn no_burst_is_longer_than_the_credit(
             takes in prop::collection::vec((0u64..200, 1u64..40, any::<bool>()), 1..60)

@@ -1,6 +1,5 @@
-//! Buffers that pieces are received into. There are only so many, so that a node that gets much at
-//! once takes bytes from the network no faster than it can hash and write them; and they are used
-//! again, because memory that is touched for the first time costs more than what it is filled with.
+//! A pool of buffers for incoming pieces. It is bounded, so that a node receives no faster than it can hash and write.
+//! Buffers are reused, because the page faults of fresh memory cost more than filling it.
 
 use std::sync::Arc;
 
@@ -11,19 +10,19 @@ use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Memory of all buffers, used ones that wait to be used again included: that of 16 connections, each with a
-/// piece coming in and one being hashed and written.
+/// Total memory, idle buffers included: enough for 16 connections, each receiving one piece while another is hashed and
+/// written.
 const MAX_MEMORY: u64 = 32 << 20;
-/// Memory that stays with the pool when nothing is received.
+/// Memory that an idle pool keeps.
 const MAX_FREE: u64 = 8 << 20;
-/// What is counted in: every buffer's capacity is a multiple of it.
+/// The accounting unit: every buffer's capacity is a multiple of it.
 const UNIT: u64 = MIN_PIECE_LENGTH;
-/// Larger ones are not used again, and are counted by themselves, up to as much once more: those of one very large
-/// file that comes slowly would else be all there are, and every other download would wait for it.
+/// Larger buffers are not reused and have a separate budget of the same size. Otherwise one huge, slow file could take
+/// the whole pool and block every other download.
 const LARGEST_FREE: u64 = 1 << 20;
 
-// What the two stores of a node keep of them for a while, until the bytes before have come, must leave enough for
-// those: one of the largest pieces at least.
+// A node's two stores hold out-of-order pieces in memory until the earlier ones arrive. They must leave room for at
+// least one piece of the largest size.
 const _: () = assert!(2 * crate::content::store::MAX_HOT + (16 << 20) <= MAX_MEMORY);
 
 /// The process's buffers. Clones share them.
@@ -39,7 +38,7 @@ struct Pool {
 }
 
 impl Buffers {
-    /// A pool, empty yet.
+    /// Creates an empty pool and registers its gauge.
     pub fn new(metrics: &Metrics) -> Self {
         let in_use = Gauge::default();
         metrics.register(|registry| {
@@ -57,8 +56,8 @@ impl Buffers {
         }))
     }
 
-    /// An empty buffer for `length` bytes; waits until there is memory for it. Who waits must not
-    /// hold another that is to be filled.
+    /// An empty buffer for `length` bytes; waits until memory is available. To avoid deadlock, the caller must not hold
+    /// another buffer that it has yet to fill.
     pub(crate) async fn take(&self, length: usize) -> Buffer {
         let units = (length as u64).div_ceil(UNIT).clamp(1, MAX_MEMORY / UNIT);
         let count = u32::try_from(units).unwrap_or(u32::MAX);
@@ -85,8 +84,8 @@ impl Pool {
         self.free.lock()
     }
 
-    /// While pieces come in, as much may be free as is not in use: given back to the allocator and taken from
-    /// it again it would cost more, and be there twice for a while.
+    /// Drops idle buffers over the budget. While pieces arrive, all unused memory may stay pooled: freeing and
+    /// reallocating it would cost more and briefly double the memory.
     fn trim(&self, free: &mut Vec<Vec<u8>>) {
         let in_use = u64::try_from(self.in_use.get()).unwrap_or(0);
         let most = match in_use {
@@ -99,7 +98,7 @@ impl Pool {
             left = after.unwrap_or(0);
             after.is_some()
         };
-        // Those used last stay.
+        // Keep the most recently used.
         let kept = free.iter().rev().map(fits).take_while(|fits| *fits).count();
         free.drain(..free.len() - kept);
     }
@@ -134,13 +133,13 @@ impl Buffer {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Where the next bytes go, until there are `length` of them.
+    /// The writable space, up to a total of `length` bytes.
     pub(super) fn room(&mut self, length: usize) -> impl BufMut {
         let left = length.saturating_sub(self.bytes.len());
         (&mut self.bytes).limit(left)
     }
 
-    /// The bytes, to be shared; the memory goes back to the pool with the last of them.
+    /// Makes the bytes shareable. The memory returns to the pool when the last clone is dropped.
     pub(crate) fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
@@ -200,7 +199,7 @@ mod tests {
         assert_eq!(buffers.0.free().len() as u64, MAX_FREE / UNIT);
     }
 
-    fn told(first: u32, piece: &[u8]) -> PieceRun {
+    fn run_of(first: u32, piece: &[u8]) -> PieceRun {
         PieceRun {
             first,
             hashes: vec![piece_map::hash(piece)],
@@ -209,8 +208,8 @@ mod tests {
         }
     }
 
-    /// Pieces that have come before others wait in memory for the hash of the whole. All of them together, of
-    /// as many downloads as there are, must leave buffers for those that they wait for.
+    /// Out-of-order pieces wait in memory for the whole-blob hash. Across all downloads, they must leave buffers for
+    /// the earlier pieces that they wait for.
     #[tokio::test]
     async fn pieces_that_wait_for_earlier_ones_leave_room_for_them() {
         let directory = tempfile::tempdir().unwrap();
@@ -226,9 +225,9 @@ mod tests {
                     tokio::time::timeout(Duration::from_secs(10), buffers.take(UNIT as usize));
                 let mut buffer = taken.await.expect("there is room");
                 buffer.extend(&[content; UNIT as usize]);
-                let told = |index, piece: &[u8]| Ok::<_, Infallible>(Arc::new(told(index, piece)));
+                let sign = |index, piece: &[u8]| Ok::<_, Infallible>(Arc::new(run_of(index, piece)));
                 let piece = vec![(index, buffer.freeze())];
-                partial.write(piece, told).await.unwrap();
+                partial.write(piece, sign).await.unwrap();
             }
             partials.push(partial);
         }

@@ -1,5 +1,5 @@
-//! The asynchronous half of a download: waits for what happens, asks [`super::state`] what to do,
-//! and does it. No decision is made here.
+//! The asynchronous half of a download: waits for events, passes them to [`super::state`], and carries out the
+//! resulting actions. It makes no decisions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,19 +31,20 @@ use crate::sources::swarm::sessions::{Input, TaskEvent};
 use crate::sources::swarm::{Peers, Swarm};
 use crate::sources::upstream::Upstreams;
 
-/// Time passes for a task this often: the grain of its timers.
+/// The resolution of a task's timers.
 const TICK: Duration = Duration::from_millis(100);
-/// On a slow link a piece takes many seconds. That it comes is reported this often: else this node's readers and
-/// children would take it for lost.
-pub(super) const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
-/// Who opens a download moves its cursor within this time: until then it counts as waited for.
-const COMING: Duration = Duration::from_millis(100);
-/// What a node is told to read is waited for elsewhere, or not: who waits asks for pieces before long.
-const TOLD: Duration = Duration::from_secs(2);
-/// What transfers have done that the driver has not yet taken in; they wait when it is full.
+/// How often progress within a piece is reported. On a slow link a piece takes many seconds, and readers and children
+/// would otherwise consider the download stalled.
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// A new download counts as awaited for this long, which gives its client time to set a cursor.
+const CLIENT_GRACE: Duration = Duration::from_millis(100);
+/// The same for a download started by a lease: if a client waits on another node, that node requests pieces within this
+/// time.
+const LEASE_GRACE: Duration = Duration::from_secs(2);
+/// Capacity of the driver's event queue. Transfers block when it is full.
 pub(super) const EVENTS: usize = 512;
 
-/// What every part of one download works with.
+/// The state and dependencies shared by the driver and the transfers of one download.
 #[derive(Debug, Clone)]
 pub(super) struct Context {
     pub(super) shared: Arc<Shared>,
@@ -54,7 +55,7 @@ pub(super) struct Context {
     pub(super) peers: Peers,
     pub(super) buffers: Buffers,
     pub(super) bandwidth: Bandwidth,
-    /// Whether somebody waits for this download, here or at a child.
+    /// Whether a client waits for this download, here or at a child.
     pub(super) urgency: Urgency,
     pub(super) credentials: Option<CredentialCache>,
     pub(super) signer: Arc<PieceSigner>,
@@ -72,36 +73,36 @@ impl Context {
         let _ = self.events.send(event).await;
     }
 
-    /// Ends the download for a reason that no other source would mend.
+    /// Ends the download with an error that no other source could fix.
     pub(super) async fn stop(&self, ended: Ended) {
         let _ = self.stops.send(ended).await;
     }
 
-    /// Bytes have come from upstream.
+    /// Reports bytes received from upstream.
     pub(super) async fn received(&self, bytes: u64) {
-        // Nothing is no sign of life.
+        // Zero bytes must not count as progress.
         if bytes == 0 {
             return;
         }
-        self.came(bytes);
+        self.count_received(bytes);
         let node = self.intake.received(bytes);
         self.tell(Event::ReadBytes { bytes, node }).await;
     }
 
-    /// Bytes of a piece have come from a parent, which is not whole yet.
+    /// Reports bytes of an incomplete piece received from a parent.
     pub(super) async fn coming(&self, bytes: u64) {
-        self.came(bytes);
+        self.count_received(bytes);
         self.tell(Event::Coming).await;
     }
 
-    fn came(&self, bytes: u64) {
+    fn count_received(&self, bytes: u64) {
         self.shared.change(|view| {
             view.received_bytes += bytes;
             view.moves = true;
         });
     }
 
-    /// This node's read waits at the registry, and is not stuck.
+    /// Reports that this node's read is waiting for the registry and has not stalled.
     pub(super) async fn waits(&self, waiting: Waiting) {
         self.shared.change(|view| {
             view.waiting = Some((waiting, Instant::now()));
@@ -110,11 +111,11 @@ impl Context {
         self.tell(Event::Waiting).await;
     }
 
-    /// Waits for what this node itself sets a limit to. Meanwhile the download is not stuck, and says so.
-    pub(super) async fn held_back<T>(&self, waiting: impl Future<Output = T>) -> T {
+    /// Waits for one of this node's own limits, and reports periodically that the download has not stalled.
+    pub(super) async fn throttled<T>(&self, waiting: impl Future<Output = T>) -> T {
         tokio::pin!(waiting);
         loop {
-            if let Ok(done) = tokio::time::timeout(SIGN_OF_LIFE, &mut waiting).await {
+            if let Ok(done) = tokio::time::timeout(HEARTBEAT_INTERVAL, &mut waiting).await {
                 return done;
             }
             self.waits(Waiting::Turn).await;
@@ -122,7 +123,7 @@ impl Context {
         }
     }
 
-    /// Somebody whom this node follows has received some of it.
+    /// Records that a parent is making progress.
     pub(super) fn moves(&self) {
         if !self.shared.view().moves {
             self.shared.change(|view| view.moves = true);
@@ -142,7 +143,7 @@ impl Context {
         self.signers.read().clone()
     }
 
-    /// The trusted statement that says the same as `run`, if there is one.
+    /// A cached trusted run with the same hashes as `run`.
     pub(super) fn known(&self, run: &PieceRun) -> Option<Arc<PieceRun>> {
         self.vouched
             .lock()
@@ -151,20 +152,20 @@ impl Context {
             .cloned()
     }
 
-    /// Keeps a trusted statement for [`Context::known`].
+    /// Caches a trusted run for [`Context::known`].
     pub(super) fn remember(&self, run: &Arc<PieceRun>) {
         let mut vouched = self.vouched.lock();
         vouched.insert(run.first, run.clone());
     }
 }
 
-/// What a download begins with.
+/// The start parameters of a download.
 #[derive(Debug)]
 pub(super) struct Beginning {
     pub(super) sources: Vec<Supply>,
-    /// The lease it begins under, for a node that was told to read, and by whom.
+    /// The lease that started the download, if any, and the scheduler that granted it.
     pub(super) lease: Option<(HostId, Lease)>,
-    /// Read upstream alone: what the swarm had did not have the digest.
+    /// Read from upstream only, because the previous attempt had a digest mismatch.
     pub(super) clean: bool,
 }
 
@@ -174,14 +175,14 @@ struct Driver {
     links: HashMap<HostId, CancellationToken>,
     fetches: HashMap<u64, CancellationToken>,
     reads: HashMap<u64, CancellationToken>,
-    /// Downloads under way on this node when the task was last told.
+    /// The number of running downloads last reported to the task.
     beside: u32,
-    standing: Standing,
-    /// Until then it counts as waited for.
-    coming: Duration,
+    priority: Standing,
+    /// The download counts as awaited until this time.
+    awaited_until: Duration,
 }
 
-/// Runs the download to its end, and says where the content may be read. The view's phase tells how it ended.
+/// Runs the download to its end and returns its sources. The view's phase holds the outcome.
 pub(super) async fn run(
     context: Context,
     beginning: Beginning,
@@ -194,23 +195,23 @@ pub(super) async fn run(
         Ok(()) => finish(&context).await,
         Err(ended) => Err(ended),
     };
-    let told = match outcome {
+    let reported = match outcome {
         Ok(()) => Outcome::Complete,
         Err(ended) => {
             if ended == Ended::Mismatch {
                 doubt_mirrors(&context);
             }
-            tracing::warn!(task = %shared.task, ?ended, "a download ended without its content");
+            tracing::warn!(task = %shared.task, ?ended, "download failed");
             shared.change(|view| view.phase = Phase::Failed(ended));
             Outcome::Failed
         }
     };
-    context.metrics.ended(told);
-    context.swarm.tell(Input::Leave(shared.task, told)).await;
+    context.metrics.ended(reported);
+    context.swarm.tell(Input::Leave(shared.task, reported)).await;
     sources
 }
 
-/// Whoever reads this next reads it at the registries themselves.
+/// Makes the next read go to the registries themselves instead of their configured mirrors.
 fn doubt_mirrors(context: &Context) {
     let read_at = context.shared.view().read_at.clone();
     for source in repositories(&read_at) {
@@ -220,7 +221,7 @@ fn doubt_mirrors(context: &Context) {
     }
 }
 
-/// Every piece is held: the whole digest decides, then the store makes it durable and visible.
+/// Verifies the whole digest once every piece is held, then commits the content to the store.
 async fn finish(context: &Context) -> Result<(), Ended> {
     let shared = &context.shared;
     match shared.partial.verify().await {
@@ -229,7 +230,7 @@ async fn finish(context: &Context) -> Result<(), Ended> {
         Err(StoreError::Mismatch { .. }) => return Err(Ended::Mismatch),
         Err(StoreError::Stopping) => return Err(Ended::Stopping),
         Err(error) => {
-            tracing::error!(task = %shared.task, %error, "what arrived cannot be read back");
+            tracing::error!(task = %shared.task, %error, "cannot read back the downloaded content");
             return Err(Ended::Store);
         }
     }
@@ -274,10 +275,10 @@ async fn download(
     };
     let started = Instant::now();
     let mut driver = Driver::new(context.clone(), held, beginning.sources);
-    let mut heard = context.swarm.join(join).await;
+    let mut scheduler_events = context.swarm.join(join).await;
     if let Some((scheduler, lease)) = beginning.lease {
-        driver.coming = TOLD;
-        // Whether its word counts for this task is known now.
+        driver.awaited_until = LEASE_GRACE;
+        // Only after the join is it known whether this scheduler is responsible for the task.
         let leased = Input::Received(scheduler, SchedulerMessage::Lease(lease));
         context.swarm.tell(leased).await;
     }
@@ -285,7 +286,7 @@ async fn download(
     let mut actions = driver.task.start(Duration::ZERO, beginning.clean);
     let ended = loop {
         let now = started.elapsed();
-        driver.stand(now);
+        driver.update_priority(now);
         actions.extend(driver.share(now));
         if let Some(end) = driver.carry_out_all(actions).await {
             break end;
@@ -294,7 +295,7 @@ async fn download(
         let wake = driver.task.wake_at();
         let pause = wake.unwrap_or_default().saturating_sub(started.elapsed());
         let event = tokio::select! {
-            Some(event) = heard.recv() => {
+            Some(event) = scheduler_events.recv() => {
                 driver.note_signers(&event);
                 Event::Scheduler(event)
             }
@@ -323,8 +324,8 @@ impl Driver {
         let (task, geometry) = (context.shared.task, context.shared.geometry);
         Self {
             task: Task::new(Duration::ZERO, task, me, held, geometry, sources),
-            standing: context.precedence.stand(),
-            coming: COMING,
+            priority: context.precedence.register(),
+            awaited_until: CLIENT_GRACE,
             context,
             links: HashMap::new(),
             fetches: HashMap::new(),
@@ -333,11 +334,11 @@ impl Driver {
         }
     }
 
-    /// Finds out whether somebody waits, and for whom the download gives way.
-    fn stand(&mut self, now: Duration) {
-        let awaited = now < self.coming || self.task.is_awaited(now);
+    /// Updates whether a client waits for this download, and whether it must yield to other downloads.
+    fn update_priority(&mut self, now: Duration) {
+        let awaited = now < self.awaited_until || self.task.is_awaited(now);
         self.context.urgency.set(awaited);
-        let gives_way = self.standing.gives_way(awaited);
+        let gives_way = self.priority.gives_way(awaited);
         self.task.give_way(gives_way);
     }
 
@@ -350,8 +351,8 @@ impl Driver {
         self.task.apply(now, Event::Beside { downloads })
     }
 
-    /// Whoever the scheduler names as a signer counts; without a scheduler, whoever it named before
-    /// and the seeds themselves.
+    /// Trusts the signers that the scheduler names. Without a scheduler, the earlier signers and the owners are
+    /// trusted.
     fn note_signers(&self, event: &TaskEvent) {
         let mut trusted = self.context.signers.write();
         match event {
@@ -378,7 +379,7 @@ impl Driver {
         None
     }
 
-    /// Does what was decided. `Some` when that ends the download.
+    /// Returns `Some` if the action ends the download.
     async fn carry_out(&mut self, action: Action) -> Option<Result<(), Ended>> {
         let context = self.context.clone();
         match action {
@@ -421,7 +422,7 @@ impl Driver {
             Action::Unvouch => {
                 context.shared.change(|view| view.unvouched = true);
                 if let Err(error) = context.shared.partial.unvouch().await {
-                    tracing::warn!(%error, "what a stranger sends is not taken");
+                    tracing::warn!(%error, "cannot mark the download as using untrusted hashes");
                     return Some(Err(Ended::Store));
                 }
             }
@@ -443,7 +444,7 @@ impl Driver {
         stop
     }
 
-    /// What has ended needs no stopping; a large content has thousands of transfers.
+    /// Drops the cancellation tokens of finished transfers; a large blob has thousands.
     fn forget_ended(&mut self, event: &Event) {
         match event {
             Event::RequestEnded { request, .. } => drop(self.fetches.remove(request)),
@@ -474,7 +475,7 @@ impl Driver {
     }
 }
 
-/// What a scheduler is told of where content can be read.
+/// The sources that are reported to a scheduler: repositories only.
 fn repositories(sources: &[Supply]) -> Vec<Source> {
     let repositories = sources.iter().filter_map(Supply::repository);
     repositories.cloned().collect()

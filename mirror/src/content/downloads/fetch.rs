@@ -15,7 +15,7 @@ use darner_proto::scheduler::FailureKind;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
-use super::driver::{Context, SIGN_OF_LIFE};
+use super::driver::{Context, HEARTBEAT_INTERVAL};
 use super::settle::{Settling, Unsettled};
 use super::state::{Event, RequestEnd};
 use super::{Ended, ServedFrom};
@@ -27,11 +27,10 @@ use crate::sources::swarm::sessions::Input;
 const MIN_BYTES: usize = 64 << 10;
 const WINDOW: Duration = Duration::from_secs(2);
 
-/// Statements whose signatures are checked before the first pieces are asked for, about a
-/// millisecond's worth.
-const JUDGED_AT_ONCE: usize = 16;
+/// Signatures verified per event, about 1 ms of work, so that the first requests need not wait for all of them.
+const VERIFY_BATCH: usize = 16;
 
-/// Follows what `parent` has until it has told everything or breaks off.
+/// Follows the availability stream of `parent` until it completes or fails.
 pub(super) async fn subscribe(context: Context, parent: Host, sources: Vec<Supply>) {
     let failure = match follow(&context, &parent, &sources).await {
         Ok(()) => None,
@@ -70,11 +69,11 @@ async fn follow(context: &Context, parent: &Host, sources: &[Supply]) -> Result<
         let mut available = frame.available;
         let mut runs = frame.runs.into_iter().peekable();
         loop {
-            let some = runs.by_ref().take(JUDGED_AT_ONCE);
+            let some = runs.by_ref().take(VERIFY_BATCH);
             let offered = Event::Offered {
                 parent: parent.id.clone(),
                 available: std::mem::take(&mut available),
-                runs: some.map(|run| judged(context, run)).collect(),
+                runs: some.map(|run| check_trust(context, run)).collect(),
                 received_bytes: frame.received_bytes,
             };
             context.tell(offered).await;
@@ -89,8 +88,8 @@ async fn follow(context: &Context, parent: &Host, sources: &[Supply]) -> Result<
     Err(PeerError::Silent)
 }
 
-/// A statement that says what a trusted one has said before needs no second look at its signature.
-fn judged(context: &Context, run: PieceRun) -> (Arc<PieceRun>, bool) {
+/// Returns the run and whether it is trusted. Skips the signature check if a trusted run had the same hashes.
+fn check_trust(context: &Context, run: PieceRun) -> (Arc<PieceRun>, bool) {
     if let Some(known) = context.known(&run) {
         return (known, true);
     }
@@ -103,7 +102,7 @@ fn judged(context: &Context, run: PieceRun) -> (Arc<PieceRun>, bool) {
     (run, trusted)
 }
 
-/// Asks `parent` for a run of `want`, to be sent at once or in its turn, and takes it in.
+/// Requests a run of pieces out of `want` from `parent`, immediately or queued, and receives it.
 pub(super) async fn fetch(
     context: Context,
     (request, at_once): (u64, bool),
@@ -209,7 +208,7 @@ async fn run_of_pieces(
         received: 0,
     };
     let began = Instant::now();
-    let taken = take_in(&mut incoming, pieces, want, from).await;
+    let taken = receive_pieces(&mut incoming, pieces, want, from).await;
     let fetched = Input::Fetched {
         task: shared.task,
         parent: parent.id.clone(),
@@ -220,8 +219,8 @@ async fn run_of_pieces(
     taken
 }
 
-/// Takes in these pieces, one after the other.
-async fn take_in(
+/// Receives, verifies and writes `pieces` in order.
+async fn receive_pieces(
     incoming: &mut Incoming<'_>,
     pieces: Range<u32>,
     want: &[(u32, Arc<PieceRun>)],
@@ -244,16 +243,16 @@ async fn take_in(
     received
 }
 
-/// The body of an answer, cut into pieces.
+/// A response body, cut into pieces.
 struct Incoming<'a> {
     body: PieceBody,
     context: &'a Context,
-    /// Bytes that have come in all.
+    /// Total bytes received.
     received: u64,
 }
 
 impl Incoming<'_> {
-    /// The pieces in their order, until no more are settled.
+    /// Receives the pieces in order; stops early if the writer has failed.
     async fn take_all(
         &mut self,
         pieces: Range<u32>,
@@ -272,11 +271,11 @@ impl Incoming<'_> {
         Ok(())
     }
 
-    /// The next `length` bytes, unless they come slower than a parent may be.
+    /// The next `length` bytes. Fails if the parent is too slow.
     async fn take(&mut self, length: usize) -> Result<Bytes, FetchError> {
         let context = self.context;
-        let mut piece = context.held_back(context.buffers.take(length)).await;
-        let (mut told, mut told_at) = (0, Instant::now());
+        let mut piece = context.throttled(context.buffers.take(length)).await;
+        let (mut reported, mut reported_at) = (0, Instant::now());
         let mut watched = Watched::begin();
         while piece.len() < length {
             let read = watched.read(&mut self.body, piece.room(length)).await?;
@@ -286,20 +285,20 @@ impl Incoming<'_> {
                 context.bandwidth.download.take(read as u64).await;
                 context.shared.pace.take(read as u64).await;
             };
-            context.held_back(limits).await;
-            watched.excuse(came.elapsed());
-            if told_at.elapsed() >= SIGN_OF_LIFE {
-                context.coming((piece.len() - told) as u64).await;
-                (told, told_at) = (piece.len(), Instant::now());
+            context.throttled(limits).await;
+            watched.extend_deadline(came.elapsed());
+            if reported_at.elapsed() >= HEARTBEAT_INTERVAL {
+                context.coming((piece.len() - reported) as u64).await;
+                (reported, reported_at) = (piece.len(), Instant::now());
             }
         }
-        // Whoever follows is woken when it has been checked.
-        context.shared.view().received_bytes += (length - told) as u64;
+        // No wake-up here: watchers are woken once the piece is verified.
+        context.shared.view().received_bytes += (length - reported) as u64;
         Ok(piece.freeze())
     }
 }
 
-/// Sees to it that a parent does not send too slowly.
+/// Enforces a minimum throughput on a parent's response.
 pub(super) struct Watched {
     deadline: Instant,
     in_window: usize,
@@ -313,7 +312,7 @@ impl Watched {
         }
     }
 
-    /// What comes next, at least one byte.
+    /// Reads at least one byte.
     pub(super) async fn read(
         &mut self,
         body: &mut PieceBody,
@@ -332,7 +331,7 @@ impl Watched {
     }
 
     /// Waiting for our own limit is not the parent's fault.
-    pub(super) fn excuse(&mut self, waited: Duration) {
+    pub(super) fn extend_deadline(&mut self, waited: Duration) {
         self.deadline += waited;
     }
 }

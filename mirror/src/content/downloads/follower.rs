@@ -1,10 +1,9 @@
 //! A client's reader behind a download: bytes in order, as soon as they may be shown.
 //!
-//! Invariants: a byte is given out only after its piece was verified, or when this node reads it from
-//! upstream itself and the reader waits for its first; the last 64 KiB only after the whole digest
-//! matched, or to who begins within them (see [`HELD_BACK`]); an end without all the bytes is an
-//! error, which cuts the client's connection. A follower that is dropped takes nothing with it: the
-//! download goes on.
+//! Invariants: a byte is sent only after its piece was verified, unless this node reads it from upstream itself and the
+//! client waits for its first byte. The last 64 KiB are sent only after the whole digest matched, unless the client
+//! starts within them (see [`HELD_BACK`]). A stream that ends early yields an error, which cuts the client's
+//! connection. Dropping a follower does not cancel the download.
 
 use std::io;
 use std::ops::Range;
@@ -19,15 +18,15 @@ use super::state::Event;
 use super::{ServedFrom, TaskError};
 use crate::content::store::{MAX_SPAN, Span};
 
-/// Held back until the whole digest has matched, so that a client can see a broken connection but
-/// never a complete wrong blob. Who begins to read behind the first of these bytes, as readers of archives and of
-/// lazily pulled layers do, lacks that one, and need not wait. Of a file nobody knows a digest to wait for.
+/// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
+/// wrong blob. A client that starts within them, as readers of archives and lazily pulled layers do, does not get a
+/// complete blob and need not wait. Files have no digest to wait for.
 pub const HELD_BACK: u64 = 64 << 10;
-/// Headers may go out before the first byte once a reader is seen to move and this much time is
-/// gone: a slow upstream is not a dead one.
-const PATIENCE: Duration = Duration::from_secs(6);
+/// After this long, headers are sent before the first byte if the download makes progress: a slow upstream is not a
+/// dead one.
+const EARLY_HEADERS_AFTER: Duration = Duration::from_secs(6);
 
-/// Content on its way to this node.
+/// A reader of content that is still being downloaded.
 #[derive(Debug)]
 pub struct Arriving {
     shared: Arc<Shared>,
@@ -45,7 +44,7 @@ struct Cursor {
 
 impl Cursor {
     fn move_to(&mut self, piece: u32) {
-        // A cursor only orders requests: one that is not heard of costs nothing but order.
+        // A cursor only affects the order of requests, so a lost update is harmless.
         if self.piece != Some(piece) {
             self.piece = Some(piece);
             let _ = self.events.try_send(Event::Cursor {
@@ -65,7 +64,7 @@ impl Drop for Cursor {
     }
 }
 
-/// What can be given out at a place.
+/// What is available at an offset.
 enum Next {
     Written(Range<u64>, ServedFrom),
     Stored(crate::content::store::Content),
@@ -86,7 +85,7 @@ impl Arriving {
         }
     }
 
-    /// Bytes in all.
+    /// The content's total size in bytes.
     pub fn size(&self) -> u64 {
         self.shared.geometry.size()
     }
@@ -107,27 +106,27 @@ impl Arriving {
         }
     }
 
-    /// Waits until the first byte of `range` can be given out, or for a slow source until it is
-    /// seen to move, and says where it comes from. The caller bounds the wait.
+    /// Waits until the first byte of `range` is available, or until a slow source shows progress, and returns the
+    /// source. The caller sets the timeout.
     pub async fn first_source(&mut self, range: Range<u64>) -> Result<ServedFrom, TaskError> {
         let piece = self.shared.geometry.piece_at(range.start);
         self.cursor.move_to(piece);
         self.shared.view().awaited.insert(piece);
-        let patience = tokio::time::sleep(PATIENCE);
-        tokio::pin!(patience);
-        let mut patient = true;
+        let timer = tokio::time::sleep(EARLY_HEADERS_AFTER);
+        tokio::pin!(timer);
+        let mut timer_pending = true;
         loop {
             self.changes.mark_unchanged();
             match self.next(range.clone()) {
                 Next::Written(_, from) => return Ok(from),
                 Next::Stored(_) => return Ok(ServedFrom::Store),
-                Next::NotYet { moving: true } if !patient => return Ok(ServedFrom::Upstream),
+                Next::NotYet { moving: true } if !timer_pending => return Ok(ServedFrom::Upstream),
                 Next::NotYet { .. } => {}
                 Next::Failed(ended) => return Err(TaskError::Ended(ended)),
             }
             tokio::select! {
                 _ = self.changes.changed() => {}
-                () = &mut patience, if patient => patient = false,
+                () = &mut timer, if timer_pending => timer_pending = false,
             }
         }
     }

@@ -1,35 +1,33 @@
-//! What comes from upstream to this node, over all its downloads. Each may read by several connections
-//! where that is faster; whether it is shows only in all of them together, as downloads at the same time
-//! share a link and take from each other.
+//! Upstream traffic of all downloads on this node. A download adds connections if that is faster. Concurrent downloads
+//! compete for one link, so only the node's total shows whether it is.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use super::state::Upstream;
 
-/// The node's count. Clones share it.
+/// The node's upstream counters. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Intake(Arc<Counts>);
 
-// Both are counts of their own: nothing else is ordered by them.
+// Relaxed ordering suffices: the counters synchronise nothing else.
 #[derive(Debug, Default)]
 struct Counts {
     bytes: AtomicU64,
     reads: AtomicU32,
 }
 
-/// One read under way, until it is dropped.
+/// Counts as one active read until dropped.
 #[derive(Debug)]
 pub(super) struct Reading(Intake);
 
 impl Intake {
-    /// Another read begins.
     pub(super) fn begin(&self) -> Reading {
         self.0.reads.fetch_add(1, Ordering::Relaxed);
         Reading(self.clone())
     }
 
-    /// One of them has received so much. Says how things stand with that.
+    /// Adds received bytes and returns the node's totals.
     pub(super) fn received(&self, bytes: u64) -> Upstream {
         Upstream {
             bytes: self.0.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes,

@@ -1,4 +1,4 @@
-//! What downloads count.
+//! Download metrics.
 
 use darner_proto::scheduler::{FailureKind, Outcome};
 use darner_service::metrics::Metrics;

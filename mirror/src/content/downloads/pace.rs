@@ -1,32 +1,32 @@
-//! How fast a download may come that nobody waits for: as fast as who ordered it says, and as fast as
-//! it can from the moment on when a client wants the same content.
+//! The rate limit of a background download. Its requester sets the limit, which is lifted as soon as a client wants the
+//! same content.
 
 use parking_lot::Mutex;
 
 use crate::sources::bandwidth::Limit;
 
-/// The pace of one download.
+/// The rate limit of one download.
 #[derive(Debug, Default)]
 pub(super) struct Pace(Mutex<Wanted>);
 
 #[derive(Debug, Default)]
 enum Wanted {
-    /// Nobody has said anything.
+    /// No limit has been set.
     #[default]
     Open,
-    /// Only those want it who can wait.
+    /// Only background requests want the content.
     Limited(Limit),
-    /// Somebody waits for it.
+    /// A client waits for it.
     Awaited,
 }
 
 impl Pace {
-    /// Somebody waits for the content.
+    /// Lifts the limit for good, because a client waits for the content.
     pub(super) fn hurry(&self) {
         *self.0.lock() = Wanted::Awaited;
     }
 
-    /// The content is wanted no faster than `limit`, unless somebody waits for it.
+    /// Throttles the download to `limit`, unless a client waits for it.
     pub(super) fn slow_down(&self, limit: Limit) {
         let mut wanted = self.0.lock();
         if !matches!(*wanted, Wanted::Awaited) {
@@ -34,7 +34,7 @@ impl Pace {
         }
     }
 
-    /// Waits until `bytes` more may come.
+    /// Waits until the limit allows `bytes` more.
     pub(super) async fn take(&self, bytes: u64) {
         let limit = match &*self.0.lock() {
             Wanted::Limited(limit) => limit.clone(),
@@ -54,7 +54,7 @@ mod tests {
 
     async fn time_of(pace: &Pace, bytes: u64) -> Duration {
         let begun = Instant::now();
-        // What is taken is waited for by whoever comes next.
+        // Each call waits for the bytes of the call before it.
         for _ in 0..2 {
             pace.take(bytes).await;
         }

@@ -1,8 +1,8 @@
-//! Content that this node has no room for, as other nodes have it: one piece after the other, each checked
-//! before any of it is given out, and nothing kept.
+//! Passes content through from other nodes when this node has no room to store it. Pieces are fetched one at a time and
+//! verified before any byte is sent.
 //!
-//! Who holds all of it is asked first, seeds before mirrors. Where nobody does, the seeds whose business the
-//! content is get it for everybody, so that upstream sends it once however many nodes have no room.
+//! Complete holders are asked first, seeds before mirrors. If there are none, the content's owners among the seeds
+//! download it, so that upstream sends it once however many nodes have no room.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -29,16 +29,17 @@ use super::{ServedFrom, Tasks};
 use crate::sources::swarm::peers::PieceBody;
 use crate::sources::swarm::{PeerError, Peers};
 
-/// Contents that pass at once; more wait. Each has a piece or two in memory for as long as its client takes them.
+/// Concurrent pass-through transfers; more are queued. Each holds one or two pieces in memory while its client reads
+/// them.
 pub(super) const MAX_PASSING: usize = 64;
-/// Of the nodes that do not hold a content, so many are asked to get it.
-const GETTERS: usize = 2;
-/// The next node is asked when one has had nothing new for so long, or no time.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// One that has no time is asked again after this, or later if it says so.
+/// How many owners that lack the content are asked to download it.
+const MAX_OWNERS_ASKED: usize = 2;
+/// Fail over to the next node when one makes no progress, or stays busy, for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum delay before retrying a busy node.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
-/// A content on its way through this node.
+/// One pass-through transfer.
 pub(crate) struct Passing {
     tasks: Tasks,
     task: Digest,
@@ -47,15 +48,15 @@ pub(crate) struct Passing {
     /// The pieces whose hashes are of interest.
     wanted: Range<u32>,
     signers: TrustedSigners,
-    /// By piece, what it must hash to, once somebody who counts has said so.
-    stated: Vec<Option<PieceHash>>,
-    /// Who may have it. The first gives it until he fails.
+    /// The trusted hash of each piece, once known.
+    trusted_hashes: Vec<Option<PieceHash>>,
+    /// Candidate nodes. The first is used until it fails.
     hosts: VecDeque<Arc<Host>>,
     offer: Option<Offer>,
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// What the first of the hosts has.
+/// The availability stream of the current host, and the pieces it has announced.
 struct Offer {
     frames: Pin<Box<dyn Stream<Item = Result<Availability, PeerError>> + Send>>,
     has: PieceSet,
@@ -63,7 +64,7 @@ struct Offer {
 }
 
 impl Tasks {
-    /// Looks for other nodes that can give a content of `size` bytes, or what of it lies within `bytes`.
+    /// Finds other nodes that can serve the range `bytes` of content of `size` bytes.
     pub(crate) async fn passing(
         &self,
         (task, source): (&Digest, &Source),
@@ -85,16 +86,15 @@ impl Tasks {
             geometry,
             wanted: geometry.piece_at(bytes.start)..geometry.piece_at(bytes.end) + 1,
             signers,
-            stated: vec![None; geometry.pieces() as usize],
+            trusted_hashes: vec![None; geometry.pieces() as usize],
             hosts: hosts.into_iter().map(Arc::new).collect(),
             offer: None,
-            _place: place,
+            _permit: place,
         }
     }
 }
 
-/// Whose statements count, by the scheduler's rule: the seeds', and where there are none, the members' that it is had
-/// from.
+/// The trusted signers, by the scheduler's rule: the seeds, or without seeds the owners and the holders.
 fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
     let has_seeds = owners.iter().any(|host| host.role == Role::Seed);
     let members = holders.iter().filter(|_| !has_seeds);
@@ -103,20 +103,20 @@ fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
     TrustedSigners(keys.collect())
 }
 
-/// Who is asked, one after the other. Of `holders` the near ones come first, as the scheduler names them.
+/// The nodes to try, in order. `holders` come from the scheduler, nearest first.
 fn in_order(task: &Digest, owners: &[Host], mut holders: Vec<Host>) -> Vec<Host> {
     holders.sort_by_key(|host| host.role != Role::Seed);
     let getters = rendezvous::order_by_weight(task, owners, |host| host);
     let getters = getters
         .into_iter()
         .filter(|host| holders.iter().all(|holder| holder.id != host.id));
-    let getters: Vec<_> = getters.take(GETTERS).cloned().collect();
+    let getters: Vec<_> = getters.take(MAX_OWNERS_ASKED).cloned().collect();
     holders.extend(getters);
     holders
 }
 
 impl Passing {
-    /// The first bytes of `range`, and where they come from. `None` when no other node gives them.
+    /// The first bytes of `range` and their source; `None` if no other node serves them.
     pub(crate) async fn next(&mut self, range: &Range<u64>) -> Option<(Bytes, ServedFrom)> {
         let index = self.geometry.piece_at(range.start);
         let bytes = self.geometry.bytes_of(index);
@@ -134,7 +134,7 @@ impl Passing {
             };
             let kind = error.kind();
             self.tasks.parts().metrics.piece_failed(kind);
-            tracing::debug!(task = %self.task, host = %host.id, index, ?error, "a node does not give what is to pass");
+            tracing::debug!(task = %self.task, host = %host.id, index, ?error, "a node failed to serve a pass-through piece");
             if kind == FailureKind::WrongBytes {
                 self.tasks.parts().peers.doubt(&host, &self.task).await;
             }
@@ -153,7 +153,7 @@ impl Passing {
             return Err(FetchError::WrongLength);
         }
         let length = usize::try_from(length).map_err(|_| FetchError::WrongLength)?;
-        // None of the buffers of downloads: a client that is slow would keep it from them.
+        // Not a pooled buffer: a slow client would withhold it from downloads.
         let mut piece = BytesMut::with_capacity(length);
         let mut watched = Watched::begin();
         while piece.len() < length {
@@ -162,7 +162,7 @@ impl Passing {
             let came = Instant::now();
             let bandwidth = &self.tasks.parts().bandwidth;
             bandwidth.download.take(read as u64).await;
-            watched.excuse(came.elapsed());
+            watched.extend_deadline(came.elapsed());
         }
         match piece_map::hash(&piece) == hash {
             true => Ok(piece.freeze()),
@@ -170,7 +170,7 @@ impl Passing {
         }
     }
 
-    /// Waits until the host has the piece, and says what it must hash to.
+    /// Waits until the host has the piece, and returns its trusted hash.
     async fn offered(&mut self, host: &Host, index: u32) -> Result<PieceHash, FetchError> {
         let mut offer = match self.offer.take() {
             Some(offer) => offer,
@@ -187,8 +187,8 @@ impl Passing {
         };
         let mut moved = Instant::now();
         loop {
-            let stated = self.stated.get(index as usize).copied().flatten();
-            if let Some(hash) = stated.filter(|_| offer.has.contains(index)) {
+            let trusted_hashes = self.trusted_hashes.get(index as usize).copied().flatten();
+            if let Some(hash) = trusted_hashes.filter(|_| offer.has.contains(index)) {
                 self.offer = Some(offer);
                 return Ok(hash);
             }
@@ -199,35 +199,35 @@ impl Passing {
             if frame.received_bytes > offer.received_bytes || frame.waiting.is_some() {
                 moved = Instant::now();
             }
-            if moved.elapsed() > PATIENCE {
+            if moved.elapsed() > STALL_TIMEOUT {
                 return Err(FetchError::Slow);
             }
             offer.received_bytes = frame.received_bytes;
             for range in frame.available {
                 offer.has.insert_range(range);
             }
-            self.hear(frame.runs).await;
+            self.learn_hashes(frame.runs).await;
         }
     }
 
-    /// Takes in what is news of the statements that count.
-    async fn hear(&mut self, runs: Vec<PieceRun>) {
+    /// Records the hashes that are new, wanted and signed by a trusted host.
+    async fn learn_hashes(&mut self, runs: Vec<PieceRun>) {
         let size = self.geometry.size();
         for run in runs {
             let (wanted, about) = (&self.wanted, run.indexes());
             let about = about.start.max(wanted.start)..about.end.min(wanted.end);
             let about = about.start as usize..about.end.max(about.start) as usize;
-            let Some(stated) = self.stated.get_mut(about.clone()) else {
+            let Some(trusted_hashes) = self.trusted_hashes.get_mut(about.clone()) else {
                 continue;
             };
-            if stated.iter().all(Option::is_some) {
+            if trusted_hashes.iter().all(Option::is_some) {
                 continue;
             }
-            // Many signatures take a while.
+            // Verifying many signatures is slow, so let other tasks run.
             tokio::task::consume_budget().await;
             if self.signers.verify(&self.task, size, &run) {
                 let skipped = about.start - run.first as usize;
-                for (place, hash) in stated.iter_mut().zip(run.hashes.into_iter().skip(skipped)) {
+                for (place, hash) in trusted_hashes.iter_mut().zip(run.hashes.into_iter().skip(skipped)) {
                     place.get_or_insert(hash);
                 }
             }
@@ -235,7 +235,7 @@ impl Passing {
     }
 }
 
-/// Asks for one piece until there is time for it.
+/// Requests one piece, retrying while the host is busy.
 async fn ask(
     peers: &Peers,
     (host, task): (&Host, &Digest),
@@ -245,7 +245,7 @@ async fn ask(
     loop {
         let asked = peers.pieces(host, task, std::slice::from_ref(&want), Wait::Queued);
         match asked.await {
-            Err(PeerError::Busy { again }) if began.elapsed() < PATIENCE => {
+            Err(PeerError::Busy { again }) if began.elapsed() < STALL_TIMEOUT => {
                 sleep(again.unwrap_or_default().max(BUSY_PAUSE)).await;
             }
             answer => return answer,
@@ -271,11 +271,11 @@ mod tests {
         let order = in_order(&task, &owners, holders);
         let expected = [&holder, &near, &far, getters[1], getters[2]];
         assert_eq!(order.iter().collect::<Vec<_>>(), expected);
-        assert_eq!(in_order(&task, &owners, Vec::new()).len(), GETTERS);
+        assert_eq!(in_order(&task, &owners, Vec::new()).len(), MAX_OWNERS_ASKED);
     }
 
     #[test]
-    fn a_mirrors_statements_count_only_where_there_are_no_seeds() {
+    fn mirrors_are_trusted_only_without_seeds() {
         let (seed, mirror) = (host("seed", Role::Seed), host("mirror", Role::Mirror));
         let counts = |owners: &[Host]| {
             let signers = signers(owners, std::slice::from_ref(&mirror));

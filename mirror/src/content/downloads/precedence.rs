@@ -1,15 +1,14 @@
-//! Downloads that somebody waits for go before those that nobody does, such as an image that is
-//! brought here ahead of time. Which a download is can change while it runs: a client comes, or the
-//! last one hangs up.
+//! Gives downloads that clients wait for priority over background downloads such as preheats. The priority can change
+//! during a download, when a client arrives or the last one disconnects.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// How many downloads of the node are waited for. Clones share the count.
+/// The number of awaited downloads on this node. Clones share the count.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Precedence(Arc<AtomicUsize>);
 
-/// One download's part of that, until it is dropped.
+/// One download's entry in that count, removed on drop.
 #[derive(Debug)]
 pub(super) struct Standing {
     all: Precedence,
@@ -17,8 +16,8 @@ pub(super) struct Standing {
 }
 
 impl Precedence {
-    /// A download that nobody is known to wait for.
-    pub(super) fn stand(&self) -> Standing {
+    /// Registers a download, initially not awaited.
+    pub(super) fn register(&self) -> Standing {
         Standing {
             all: self.clone(),
             awaited: false,
@@ -27,12 +26,12 @@ impl Precedence {
 }
 
 impl Standing {
-    /// Says whether somebody waits for this download. Returns whether it has to give way: others are
-    /// waited for and it is not.
+    /// Sets whether a client waits for this download. Returns whether it must yield: another download is awaited and
+    /// this one is not.
     pub(super) fn gives_way(&mut self, awaited: bool) -> bool {
         if awaited != self.awaited {
             self.awaited = awaited;
-            // A count of its own: nothing else is ordered by it.
+            // Relaxed ordering suffices: the counter synchronises nothing else.
             match awaited {
                 true => self.all.0.fetch_add(1, Ordering::Relaxed),
                 false => self.all.0.fetch_sub(1, Ordering::Relaxed),
@@ -53,9 +52,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_not_waited_for_gives_way_to_who_is() {
+    fn background_downloads_yield_to_awaited_ones() {
         let all = Precedence::default();
-        let (mut pull, mut preheat) = (all.stand(), all.stand());
+        let (mut pull, mut preheat) = (all.register(), all.register());
         assert!(!preheat.gives_way(false), "alone");
         assert!(!pull.gives_way(true));
         assert!(preheat.gives_way(false));

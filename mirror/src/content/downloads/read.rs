@@ -1,6 +1,5 @@
-//! The lease holder's side: reads a range of the content from an upstream registry, cuts it into
-//! pieces, hashes and signs each, and writes it. A connection that breaks is taken up again at the
-//! very byte it broke at.
+//! The lease holder's side: reads a range of the content from an upstream registry, cuts it into pieces, and hashes,
+//! signs and writes each. A broken connection is resumed at the exact byte.
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -24,26 +23,25 @@ use super::state::Event;
 use super::{Ended, ServedFrom};
 use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind};
 
-/// A read tells how much has come each time it is so much, or so long ago that it last did: a fast
-/// one has thousands of chunks each second, and everybody who waits for the content wakes.
-const TELL_EVERY: u64 = 1 << 20;
-const TELL_AFTER: Duration = Duration::from_millis(100);
-/// A read that waits says so this often: sooner than anybody takes it for stuck.
+/// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
+const REPORT_BYTES: u64 = 1 << 20;
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a waiting read reports that it is alive; shorter than every stall timeout.
 const WAITING_EVERY: Duration = Duration::from_secs(1);
-/// In the middle of a content a registry that has no answer is waited for this long: whoever gets all of it by one
-/// request does not notice that the next would have failed.
-const HICCUP: Duration = Duration::from_secs(20);
-/// It is asked again after a second, and then after one more each time, up to this many.
-const MOST_PAUSES: u32 = 4;
-/// What has come of a piece is shown before it is whole only where the rest is not at hand, because it is written
-/// and read once more for that; but at least each time that so much has come.
+/// How long an unavailable registry is retried in the middle of a blob. A client that pulls the blob in one request
+/// would not notice such an outage either.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The backoff starts at one second and grows by one with each retry, up to this many.
+const MAX_BACKOFF_STEPS: u32 = 4;
+/// Part of a piece is exposed early only if no more data is ready, because that costs an extra write and read; or if
+/// this much has arrived.
 const SHOWN_AT_ONCE: u64 = MIN_PIECE_LENGTH;
-/// How often other tasks of this thread have a turn before what may come with them counts as not at hand.
-const TURNS: u32 = 2;
+/// How often to yield to other tasks on this thread before concluding that no data is ready.
+const YIELDS: u32 = 2;
 /// Resumes without a single new byte before a source is given up.
-const MAX_BARREN_RESUMES: u32 = 5;
+const MAX_EMPTY_RESUMES: u32 = 5;
 
-/// Reads `pieces`, trying each source in turn. A read `beside` others of this content does not wait for room.
+/// Reads `pieces`, trying each source in turn. An additional read (`beside`) does not wait for a connection slot.
 pub(super) async fn read(
     context: Context,
     read: u64,
@@ -60,9 +58,9 @@ pub(super) async fn read(
     let mut reader = Reader::new(context, read, pieces);
     let mut result = Err(ReturnReason::Unavailable);
     for source in &sources {
-        // Another source may answer at once.
-        let patient = !beside && sources.last() == Some(source);
-        result = match reader.read_source(source, patient).await {
+        // Retry only the last source: the next one may answer at once.
+        let retry_outages = !beside && sources.last() == Some(source);
+        result = match reader.read_source(source, retry_outages).await {
             Ok(()) => Ok(()),
             Err(ReadError::Store) => return reader.context.stop(Ended::Store).await,
             Err(ReadError::Upstream(error)) => {
@@ -70,8 +68,8 @@ pub(super) async fn read(
                 Err(reason_of(&error))
             }
             Err(ReadError::NoCredential) => Err(ReturnReason::Refused),
-            Err(ReadError::Barren) => {
-                tracing::warn!(task = %reader.context.shared.task, %source, "upstream breaks off again and again");
+            Err(ReadError::NoProgress) => {
+                tracing::warn!(task = %reader.context.shared.task, %source, "upstream keeps closing the connection without sending data");
                 Err(ReturnReason::Unavailable)
             }
         };
@@ -83,20 +81,20 @@ pub(super) async fn read(
     if reader.settling.end().await.is_err() {
         return context.stop(Ended::Store).await;
     }
-    context.received(reader.untold).await;
+    context.received(reader.unreported).await;
     context.tell(Event::ReadEnded { read, result }).await;
 }
 
 enum ReadError {
     Upstream(UpstreamError),
-    /// Nobody has shown what opens it of late.
+    /// No client has recently presented a valid credential.
     NoCredential,
-    /// It breaks off again and again without a byte.
-    Barren,
+    /// The connection keeps breaking without delivering a byte.
+    NoProgress,
     Store,
 }
 
-/// A spell in which the registry has no answer.
+/// A period in which the registry is unavailable.
 struct Hiccup {
     since: Instant,
     pauses: u32,
@@ -119,14 +117,14 @@ struct Reader {
     end: u64,
     /// Bytes of the piece that `offset` lies in, from that piece's start.
     piece: Option<Buffer>,
-    /// Bytes of that piece that have been shown to readers.
+    /// Bytes of that piece already exposed to readers.
     shown: u64,
-    /// The pieces before, being hashed, signed and written while this one comes in.
+    /// Hashes, signs and writes earlier pieces while this one arrives.
     settling: Settling,
-    begun: bool,
-    /// Bytes that have come and of which nobody has been told.
-    untold: u64,
-    told: Option<Instant>,
+    start_reported: bool,
+    /// Bytes received but not yet reported.
+    unreported: u64,
+    reported_at: Option<Instant>,
 }
 
 impl Reader {
@@ -144,24 +142,24 @@ impl Reader {
             end: bytes.end,
             piece: None,
             shown: 0,
-            begun: false,
-            untold: 0,
-            told: None,
+            start_reported: false,
+            unreported: 0,
+            reported_at: None,
         }
     }
 
-    /// `patient`: it waits for one that has no answer just now.
-    async fn read_source(&mut self, source: &Supply, patient: bool) -> Result<(), ReadError> {
-        let mut barren = 0;
-        let mut hiccup = Hiccup::default();
+    /// With `retry_outages`, a temporarily unavailable source is retried.
+    async fn read_source(&mut self, source: &Supply, retry_outages: bool) -> Result<(), ReadError> {
+        let mut empty_resumes = 0;
+        let mut outage = Hiccup::default();
         while self.offset < self.end {
             let before = self.offset;
             let broke = match self.one_connection(source).await {
                 Ok(broke) => broke,
                 Err(ReadError::Upstream(error))
-                    if patient && self.may_wait_out(&error, &hiccup) =>
+                    if retry_outages && self.may_wait_out(&error, &outage) =>
                 {
-                    self.wait_out(&mut hiccup).await;
+                    self.wait_out(&mut outage).await;
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -170,32 +168,32 @@ impl Reader {
                 break;
             }
             if self.offset > before {
-                hiccup = Hiccup::default();
+                outage = Hiccup::default();
             }
-            barren = if self.offset > before { 0 } else { barren + 1 };
-            if barren > MAX_BARREN_RESUMES {
-                return Err(ReadError::Barren);
+            empty_resumes = if self.offset > before { 0 } else { empty_resumes + 1 };
+            if empty_resumes > MAX_EMPTY_RESUMES {
+                return Err(ReadError::NoProgress);
             }
             tracing::debug!(task = %self.context.shared.task, offset = self.offset, broke, "resuming an upstream read");
         }
         Ok(())
     }
 
-    fn may_wait_out(&self, error: &UpstreamError, hiccup: &Hiccup) -> bool {
+    fn may_wait_out(&self, error: &UpstreamError, outage: &Hiccup) -> bool {
         let has_begun = self.context.shared.view().received_bytes > 0;
-        let soon = hiccup.since.elapsed() < HICCUP;
+        let soon = outage.since.elapsed() < OUTAGE_TIMEOUT;
         (has_begun || error.is_short_limit()) && soon && error.may_pass()
     }
 
-    async fn wait_out(&self, hiccup: &mut Hiccup) {
-        hiccup.pauses = (hiccup.pauses + 1).min(MOST_PAUSES);
-        for _ in 0..hiccup.pauses {
+    async fn wait_out(&self, outage: &mut Hiccup) {
+        outage.pauses = (outage.pauses + 1).min(MAX_BACKOFF_STEPS);
+        for _ in 0..outage.pauses {
             tokio::time::sleep(WAITING_EVERY).await;
             self.context.waits(Waiting::Turn).await;
         }
     }
 
-    /// Reads until the connection ends; says what broke it.
+    /// Reads until the connection ends, and returns why it ended.
     async fn one_connection(&mut self, source: &Supply) -> Result<String, ReadError> {
         let body = self.open(source).await?;
         self.context.shared.change(|view| {
@@ -203,8 +201,8 @@ impl Reader {
                 view.read_at.push(source.clone());
             }
         });
-        if !self.begun || !body.ranged {
-            self.begun = true;
+        if !self.start_reported || !body.ranged {
+            self.start_reported = true;
             self.context
                 .tell(Event::ReadBegun {
                     read: self.read,
@@ -219,7 +217,7 @@ impl Reader {
         let mut skip = self.offset.saturating_sub(body.range.start);
         loop {
             if let Some(index) = self.to_show()
-                && (self.came() >= SHOWN_AT_ONCE || !is_at_hand(&mut stream).await)
+                && (self.came() >= SHOWN_AT_ONCE || !has_data_ready(&mut stream).await)
             {
                 self.show(index).await?;
             }
@@ -255,7 +253,7 @@ impl Reader {
         }
     }
 
-    /// Waits until so many bytes more may come.
+    /// Waits until the bandwidth limits allow `bytes` more.
     async fn keep_to_limits(&self, bytes: u64) {
         let Context {
             bandwidth, shared, ..
@@ -265,11 +263,11 @@ impl Reader {
             bandwidth.download.take(bytes).await;
             shared.pace.take(bytes).await;
         };
-        self.context.held_back(limits).await;
+        self.context.throttled(limits).await;
     }
 
-    /// What is left of the read, from upstream. While it waits for its turn there, or for an answer, those who wait
-    /// for it hear that now and then: it is not stuck.
+    /// Opens the rest of the range upstream. While it waits for a connection slot or a response, it reports
+    /// periodically that it has not stalled.
     async fn open(&self, source: &Supply) -> Result<BlobBody, ReadError> {
         let opening = self.opened(source);
         tokio::pin!(opening);
@@ -284,8 +282,8 @@ impl Reader {
         }
     }
 
-    /// In the operator's name, or for what is not public in the name of a caller whose credential upstream has
-    /// just accepted.
+    /// Sends the request with the operator's credential or, for private content, with a client's credential that
+    /// upstream recently accepted.
     async fn opened(&self, source: &Supply) -> Result<BlobBody, ReadError> {
         let Context {
             upstreams,
@@ -328,14 +326,14 @@ impl Reader {
         opened.map_err(ReadError::Upstream)
     }
 
-    /// Tells how much has come, now and then.
+    /// Reports received bytes in batches.
     async fn received(&mut self, bytes: u64) {
-        self.untold += bytes;
-        let due = self.told.is_none_or(|told| told.elapsed() >= TELL_AFTER);
-        if due || self.untold >= TELL_EVERY {
-            self.told = Some(Instant::now());
-            let untold = std::mem::take(&mut self.untold);
-            self.context.received(untold).await;
+        self.unreported += bytes;
+        let due = self.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= REPORT_INTERVAL);
+        if due || self.unreported >= REPORT_BYTES {
+            self.reported_at = Some(Instant::now());
+            let unreported = std::mem::take(&mut self.unreported);
+            self.context.received(unreported).await;
         }
     }
 
@@ -350,7 +348,7 @@ impl Reader {
                 None => {
                     let length = usize::try_from(left).unwrap_or(now);
                     self.context
-                        .held_back(self.context.buffers.take(length))
+                        .throttled(self.context.buffers.take(length))
                         .await
                 }
             };
@@ -369,12 +367,12 @@ impl Reader {
         Ok(())
     }
 
-    /// Bytes that have come of the piece that is coming.
+    /// Bytes received of the current piece.
     fn came(&self) -> u64 {
         self.piece.as_ref().map_or(0, |piece| piece.len() as u64)
     }
 
-    /// The piece that is coming, if readers wait for their first byte and it has twice as much as they were shown.
+    /// The current piece, if readers need it for their first byte and it has doubled since it was last exposed.
     fn to_show(&self) -> Option<u32> {
         let came = self.came();
         let index = self.context.shared.geometry.piece_at(self.offset);
@@ -382,7 +380,7 @@ impl Reader {
         (due && self.context.shared.view().awaited.contains(&index)).then_some(index)
     }
 
-    /// Shows what has come of a piece.
+    /// Exposes the received part of a piece to readers.
     async fn show(&mut self, index: u32) -> Result<(), ReadError> {
         let Some(piece) = &self.piece else {
             return Ok(());
@@ -400,9 +398,10 @@ impl Reader {
     }
 }
 
-/// Whether more has come already. What receives it goes on when it is asked for, and may need this thread for that.
-async fn is_at_hand(stream: &mut Peekable<ByteStream>) -> bool {
-    for _ in 0..TURNS {
+/// Whether more data is ready. The connection's task resumes when the stream is polled, and may need this thread to
+/// run.
+async fn has_data_ready(stream: &mut Peekable<ByteStream>) -> bool {
+    for _ in 0..YIELDS {
         if poll!(Pin::new(&mut *stream).peek()).is_ready() {
             return true;
         }
@@ -411,7 +410,7 @@ async fn is_at_hand(stream: &mut Peekable<ByteStream>) -> bool {
     false
 }
 
-/// States what a piece is, in this node's name.
+/// Hashes a piece and signs the hash with this node's key.
 fn sign(context: &Context) -> impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, Unsettled> + use<> {
     let size = context.shared.geometry.size();
     let (signer, task) = (context.signer.clone(), context.shared.task);
@@ -436,21 +435,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_at_hand_is_not_lost_by_looking() {
+    async fn peeking_loses_no_data() {
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
         let receiving = stream::unfold(receiver, |mut receiver| async move {
             Some((Ok(receiver.recv().await?), receiver))
         });
         let mut stream = receiving.boxed().peekable();
-        assert!(!is_at_hand(&mut stream).await);
-        // Who sends needs this thread for it.
+        assert!(!has_data_ready(&mut stream).await);
+        // The sender needs this thread to run.
         let shutdown = Shutdown::default();
         let sending = shutdown.spawn(async move { sender.send(Bytes::from_static(b"x")).await });
-        assert!(is_at_hand(&mut stream).await);
+        assert!(has_data_ready(&mut stream).await);
         sending.await.unwrap().unwrap();
         assert_eq!(stream.next().await.unwrap().unwrap(), "x");
-        // The end is at hand, too.
-        assert!(is_at_hand(&mut stream).await);
+        // The end of the stream counts as ready too.
+        assert!(has_data_ready(&mut stream).await);
         assert!(stream.next().await.is_none());
     }
 }

@@ -1,6 +1,6 @@
-//! What becomes of pieces that have come whole: each is checked or signed, written, and told of, while
-//! the next ones come in. All that have come meanwhile are settled together, because every time wakes
-//! everybody who follows the download: on a fast link that would cost as much as receiving.
+//! Verifies or signs, writes and announces complete pieces while the next ones arrive. Pieces are handled in batches,
+//! because each batch wakes all watchers of the download: on a fast link, one wake-up per piece would cost as much as
+//! receiving.
 
 use std::sync::Arc;
 
@@ -13,26 +13,26 @@ use super::ServedFrom;
 use super::driver::Context;
 use super::state::Event;
 
-/// Bytes that may have come and wait for those before them.
+/// The most bytes that may be queued for writing.
 const WAITING: u64 = 2 << 20;
 
-/// Why a piece is not held.
+/// Why a piece was not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unsettled {
-    /// It is not what was stated about it.
+    /// It does not match its signed hash.
     WrongBytes,
     /// The store cannot take it.
     Store,
 }
 
-/// Pieces on their way into the store. Those that have come are settled also when this is dropped.
+/// A queue of pieces to write to the store. Queued pieces are still written after it is dropped.
 pub(super) struct Settling {
     came: mpsc::Sender<(u32, Bytes)>,
     settled: JoinHandle<Result<(), Unsettled>>,
 }
 
 impl Settling {
-    /// Settles pieces that come `from` somewhere; `state` gives the statement about each.
+    /// Starts the writer for pieces from one source. `state` returns the signed hash of each piece, or rejects it.
     pub(super) fn begin(
         context: &Context,
         from: ServedFrom,
@@ -62,15 +62,16 @@ impl Settling {
         Self { came, settled }
     }
 
-    /// Takes a piece; waits while too many wait. `false` when no more are settled: [`Settling::end`] says why.
+    /// Queues a piece; waits if the queue is full. Returns `false` if the writer has stopped: [`Settling::end`] says
+    /// why.
     pub(super) async fn take(&self, index: u32, piece: Bytes) -> bool {
         self.came.send((index, piece)).await.is_ok()
     }
 
-    /// Waits until all are settled.
+    /// Waits until all queued pieces are written.
     pub(super) async fn end(self) -> Result<(), Unsettled> {
         drop(self.came);
-        // It has panicked, or the process ends.
+        // The writer panicked, or the process is shutting down.
         self.settled.await.unwrap_or(Err(Unsettled::Store))
     }
 }

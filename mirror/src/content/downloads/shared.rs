@@ -1,4 +1,4 @@
-//! What everybody may see of one download: its readers, the children that follow it, and its driver.
+//! The progress of one download, shared by its readers, its children and its driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -19,48 +19,48 @@ use super::pace::Pace;
 use super::state::Failure;
 use crate::content::store::{Content, Partial};
 
-/// The visible side of one download.
+/// The shared progress of one download.
 #[derive(Debug)]
 pub struct Shared {
     /// The content's digest.
     pub task: TaskId,
-    /// How it is cut.
+    /// How it is cut into pieces.
     pub geometry: Geometry,
     /// Where it is written.
     pub partial: Partial,
     view: Mutex<View>,
-    /// How fast it may come beside the node's own limits.
+    /// This download's own rate limit, in addition to the node's.
     pub(super) pace: Pace,
     version: watch::Sender<u64>,
 }
 
-/// A moment of the download.
+/// The current state of the download.
 #[derive(Debug)]
 pub struct View {
     /// Verified pieces.
     pub held: PieceSet,
-    /// The signed statement about each held piece.
+    /// The signed hash run of each held piece.
     pub runs: Vec<Option<Arc<PieceRun>>>,
     /// Where each held piece came from.
     pub from: Vec<ServedFrom>,
-    /// Pieces that somebody waits for who has had nothing yet.
+    /// Pieces that a reader needs for its first byte.
     pub awaited: BTreeSet<u32>,
-    /// Of pieces that are being read from upstream, up to which byte of the content they may be shown.
+    /// For each piece being read from upstream, the content offset up to which readers may have it early.
     pub early: BTreeMap<u32, u64>,
     /// Whether this node reads some of it from upstream.
     pub reads: bool,
-    /// Where it has read some of it.
+    /// The sources that this node has read from.
     pub read_at: Vec<Supply>,
     /// Bytes received, whole pieces or not.
     pub received_bytes: u64,
-    /// Bytes have come, or the registry is being asked, here or by a node that this one follows: the source may be
-    /// slow, and is not dead.
+    /// Whether this node or a parent has received bytes or is waiting for the registry: the source may be slow, but is
+    /// not dead.
     pub moves: bool,
     /// What this node's read last waited for, and when.
     pub waiting: Option<(Waiting, Instant)>,
-    /// Bytes are shown to nobody before the whole digest has matched.
+    /// Untrusted hashes are in use, so readers get no bytes before the whole digest has matched.
     pub unvouched: bool,
-    /// How far it is.
+    /// The download's phase.
     pub phase: Phase,
 }
 
@@ -82,7 +82,7 @@ pub enum Phase {
 pub enum Ended {
     /// See [`Failure`].
     Source(Failure),
-    /// What came does not have the digest.
+    /// The received content does not match the digest.
     Mismatch,
     /// The store cannot take it.
     Store,
@@ -142,7 +142,7 @@ impl Shared {
             .sum()
     }
 
-    /// Changes the view and wakes whoever watches.
+    /// Changes the view and wakes all watchers.
     pub fn change<T>(&self, change: impl FnOnce(&mut View) -> T) -> T {
         let changed = change(&mut self.view());
         self.version.send_modify(|version| *version += 1);
@@ -169,7 +169,7 @@ impl Shared {
         });
     }
 
-    /// The statements about the pieces of `set`, each once.
+    /// The signed hash runs that cover `set`, deduplicated.
     pub fn runs_of(&self, set: &PieceSet) -> Vec<PieceRun> {
         let view = self.view();
         let mut runs: Vec<PieceRun> = Vec::new();

@@ -1,5 +1,5 @@
-//! What one download does next: pure. [`Task::apply`] takes in what happened and says what is to be
-//! done; the driver carries it out and waits.
+//! The pure state machine of one download. [`Task::apply`] takes an event and returns actions, which the driver carries
+//! out.
 //!
 //! A piece goes through these states; the sets in brackets say where each is kept:
 //!
@@ -10,16 +10,16 @@
 //!    +--(a parent has it)--> asked for [requests] --> held [held]
 //!       ^----(busy, failed, parent chose another)--+
 //! ```
-//! A piece is asked for only once its hash is known from a trusted signer; if for a while there is
-//! nobody else, the word of an untrusted one is taken and the task turns *unvouched*: its readers
-//! then get nothing before the whole digest has matched.
+//! A piece is requested only once its hash is known from a trusted signer. If only untrusted hashes are available for a
+//! while, they are used and the task becomes *unvouched*: its readers then get nothing before the whole digest has
+//! matched.
 
 mod elsewhere;
 mod events;
 mod expected;
 mod lease;
 mod links;
-mod patience;
+mod stalls;
 mod picker;
 mod reads;
 mod requests;
@@ -40,11 +40,11 @@ pub use events::{Action, Event, Failure, RequestEnd, Upstream};
 use expected::Expected;
 use lease::{Extent, HeldLease};
 use links::Links;
-use patience::ALONE_GRACE;
+use stalls::ALONE_GRACE;
 use reads::{Lead, Read, Streams};
 use requests::Requests;
 
-/// The scheduler is told of progress this often; of the first at once.
+/// How often progress is reported to the scheduler. The first piece is reported at once.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
 /// The state of one download.
@@ -55,7 +55,7 @@ pub struct Task {
     geometry: Geometry,
     sources: Vec<Supply>,
     held: PieceSet,
-    /// What each missing piece must hash to, once somebody who counts has said so.
+    /// The expected hashes of missing pieces.
     expected: Expected,
     unvouched: bool,
     signers: Vec<(HostId, SigningKey)>,
@@ -63,12 +63,12 @@ pub struct Task {
     requests: Requests,
     reads: BTreeMap<u64, Read>,
     streams: Streams,
-    /// Bytes that come from upstream in the time that it takes to answer.
+    /// The bandwidth-delay product: bytes that upstream sends within its response latency.
     ahead: u64,
     next_number: u64,
-    /// Where in the content this node begins, where nothing else says so.
-    place: u64,
-    /// How long a piece takes to come.
+    /// A per-node number that selects where in the content to start, all else being equal.
+    start_offset: u64,
+    /// The smoothed transfer time of a piece.
     piece_time: Option<Duration>,
     /// No parent is busy after this.
     busy_until: Duration,
@@ -76,48 +76,48 @@ pub struct Task {
     /// Pieces asked for at a second parent because they were late.
     hedges: u32,
     lead: Lead,
-    /// The highest number of any lease so far: an older one no longer counts.
+    /// The highest lease number seen; older leases are stale.
     newest_lease: u64,
     lease: Option<HeldLease>,
     leased_at: Duration,
     ranged: Option<bool>,
-    ranged_told: bool,
-    /// No room for a second read until then.
-    crowded_until: Duration,
-    /// The read waits at the registry, and the scheduler has not been told of late.
+    ranged_reported: bool,
+    /// No additional upstream read starts before this time.
+    no_extra_read_until: Duration,
+    /// A read is waiting for the registry, and that has not been reported to the scheduler yet.
     waits: bool,
-    /// Since when what reads upstream has waited, off and on, without a piece that came.
+    /// When waiting for the registry or a busy parent began; reset by every new piece.
     waiting_since: Option<Duration>,
     cursors: BTreeMap<u64, u32>,
     /// Downloads under way on this node, this one included.
     beside: u32,
     alone: Option<Alone>,
     last_progress: Duration,
-    /// When it last read upstream because nothing moved.
-    last_resort: Duration,
-    /// When it was last told of a parent that it did not have. Such a one gets its time to move, too: it may have
-    /// begun to read upstream in the place of one that died.
+    /// When the task last fell back to upstream because it had stalled.
+    last_fallback_at: Duration,
+    /// When the last new parent was added. It gets time to make progress, because it may have just taken over the
+    /// upstream read from a dead node.
     new_parent_at: Duration,
     last_report: Duration,
     gained: BTreeSet<u32>,
     read_bytes: u64,
     ended: bool,
     gives_way: bool,
-    /// When a child last asked for something that is waited for there.
+    /// When a child last requested pieces that a client is waiting for.
     wanted_at: Option<Duration>,
-    /// When it was last decided what to do.
-    looked_at: Duration,
+    /// When the last event was handled.
+    last_event_at: Duration,
     /// See [`Task::occupied_until`].
     occupied_until: Duration,
 }
 
-/// The task has no scheduler.
+/// The fallback state of a task that has no scheduler.
 #[derive(Debug)]
 struct Alone {
     owners: Vec<Host>,
-    /// Until then a scheduler may be back.
+    /// The task waits until this time for a scheduler to return.
     grace: Duration,
-    /// When the next step of helping itself is due.
+    /// When the next fallback step is due.
     next_step: Duration,
 }
 
@@ -131,7 +131,7 @@ impl Task {
         geometry: Geometry,
         sources: Vec<Supply>,
     ) -> Self {
-        let place = place_of(&me);
+        let start_offset = start_offset_of(&me);
         let pieces = geometry.pieces();
         Self {
             id,
@@ -148,25 +148,25 @@ impl Task {
             streams: Streams::new(),
             ahead: 0,
             next_number: 0,
-            place,
+            start_offset,
             piece_time: None,
             busy_until: Duration::ZERO,
             elsewhere: Elsewhere::default(),
             hedges: 0,
             lead: Lead::new(pieces),
-            newest_lease: lease::OWN_AUTHORITY,
+            newest_lease: lease::SELF_GRANTED,
             lease: None,
             leased_at: now,
             ranged: None,
-            ranged_told: false,
-            crowded_until: Duration::ZERO,
+            ranged_reported: false,
+            no_extra_read_until: Duration::ZERO,
             waits: false,
             waiting_since: None,
             cursors: BTreeMap::new(),
             beside: 1,
             alone: None,
             last_progress: now,
-            last_resort: now,
+            last_fallback_at: now,
             new_parent_at: now,
             last_report: Duration::ZERO,
             gained: BTreeSet::new(),
@@ -174,18 +174,18 @@ impl Task {
             ended: false,
             gives_way: false,
             wanted_at: None,
-            looked_at: now,
+            last_event_at: now,
             occupied_until: Duration::ZERO,
         }
     }
 
-    /// When [`Event::Tick`] is of use, should nothing else happen: a parent is no longer busy.
+    /// When the next busy parent can be retried. The driver should send [`Event::Tick`] then.
     pub fn wake_at(&self) -> Option<Duration> {
-        if self.busy_until <= self.looked_at {
+        if self.busy_until <= self.last_event_at {
             return None;
         }
         let busy = self.links.values().map(|link| link.busy_until);
-        busy.filter(|until| *until > self.looked_at).min()
+        busy.filter(|until| *until > self.last_event_at).min()
     }
 
     /// What is held.
@@ -198,7 +198,7 @@ impl Task {
         &self.sources
     }
 
-    /// Begins, or begins again on upstream alone: the clean read after a digest that did not match.
+    /// Starts the download. With `clean` it reads from upstream only: the retry after a digest mismatch.
     pub fn start(&mut self, now: Duration, clean: bool) -> Vec<Action> {
         let mut out = Vec::new();
         if clean {
@@ -208,13 +208,13 @@ impl Task {
         out
     }
 
-    /// Takes in what happened and says what is to be done about it.
+    /// Handles an event and returns the actions to carry out.
     pub fn apply(&mut self, now: Duration, event: Event) -> Vec<Action> {
         let mut out = Vec::new();
         if self.ended {
             return out;
         }
-        self.looked_at = now;
+        self.last_event_at = now;
         match event {
             Event::Scheduler(event) => self.scheduler(now, event, &mut out),
             Event::Offered {
@@ -229,7 +229,7 @@ impl Task {
             Event::Coming => self.last_progress = now,
             Event::Waiting => self.waiting(now),
             Event::Arrived { index } => {
-                self.others_move();
+                self.parent_delivered();
                 self.arrived(now, index, &mut out);
                 self.gain(now, index, &mut out);
             }
@@ -266,8 +266,8 @@ impl Task {
         match event {
             TaskEvent::Attended => {
                 self.alone = None;
-                // Each scheduler counts for itself, and one that began earlier has lower numbers.
-                self.newest_lease = lease::OWN_AUTHORITY;
+                // Each scheduler numbers its own leases, and one that started earlier has lower numbers.
+                self.newest_lease = lease::SELF_GRANTED;
             }
             TaskEvent::Alone { owners, expected } => {
                 let grace = match expected {
@@ -280,13 +280,13 @@ impl Task {
                     grace,
                     next_step: grace,
                 });
-                self.help_oneself(now, out);
+                self.fall_back_without_scheduler(now, out);
             }
             TaskEvent::Parents { parents, signers } => {
                 self.set_parents(parents, out);
                 if self.signers != signers {
                     self.signers = signers;
-                    self.ask_again(out);
+                    self.resubscribe_untrusted(out);
                 }
             }
             TaskEvent::Lease(lease) => self.leased(now, lease, out),
@@ -308,19 +308,19 @@ impl Task {
         }
     }
 
-    /// It can be read here, too. A layer belongs to a repository: whether a URL that somebody has named for its
-    /// digest was meant well shows only in the end, so it comes after those, and what is read there is begun anew.
+    /// Adds a source. Repositories come before URLs, because a wrong URL for a digest is detected only at the end. The
+    /// first repository restarts any reads from URLs.
     fn supplied(&mut self, supply: Supply, out: &mut Vec<Action>) {
         if self.sources.contains(&supply) {
             return;
         }
         let is_file = |supply: &Supply| matches!(supply, Supply::File(_));
         let files = self.sources.iter().position(is_file);
-        let place = files.filter(|_| !is_file(&supply));
+        let position = files.filter(|_| !is_file(&supply));
         self.sources
-            .insert(place.unwrap_or(self.sources.len()), supply);
+            .insert(position.unwrap_or(self.sources.len()), supply);
         self.sources.truncate(MAX_SOURCES);
-        if place == Some(0) {
+        if position == Some(0) {
             for read in std::mem::take(&mut self.reads).into_keys() {
                 out.push(Action::CancelRead(read));
             }
@@ -346,12 +346,12 @@ impl Task {
     }
 
     fn report(&mut self, now: Duration, out: &mut Vec<Action>) {
-        let learnt = self.ranged.filter(|_| !self.ranged_told);
+        let learnt = self.ranged.filter(|_| !self.ranged_reported);
         let queued = std::mem::take(&mut self.waits);
         if self.gained.is_empty() && self.read_bytes == 0 && learnt.is_none() && !queued {
             return;
         }
-        self.ranged_told |= learnt.is_some();
+        self.ranged_reported |= learnt.is_some();
         self.last_report = now;
         let mut gained = PieceSet::empty(self.geometry.pieces());
         for index in std::mem::take(&mut self.gained) {
@@ -383,7 +383,7 @@ impl Task {
         }
     }
 
-    /// Begins what can be begun.
+    /// Starts all reads and requests that are possible now.
     fn advance(&mut self, now: Duration, out: &mut Vec<Action>) {
         if self.ended {
             return;
@@ -391,7 +391,7 @@ impl Task {
         self.begin_reads(now, out);
         self.ask_parents(now, out);
         let first = self.last_report == Duration::ZERO && !self.gained.is_empty();
-        if first || (self.ranged.is_some() && !self.ranged_told) {
+        if first || (self.ranged.is_some() && !self.ranged_reported) {
             self.report(now, out);
         }
     }
@@ -403,8 +403,8 @@ impl Task {
 }
 
 /// A number that differs from node to node.
-fn place_of(me: &HostId) -> u64 {
-    // FNV-1a: any mixing of the bytes will do, provided that it is the same everywhere and always.
+fn start_offset_of(me: &HostId) -> u64 {
+    // FNV-1a. Any hash will do if it is stable across nodes and runs.
     let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     me.as_str()
         .as_bytes()

@@ -1,4 +1,4 @@
-//! Who asks for one content at the same moment.
+//! Concurrent opens of the same content.
 
 use darner_proto::id::Role;
 use darner_service::directory::Membership;
@@ -10,7 +10,7 @@ use crate::content::store::Options;
 use crate::sources::swarm::testing::host;
 use crate::sources::swarm::{Inventory, Schedulers};
 
-/// The downloads of a node that knows nobody, with a store of a gibibyte.
+/// The downloads of a node without peers, with a 1 GiB store.
 pub(super) fn tasks(directory: &std::path::Path) -> Tasks {
     let (metrics, shutdown) = (Metrics::default(), Shutdown::default());
     let options = Options::new(directory.join("store"), Some(1 << 30));
@@ -41,12 +41,12 @@ pub(super) fn tasks(directory: &std::path::Path) -> Tasks {
 }
 
 #[tokio::test]
-async fn one_that_cannot_begin_does_not_hide_the_download_of_the_next() {
+async fn a_failed_start_does_not_hide_the_next_download() {
     let directory = tempfile::tempdir().unwrap();
     let tasks = tasks(directory.path());
     let digest = Digest::sha256(b"x");
     let open = |size| tasks.open_from(&digest, size, Vec::new());
-    // By one manifest it is larger than the store.
+    // One manifest claims a size larger than the store.
     let (too_large, first) = tokio::join!(open(2 << 30), open(1 << 20));
     assert!(matches!(too_large, Ok(Reading::Bypass)));
     assert!(matches!(first, Ok(Reading::Arriving(_))));

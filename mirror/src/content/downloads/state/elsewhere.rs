@@ -1,11 +1,9 @@
-//! What waits long at one parent is looked for at another that may be able to send it at once.
+//! Probes an idle parent for pieces that have been queued for long at another.
 //!
-//! A parent's queue is first come, first served, and a child does not see it. Of two parents that have
-//! the same piece one may have thirty requests to serve and the other none: whoever had it first was asked
-//! by everybody, whoever has it since by nobody. So a parent that this node asks for nothing is asked for what
-//! waits elsewhere, on the condition that it sends it at once or says no. Its place in the other queue is
-//! kept until then. Where everybody's uplink is full the answer is no, and the next question comes later and
-//! later: a place that is given up costs more than it brings there.
+//! A parent's queue is first come, first served, and a child cannot see it. Of two parents with the same piece, one may
+//! have thirty requests and the other none, because all children asked the one that had it first. So the child asks an
+//! idle parent to send the piece at once or refuse, and keeps its queued request meanwhile. When all uplinks are
+//! saturated, probes are refused and back off: giving up a queue position would cost more than it gains.
 //!
 //! The request is copied, not moved. Moved requests let nodes that are nearly done overtake those that started
 //! later (1,000 simulated nodes, starts over 3 s: p99 1.22 times the limit instead of 1.09), and an abandoned
@@ -19,16 +17,16 @@ use super::links::Link;
 use super::requests::{Manner, Request, Stage};
 use super::{Action, Task};
 
-/// A reservation has waited long after this, and after this many times what a piece takes to come.
-const LONG: Duration = Duration::from_millis(30);
-const LONG_IN_PIECES: u32 = 2;
-/// After a "no" nobody else is asked for this long, doubling.
-const SOONEST: Duration = Duration::from_millis(20);
-const LATEST: Duration = Duration::from_secs(1);
-/// Where nobody has what waits, it is looked again after this long.
-const GLANCE: Duration = Duration::from_millis(5);
+/// A reservation is probed for once it has waited both this long and `PROBE_AFTER_PIECES` piece transfer times.
+const PROBE_AFTER: Duration = Duration::from_millis(30);
+const PROBE_AFTER_PIECES: u32 = 2;
+/// The backoff after a refused probe; it doubles.
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// How soon to check again if no idle parent has the queued pieces.
+const RECHECK_AFTER: Duration = Duration::from_millis(5);
 
-/// How the search stands.
+/// The backoff between probes.
 #[derive(Debug, Default)]
 pub(super) struct Elsewhere {
     pause: Duration,
@@ -36,48 +34,48 @@ pub(super) struct Elsewhere {
 }
 
 impl Elsewhere {
-    /// Nothing is looked for before.
+    /// The earliest time for the next probe.
     pub(super) fn not_before(&self) -> Duration {
         self.not_before
     }
 
-    /// Whoever was asked sends.
+    /// The probed parent is sending.
     pub(super) fn found(&mut self) {
         self.pause = Duration::ZERO;
     }
 
-    /// Whoever was asked does not send at once.
+    /// The probed parent cannot send at once.
     pub(super) fn refused(&mut self, now: Duration) {
-        self.pause = (self.pause * 2).clamp(SOONEST, LATEST);
+        self.pause = (self.pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
         self.not_before = now + self.pause;
     }
 }
 
 impl Task {
-    /// Asks for what has waited longest, if another parent may have time for it.
-    pub(super) fn look_elsewhere(&mut self, now: Duration, out: &mut Vec<Action>) {
+    /// Probes for the longest-queued pieces, if an idle parent has them.
+    pub(super) fn probe_idle_parent(&mut self, now: Duration, out: &mut Vec<Action>) {
         if self.gives_way || now < self.elsewhere.not_before {
             return;
         }
-        let long = LONG.max(self.piece_time.unwrap_or(LATEST) * LONG_IN_PIECES);
+        let long = PROBE_AFTER.max(self.piece_time.unwrap_or(MAX_BACKOFF) * PROBE_AFTER_PIECES);
         let waiting = |request: &&Request| matches!(request.stage, Stage::Waiting(_));
         let waiting = self.requests.values().filter(waiting);
         let first = waiting.map(|request| request.moved_at).min();
         let due = first.unwrap_or(now) + long;
         if due > now {
-            // What is asked for from now on has not waited long before that; how long pieces take may change.
-            self.elsewhere.not_before = due.min(now + LONG);
+            // No request is due earlier. Recheck soon anyway, because the piece transfer time may change.
+            self.elsewhere.not_before = due.min(now + PROBE_AFTER);
             return;
         }
-        let Some((parent, wanted)) = self.at_another(now, long) else {
-            self.elsewhere.not_before = now + GLANCE;
+        let Some((parent, wanted)) = self.find_probe(now, long) else {
+            self.elsewhere.not_before = now + RECHECK_AFTER;
             return;
         };
-        self.ask(now, parent, wanted, Manner::AtOnce, out);
+        self.ask(now, parent, wanted, Manner::Probe, out);
     }
 
-    fn at_another(&self, now: Duration, long: Duration) -> Option<(HostId, Vec<u32>)> {
-        if self.requests.values().any(Request::asks_elsewhere) {
+    fn find_probe(&self, now: Duration, long: Duration) -> Option<(HostId, Vec<u32>)> {
+        if self.requests.values().any(Request::is_pending_probe) {
             return None;
         }
         let waits = |request: &&Request| {

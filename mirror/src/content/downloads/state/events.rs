@@ -1,5 +1,4 @@
-//! What a download is told, and what it wants done: the language between [`super::Task`], which
-//! decides, and the driver, which waits.
+//! The events and actions exchanged between [`super::Task`] and the driver.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use darner_proto::scheduler::{FailureKind, ReturnReason};
 
 use crate::sources::swarm::sessions::{Input, TaskEvent};
 
-/// What has come from upstream to the whole node.
+/// Upstream traffic of the whole node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Upstream {
     /// Bytes so far.
@@ -21,32 +20,32 @@ pub struct Upstream {
     pub reads: u32,
 }
 
-/// What happened.
+/// An input to the state machine.
 #[derive(Debug)]
 pub enum Event {
-    /// The scheduler, or its absence, said something.
+    /// A message from the scheduler, or notice that there is none.
     Scheduler(TaskEvent),
     /// A parent has these pieces.
     Offered {
         /// The parent.
         parent: HostId,
-        /// What it has now that it had not before.
+        /// The newly available pieces.
         available: Vec<Range<u32>>,
-        /// Statements about pieces, and whether somebody who counts has signed them.
+        /// Signed piece hashes, and whether each signer is trusted.
         runs: Vec<(Arc<PieceRun>, bool)>,
-        /// What it has received so far.
+        /// Bytes that the parent has received so far.
         received_bytes: u64,
     },
     /// A parent's availability stream has ended.
     LinkClosed {
         /// The parent.
         parent: HostId,
-        /// What was wrong; `None` when it had told everything there is.
+        /// The failure; `None` if the stream completed.
         failure: Option<FailureKind>,
     },
-    /// Some bytes of a piece have come from a parent. It takes long, and is not there yet.
+    /// Part of a piece has arrived from a slow parent.
     Coming,
-    /// What reads upstream, this node or a parent, waits for its turn there, or for an answer.
+    /// The upstream read of this node or a parent is waiting for a connection slot or a response.
     Waiting,
     /// A piece of a request has been verified and written.
     Arrived {
@@ -64,7 +63,7 @@ pub enum Event {
     RequestEnded {
         /// The request.
         request: u64,
-        /// How.
+        /// The outcome.
         end: RequestEnd,
     },
     /// A piece has been read from upstream and written.
@@ -79,7 +78,7 @@ pub enum Event {
         /// Whether the range was honoured.
         ranged: bool,
     },
-    /// There is no room at the registry for this read beside the others: it has not begun.
+    /// An additional read did not start, because the registry has no free connection slot.
     NoRoom {
         /// The read.
         read: u64,
@@ -88,7 +87,7 @@ pub enum Event {
     ReadBytes {
         /// How many.
         bytes: u64,
-        /// How things stand with that on the whole node.
+        /// The node's totals, these bytes included.
         node: Upstream,
     },
     /// A read has ended.
@@ -98,31 +97,31 @@ pub enum Event {
         /// Whether everything came.
         result: Result<(), ReturnReason>,
     },
-    /// Children have had these pieces from here: there is a second copy.
+    /// These pieces were uploaded to children, so a second copy exists.
     Copied {
         /// The pieces.
         pieces: Range<u32>,
     },
-    /// So many children follow what is here.
+    /// The number of children that follow this download has changed.
     Followed {
         /// How many.
         children: u32,
     },
-    /// A child has asked for pieces that somebody there waits for.
+    /// A child requested pieces that a client is waiting for.
     Wanted,
-    /// A client reads from here on, or no longer.
+    /// A client has moved its read position, or has finished.
     Cursor {
         /// The client.
         reader: u64,
         /// The piece it needs next; `None` when it is done.
         piece: Option<u32>,
     },
-    /// So many downloads are under way on this node, this one included.
+    /// The number of running downloads on this node, this one included, has changed.
     Beside {
         /// How many.
         downloads: u32,
     },
-    /// Somebody knows where the content can be read.
+    /// Another source for the content is known.
     Supplied(Supply),
     /// Time has passed.
     Tick,
@@ -142,7 +141,7 @@ pub enum RequestEnd {
     Failed(FailureKind),
 }
 
-/// What is to be done.
+/// An output of the state machine, for the driver to carry out.
 #[derive(Debug, PartialEq)]
 pub enum Action {
     /// Open the availability stream of a parent.
@@ -155,9 +154,9 @@ pub enum Action {
         request: u64,
         /// The parent.
         parent: Arc<Host>,
-        /// Which pieces would do, and what they must hash to.
+        /// The acceptable pieces and their expected hashes.
         want: Vec<(u32, Arc<PieceRun>)>,
-        /// It is sent at once or not at all: it waits elsewhere already.
+        /// The parent must send at once or refuse: the pieces are already queued at another parent.
         at_once: bool,
     },
     /// Stop a request.
@@ -170,28 +169,28 @@ pub enum Action {
         pieces: Range<u32>,
         /// Where from, best first.
         sources: Vec<Supply>,
-        /// Others of this content are under way: it begins now or not at all.
+        /// Other reads of this content are running, so this one must not wait for a connection slot.
         beside: bool,
     },
     /// Stop a read.
     CancelRead(u64),
     /// Tell the scheduler.
     Tell(Input),
-    /// Tell a parent that its copy is in doubt.
+    /// Tell a parent that its copy may be corrupt.
     Doubt(Host),
-    /// From now on nothing is shown to readers before the whole digest has matched.
+    /// Withhold all bytes from readers until the whole digest has matched.
     Unvouch,
     /// Every piece is held.
     Complete,
-    /// The content cannot be had.
+    /// The download has failed.
     Fail(Failure),
 }
 
 /// Why a task failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// No reader could get it.
+    /// No node could read it from upstream.
     NoSource(ReturnReason),
-    /// Nothing has moved for too long.
+    /// There was no progress for too long.
     Stalled,
 }

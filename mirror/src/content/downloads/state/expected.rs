@@ -1,18 +1,18 @@
-//! What missing pieces must hash to, by the word of somebody who counts, or for want of that of others.
+//! The expected hashes of missing pieces: trusted ones where available, otherwise untrusted ones.
 
 use std::sync::Arc;
 
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 
-/// The statement that counts about each missing piece, where there is one.
+/// The signed hash run of each missing piece, if known.
 #[derive(Debug)]
 pub(super) struct Expected {
     runs: Vec<Option<Arc<PieceRun>>>,
-    /// Which of them there are: most questions are only about that, and this is small.
+    /// The pieces that have a run. Most lookups need only this compact set.
     known: PieceSet,
-    /// Of those, which have only the word of others.
-    hearsay: PieceSet,
+    /// The known pieces whose hash is untrusted.
+    untrusted: PieceSet,
 }
 
 impl Expected {
@@ -20,7 +20,7 @@ impl Expected {
         Self {
             runs: vec![None; pieces as usize],
             known: PieceSet::empty(pieces),
-            hearsay: PieceSet::empty(pieces),
+            untrusted: PieceSet::empty(pieces),
         }
     }
 
@@ -36,24 +36,24 @@ impl Expected {
         self.runs.get(index as usize)?.as_ref()
     }
 
-    /// The first statement about a piece stands, but the word of somebody who `counts` takes the place of another's.
-    pub(super) fn learn(&mut self, index: u32, run: &Arc<PieceRun>, counts: bool) {
+    /// Keeps the first hash for a piece, except that a trusted hash replaces an untrusted one.
+    pub(super) fn learn(&mut self, index: u32, run: &Arc<PieceRun>, trusted: bool) {
         let Some(expected) = self.runs.get_mut(index as usize) else {
             return;
         };
-        let better = counts && self.hearsay.contains(index);
+        let better = trusted && self.untrusted.contains(index);
         if self.known.insert(index) || better {
             *expected = Some(run.clone());
-            match counts {
-                true => self.hearsay.remove(index),
-                false => self.hearsay.insert(index),
+            match trusted {
+                true => self.untrusted.remove(index),
+                false => self.untrusted.insert(index),
             };
         }
     }
 
-    /// Whether somebody who counts has said what all of these must hash to.
+    /// Whether none of these pieces has an untrusted hash.
     pub(super) fn are_vouched_for(&self, indexes: &[u32]) -> bool {
-        !indexes.iter().any(|index| self.hearsay.contains(*index))
+        !indexes.iter().any(|index| self.untrusted.contains(*index))
     }
 
     /// The piece is held.
@@ -61,7 +61,7 @@ impl Expected {
         if let Some(expected) = self.runs.get_mut(index as usize) {
             *expected = None;
             self.known.remove(index);
-            self.hearsay.remove(index);
+            self.untrusted.remove(index);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The right to read upstream: given by a scheduler, or taken where nobody gives it.
+//! The right to read upstream: granted by a scheduler, or taken by the task as a fallback.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use super::reads::Read;
 use super::{Action, Task};
 
 /// The number of a lease that a task takes for itself. Schedulers count from one.
-pub(super) const OWN_AUTHORITY: u64 = 0;
+pub(super) const SELF_GRANTED: u64 = 0;
 
 #[derive(Debug)]
 pub(super) struct HeldLease {
@@ -18,19 +18,19 @@ pub(super) struct HeldLease {
     pub(super) extent: Extent,
 }
 
-/// How much of what a lease is about is read under it.
+/// How much of a lease is read from upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Extent {
-    /// All of it, and it is asked for nowhere else.
+    /// All of it; parents are not asked for these pieces.
     All,
-    /// As much as comes before others move again: they are asked for the rest meanwhile. A node that is
-    /// unlucky for some seconds would else read everything a second time.
-    UntilOthersMove,
+    /// Only until a parent delivers again; parents are asked for the rest meanwhile. Otherwise a stall of a few seconds
+    /// would cause a second upstream read of everything.
+    UntilParentDelivers,
 }
 
 impl Task {
     pub(super) fn leased(&mut self, now: Duration, lease: Lease, out: &mut Vec<Action>) {
-        // A message that was overtaken by a later decision.
+        // Ignore a stale lease.
         if lease.lease < self.newest_lease {
             return;
         }
@@ -67,18 +67,18 @@ impl Task {
         }
     }
 
-    /// Everything missing, read by this node because nobody says who else should.
+    /// Leases all missing pieces to this node without a scheduler.
     pub(super) fn take_own_lease(&mut self, extent: Extent) {
         self.lease = Some(HeldLease {
-            number: OWN_AUTHORITY,
+            number: SELF_GRANTED,
             ranges: self.held.complement().runs(),
             extent,
         });
     }
 
-    /// A piece has come from a parent after all: what is being read is read to its end, and no more.
-    pub(super) fn others_move(&mut self) {
-        let stuck = |lease: &&mut HeldLease| lease.extent == Extent::UntilOthersMove;
+    /// A parent has delivered a piece: a stall fallback finishes its running reads and starts no more.
+    pub(super) fn parent_delivered(&mut self) {
+        let stuck = |lease: &&mut HeldLease| lease.extent == Extent::UntilParentDelivers;
         if let Some(lease) = self.lease.as_mut().filter(stuck) {
             lease.ranges = self.reads.values().map(Read::pieces).collect();
             if lease.ranges.is_empty() {

@@ -1,4 +1,4 @@
-//! The parents of a task, as far as its decisions need to know them.
+//! The state that a task keeps for each parent.
 
 mod table;
 
@@ -19,39 +19,39 @@ pub(super) use table::Links;
 
 /// An availability stream that ended early is opened again after this, doubling.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// A parent that failed this often, short of sending wrong bytes, is dropped.
+/// A parent is dropped after this many failures. Wrong data drops it at once.
 const MAX_STRIKES: u32 = 4;
-/// A parent that was dropped because it could not be reached may have restarted by then.
+/// An unreachable parent is retried after this long, because it may have restarted.
 const DROPPED_FOR: Duration = Duration::from_secs(5);
 
-/// A difference of waiting times that counts.
-const NOTICEABLE: Duration = Duration::from_millis(5);
+/// Queue times are compared in steps of this size.
+const WAIT_STEP: Duration = Duration::from_millis(5);
 
 /// One parent.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) host: Arc<Host>,
     pub(super) is_seed: bool,
-    /// Its place in the scheduler's order, best first.
+    /// Its position in the scheduler's order, best first.
     pub(super) order: usize,
     stream: Stream,
-    /// What it has of what is missing here.
+    /// The missing pieces that it has.
     pub(super) has: PieceSet,
-    /// What pieces hash to by the word of nobody who counts.
+    /// Piece hashes signed by hosts we do not trust.
     untrusted: BTreeMap<u32, Arc<PieceRun>>,
     pub(super) in_flight: u32,
     pub(super) busy_until: Duration,
     /// How often in a row it said "busy".
     pub(super) busy: u32,
-    /// How often in a row what it let lie, without a word, was asked for elsewhere.
+    /// How many requests in a row it left unanswered until they were sent to another parent.
     pub(super) passed_over: u32,
-    /// How long requests have waited there of late,
+    /// The smoothed queue time of requests.
     wait: Duration,
-    /// and how many noticeable differences that is.
-    notches: u32,
-    /// When it last could not send at once.
+    /// `wait` in units of `WAIT_STEP`.
+    wait_steps: u32,
+    /// When it last refused a probe.
     pub(super) refused_at: Duration,
-    /// A piece was late from it, and nothing came in time since.
+    /// A piece from it was late, and no request has completed since.
     pub(super) slow: bool,
     pub(super) strikes: u32,
     received_bytes: u64,
@@ -61,13 +61,13 @@ pub(super) struct Link {
 #[derive(Debug, PartialEq)]
 enum Stream {
     Open,
-    /// Everything has been told.
+    /// The parent has announced all pieces.
     Done,
-    /// To be opened again then.
+    /// To be reopened at `retry_at`.
     Broken {
         retry_at: Duration,
     },
-    /// The parent is not used for this task any more, or not before then.
+    /// The parent is not used until `until`; if `None`, never again for this task.
     Dropped {
         until: Option<Duration>,
     },
@@ -88,7 +88,7 @@ impl Link {
             passed_over: 0,
             refused_at: Duration::ZERO,
             wait: Duration::ZERO,
-            notches: 0,
+            wait_steps: 0,
             slow: false,
             strikes: 0,
             received_bytes: 0,
@@ -100,31 +100,30 @@ impl Link {
         self.in_flight < PER_PARENT && now >= self.busy_until && !self.is_dropped()
     }
 
-    /// It sends what was asked for so long before. Newer measurements count one part in a few.
+    /// Records that the parent started sending `after` the request, in a moving average.
     pub(super) fn answered(&mut self, after: Duration) {
         self.wait = (self.wait * (SMOOTHING - 1) + after) / SMOOTHING;
-        let notches = self.wait.as_millis() / NOTICEABLE.as_millis();
-        self.notches = u32::try_from(notches).unwrap_or(u32::MAX);
+        let wait_steps = self.wait.as_millis() / WAIT_STEP.as_millis();
+        self.wait_steps = u32::try_from(wait_steps).unwrap_or(u32::MAX);
         self.busy = 0;
         self.passed_over = 0;
     }
 
-    /// Whom to ask first: the least. Of those with as many requests, where these wait least: a parent with a
-    /// slow uplink, or one that everybody asks, then has no more of them than it can serve, and nobody has less
-    /// than his share because such are among his parents.
+    /// The sort key for choosing a parent, lowest first. With equal requests in flight, the shorter queue time wins. So
+    /// a slow or popular parent gets no more requests than it can serve, and its children still get their share.
     pub(super) fn rank(&self) -> (bool, u32, bool, u32, u32, usize) {
         (
             self.slow,
             self.in_flight,
             self.is_seed,
-            self.notches,
+            self.wait_steps,
             self.strikes,
             self.order,
         )
     }
 
-    /// Whether something may come from it.
-    pub(super) fn is_there(&self) -> bool {
+    /// Whether its availability stream is open or complete.
+    pub(super) fn is_connected(&self) -> bool {
         matches!(self.stream, Stream::Open | Stream::Done)
     }
 
@@ -132,7 +131,7 @@ impl Link {
         matches!(self.stream, Stream::Dropped { .. })
     }
 
-    /// The piece is held here now: what the parent has of it no longer matters.
+    /// Forgets a piece that this node now holds.
     pub(super) fn forget(&mut self, index: u32) {
         self.has.remove(index);
         self.untrusted.remove(&index);
@@ -140,7 +139,7 @@ impl Link {
 }
 
 impl Task {
-    /// Whether the piece is here, or what it must hash to is known.
+    /// Whether the piece is held or its hash is known.
     pub fn knows(&self, index: u32) -> bool {
         self.held.contains(index) || self.expected.contains(index)
     }
@@ -190,11 +189,11 @@ impl Task {
         }
         let link = Link::new(Arc::new(host.clone()), order, self.geometry.pieces());
         self.links.insert(host.id.clone(), link);
-        self.new_parent_at = self.looked_at;
+        self.new_parent_at = self.last_event_at;
         out.push(Action::Subscribe(host));
     }
 
-    /// [`Event::Offered`], of whoever keeps what is offered.
+    /// Handles [`Event::Offered`] without taking ownership of the offer.
     pub fn hear(
         &mut self,
         now: Duration,
@@ -207,7 +206,7 @@ impl Task {
         if self.ended {
             return out;
         }
-        self.looked_at = now;
+        self.last_event_at = now;
         if self.offered(parent, available, runs, received_bytes) {
             self.last_progress = now;
         }
@@ -218,7 +217,7 @@ impl Task {
         out
     }
 
-    /// Says whether the parent has received more meanwhile: such a one is worth waiting for.
+    /// Returns whether the parent has received more bytes, which counts as progress.
     fn offered(
         &mut self,
         parent: &HostId,
@@ -253,8 +252,8 @@ impl Task {
         moved
     }
 
-    /// Others count now: what the parents said before is judged anew.
-    pub(super) fn ask_again(&mut self, out: &mut Vec<Action>) {
+    /// Resubscribes to parents that sent untrusted hashes, because the set of trusted signers has changed.
+    pub(super) fn resubscribe_untrusted(&mut self, out: &mut Vec<Action>) {
         for link in self
             .links
             .values_mut()
@@ -267,9 +266,8 @@ impl Task {
         }
     }
 
-    /// Nobody who counts has said anything for a while: what others say will do until the whole
-    /// digest decides.
-    pub(super) fn take_untrusted_word(&mut self, out: &mut Vec<Action>) {
+    /// Falls back to untrusted hashes, because no trusted ones have arrived. The whole digest decides in the end.
+    pub(super) fn accept_untrusted_hashes(&mut self, out: &mut Vec<Action>) {
         if self.links.values().all(|link| link.untrusted.is_empty()) {
             return;
         }
@@ -308,7 +306,7 @@ impl Task {
                 // Nothing is gained by waiting for an owner that cannot be reached.
                 if let Some(alone) = &mut self.alone {
                     alone.next_step = alone.grace.max(now);
-                    self.help_oneself(now, out);
+                    self.fall_back_without_scheduler(now, out);
                 }
             }
         }

@@ -1,15 +1,15 @@
 //! Which pieces to ask which parent for.
 //!
-//! The parent chooses among what it is asked for (it knows what it has sent to whom), so a request
-//! that waits names several pieces, its *reservation*. Reservations do not overlap, but they are
-//! soft: a parent with nothing else to do is asked for what waits at another, and what is chosen
-//! first counts. Pieces near a reader come first, in order; else those that the fewest parents have.
+//! The parent chooses among the requested pieces, because it knows what it has sent to which child. So a queued request
+//! names several pieces, its *reservation*. Reservations do not overlap, but an idle parent may steal pieces queued at
+//! another, and the first parent to choose a piece sends it. Pieces near a reader come first, in order; then the
+//! rarest.
 //!
-//! Whoever reads upstream for the others asks nobody meanwhile, unless it has clients of its own: what
-//! comes from peers takes its downlink from what everybody waits for.
+//! A node that reads upstream requests nothing from parents meanwhile, unless it has clients of its own: that traffic
+//! would compete for its downlink with the read that the swarm waits for.
 //!
-//! A seed is the swarm's only source of what nobody has yet. What a peer has too, a seed is asked
-//! for only when the peers have more than they can be asked for.
+//! A seed is the swarm's only source of new pieces. It is asked for pieces that peers also have only when the peers
+//! have more than can be requested from them.
 
 use std::time::Duration;
 
@@ -23,20 +23,19 @@ use super::requests::{Manner, Request, Stage};
 use super::{Action, Task};
 
 /// Pieces reserved by one request: room for the parent to choose.
-const WIDEST: usize = 16;
+const MAX_RESERVATION: usize = 16;
 /// Requests to one parent at once: one being sent and one waiting keep its uplink busy.
 pub(super) const PER_PARENT: u32 = 2;
-/// Requests of a node at once, shared evenly among its downloads: about as many as a node has places
-/// for the requests of others, sent to and waiting. With more, parents say "busy" all the time, and
-/// chance decides who is served and who waits. As it is fewer than the parents would take, and every
-/// node has as many, all get about as much, whether they have many parents or few.
+/// Concurrent requests of a node, shared evenly among its downloads: about as many as a node has upload slots and queue
+/// entries. With more, parents are always busy and chance decides which child is served. The limit is the same on every
+/// node and lower than parents would accept, so nodes get similar throughput however many parents they have.
 const MAX_REQUESTS: u32 = 32;
-/// Of one download at least: one being sent and one waiting.
+/// The minimum per download: one being sent and one queued.
 const LEAST_REQUESTS: u32 = 2;
-/// Pieces so near to a reader are asked for in order.
+/// Pieces within this distance of a reader are requested in order.
 const NEAR: u32 = 16;
-/// Of the others so many are weighed by how rare they are.
-const WEIGHED: usize = 48;
+/// Beyond the pieces near a reader, compare the rarity of at most this many.
+const RARITY_SAMPLE: usize = 48;
 
 impl Task {
     /// Asks parents for pieces until nothing more can usefully be asked for.
@@ -46,7 +45,7 @@ impl Task {
             return;
         }
         let occupied = self.ask_in_turn(now, out);
-        self.look_elsewhere(now, out);
+        self.probe_idle_parent(now, out);
         let until = if occupied {
             self.elsewhere.not_before()
         } else {
@@ -55,9 +54,9 @@ impl Task {
         self.occupied_until = until;
     }
 
-    /// Until then it makes no difference when what a peer has is heard, if nothing else happens and
-    /// [`Task::wake_at`] is kept: whoever could be asked for it has its requests already. A seed is another matter,
-    /// as is a node that reads upstream.
+    /// Until this time, offers from peers can be delayed without effect, because no further request could be sent. That
+    /// assumes no other event, and that [`Task::wake_at`] is honoured. It does not apply to offers from seeds, or while
+    /// this node holds a lease.
     pub fn occupied_until(&self) -> Duration {
         if self.lease.is_some() {
             return Duration::ZERO;
@@ -65,19 +64,19 @@ impl Task {
         self.occupied_until
     }
 
-    /// Says whether all parents that can be asked have been.
+    /// Sends queued requests. Returns whether the request limits are exhausted.
     fn ask_in_turn(&mut self, now: Duration, out: &mut Vec<Action>) -> bool {
         if self.requests.len() >= self.at_once() {
             return true;
         }
-        // Often every parent has its requests already: nothing is worked out then, nor is any looked at.
+        // Fast path: often every parent is already at its request limit.
         let places = self.links.len().saturating_mul(PER_PARENT as usize);
         if self.requests.len() >= places || !self.links.values().any(|link| link.can_be_asked(now))
         {
             return true;
         }
         let mut taken = self.taken();
-        // Bounded by itself too: a request made here may give another one up.
+        // A bounded loop, because a new request may cancel another.
         for _ in self.requests.len()..self.at_once() {
             let Some((parent, wanted, hedge)) = self.next_request(now, &taken) else {
                 return false;
@@ -89,15 +88,15 @@ impl Task {
                 self.hedged(*index, out);
             } else {
                 self.pass_over(now, &wanted);
-                self.give_up_reservations(&wanted, out);
+                self.release_reservations(&wanted, out);
             }
-            let manner = if hedge { Manner::Hedge } else { Manner::InTurn };
+            let manner = if hedge { Manner::Hedge } else { Manner::Queued };
             self.ask(now, parent, wanted, manner, out);
         }
         self.requests.len() >= self.at_once()
     }
 
-    /// Requests at once, over all parents: this download's part of the node's.
+    /// This download's share of the node's concurrent requests.
     fn at_once(&self) -> usize {
         if self.gives_way {
             return 1;
@@ -126,7 +125,7 @@ impl Task {
             request,
             parent: link.host.clone(),
             want,
-            at_once: manner == Manner::AtOnce,
+            at_once: manner == Manner::Probe,
         });
         let vouched = self.expected.are_vouched_for(&wanted);
         let stage = Stage::Waiting(wanted.into());
@@ -142,13 +141,13 @@ impl Task {
         );
     }
 
-    /// What is on its way already, from upstream or from a parent, or waits at one.
+    /// Pieces that are held, being read from upstream, or requested from a parent.
     fn taken(&self) -> PieceSet {
         let mut taken = self.held.clone();
         if let Some(lease) = &self.lease {
             let ranges = match lease.extent {
                 Extent::All => lease.ranges.clone(),
-                Extent::UntilOthersMove => self.reads.values().map(Read::pieces).collect(),
+                Extent::UntilParentDelivers => self.reads.values().map(Read::pieces).collect(),
             };
             for range in ranges {
                 taken.insert_range(range);
@@ -171,7 +170,7 @@ impl Task {
         Some((link.host.id.clone(), wanted, hedge))
     }
 
-    /// Of what nobody has been asked for.
+    /// A reservation of pieces that have not been requested yet.
     fn fresh_from(&self, link: &Link, taken: &PieceSet) -> Option<Vec<u32>> {
         if link.has.len_beyond(taken) == 0 {
             return None;
@@ -185,15 +184,15 @@ impl Task {
         self.pick(&useful, link.is_seed)
     }
 
-    /// What has been asked for already and could come from a parent that has nothing else to do. Whether it is
-    /// to come from both is said with it.
+    /// Pieces that are already requested but could come from an idle parent. The flag is true for a hedge, where both
+    /// parents send.
     fn second_choice<'a>(
         &self,
         now: Duration,
         mut idle: Vec<&'a Link>,
     ) -> Option<(&'a Link, Vec<u32>, bool)> {
         idle.retain(|link| link.in_flight == 0);
-        // Those that let it lie before come last: two that do would have it in turns for ever.
+        // Parents that ignored requests come last, or two of them would trade the request forever.
         idle.sort_by_key(|link| link.passed_over);
         let waits = self.waits(now);
         let mut links = idle.iter();
@@ -203,7 +202,7 @@ impl Task {
         stolen.or_else(hedged)
     }
 
-    /// Takes from what a seed could be asked for what the peers will soon have been asked for.
+    /// Removes from a seed's candidates the pieces that will soon be requested from peers.
     fn leave_to_peers(&self, useful: &mut PieceSet) {
         let mut at_peers = PieceSet::empty(useful.pieces());
         let mut peers = 0;
@@ -213,7 +212,7 @@ impl Task {
             peers += u32::from(!link.has.is_empty());
         }
         at_peers.intersect(useful);
-        // What only the seed has it may have for this node alone: that first, whatever is plentiful.
+        // Pieces that only the seed has come first: it may have offered them to this node alone.
         let only_here = useful.len() > at_peers.len();
         if only_here || at_peers.len() <= peers * PER_PARENT * 2 {
             useful.subtract(&at_peers);
@@ -225,14 +224,14 @@ impl Task {
         if useful.is_empty() {
             return None;
         }
-        // The fewer there are, the fewer one parent may keep from the others. But what a seed alone has nobody
-        // else could be asked for, and only the seed knows what of it has gone to nobody.
+        // With few useful pieces, one parent must not reserve them all. A seed gets a wide choice: no other parent has
+        // its new pieces, and only it knows which are still unsent.
         let parents = u32::try_from(self.links.len()).unwrap_or(u32::MAX);
         let share = useful.len() / parents.saturating_mul(PER_PARENT).max(1);
         let width = if to_seed {
-            WIDEST
+            MAX_RESERVATION
         } else {
-            (share as usize).clamp(1, WIDEST)
+            (share as usize).clamp(1, MAX_RESERVATION)
         };
         let mut wanted = Vec::with_capacity(width);
         for cursor in self.cursors.values() {
@@ -253,21 +252,21 @@ impl Task {
         (!wanted.is_empty()).then_some(wanted)
     }
 
-    /// Some of `useful`, from a place on that is another one at every node, so that neighbours do
-    /// not all ask for the same. The place is counted among the useful pieces, not among all: what a
-    /// source has and others have not is a narrow part of the whole, and most places lie outside it.
+    /// A sample of `useful` from a per-node offset, so that nodes do not all request the same pieces. The offset is
+    /// counted among the useful pieces: they are often a narrow range, which most offsets into the whole content would
+    /// miss.
     fn some_of(&self, useful: &PieceSet) -> Vec<u32> {
-        let rank = self.place % u64::from(useful.len().max(1));
+        let rank = self.start_offset % u64::from(useful.len().max(1));
         let rank = usize::try_from(rank).unwrap_or(0);
-        let mut some = useful.some_from(rank, WEIGHED);
-        let before = WEIGHED.min(useful.len() as usize) - some.len();
+        let mut some = useful.some_from(rank, RARITY_SAMPLE);
+        let before = RARITY_SAMPLE.min(useful.len() as usize) - some.len();
         some.extend(useful.some_from(0, before));
         some
     }
 
-    /// Adds those of `some` that the fewest parents have, until there are `width`; of equals the first.
+    /// Adds the rarest pieces of `some` until `wanted` has `width`; ties keep their order.
     fn add_rarest(&self, wanted: &mut Vec<u32>, some: &[u32], width: usize) {
-        let mut copies = [0; WEIGHED];
+        let mut copies = [0; RARITY_SAMPLE];
         for link in self.links.values() {
             link.has.count(some, &mut copies);
         }
@@ -282,14 +281,14 @@ impl Task {
         }
     }
 
-    /// What waits at parents.
+    /// The reservations queued at parents.
     fn waits(&self, now: Duration) -> Vec<Waits<'_>> {
         let late_after = self.hedge_after();
         let waiting = self.requests.values().filter_map(|request| {
             let Stage::Waiting(want) = &request.stage else {
                 return None;
             };
-            if request.asks_elsewhere() {
+            if request.is_pending_probe() {
                 return None;
             }
             let parent = self.links.get(&request.parent);
@@ -318,10 +317,10 @@ struct Waits<'a> {
 }
 
 impl Waits<'_> {
-    /// The part of it that may go to `link`.
+    /// The part that `link` may steal.
     fn tail_for(&self, link: &Link) -> &[u32] {
         let to_seed = link.is_seed;
-        // What was taken from a seed or a slow parent does not go back there.
+        // Pieces stolen from a seed or a slow parent do not go back there.
         let back = link.slow || (to_seed && !self.at_seed);
         if *self.parent == link.host.id || (back && !self.late) {
             return &[];
@@ -333,8 +332,8 @@ impl Waits<'_> {
     }
 }
 
-/// What waits elsewhere and could come from this idle parent: half of the longest reservation,
-/// from its end; all of it when it waits at a seed and this is a peer, or has waited long.
+/// Queued pieces for this idle parent to take over: the second half of the longest reservation, or all of it if it is
+/// late, or is queued at a seed and this is a peer.
 fn steal(waits: &[Waits<'_>], link: &Link) -> Option<Vec<u32>> {
     let of = |one: &Waits<'_>| {
         let has = |index: &&u32| link.has.contains(**index);

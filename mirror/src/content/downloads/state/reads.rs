@@ -8,36 +8,35 @@ use std::ops::Range;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::ReturnReason;
 
-use super::lease::{Extent, OWN_AUTHORITY};
+use super::lease::{Extent, SELF_GRANTED};
 use super::{Action, Duration, Failure, Input, Task, Upstream};
 pub(super) use streams::Streams;
 
-/// Bytes in one range request, but at least so many pieces: upstream requests per blob stay few, and a
-/// broken one costs little. Where a registry takes long to answer there are more, up to the second number.
+/// The minimum and maximum size of a full range request, which also has at least `READ_PIECES` pieces: few requests per
+/// blob, and a broken one costs little. The size grows with the registry's latency.
 const READ_BYTES: (u64, u64) = (16 << 20, 64 << 20);
 const READ_PIECES: u32 = 16;
-/// Pieces in the last requests: where there are several at once, a client that reads in order has at
-/// the end this many times their number before it at most, not whole requests. Not less, either, than comes in
-/// the time that an answer takes.
+/// The minimum pieces per request, unless the bandwidth-delay product is more. Parallel requests shrink to this near
+/// the end, so that a sequential client is left waiting for a few pieces and not for whole requests.
 const LAST_PIECES: u32 = 2;
-/// A read with so few bytes left, or pieces, is as good as over, and so is one with less left than comes in the
-/// time that an answer takes: the next one is asked for, so that nothing waits for its answer.
+/// A read is nearly over when it has this many bytes or pieces left, or less than the bandwidth-delay product. The next
+/// request is sent then, to hide its latency.
 const NEARLY_OVER: u64 = 4 << 20;
 const NEARLY_OVER_PIECES: u32 = 4;
 
-/// Pieces that only the reader may have while children wait for them: what is lost with it, and must
-/// be read again, is bounded. Enough that its uplink always finds something to send.
+/// The most pieces that only this node may have while children wait. It bounds what must be read again if this node
+/// dies, and is enough to keep its uplink busy.
 const MAX_LEAD: u32 = 64;
-/// A registry that had no room for a second read of a content is not asked for one again before this,
-const CROWDED_FOR: Duration = Duration::from_millis(500);
-/// and one that refused it, as those do that count connections, not before this.
-const REFUSED_FOR: Duration = Duration::from_secs(30);
-/// Whoever wants a file follows its reader within moments, and tells it where the file lies.
-const SUPPLY_PATIENCE: Duration = Duration::from_secs(3);
-/// The reader goes on all the same when no child has taken anything for this long.
-const LEAD_PATIENCE: Duration = Duration::from_secs(1);
+/// The backoff for additional reads after the registry had no free connection slot.
+const NO_SLOT_BACKOFF: Duration = Duration::from_millis(500);
+/// The backoff after the registry refused an additional read, as those that limit connections do.
+const REFUSED_BACKOFF: Duration = Duration::from_secs(30);
+/// How long a file's lease holder waits for the URL. A node that wants the file subscribes within moments and sends it.
+const SUPPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Reading resumes if no child has taken a piece for this long.
+const LEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How far the reader is ahead of what has a second copy.
+/// Tracks the pieces read from upstream that have no second copy yet.
 #[derive(Debug)]
 pub(super) struct Lead {
     /// Read here, and not yet sent to any child.
@@ -70,11 +69,11 @@ impl Lead {
         self.children = children;
     }
 
-    /// Whether reading waits for children to take what is there.
+    /// Whether reading pauses until children catch up.
     fn is_long(&self, now: Duration) -> bool {
         self.children > 0
             && self.alone.len() >= MAX_LEAD
-            && now.saturating_sub(self.copied_at) < LEAD_PATIENCE
+            && now.saturating_sub(self.copied_at) < LEAD_TIMEOUT
     }
 }
 
@@ -101,7 +100,7 @@ impl Read {
 }
 
 impl Task {
-    /// Begins as many reads as the lease and what is known of upstream allow.
+    /// Starts as many reads as the lease and the connection limit allow.
     pub(super) fn begin_reads(&mut self, now: Duration, out: &mut Vec<Action>) {
         let Some(lease) = &self.lease else { return };
         if self.lead.is_long(now) || self.sources.is_empty() {
@@ -142,8 +141,8 @@ impl Task {
         }
     }
 
-    /// What is open as it is to be read: from where clients wait, each of these marked, and then from the beginning on.
-    /// Who reads the end of a large file first, as readers of archives and tables do, would else wait for all of it.
+    /// The open pieces in reading order: first the runs at clients' positions (flagged), then the rest from the start.
+    /// Otherwise a client that reads the end of a large archive or table first would wait for all of it.
     fn in_order(&self, open: &PieceSet) -> Vec<(bool, Range<u32>)> {
         let awaited: BTreeSet<_> = self.cursors.values().copied().collect();
         let mut order = Vec::new();
@@ -159,10 +158,10 @@ impl Task {
         order
     }
 
-    /// Whether another read may begin beside those under way. What a client waits for, and no read brings, is not
-    /// kept back by what comes for others.
+    /// Whether another read may start. A read at a client's position gets one extra connection, so that it does not
+    /// wait behind the others.
     fn may_read_more(&self, now: Duration, awaited: bool) -> bool {
-        if self.ranged != Some(true) || self.gives_way || now < self.crowded_until {
+        if self.ranged != Some(true) || self.gives_way || now < self.no_extra_read_until {
             return self.reads.is_empty();
         }
         let allowed = self.streams.allowed() + usize::from(awaited);
@@ -181,7 +180,7 @@ impl Task {
         reads.filter(|read| missing(read) > few as usize).count()
     }
 
-    /// A piece of a read has come: what does in the time that the registry takes to answer may have changed.
+    /// Updates the estimate of the bandwidth-delay product after a piece has arrived.
     pub(super) fn read_piece(&mut self, now: Duration, index: u32) {
         let mut reads = self.reads.values();
         let Some(read) = reads.find(|read| read.pieces.contains(&index)) else {
@@ -195,11 +194,11 @@ impl Task {
         self.ahead = (came as f64 * after.as_secs_f64() / took) as u64;
     }
 
-    /// The registry is asked for as much as it may be. A second read would only wait where other contents'
-    /// first ones do.
+    /// The registry's connection limit is reached. Back off: an additional read would only queue with the first reads
+    /// of other downloads.
     pub(super) fn no_room(&mut self, now: Duration, read: u64) {
         self.reads.remove(&read);
-        self.crowded_until = now + CROWDED_FOR;
+        self.no_extra_read_until = now + NO_SLOT_BACKOFF;
     }
 
     /// Bytes have come from upstream.
@@ -210,22 +209,22 @@ impl Task {
         self.streams.received(now, node, all);
     }
 
-    /// Where a file lies, its readers' nodes tell this one, not the scheduler. When none does, another
-    /// may be luckier.
+    /// Returns a lease for which no source has arrived. A file's URL comes from the nodes that want it, not from the
+    /// scheduler, and another lease holder may receive it.
     pub(super) fn return_unsupplied(&mut self, now: Duration, out: &mut Vec<Action>) {
         let waited = now.saturating_sub(self.leased_at);
         let Some(lease) = &self.lease else { return };
-        if !self.sources.is_empty() || waited < SUPPLY_PATIENCE {
+        if !self.sources.is_empty() || waited < SUPPLY_TIMEOUT {
             return;
         }
         let (number, reason) = (lease.number, ReturnReason::Unavailable);
         self.drop_lease(out);
-        if number != OWN_AUTHORITY {
+        if number != SELF_GRANTED {
             out.push(Action::Tell(Input::LeaseReturn(self.id, number, reason)));
         }
     }
 
-    /// `left` is how many pieces no read has been begun for.
+    /// `left` is the number of pieces that no read covers yet.
     fn end_of_read(&self, start: u32, run_end: u32, left: u32) -> u32 {
         if self.ranged == Some(false) {
             return run_end;
@@ -242,7 +241,7 @@ impl Task {
         run_end.min(start + share as u32)
     }
 
-    /// Upstream answers. That is no progress: it may never send a byte.
+    /// Upstream has sent headers. That is not progress: the body may never come.
     pub(super) fn read_begun(
         &mut self,
         now: Duration,
@@ -259,7 +258,7 @@ impl Task {
         if ranged {
             self.ranged = Some(true);
         } else if !whole {
-            // The whole content comes instead: this one read does for everything.
+            // Upstream ignores the range and sends everything, so this read replaces all others.
             begun.pieces = all;
             self.ranged = Some(false);
             let others: Vec<_> = self
@@ -286,17 +285,17 @@ impl Task {
             return;
         };
         if result.is_err() && !self.reads.is_empty() {
-            // The others go on, and read what this one has left.
-            self.crowded_until = now + REFUSED_FOR;
+            // The other reads continue and pick up this one's remaining pieces.
+            self.no_extra_read_until = now + REFUSED_BACKOFF;
             return;
         }
         let missing = ended.pieces.clone().any(|index| !self.held.contains(index));
         let Some(lease) = &self.lease else { return };
         let number = lease.number;
         match result {
-            // There was nothing else to try but this; parents may move again.
-            Err(_) if lease.extent == Extent::UntilOthersMove => self.drop_lease(out),
-            Err(reason) if number == OWN_AUTHORITY => {
+            // This was only a stall fallback; parents may still recover.
+            Err(_) if lease.extent == Extent::UntilParentDelivers => self.drop_lease(out),
+            Err(reason) if number == SELF_GRANTED => {
                 self.drop_lease(out);
                 self.fail(Failure::NoSource(reason), out);
             }
@@ -304,7 +303,7 @@ impl Task {
                 self.drop_lease(out);
                 out.push(Action::Tell(Input::LeaseReturn(self.id, number, reason)));
             }
-            // A read that ended well without its pieces would be begun again for ever.
+            // A read that succeeded without its pieces would be restarted forever.
             Ok(()) if missing => {
                 self.drop_lease(out);
                 out.push(Action::Tell(Input::LeaseReturn(

@@ -1,4 +1,4 @@
-//! Requests to parents under way: what becomes of them, and which are late.
+//! Tracks running requests to parents, and finds the late ones.
 //!
 //! ```text
 //! Waiting (names a reservation) --chosen--> Receiving (exactly these) --> ended
@@ -18,20 +18,20 @@ use super::links::Link;
 use super::{Action, Input, RequestEnd, Task};
 pub(super) use table::Requests;
 
-/// One piece in so many may be hedged, so 5 % of the bytes; of small content these at least.
+/// At most 5 % of the pieces are hedged, but small content may have `LEAST_HEDGED`.
 const HEDGED_PART: u32 = 20;
 const LEAST_HEDGED: u32 = 2;
-/// A piece is hedged after four times what pieces take, within these bounds.
+/// A piece is hedged after four times the usual piece transfer time, within these bounds.
 const HEDGE_SOONEST: Duration = Duration::from_millis(250);
 const HEDGE_LATEST: Duration = Duration::from_secs(10);
-/// Before any piece has come.
+/// The hedge delay before any piece has been timed.
 const HEDGE_UNKNOWN: Duration = Duration::from_secs(2);
-/// A parent that said "busy" is left alone this long, unless it says how long: about the time one run
-/// takes. Doubles while it goes on saying so.
+/// The backoff for a busy parent that names no delay: about the transfer time of one run. It doubles while the parent
+/// stays busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
-/// Whatever it says of how long.
+/// The longest backoff, whatever delay the parent names.
 const LONGEST_BUSY: Duration = Duration::from_millis(500);
-/// Newer measurements count one part in this many.
+/// A new measurement has a weight of 1/`SMOOTHING` in moving averages.
 pub(super) const SMOOTHING: u32 = 4;
 
 /// A request to a parent.
@@ -40,21 +40,21 @@ pub(super) struct Request {
     pub(super) parent: HostId,
     pub(super) stage: Stage,
     pub(super) manner: Manner,
-    /// What it must bring was said by those who count.
+    /// All expected hashes are trusted.
     pub(super) vouched: bool,
-    /// When it was asked, was answered, or a piece of it last came.
+    /// When it was sent, was answered, or last delivered a piece.
     pub(super) moved_at: Duration,
 }
 
-/// How a request is meant.
+/// The kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Manner {
-    /// It takes its place in the parent's queue.
-    InTurn,
-    /// So does it; it is about a piece that is late elsewhere.
+    /// It waits in the parent's queue.
+    Queued,
+    /// It waits in the queue too, and duplicates a piece that is late at another parent.
     Hedge,
-    /// It is served at once or not: what it names waits elsewhere.
-    AtOnce,
+    /// A probe: the parent sends at once or refuses. Its pieces stay queued at another parent.
+    Probe,
 }
 
 /// How far a request is.
@@ -62,16 +62,16 @@ pub(super) enum Manner {
 pub(super) enum Stage {
     /// The parent may choose among these, in this order of preference.
     Waiting(Pieces),
-    /// The parent sends these; what has come is taken out.
+    /// The parent is sending these; pieces are removed as they arrive.
     Receiving(Pieces),
 }
 
-/// Some pieces. Each request is asked for every piece that comes whether it is about that one, and nearly
-/// always it is not: that is mostly told by the last digits of the indexes.
+/// The pieces of a request. Every arriving piece is looked up in every request and nearly always misses, so a bit
+/// filter answers first.
 #[derive(Debug)]
 pub(super) struct Pieces {
     indexes: Vec<u32>,
-    /// A bit for each value that the last six binary digits of an index have; of pieces that were taken out, too.
+    /// One bit for each `index % 64`. Bits of removed pieces stay set.
     digits: u64,
 }
 
@@ -90,7 +90,7 @@ impl Pieces {
         self.digits >> (index % 64) & 1 != 0 && self.indexes.contains(&index)
     }
 
-    /// Takes them out. Says whether that left nothing.
+    /// Removes `indexes`. Returns whether that emptied the list.
     fn remove(&mut self, indexes: &[u32], digits: u64) -> bool {
         if self.digits & digits == 0 {
             return false;
@@ -109,12 +109,12 @@ impl From<Vec<u32>> for Pieces {
 }
 
 impl Request {
-    /// Whether it asks whether what waits elsewhere can be sent at once.
-    pub(super) fn asks_elsewhere(&self) -> bool {
-        self.manner == Manner::AtOnce && matches!(self.stage, Stage::Waiting(_))
+    /// Whether this is an unanswered probe.
+    pub(super) fn is_pending_probe(&self) -> bool {
+        self.manner == Manner::Probe && matches!(self.stage, Stage::Waiting(_))
     }
 
-    /// The pieces that may come of it.
+    /// The pieces that it may deliver.
     pub(super) fn pieces(&self) -> impl Iterator<Item = u32> + '_ {
         let (Stage::Waiting(pieces) | Stage::Receiving(pieces)) = &self.stage;
         pieces.indexes.iter().copied()
@@ -122,8 +122,7 @@ impl Request {
 }
 
 impl Task {
-    /// The parent sends these; the others it was asked for are free again, and nobody else need
-    /// send these.
+    /// The parent is sending `pieces`. Releases the rest of its reservation, and removes these from other reservations.
     pub(super) fn chosen(
         &mut self,
         now: Duration,
@@ -140,26 +139,26 @@ impl Task {
         let Some(request) = self.requests.get_mut(number) else {
             return;
         };
-        // It waited while another was faster: better to ask again than to receive it twice.
+        // Another parent was faster: a new request is cheaper than receiving the pieces twice.
         let manner = request.manner;
         if needed.is_empty() && manner != Manner::Hedge {
-            return self.give_up(number, out);
+            return self.cancel_request(number, out);
         }
         let left = pieces.clone().filter(|at| !self.held.contains(*at));
         request.stage = Stage::Receiving(left.collect::<Vec<_>>().into());
         let waited = now.saturating_sub(request.moved_at);
         request.moved_at = now;
-        if manner == Manner::AtOnce {
+        if manner == Manner::Probe {
             self.elsewhere.found();
         }
         if let Some(link) = self.links.get_mut(&request.parent) {
             link.answered(waited);
         }
         let all: Vec<_> = pieces.clone().collect();
-        self.give_up_reservations(&all, out);
+        self.release_reservations(&all, out);
     }
 
-    /// A piece has come: whoever else was to send it need not.
+    /// Times an arrived piece and removes it from all requests.
     pub(super) fn arrived(&mut self, now: Duration, index: u32, out: &mut Vec<Action>) {
         let mut took = None;
         for request in self.requests.values_mut() {
@@ -176,7 +175,7 @@ impl Task {
             let before = self.piece_time.unwrap_or(took);
             self.piece_time = Some((before * (SMOOTHING - 1) + took) / SMOOTHING);
         }
-        self.give_up_reservations(&[index], out);
+        self.release_reservations(&[index], out);
     }
 
     pub(super) fn request_ended(
@@ -189,7 +188,7 @@ impl Task {
         let Some(request) = self.requests.remove(request) else {
             return;
         };
-        if request.asks_elsewhere() {
+        if request.is_pending_probe() {
             self.elsewhere.refused(now);
         }
         let Request {
@@ -200,7 +199,7 @@ impl Task {
             ..
         } = request;
         let end = match end {
-            // Whoever sends something else than a stranger has said need not be the liar.
+            // A mismatch with an untrusted hash does not show that the parent is at fault.
             RequestEnd::Failed(FailureKind::WrongBytes) if !vouched => {
                 RequestEnd::Failed(FailureKind::NotHeld)
             }
@@ -213,11 +212,11 @@ impl Task {
                     link.strikes = 0;
                     link.slow = false;
                 }
-                RequestEnd::Busy { .. } if manner == Manner::AtOnce => link.refused_at = now,
+                RequestEnd::Busy { .. } if manner == Manner::Probe => link.refused_at = now,
                 RequestEnd::Busy { again } => {
                     link.passed_over = 0;
                     let pause = BUSY_PAUSE * 2u32.pow(link.busy.min(6));
-                    // The first time its own word counts, then it must not be an endless one.
+                    // Honour the parent's delay the first time; then back off, to avoid a busy loop.
                     let least = if link.busy == 0 {
                         Duration::ZERO
                     } else {
@@ -247,7 +246,7 @@ impl Task {
         }
     }
 
-    /// These are about to be asked for elsewhere: where they have waited too long without a word, that is noted.
+    /// These pieces are about to be requested elsewhere. Marks the parents that left them unanswered for too long.
     pub(super) fn pass_over(&mut self, now: Duration, pieces: &[u32]) {
         let deadline = self.hedge_after();
         for request in self.requests.values() {
@@ -264,8 +263,8 @@ impl Task {
         }
     }
 
-    /// A parent from which a piece is late is asked last from now on, and the scheduler may name a
-    /// better one in its place.
+    /// Marks the parent of a late piece as slow, so that it is asked last, and reports it so that the scheduler can
+    /// replace it.
     pub(super) fn hedged(&mut self, index: u32, out: &mut Vec<Action>) {
         self.hedges += 1;
         let late = self.requests.values().find(|request| {
@@ -282,8 +281,8 @@ impl Task {
         }
     }
 
-    /// A piece that is late at its parent and that this idle one has. Late is what takes much longer
-    /// than pieces have taken so far; and only a small part of the content may come twice.
+    /// A piece that is late at another parent and that the idle `link` has. A budget limits how much of the content is
+    /// downloaded twice.
     pub(super) fn hedge(&self, now: Duration, link: &Link) -> Option<u32> {
         let budget = (self.geometry.pieces() / HEDGED_PART).max(LEAST_HEDGED);
         if self.hedges >= budget {
@@ -311,8 +310,8 @@ impl Task {
         observed.clamp(HEDGE_SOONEST, HEDGE_LATEST)
     }
 
-    /// These are asked for elsewhere now: a request that waits for nothing else is given up.
-    pub(super) fn give_up_reservations(&mut self, pieces: &[u32], out: &mut Vec<Action>) {
+    /// Removes `pieces` from all reservations, and cancels requests that become empty.
+    pub(super) fn release_reservations(&mut self, pieces: &[u32], out: &mut Vec<Action>) {
         let mut empty = Vec::new();
         let digits = Pieces::digits_of(pieces);
         for (number, request) in self.requests.iter_mut() {
@@ -323,12 +322,12 @@ impl Task {
             }
         }
         for number in empty {
-            self.give_up(number, out);
+            self.cancel_request(number, out);
         }
     }
 
-    /// Stops a request without a word about its parent.
-    pub(super) fn give_up(&mut self, number: u64, out: &mut Vec<Action>) {
+    /// Cancels a request without penalising its parent.
+    pub(super) fn cancel_request(&mut self, number: u64, out: &mut Vec<Action>) {
         if let Some(request) = self.requests.remove(number) {
             if let Some(link) = self.links.get_mut(&request.parent) {
                 link.in_flight = link.in_flight.saturating_sub(1);

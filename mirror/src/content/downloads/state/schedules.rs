@@ -175,7 +175,7 @@ impl World {
         }
     }
 
-    /// From now on the seed has everything and serves, and nobody else answers at all.
+    /// From now on the seed has everything and serves it, and no other parent answers.
     fn finish(&mut self) {
         self.trusted.insert_range(0..PIECES);
         self.apply(offer("seed", 0..PIECES, true));
@@ -196,7 +196,7 @@ impl World {
                 }
                 None => self.take(Step::Pass(100)),
             }
-            // What others were asked for and do not send ends as the driver ends it.
+            // Requests to silent parents time out, as in the driver.
             if self.now % 3000 < 100 {
                 let silent = self
                     .open

@@ -1,5 +1,4 @@
-//! Tests of downloads of files: where they are read comes from other nodes, and their bytes are right
-//! by the word of who counts alone.
+//! Tests of file downloads: the URL comes from other nodes, and only trusted piece hashes can verify the bytes.
 
 use super::tests::{at, fetches, geometry_of, offer, parents};
 use super::*;
@@ -9,7 +8,7 @@ use darner_proto::id::Role;
 use darner_proto::scheduler::Lease;
 use std::sync::Arc;
 
-/// A download of a file that is read nowhere yet.
+/// A file download that has no source yet.
 fn file_task() -> Task {
     let me = "me".parse().expect("valid");
     let geometry = geometry_of(4);
@@ -37,7 +36,7 @@ fn returned(actions: &[Action]) -> Vec<u64> {
 }
 
 #[test]
-fn a_lease_on_a_file_waits_for_word_of_where_it_lies() {
+fn a_file_lease_waits_for_the_url() {
     let mut task = file_task();
     let is_read = |action: &Action| matches!(action, Action::Read { .. });
     let waiting = task.apply(at(10), lease_of_file(1));
@@ -56,10 +55,10 @@ fn a_lease_on_a_file_waits_for_word_of_where_it_lies() {
 }
 
 #[test]
-fn a_lease_on_a_file_that_nobody_says_anything_of_is_returned() {
+fn a_file_lease_without_a_url_is_returned() {
     let mut task = file_task();
     task.apply(at(10), lease_of_file(1));
-    // Extending it is no word of where the file lies.
+    // Renewing the lease does not restart the wait for the URL.
     task.apply(at(2000), lease_of_file(1));
     assert!(returned(&task.apply(at(2900), Event::Tick)).is_empty());
     assert_eq!(returned(&task.apply(at(3100), Event::Tick)), [1]);
@@ -69,7 +68,7 @@ fn a_lease_on_a_file_that_nobody_says_anything_of_is_returned() {
 }
 
 #[test]
-fn the_word_of_nobody_who_counts_is_never_taken_for_a_file() {
+fn untrusted_hashes_are_never_used_for_a_file() {
     let mut task = file_task();
     task.apply(at(0), parents(&[("a", Role::Mirror)]));
     task.apply(at(10), offer("a", 0..4, false));

@@ -1,6 +1,6 @@
 mod elsewhere;
 mod giving_way;
-mod hearsay;
+mod trust;
 mod reading;
 mod seeds;
 mod stuck;
@@ -68,11 +68,11 @@ pub(super) fn parents(names: &[(&str, Role)]) -> Event {
 }
 
 pub(super) fn offer(parent: &str, pieces: Range<u32>, trusted: bool) -> Event {
-    said(parent, pieces, 0, trusted)
+    offer_with_hash(parent, pieces, 0, trusted)
 }
 
-/// `parent` has these pieces, and says that each hashes to `hash` and nothing else.
-fn said(parent: &str, pieces: Range<u32>, hash: u8, trusted: bool) -> Event {
+/// `parent` offers these pieces, each with a hash that repeats the byte `hash`.
+fn offer_with_hash(parent: &str, pieces: Range<u32>, hash: u8, trusted: bool) -> Event {
     let run = Arc::new(PieceRun {
         first: pieces.start,
         hashes: vec![[hash; 32]; pieces.len()],
@@ -128,7 +128,7 @@ fn reads(actions: &[Action]) -> Vec<(u64, Range<u32>)> {
         .collect()
 }
 
-fn told(actions: &[Action], kind: FailureKind) -> bool {
+fn reports_failure(actions: &[Action], kind: FailureKind) -> bool {
     actions.iter().any(
         |action| matches!(action, Action::Tell(Input::ParentFailed(_, _, told)) if *told == kind),
     )
@@ -209,14 +209,14 @@ fn what_the_parent_did_not_choose_is_asked_for_again() {
 
 #[test]
 fn a_piece_is_not_asked_for_before_its_hash_is_trusted() {
-    // Of little content nobody waits long, unless a seed may still say what counts.
-    for (pieces, with_seed, patience) in [(4, false, 100), (4, true, 1500), (1000, false, 1500)] {
+    // Small content falls back sooner, unless a seed may still send trusted hashes.
+    for (pieces, with_seed, timeout) in [(4, false, 100), (4, true, 1500), (1000, false, 1500)] {
         let mut task = task(pieces);
         let both = [("peer", Role::Mirror), ("seed", Role::Seed)];
         task.apply(at(0), parents(&both[..if with_seed { 2 } else { 1 }]));
         assert_eq!(fetches(&task.apply(at(0), offer("peer", 0..4, false))), []);
-        assert_eq!(task.apply(at(patience - 1), Event::Tick), []);
-        let actions = task.apply(at(patience), Event::Tick);
+        assert_eq!(task.apply(at(timeout - 1), Event::Tick), []);
+        let actions = task.apply(at(timeout), Event::Tick);
         assert!(actions.contains(&Action::Unvouch), "{actions:?}");
         assert!(!fetches(&actions).is_empty());
     }
@@ -244,7 +244,7 @@ fn a_wrong_byte_ends_a_parent_for_the_task() {
     task.apply(at(1), offer("liar", 0..8, true));
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
     let actions = task.apply(at(2), Event::RequestEnded { request: 1, end });
-    assert!(told(&actions, FailureKind::WrongBytes));
+    assert!(reports_failure(&actions, FailureKind::WrongBytes));
     assert!(actions.contains(&Action::Doubt(host("liar", Role::Mirror))));
     assert!(fetches(&actions).is_empty());
     assert_eq!(fetches(&task.apply(at(3), offer("liar", 0..8, true))), []);
@@ -282,7 +282,7 @@ fn a_late_request_is_hedged_at_another_parent_once() {
     assert_eq!(fetches(&task.apply(at(3), offer("other", 0..1, true))), []);
     let actions = task.apply(at(2100), Event::Tick);
     assert_eq!(fetches(&actions), [(2, "other".to_owned(), vec![0])]);
-    assert!(told(&actions, FailureKind::Slow));
+    assert!(reports_failure(&actions, FailureKind::Slow));
     assert_eq!(fetches(&task.apply(at(2200), Event::Tick)), []);
 }
 
@@ -299,9 +299,9 @@ fn what_waits_at_one_parent_is_asked_of_another_that_is_idle() {
     assert_eq!(fetches(&actions), [(2, "peer".to_owned(), vec![0])]);
 }
 
-/// Two parents that have vanished without a word do not pass a request to and fro while a third has the piece.
+/// Two unresponsive parents must not trade a request back and forth while a third has the piece.
 #[test]
-fn a_request_goes_to_everybody_before_it_comes_back_to_who_let_it_lie() {
+fn a_request_tries_every_parent_before_retrying_a_silent_one() {
     let mut task = task(1);
     task.start(at(0), false);
     let named = [

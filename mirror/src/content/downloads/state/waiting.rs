@@ -1,8 +1,8 @@
-//! Who waits for a download, and what that means for it.
+//! Whether clients wait for a download, which decides its priority.
 
 use super::{Duration, Task};
 
-/// A child for whose clients pieces are asked for here asks again within this time.
+/// A child with waiting clients sends its next request within this time.
 const WANTED_FOR: Duration = Duration::from_secs(2);
 
 impl Task {
@@ -11,13 +11,13 @@ impl Task {
         !self.cursors.is_empty()
     }
 
-    /// Whether clients of this node wait for it, or somebody's at a child.
+    /// Whether a client waits for the download, here or at a child.
     pub fn is_awaited(&self, now: Duration) -> bool {
         let wanted = |at: Duration| now.saturating_sub(at) < WANTED_FOR;
         self.has_readers() || self.wanted_at.is_some_and(wanted)
     }
 
-    /// Others are waited for and this is not: it goes on with one transfer at a time.
+    /// Limits a background download to one transfer at a time, while clients wait for other downloads.
     pub fn give_way(&mut self, gives_way: bool) {
         self.gives_way = gives_way;
     }

@@ -1,7 +1,7 @@
-//! The parents of a task by their ids, in the order of the ids.
+//! The parents of a task, sorted by id.
 //!
-//! They are some fourteen, and one of them is looked up for whatever happens: ids lie side by side and
-//! are mostly clones of each other, so that one is found without a look at the text of any.
+//! There are about fourteen, and every event looks one up. The ids are contiguous and mostly clones of the one looked
+//! up, so a lookup rarely compares strings.
 
 use darner_proto::id::HostId;
 
@@ -15,7 +15,7 @@ pub(in super::super) struct Links {
 }
 
 impl Links {
-    fn place(&self, id: &HostId) -> Option<usize> {
+    fn index_of(&self, id: &HostId) -> Option<usize> {
         let clone = self.ids.iter().position(|one| one.is_clone_of(id));
         clone.or_else(|| self.ids.binary_search(id).ok())
     }
@@ -25,15 +25,15 @@ impl Links {
     }
 
     pub(in super::super) fn get(&self, id: &HostId) -> Option<&Link> {
-        self.place(id).map(|at| &self.links[at])
+        self.index_of(id).map(|at| &self.links[at])
     }
 
     pub(in super::super) fn get_mut(&mut self, id: &HostId) -> Option<&mut Link> {
-        self.place(id).map(|at| &mut self.links[at])
+        self.index_of(id).map(|at| &mut self.links[at])
     }
 
     pub(super) fn contains(&self, id: &HostId) -> bool {
-        self.place(id).is_some()
+        self.index_of(id).is_some()
     }
 
     pub(in super::super) fn values(&self) -> impl Iterator<Item = &Link> {
@@ -44,7 +44,7 @@ impl Links {
         self.links.iter_mut()
     }
 
-    /// In place of the one with the same id, if there is one.
+    /// Replaces any link with the same id.
     pub(super) fn insert(&mut self, id: HostId, link: Link) {
         match self.ids.binary_search(&id) {
             Ok(at) => self.links[at] = link,
@@ -56,13 +56,13 @@ impl Links {
     }
 
     pub(super) fn remove(&mut self, id: &HostId) {
-        if let Some(at) = self.place(id) {
+        if let Some(at) = self.index_of(id) {
             self.ids.remove(at);
             self.links.remove(at);
         }
     }
 
-    /// Forgets all of them and says who they were.
+    /// Removes all links and returns their ids.
     pub(in super::super) fn take_ids(&mut self) -> Vec<HostId> {
         self.links = Vec::new();
         std::mem::take(&mut self.ids)

@@ -1,47 +1,46 @@
-//! How many reads of one content at once pay: pure.
+//! Finds the best number of parallel upstream reads for one download. Pure.
 //!
-//! One read brings bytes in the order in which clients and the hash of the whole want them. Several are
-//! faster where a registry, or the way to it, limits each connection; where the limit is another they
-//! only bring later bytes before earlier ones. So one more is tried for a while, and stays if the node's
-//! reads, those of its other downloads too, have become so much faster together. A download that went by
-//! its own rate would always find that one more pays, as it takes from the others.
+//! A single read delivers bytes in the order that clients and the whole-blob hash need. Parallel reads are faster only
+//! if the registry or the network limits each connection. So one more read is tried for a while, and kept if the
+//! throughput of the whole node rises enough. Measured per download, it would always seem to help, because it takes
+//! bandwidth from the other downloads.
 //!
 //! ```text
-//! gets up to speed --> measured --(one more pays, or none was tried yet)--> one more, gets up to speed
-//!        ^                 '------(it does not)--> one less, rests -----------------------.
-//!        '--------------------------------------------------------------------------------'
+//! warm up --> measure --(faster, or first measurement)--> add a read ---.
+//!    ^           '------(not faster)--> remove a read, back off --------|
+//!    '------------------------------------------------------------------'
 //! ```
 
 use std::time::Duration;
 
 use super::super::Upstream;
 
-/// Reads at once at most: enough that a limit for each connection hardly counts.
+/// The most parallel reads: enough that a per-connection limit hardly matters.
 pub(in super::super) const MOST: usize = 4;
-/// A connection gets up to speed meanwhile: what comes is not counted.
+/// Time for a connection to get up to speed before it is measured.
 const WARM_UP: Duration = Duration::from_millis(250);
-/// What comes in this time is counted.
+/// The length of a measurement.
 const MEASURED: Duration = Duration::from_millis(250);
-/// One more is tried again after this long, and then after twice as long each time.
-const FIRST_REST: Duration = Duration::from_secs(2);
-const LONGEST_REST: Duration = Duration::from_secs(30);
+/// The backoff before one more read is tried again; it doubles.
+const MIN_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// What is known of it for one content.
+/// The parallelism controller of one download.
 #[derive(Debug)]
 pub(in super::super) struct Streams {
     allowed: usize,
-    /// How it was with one less, while one more is tried.
+    /// The baseline measurement, while one more read is being tried.
     before: Option<Measured>,
     phase: Phase,
-    rest: Duration,
+    backoff: Duration,
 }
 
-/// What came to the whole node.
+/// The upstream throughput of the whole node.
 #[derive(Debug, Clone, Copy)]
 struct Measured {
-    /// Bytes a second.
+    /// Bytes per second.
     rate: f64,
-    /// By so many reads.
+    /// The number of active reads.
     reads: u32,
 }
 
@@ -49,10 +48,10 @@ struct Measured {
 enum Phase {
     /// Nothing has come yet.
     Idle,
-    /// Bytes count from a moment on; until then, `bytes` had come.
+    /// The measurement starts at `from`, when the node's total was `bytes`.
     Measuring { from: Duration, bytes: u64 },
-    /// No more than are allowed are tried until then.
-    Resting { until: Duration },
+    /// No additional read is tried before `until`.
+    BackingOff { until: Duration },
 }
 
 impl Streams {
@@ -61,7 +60,7 @@ impl Streams {
             allowed: 1,
             before: None,
             phase: Phase::Idle,
-            rest: FIRST_REST,
+            backoff: MIN_BACKOFF,
         }
     }
 
@@ -74,9 +73,9 @@ impl Streams {
     pub(in super::super) fn received(&mut self, now: Duration, node: Upstream, all: bool) {
         match &mut self.phase {
             Phase::Idle => self.measure(now, node),
-            Phase::Resting { until } if now < *until => {}
-            Phase::Resting { .. } => self.measure(now, node),
-            // With fewer the rate would say nothing of as many.
+            Phase::BackingOff { until } if now < *until => {}
+            Phase::BackingOff { .. } => self.measure(now, node),
+            // Restart: a measurement with fewer reads than allowed is meaningless.
             Phase::Measuring { .. } if !all => self.measure(now, node),
             Phase::Measuring { from, bytes } if now < *from => *bytes = node.bytes,
             Phase::Measuring { from, bytes } => {
@@ -97,11 +96,11 @@ impl Streams {
 
     fn measured(&mut self, now: Duration, node: Upstream, is: Measured) {
         if let Some(before) = self.before.take() {
-            // Another download has read less meanwhile, so that there are no more reads: it says nothing.
-            let says_nothing = is.reads <= before.reads;
-            if says_nothing || !pays(before, is) {
+            // Inconclusive if another download dropped a read meanwhile, so that the total did not rise.
+            let inconclusive = is.reads <= before.reads;
+            if inconclusive || !is_faster(before, is) {
                 self.allowed -= 1;
-                return match says_nothing {
+                return match inconclusive {
                     true => self.measure(now, node),
                     false => self.pause(now),
                 };
@@ -116,15 +115,14 @@ impl Streams {
     }
 
     fn pause(&mut self, now: Duration) {
-        let until = now + self.rest;
-        self.phase = Phase::Resting { until };
-        self.rest = (self.rest * 2).min(LONGEST_REST);
+        let until = now + self.backoff;
+        self.phase = Phase::BackingOff { until };
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }
 }
 
-/// Whether the reads that were added have brought at least half of what they would where nothing but the
-/// connections limited the rate. Other downloads may have added some, too.
-fn pays(before: Measured, is: Measured) -> bool {
+/// Whether the added reads gained at least half of what linear scaling would. Other downloads may have added reads too.
+fn is_faster(before: Measured, is: Measured) -> bool {
     let added = is.reads.saturating_sub(before.reads);
     let share = f64::from(added) / f64::from(before.reads.max(1));
     is.rate >= before.rate * (1.0 + 0.5 * share)
@@ -135,8 +133,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Bytes come every 10 ms at a rate that depends on how many are under way. Says how many are
-    /// allowed after so many milliseconds, and for how much of that time there were more than one.
+    /// Delivers bytes every 10 ms at a rate that depends on the number of reads. Returns how many reads are allowed
+    /// after `ms`, and for how long there was more than one.
     fn run(streams: &mut Streams, from: u64, ms: u64, rate: impl Fn(usize) -> u64) -> (usize, u64) {
         run_all(std::slice::from_mut(streams), from, ms, rate)
     }
@@ -163,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn where_the_link_is_the_limit_there_is_one() {
+    fn a_saturated_link_gets_one_read() {
         let mut streams = Streams::new();
         let (allowed, several) = run(&mut streams, 0, 20_000, |_| 125_000_000);
         assert_eq!(allowed, 1);
@@ -171,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn where_each_connection_is_limited_there_are_as_many_as_may_be() {
+    fn a_per_connection_limit_gets_the_most_reads() {
         let mut streams = Streams::new();
         let (allowed, _) = run(&mut streams, 0, 2500, |open| 10_000_000 * open as u64);
         assert_eq!(allowed, MOST);
@@ -186,14 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn downloads_together_have_as_many_as_pay() {
+    fn concurrent_downloads_all_add_reads_that_help() {
         let mut all = [Streams::new(), Streams::new(), Streams::new()];
         let limited = |open: usize| 5_000_000 * open as u64;
         assert_eq!(run_all(&mut all, 0, 2500, limited).0, 3 * MOST);
     }
 
     #[test]
-    fn there_are_as_many_as_pay() {
+    fn reads_are_added_only_while_throughput_rises() {
         let mut streams = Streams::new();
         let most = |open: usize| 10_000_000 * open.min(2) as u64;
         assert_eq!(run(&mut streams, 0, 3000, most).0, 2);
@@ -208,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_of_fewer_reads_than_allowed_says_nothing() {
+    fn a_measurement_with_too_few_reads_is_ignored() {
         let mut streams = Streams::new();
         for now in (0..5000).step_by(10) {
             let bytes = now << 20;
@@ -223,7 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn there_is_always_one_and_never_too_many(
+        fn the_number_of_reads_stays_within_bounds(
             came in prop::collection::vec((0u64..400, 0u64..1 << 24, any::<bool>()), 1..200)
         ) {
             let mut streams = Streams::new();

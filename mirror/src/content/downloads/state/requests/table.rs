@@ -1,5 +1,4 @@
-//! The requests of a task by their numbers. They are few and numbers only grow, so they are one short
-//! run of memory in the order in which they were made.
+//! The requests of a task by number. They are few and numbers only grow, so a sorted vector suffices.
 
 use super::Request;
 
@@ -8,7 +7,7 @@ use super::Request;
 pub(in super::super) struct Requests(Vec<(u64, Request)>);
 
 impl Requests {
-    fn place(&self, number: u64) -> Option<usize> {
+    fn index_of(&self, number: u64) -> Option<usize> {
         self.0.binary_search_by_key(&number, |(one, _)| *one).ok()
     }
 
@@ -21,7 +20,7 @@ impl Requests {
     }
 
     pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Request> {
-        self.place(number).map(|at| &mut self.0[at].1)
+        self.index_of(number).map(|at| &mut self.0[at].1)
     }
 
     pub(in super::super) fn values(&self) -> impl Iterator<Item = &Request> {
@@ -38,16 +37,16 @@ impl Requests {
             .map(|(number, request)| (*number, request))
     }
 
-    /// `number` is above all before it.
+    /// `number` must be greater than all earlier ones.
     pub(in super::super) fn add(&mut self, number: u64, request: Request) {
         self.0.push((number, request));
     }
 
     pub(super) fn remove(&mut self, number: u64) -> Option<Request> {
-        self.place(number).map(|at| self.0.remove(at).1)
+        self.index_of(number).map(|at| self.0.remove(at).1)
     }
 
-    /// Forgets all of them and says which they were.
+    /// Removes all requests and returns their numbers.
     pub(in super::super) fn take_numbers(&mut self) -> impl Iterator<Item = u64> {
         std::mem::take(&mut self.0)
             .into_iter()

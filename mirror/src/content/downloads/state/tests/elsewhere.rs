@@ -1,4 +1,4 @@
-//! What waits long at one parent is asked of another that may send it at once.
+//! Probing an idle parent for pieces that are queued at another.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn waiting() -> Task {
     task
 }
 
-/// What is to be sent at once or not at all.
+/// The probes among `actions`.
 fn at_once(actions: &[Action]) -> Vec<(u64, String)> {
     let asked = actions.iter().filter_map(|action| match action {
         Action::Fetch {
@@ -42,8 +42,8 @@ fn is_given_up(actions: &[Action]) -> bool {
     actions.iter().any(given_up)
 }
 
-/// Until when nothing is looked for elsewhere, and what is asked then.
-fn next_question(task: &mut Task, mut ms: u64) -> (u64, u64) {
+/// Ticks until the next probe; returns its time and request number.
+fn next_probe(task: &mut Task, mut ms: u64) -> (u64, u64) {
     loop {
         ms += 1;
         let asked = at_once(&task.apply(at(ms), Event::Tick));
@@ -51,18 +51,18 @@ fn next_question(task: &mut Task, mut ms: u64) -> (u64, u64) {
             assert_eq!(parent, "other");
             return (ms, *request);
         }
-        assert!(ms < 10_000, "nobody is asked any more");
+        assert!(ms < 10_000, "no further probe");
     }
 }
 
 #[test]
-fn it_is_asked_for_there_when_it_has_waited_long_and_keeps_its_place() {
+fn a_long_queued_request_is_probed_for_and_stays_queued() {
     let mut task = waiting();
     let actions = task.apply(at(31), offer("other", 0..2, true));
     assert_eq!(at_once(&actions), [], "it has not waited long");
-    let (asked_at, request) = next_question(&mut task, 31);
+    let (asked_at, request) = next_probe(&mut task, 31);
     assert!((40..=80).contains(&asked_at), "{asked_at}");
-    // One question at a time, and nothing is given up for it.
+    // Only one probe runs at a time, and it cancels nothing.
     for ms in asked_at..asked_at + 100 {
         let actions = task.apply(at(ms), Event::Tick);
         assert!(at_once(&actions).is_empty() && !is_given_up(&actions));
@@ -74,10 +74,10 @@ fn it_is_asked_for_there_when_it_has_waited_long_and_keeps_its_place() {
 }
 
 #[test]
-fn after_a_no_the_next_question_comes_later_and_later() {
+fn refused_probes_back_off() {
     let mut task = waiting();
     task.apply(at(31), offer("other", 0..2, true));
-    let (mut now, mut request) = next_question(&mut task, 31);
+    let (mut now, mut request) = next_probe(&mut task, 31);
     let mut pauses = Vec::new();
     for _ in 0..3 {
         let end = RequestEnd::Busy {
@@ -85,7 +85,7 @@ fn after_a_no_the_next_question_comes_later_and_later() {
         };
         let actions = task.apply(at(now), Event::RequestEnded { request, end });
         assert!(at_once(&actions).is_empty() && !is_given_up(&actions));
-        let (next, another) = next_question(&mut task, now);
+        let (next, another) = next_probe(&mut task, now);
         pauses.push(next - now);
         (now, request) = (next, another);
     }

@@ -1,4 +1,4 @@
-//! A download that gives way goes on with one transfer at a time.
+//! A background download that yields runs one transfer at a time.
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn one_parent_is_asked_at_a_time() {
     let next = fetches(&task.apply(at(5), Event::RequestEnded { request, end }));
     assert_eq!(next.len(), 1, "{next:?}");
 
-    // Nobody is before it any more.
+    // No other download has priority any more.
     task.give_way(false);
     let more = fetches(&task.apply(at(100), Event::Tick));
     assert!(more.len() > 1, "{more:?}");
@@ -42,13 +42,13 @@ fn one_range_of_upstream_is_read_at_a_time() {
     for index in 0..63 {
         assert!(reads(&task.apply(at(2), Event::ReadPiece { index })).is_empty());
     }
-    // The next one may begin before this one is over once nobody is before it any more.
+    // Once the download stops yielding, the next read may overlap this one.
     task.give_way(false);
     assert_eq!(reads(&task.apply(at(100), Event::Tick)).len(), 1);
 }
 
 #[test]
-fn clients_here_and_at_children_are_who_waits() {
+fn clients_here_or_at_a_child_make_a_download_awaited() {
     let mut task = task(4);
     assert!(!task.is_awaited(at(0)));
     let (reader, piece) = (1, Some(0));
@@ -57,7 +57,7 @@ fn clients_here_and_at_children_are_who_waits() {
     let piece = None;
     task.apply(at(1), Event::Cursor { reader, piece });
     assert!(!task.is_awaited(at(1)));
-    // A child may bring it ahead of time, too.
+    // The child's download may be a preheat too.
     task.apply(at(2), Event::Followed { children: 1 });
     assert!(!task.is_awaited(at(2)));
     task.apply(at(3), Event::Wanted);

@@ -1,4 +1,4 @@
-//! How a lease is read: in order, by as many requests at once as pay.
+//! How a lease is read: in order, with as many parallel requests as raise the throughput.
 
 use super::*;
 
@@ -47,8 +47,7 @@ fn what_a_client_waits_for_is_read_before_what_lies_before_it() {
     assert_eq!(begun, [], "one at a time");
 }
 
-/// A lease of everything, and a registry that takes ranges and has sent so much in so long that a second read is
-/// tried.
+/// Leases everything, and delivers ranged bytes until a second read is tried.
 fn reads_a_second(task: &mut Task) -> Vec<(u64, Range<u32>)> {
     task.apply(at(0), lease(1, vec![0..200]));
     let mut begun = task.apply(
@@ -116,7 +115,7 @@ fn a_second_read_that_is_refused_does_not_end_the_first() {
     assert!(ended.iter().any(returned), "the last read ends the lease");
 }
 
-/// Whoever reads in the place of one that died has nothing yet.
+/// A node that takes over from a dead lease holder has no pieces yet.
 #[test]
 fn a_new_parent_gets_its_time_to_move() {
     let mut task = task(200);
@@ -146,7 +145,7 @@ fn ever_new_parents_do_not_keep_a_client_waiting() {
 }
 
 #[test]
-fn who_waits_for_its_turn_is_not_stuck() {
+fn a_read_queued_at_the_registry_is_not_stalled() {
     let mut task = task(200);
     task.apply(at(0), lease(1, vec![0..200]));
     let mut told = 0;
@@ -182,8 +181,8 @@ fn clients_do_not_wait_for_ever_for_another_nodes_turn() {
     );
 }
 
-/// Bytes come from upstream every 10 ms, at a rate that depends on how many reads are under way, and
-/// are told as the driver does. Gives the reads with when they began, in milliseconds.
+/// Delivers upstream bytes every 10 ms, as the driver would, at a rate that depends on the number of reads. Returns
+/// each read with its start time in milliseconds.
 fn read_all(pieces: u32, rate: impl Fn(usize) -> u64) -> Vec<(u64, Range<u32>)> {
     let mut task = task(u64::from(pieces));
     let mut began = Vec::new();
@@ -232,7 +231,7 @@ fn a_blob_is_read_in_order_where_the_link_is_the_limit() {
     let began = read_all(256, |_| 125_000_000);
     let firsts: Vec<_> = began.iter().map(|(_, pieces)| pieces.start).collect();
     assert!(firsts.is_sorted(), "{began:?}");
-    // As few requests as without trying whether more of them at once are faster.
+    // Trying parallel reads adds no requests.
     assert!(began.len() <= 256 / 16 + 2, "{began:?}");
     // The next one is asked for before the one before is over: there are no gaps.
     let took = began.last().map(|(ms, _)| *ms).expect("reads");

@@ -1,4 +1,4 @@
-//! What a seed is asked for: it alone knows what it has sent to nobody yet.
+//! Requests to seeds. Only a seed knows which of its pieces are still unsent.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn at_seed(task: &mut Task, ms: u64, pieces: Range<u32>) -> Vec<Action> {
 }
 
 /// Three parents, of which one is a seed and has everything.
-fn begun() -> (Task, Vec<Action>) {
+fn task_with_seed() -> (Task, Vec<Action>) {
     let mut task = task(64);
     task.start(at(0), false);
     let named = [
@@ -22,11 +22,11 @@ fn begun() -> (Task, Vec<Action>) {
 
 #[test]
 fn a_seed_may_choose_among_many_pieces_and_a_peer_among_its_share() {
-    let (_, actions) = begun();
+    let (_, actions) = task_with_seed();
     let fetches = fetches(&actions);
     let wanted: Vec<_> = fetches.iter().map(|(_, _, want)| want.len()).collect();
     assert_eq!(wanted, [16, 8]);
-    let (mut task, _) = begun();
+    let (mut task, _) = task_with_seed();
     let actions = task.apply(at(2), offer("a", 32..56, true));
     let share = super::fetches(&actions);
     assert!(
@@ -39,7 +39,7 @@ fn a_seed_may_choose_among_many_pieces_and_a_peer_among_its_share() {
 
 #[test]
 fn a_busy_seed_is_asked_again_when_it_tells_of_more() {
-    let (mut task, actions) = begun();
+    let (mut task, actions) = task_with_seed();
     let again = Some(at(400));
     for (request, _, _) in fetches(&actions) {
         let end = RequestEnd::Busy { again };

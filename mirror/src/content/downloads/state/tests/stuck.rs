@@ -1,8 +1,8 @@
-//! Where nothing moves for a while.
+//! Stalled downloads.
 
 use super::*;
 
-/// A task whose client waits, and which has just found that nothing moves.
+/// A task with a waiting client that has just detected a stall.
 fn stuck() -> Task {
     let mut task = task(256);
     task.apply(at(0), parents(&[("a", Role::Mirror)]));
@@ -17,9 +17,9 @@ fn stuck() -> Task {
 }
 
 #[test]
-fn a_stuck_task_reads_no_more_once_others_move() {
+fn a_stuck_task_stops_reading_once_a_parent_delivers() {
     let mut task = stuck();
-    // They are asked meanwhile, for what is not being read.
+    // Parents are still asked for the pieces that are not being read.
     let asked = fetches(&task.apply(at(5100), offer("a", 0..256, true)));
     assert!(!asked.is_empty());
     assert!(
@@ -41,7 +41,7 @@ fn a_stuck_task_reads_no_more_once_others_move() {
 }
 
 #[test]
-fn a_stuck_task_reads_on_while_nobody_else_moves() {
+fn a_stuck_task_keeps_reading_while_no_parent_delivers() {
     let mut task = stuck();
     for index in 0..64 {
         task.apply(at(5300), Event::ReadPiece { index });

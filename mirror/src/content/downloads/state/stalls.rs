@@ -1,5 +1,5 @@
-//! What a download does when nothing moves: it believes whom it would not have, reads upstream though nobody
-//! has told it to, and gives up in the end. What counts as moving is decided by those who hear of it.
+//! Fallbacks for a stalled download: it accepts untrusted hashes, reads upstream without a lease from a scheduler, and
+//! finally fails. The event handlers decide what counts as progress.
 
 use std::time::Duration;
 
@@ -9,19 +9,19 @@ use super::lease::Extent;
 use super::links::Link;
 use super::{Action, Failure, REPORT_EVERY, Task};
 
-/// Without a scheduler this long, the task helps itself.
+/// How long a task waits for a scheduler before it falls back.
 pub(super) const ALONE_GRACE: Duration = Duration::from_secs(1);
-/// A parent that is asked in a scheduler's place gets this long to move, and to move again.
+/// How long an owner that is asked without a scheduler may go without progress.
 const OWNER_GRACE: Duration = Duration::from_secs(3);
 /// Without any progress this long, an untrusted piece map is better than none.
 const UNVOUCHED_AFTER: Duration = Duration::from_millis(1500);
-/// And sooner where every parent has spoken, and nobody misses the beginning of the content while the whole is
-/// checked.
+/// The same for small content once every parent has announced pieces: its readers lose little by waiting for the whole
+/// digest.
 const SMALL_UNVOUCHED_AFTER: Duration = Duration::from_millis(100);
-/// Content up to this size comes at once.
+/// Content up to this size downloads almost instantly.
 const SMALL: u64 = 4 << 20;
-/// Without any progress this long, and with clients waiting, the task reads upstream on its own
-/// authority: one read too many is better than a pull that hangs.
+/// Without progress for this long, and with clients waiting, the task reads upstream without a scheduler's lease: a
+/// redundant read is better than a pull that hangs.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 /// While a parent's read waits at the registry, or its upload queue is full, clients here wait with it this long.
 const WAITING_ELSEWHERE: Duration = Duration::from_secs(30);
@@ -29,8 +29,8 @@ const WAITING_ELSEWHERE: Duration = Duration::from_secs(30);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
 impl Task {
-    /// A read waits at the registry, or a parent is busy. That is as good as progress; but where another node reads, a
-    /// client here does not wait forever: the registry may let this node in sooner.
+    /// A read is waiting for the registry, or a parent is busy. That counts as progress. But local clients wait only a
+    /// limited time for another node, because the registry may admit this node sooner.
     pub(super) fn waiting(&mut self, now: Duration) {
         self.waits = self.lease.is_some();
         let since = *self.waiting_since.get_or_insert(now);
@@ -41,34 +41,34 @@ impl Task {
     }
 
     pub(super) fn tick(&mut self, now: Duration, out: &mut Vec<Action>) {
-        let still = now.saturating_sub(self.last_progress);
-        self.help_oneself(now, out);
+        let idle = now.saturating_sub(self.last_progress);
+        self.fall_back_without_scheduler(now, out);
         self.retry_links(now, out);
         self.return_unsupplied(now, out);
-        // A file has no digest that would decide in the end.
-        let patience = if self.geometry.size() <= SMALL && self.parents_have_spoken() {
+        // Never for files: they have no digest that would catch wrong hashes.
+        let timeout = if self.geometry.size() <= SMALL && self.all_parents_announced() {
             SMALL_UNVOUCHED_AFTER
         } else {
             UNVOUCHED_AFTER
         };
-        if still >= patience
+        if idle >= timeout
             && self.id.is_of_content()
             && !self.unvouched
             && self.lease.is_none()
             && self.requests.is_empty()
         {
-            self.take_untrusted_word(out);
+            self.accept_untrusted_hashes(out);
         }
         let tried = self
-            .last_resort
+            .last_fallback_at
             .max(self.new_parent_at.min(self.last_progress + STUCK_AFTER));
-        let stuck = still.min(now.saturating_sub(tried)) >= STUCK_AFTER;
+        let stuck = idle.min(now.saturating_sub(tried)) >= STUCK_AFTER;
         if stuck && self.lease.is_none() && !self.cursors.is_empty() {
-            tracing::warn!(task = %self.id, "nothing moves: this node reads upstream on its own authority");
-            self.take_own_lease(Extent::UntilOthersMove);
-            self.last_resort = now;
+            tracing::warn!(task = %self.id, "download stalled: reading upstream without a lease from a scheduler");
+            self.take_own_lease(Extent::UntilParentDelivers);
+            self.last_fallback_at = now;
         }
-        if still >= GIVE_UP_AFTER {
+        if idle >= GIVE_UP_AFTER {
             self.fail(Failure::Stalled, out);
         }
         if now.saturating_sub(self.last_report) >= REPORT_EVERY {
@@ -76,24 +76,24 @@ impl Task {
         }
     }
 
-    /// Whether no parent is left that may still pass on what somebody says who counts. Otherwise a liar would be
-    /// believed before the seed that reads upstream has its first byte.
-    fn parents_have_spoken(&self) -> bool {
-        let mut there = self.links.values().filter(|link| link.is_there());
-        there.all(|link| !link.has.is_empty())
+    /// Whether every connected parent has announced pieces, so that none is still likely to send trusted hashes.
+    /// Otherwise a malicious peer would be believed before the seed has its first byte from upstream.
+    fn all_parents_announced(&self) -> bool {
+        let mut connected = self.links.values().filter(|link| link.is_connected());
+        connected.all(|link| !link.has.is_empty())
     }
 
     /// Without a scheduler: the seed that would own the task, then the next, then upstream.
-    pub(super) fn help_oneself(&mut self, now: Duration, out: &mut Vec<Action>) {
+    pub(super) fn fall_back_without_scheduler(&mut self, now: Duration, out: &mut Vec<Action>) {
         let Some(alone) = &mut self.alone else { return };
-        let still = now.saturating_sub(self.last_progress);
-        let moves = still < OWNER_GRACE && self.links.values().any(Link::is_there);
+        let idle = now.saturating_sub(self.last_progress);
+        let moves = idle < OWNER_GRACE && self.links.values().any(Link::is_connected);
         if now < alone.next_step || self.lease.is_some() || moves {
             return;
         }
         alone.next_step = now + OWNER_GRACE;
-        // One that was a parent before, and is gone, has had its turn.
-        let may_help = |owner: &Host| self.links.get(&owner.id).is_none_or(Link::is_there);
+        // Skip owners that have already failed as parents.
+        let may_help = |owner: &Host| self.links.get(&owner.id).is_none_or(Link::is_connected);
         alone.owners.retain(may_help);
         if alone.owners.is_empty() {
             self.take_own_lease(Extent::All);

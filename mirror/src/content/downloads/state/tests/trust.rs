@@ -1,9 +1,9 @@
-//! Others' words: of strangers on what pieces hash to, of several schedulers, and of where content can be read.
+//! Conflicting information: untrusted piece hashes, leases from several schedulers, and several sources.
 
 use super::*;
 use darner_proto::file::Located;
 
-/// What a parent is asked for first, and the hash that this must have.
+/// The first request to a parent, and the first byte of its expected hash.
 fn first_fetch(actions: &[Action], of: &str) -> Option<(u64, u8)> {
     actions.iter().find_map(|action| match action {
         Action::Fetch {
@@ -19,12 +19,12 @@ fn first_fetch(actions: &[Action], of: &str) -> Option<(u64, u8)> {
     })
 }
 
-/// A download that has believed a liar, as the seed had nothing yet.
+/// A download that accepted a malicious peer's hashes because the seed had nothing yet.
 fn misled() -> Task {
     let mut task = task(1000);
     let both = [("liar", Role::Mirror), ("seed", Role::Seed)];
     task.apply(at(0), parents(&both));
-    task.apply(at(5), said("liar", 0..1000, 9, false));
+    task.apply(at(5), offer_with_hash("liar", 0..1000, 9, false));
     let mut unvouched = false;
     for ms in (100..=1700).step_by(100) {
         unvouched |= task.apply(at(ms), Event::Tick).contains(&Action::Unvouch);
@@ -34,34 +34,34 @@ fn misled() -> Task {
 }
 
 #[test]
-fn the_word_of_who_counts_takes_the_place_of_a_liars() {
+fn a_trusted_hash_replaces_an_untrusted_one() {
     let mut task = misled();
-    let actions = task.apply(at(2000), said("seed", 0..1000, 0, true));
+    let actions = task.apply(at(2000), offer_with_hash("seed", 0..1000, 0, true));
     let (request, hash) = first_fetch(&actions, "seed").expect("the seed is asked");
     assert_eq!(hash, 0);
-    // By that it is judged, too.
+    // A mismatch with the trusted hash is reported.
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
     let actions = task.apply(at(2010), Event::RequestEnded { request, end });
-    assert!(told(&actions, FailureKind::WrongBytes));
+    assert!(reports_failure(&actions, FailureKind::WrongBytes));
 }
 
 #[test]
-fn nobody_is_accused_by_the_word_of_a_stranger() {
+fn a_mismatch_with_an_untrusted_hash_is_not_reported() {
     let mut task = misled();
     let peer = parents(&[("liar", Role::Mirror), ("peer", Role::Mirror)]);
     task.apply(at(1800), peer);
-    let actions = task.apply(at(2000), said("peer", 0..1000, 0, false));
+    let actions = task.apply(at(2000), offer_with_hash("peer", 0..1000, 0, false));
     let (request, hash) = first_fetch(&actions, "peer").expect("the peer is asked");
     assert_eq!(hash, 9);
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
     let actions = task.apply(at(2010), Event::RequestEnded { request, end });
-    assert!(!told(&actions, FailureKind::WrongBytes));
+    assert!(!reports_failure(&actions, FailureKind::WrongBytes));
     let doubts = |action: &Action| matches!(action, Action::Doubt(_));
     assert!(!actions.iter().any(doubts), "{actions:?}");
 }
 
 #[test]
-fn a_lease_of_a_scheduler_that_began_earlier_counts_once_that_keeps_the_task() {
+fn a_lower_lease_number_is_accepted_after_a_scheduler_change() {
     let mut task = task(100);
     let read = reads(&task.apply(at(1), lease(2000, vec![0..100])))[0].0;
     let result = Err(ReturnReason::Unavailable);
@@ -72,7 +72,7 @@ fn a_lease_of_a_scheduler_that_began_earlier_counts_once_that_keeps_the_task() {
 }
 
 #[test]
-fn a_layer_is_read_from_its_repository_rather_than_from_a_url_that_somebody_named() {
+fn a_repository_is_preferred_to_a_url() {
     let url = Supply::File(Arc::new(Located {
         url: "https://files.example/a".to_owned(),
         validator: None,
