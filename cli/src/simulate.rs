@@ -1,12 +1,11 @@
-//! `darner simulate`: the production cores of scheduler and mirrors over a model network. Shows how
-//! near a cluster of any size comes to the limit that no scheme can beat, and what faults cost.
+//! `darner simulate`: runs the production state machines of scheduler and mirrors over a model network. It shows how
+//! close a cluster of any size comes to the theoretical limit, and what faults cost.
 //!
-//! What runs is what ships: `darner_scheduler::swarm`, and the mirror's `swarm::sessions`,
-//! `task::state` and uploads. The model gives them events and carries out their actions as the
-//! drivers do; it decides nothing. Hashing, signing, TCP and disks are not modelled beyond rates,
-//! windows and latencies, so a result is a limit on choices and no forecast to the percent.
+//! The model feeds events to `darner_scheduler::swarm` and to the mirror's sessions, downloads and uploads, and carries
+//! out their actions as the drivers do. It decides nothing itself. Hashing, signing, TCP and disks are modelled only as
+//! rates, windows and latencies, so a result rates the decisions and is not an exact forecast.
 //!
-//! Chance comes from `--seed` alone: the same flags and seed give the same result, bit for bit.
+//! All randomness comes from `--seed`: the same flags give the same result, bit for bit.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -40,10 +39,10 @@ use world::World;
 
 use crate::run::{self, say};
 
-/// The scheduler takes no more nodes.
+/// Stays within the scheduler's limit of nodes.
 const MAX_PEERS: u64 = 19_000;
-/// Hosts that are not done after this multiple of the limit, and this time, never will be.
-const PATIENCE: (f64, Duration) = (20.0, Duration::from_secs(120));
+/// A run times out after this multiple of the theoretical limit, plus this duration.
+const RUN_TIMEOUT: (f64, Duration) = (20.0, Duration::from_secs(120));
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "Faults; times count from the first pull:\n  \
@@ -156,10 +155,10 @@ pub(crate) fn run(args: &Args) -> ExitCode {
 
 fn simulate(args: &Args) -> Result<Report, String> {
     let plan = Plan::new(args)?;
-    let patience = PATIENCE.1 + args.join + Duration::from_secs_f64(plan.bound() * PATIENCE.0);
+    let timeout = RUN_TIMEOUT.1 + args.join + Duration::from_secs_f64(plan.bound() * RUN_TIMEOUT.0);
     let began = Instant::now();
     let (mut world, begins) = World::new(plan).map_err(|invalid| invalid.to_string())?;
-    world.run(begins.saturating_add(queue::nanos(patience)));
+    world.run(begins.saturating_add(queue::nanos(timeout)));
     Ok(Report::new(&world, begins, args.seed, began.elapsed()))
 }
 
@@ -186,10 +185,10 @@ fn show(args: &Args, report: &Report) -> anyhow::Result<()> {
 }
 
 fn parse_peers(text: &str) -> Result<usize, String> {
-    let peers: u64 = text.parse().map_err(|_| "it is no number".to_owned())?;
+    let peers: u64 = text.parse().map_err(|_| "it is not a number".to_owned())?;
     let fits = (1..=MAX_PEERS).contains(&peers);
     let peers = usize::try_from(peers).ok().filter(|_| fits);
-    peers.ok_or_else(|| format!("it is from 1 to {MAX_PEERS}: a scheduler takes no more"))
+    peers.ok_or_else(|| format!("it must be from 1 to {MAX_PEERS}, a scheduler's limit"))
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
@@ -212,7 +211,7 @@ fn parse_latency(text: &str) -> Result<(Duration, Duration), String> {
     let (near, far) = text.split_once(',').unwrap_or((text, text));
     let (near, far) = (fault::parse_time(near)?, fault::parse_time(far)?);
     if far < near {
-        return Err("zones are not nearer to each other than to themselves".to_owned());
+        return Err("the latency between zones must be at least that within a zone".to_owned());
     }
     Ok((near, far))
 }

@@ -268,9 +268,9 @@ impl SchedulerDriver {
                 Event::Closed(session) => drop(self.sessions.remove(session)),
                 Event::Message(..) | Event::Lagged(_) | Event::Turn | Event::Tick => {}
             }
-            let begun = Instant::now();
+            let decision_start = Instant::now();
             let actions = self.swarm.apply(self.started.elapsed(), event);
-            self.metrics.decided(begun.elapsed());
+            self.metrics.decided(decision_start.elapsed());
             for action in actions {
                 events.extend(self.execute(action));
             }

@@ -1,22 +1,27 @@
-//! Everything a scheduler decides: pure. [`Swarm::apply`] takes in what happened and says what is to
-//! be sent; the driver carries it out and waits.
+//! The scheduler's decisions, as a pure state machine. [`Swarm::apply`] takes an event and returns actions; the driver
+//! does the I/O.
 //!
 //! ```text
 //! session: --(Hello)--> listing --(Inventory listed)--> listed
-//!              \___________________\_____________________\--(Closed, silent, newer session)--> gone
+//!          any state --(Closed, keep-alive timeout, newer session)--> removed
 //!
-//! task:  unknown --(Join)--> sought --(nobody has it, all were asked)--> read under leases
-//!           ^                  |                                            |
-//!           |                  +--(somebody has it)--> exchanged <----------+
-//!           |                                              |                |
-//!           +--(no participant, no lease)------------------+            exhausted (NoSource)
+//! task:  unknown --(Join)--> searching --(all nodes asked, no holder)--> read under leases
+//!           ^                   |                                            |
+//!           |                   +--(holder found)--> exchanged <-------------+
+//!           |                                            |                   |
+//!           +--(no participant, no lease)----------------+           exhausted (NoSource)
 //! ```
-//! The parts: [`hosts`] who attends, [`inventory`] who holds what, [`tasks`] who takes part in what,
-//! [`leases`] who reads upstream, [`parents`] who is told to fetch from whom (scored in
-//! [`selection`], in the order of [`turns`]), [`search`] questions to nodes that have not told
-//! everything yet, [`reputation`] who failed whom, [`numbers`] short names for hosts and tasks.
 //!
-//! No decision takes long, however many nodes there are: what concerns a crowd is done in portions.
+//! - [`hosts`]: connected nodes.
+//! - [`inventory`]: which node holds which content.
+//! - [`tasks`]: downloads and their participants.
+//! - [`leases`]: which node reads upstream.
+//! - [`parents`]: parent assignment, scored in [`selection`] and scheduled by [`turns`].
+//! - [`search`]: queries to nodes whose inventory is incomplete.
+//! - [`reputation`]: failure reports and bans.
+//! - [`numbers`]: compact ids for hosts and tasks.
+//!
+//! Work on many nodes is done in batches, so that no event takes long.
 
 mod hosts;
 mod inventory;
@@ -44,104 +49,100 @@ use search::Searches;
 use tasks::Task;
 use turns::Turns;
 
-/// The state is told this often that time has passed: the grain of its timers.
+/// The interval between ticks, and so the resolution of all timers.
 pub const TICK: Duration = Duration::from_millis(100);
-/// And this often while all that can happen with time is that somebody falls silent.
+/// The interval between ticks while only keep-alive timeouts can fire.
 pub const IDLE_TICK: Duration = Duration::from_millis(250);
-/// And this long after it last decided anything while [`Swarm::is_behind`], that those who wait have
-/// their turn.
+/// While [`Swarm::is_behind`], the driver sends [`Event::Turn`] after this long without another event.
 pub const TURN: Duration = Duration::from_millis(1);
-/// More nodes than this are refused: the bound of everything that is kept per node.
+/// Further nodes are refused, which bounds all per-node state.
 const MAX_HOSTS: usize = 20_000;
-/// A node says it lives every second and a half; after this silence it is gone. With the grain of ticks and
-/// the last message's way, a host that vanishes is out of every answer within five seconds.
-const SILENCE: Duration = Duration::from_millis(4500);
-/// When ticks were this far apart, this process was not running, and no node's silence counts.
+/// The keep-alive timeout; nodes send a heartbeat every 1.5 s. With tick resolution and latency added, a dead host
+/// disappears from all responses within five seconds.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(4500);
+/// A gap this long between ticks means that this process was paused, so keep-alive timers are reset.
 const OWN_PAUSE: Duration = Duration::from_secs(2);
-/// A scheduler that cannot keep up hears late that nodes live, and lets them be silent for as much
-/// longer, up to this.
+/// An overloaded scheduler sees heartbeats late. It extends the keep-alive timeout by its lag, up to this limit.
 const MAX_LAG: Duration = Duration::from_secs(30);
 
 /// One stream of one node. Numbers are never used twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId(pub u64);
 
-/// What happened.
+/// An input of the state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// A node said something. The first message of a session is its Hello.
+    /// A message from a node. The first message of a session is its Hello.
     Message(SessionId, NodeMessage),
     /// The stream has ended.
     Closed(SessionId),
-    /// What nodes say is heard this long after it came.
+    /// Messages wait this long in the driver's queue.
     Lagged(Duration),
-    /// Nothing else happens, and there are nodes that wait for their turn.
+    /// No other event has arrived, and children are waiting for parent evaluation.
     Turn,
     /// Time has passed.
     Tick,
 }
 
-/// What is to be done.
+/// An output of the state machine, for the driver to carry out.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Send this.
     Send(SessionId, SchedulerMessage),
-    /// End the session: the state has forgotten it.
+    /// Close the session. Its state is already removed.
     Close(SessionId, CloseReason),
-    /// Something worth counting.
+    /// Update a metric.
     Count(Counted),
 }
 
-/// Why a session is ended from this side.
+/// Why the scheduler closes a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CloseReason {
-    /// It did not begin with a Hello, or said it twice.
+    /// The session did not begin with a Hello, or sent a second one.
     Protocol,
-    /// Only mirrors and seeds attend a scheduler.
+    /// Only mirrors and seeds may connect.
     NotANode,
-    /// There are as many nodes as are taken.
+    /// The limit of nodes is reached.
     Full,
     /// The same host has begun another session, from this address.
     Superseded(String),
-    /// Nothing was heard from it.
+    /// The keep-alive timed out.
     Silent,
-    /// It sends more than any node has reason to.
+    /// The node exceeded its message rate limit.
     Flooding,
 }
 
-/// What is counted.
+/// An event that the metrics count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Counted {
     /// A lease was granted, or adopted, to a host of this role.
     LeaseGranted(Role),
-    /// A lease passed its time without progress.
+    /// A lease timed out without progress.
     LeaseExpired,
-    /// A lease was given back.
+    /// The holder returned its lease.
     LeaseReturned,
-    /// A lease, or the claim to one, was taken away.
+    /// A lease, or a claim to one, was revoked.
     LeaseRevoked,
-    /// The holder has everything the lease was about.
+    /// The holder has all leased pieces.
     LeaseDone,
-    /// This many parents were told to a child.
+    /// A child was assigned this many new parents.
     ParentsAssigned(u32),
     /// A host was banned as a parent.
     Banned,
 }
 
-/// What a scheduler's state begins with.
+/// Start-up parameters of the state machine.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// This scheduler.
     pub scheduler: HostId,
     /// No lease is granted before this long after the start.
     pub settle: Duration,
-    /// Numbers of leases begin here. They must be above those of the scheduler's earlier lives, of
-    /// which nothing is kept: unix milliseconds will do, as no scheduler grants a thousand leases a
-    /// second for long.
+    /// The first lease number. It must exceed all numbers granted before a restart, which are not stored. Unix
+    /// milliseconds work, because no scheduler sustains a thousand leases a second.
     pub first_lease: u64,
 }
 
-/// How much there is of everything.
+/// Current totals, for the gauges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Census {
     /// Live mirrors.
@@ -152,7 +153,7 @@ pub struct Census {
     pub tasks: usize,
     /// Nodes taking part, over all tasks.
     pub participants: usize,
-    /// Pairs of a node and what it holds complete.
+    /// Complete contents held, summed over all nodes.
     pub holdings: usize,
     /// Leases running.
     pub leases: usize,
@@ -162,7 +163,7 @@ pub struct Census {
 #[derive(Debug)]
 pub struct Swarm {
     options: Options,
-    /// When the event in hand happened; `settled` is on the same clock.
+    /// The time of the current event; `settled` uses the same clock.
     now: Duration,
     settled: Duration,
     last_tick: Duration,
@@ -201,7 +202,7 @@ impl Swarm {
         }
     }
 
-    /// Takes in what happened and says what is to be done about it.
+    /// Processes one event and returns the actions to carry out.
     pub fn apply(&mut self, now: Duration, event: Event) -> Vec<Action> {
         self.now = self.now.max(now);
         let is_tick = event == Event::Tick;
@@ -213,21 +214,20 @@ impl Swarm {
             Event::Turn => {}
             Event::Tick => self.tick(),
         }
-        self.take_turns(is_tick);
+        self.run_evaluations(is_tick);
         std::mem::take(&mut self.out)
     }
 
-    /// Whether ticks are needed for nothing but to notice who falls silent.
+    /// Whether ticks are needed only for keep-alive timeouts.
     pub fn is_idle(&self) -> bool {
         self.tasks.is_empty() && self.searches.is_empty()
     }
 
-    /// Whether there are nodes that need parents, or to be told of them, and are waiting for their turn.
+    /// Whether children are waiting to be assigned parents or to be sent their new ones.
     pub fn is_behind(&self) -> bool {
         self.turns.is_behind()
     }
 
-    /// How much there is of everything.
     pub fn census(&self) -> Census {
         let seeds = self.hosts.seed_count();
         Census {
@@ -258,7 +258,7 @@ impl Swarm {
             return self.close(session, CloseReason::Full);
         }
         if self.hosts.len() == 0 {
-            // Whom nobody attended knows no more than one that has just begun.
+            // With no node connected we know as little as after a restart: settle again.
             self.settled = self.settled.max(self.now + self.options.settle);
         }
         let reputation = &self.reputation;
@@ -282,7 +282,7 @@ impl Swarm {
             Some(true) => {}
         }
         match message {
-            // Taken by `apply`.
+            // `apply` handles Hello; a heartbeat only resets the keep-alive timer.
             NodeMessage::Hello(_) | NodeMessage::Heartbeat => {}
             NodeMessage::Load(load) => self.hosts.loaded(session, now, load),
             NodeMessage::Inventory { keys, listed } => self.holds(session, &keys, listed),
@@ -330,7 +330,7 @@ impl Swarm {
             self.wait_for_return(task);
         }
         for task in touched {
-            self.look_after(&task);
+            self.maintain_task(&task);
         }
         self.members_changed();
     }
@@ -343,12 +343,12 @@ impl Swarm {
 
     fn tick(&mut self) {
         if self.now.saturating_sub(self.last_tick) > OWN_PAUSE {
-            self.hosts.forgive_silence(self.now);
+            self.hosts.reset_keep_alives(self.now);
         }
         let passed = self
             .now
             .saturating_sub(std::mem::replace(&mut self.last_tick, self.now));
-        let silence = SILENCE + self.lag;
+        let silence = KEEP_ALIVE_TIMEOUT + self.lag;
         for session in self.hosts.silent_since(self.now.saturating_sub(silence)) {
             self.close(session, CloseReason::Silent);
         }
@@ -356,10 +356,10 @@ impl Swarm {
         self.reputation.prune(self.now);
         self.tick_searches();
         self.tick_leases();
-        self.look_after_all();
+        self.maintain_tasks();
     }
 
-    /// Tells everybody of the hosts that own repositories, if they are not those told before.
+    /// Broadcasts the repository owners if they have changed. Returns whether they have.
     fn members_changed(&mut self) -> bool {
         let owners = self.hosts.owners();
         if owners == self.owners {
@@ -392,7 +392,7 @@ impl Swarm {
     }
 }
 
-/// Spreads choices that are equally good, the same way every time (the finaliser of splitmix64).
+/// A deterministic hash for breaking ties (the finaliser of splitmix64).
 fn mix(left: u64, right: u64) -> u64 {
     let mut bits = left
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)

@@ -1,8 +1,7 @@
-//! What the scheduler keeps for every host and content costs little: measured by the bytes that its
-//! decisions hold, with nothing of connections, messages and what an allocator keeps for itself.
-//! `e2e/bench scheduler` measures the process.
+//! Bounds the scheduler's memory per host and content. Only the state machine is measured, without connections,
+//! messages and allocator overhead; `e2e/bench scheduler` measures the process.
 //!
-//! One test, as the allocator counts what every thread of this program takes.
+//! This is a single test, because the allocator counts all threads of the program.
 
 use std::alloc::System;
 use std::time::Duration;
@@ -28,8 +27,8 @@ const TOGETHER: u64 = 10;
 const DOWNLOADS: u64 = 3;
 const PIECES: u32 = 2000;
 
-/// What the project asks of itself, in bytes: for a complete holding, for a download under way beside the set of
-/// its pieces, and for a content that is downloaded anywhere beside two bytes for each piece.
+/// Memory budgets in bytes: per complete holding; per running download, excluding its piece set; and per content being
+/// downloaded, excluding two bytes per piece.
 const PER_HOLDING: usize = 16;
 const PER_DOWNLOAD: usize = 300;
 const PER_CONTENT: usize = 2000;
@@ -40,7 +39,7 @@ struct Fleet {
 }
 
 impl Fleet {
-    /// The scheduler has attended to its settling, and all hosts are there.
+    /// A scheduler past its settle time, with all hosts connected.
     fn new() -> Self {
         let options = Options {
             scheduler: "scheduler".parse().expect("valid"),
@@ -56,7 +55,7 @@ impl Fleet {
         fleet
     }
 
-    /// What the scheduler answers is sent at once, as far as it is concerned.
+    /// Drops the responses, as if they were sent at once.
     fn say(&mut self, host: u64, message: NodeMessage) {
         let told = Event::Message(SessionId(host), message);
         drop(self.swarm.apply(self.now, told));
@@ -72,9 +71,9 @@ impl Fleet {
         }
     }
 
-    /// These hosts begin so many further downloads, and everybody has been told his parents.
-    fn join(&mut self, mut whoever: impl FnMut(u64) -> bool) {
-        for host in (0..HOSTS).filter(|host| whoever(*host)) {
+    /// Starts downloads on the selected hosts, and runs until all have their parents.
+    fn join(&mut self, mut selected: impl FnMut(u64) -> bool) {
+        for host in (0..HOSTS).filter(|host| selected(*host)) {
             for round in 0..DOWNLOADS {
                 let content = round * HOSTS + host / TOGETHER;
                 self.say(host, NodeMessage::Join(join(content)));
@@ -125,7 +124,7 @@ fn held_since(region: &Region<'_, System>) -> usize {
 }
 
 #[test]
-fn a_holding_and_a_download_cost_what_they_may() {
+fn holdings_and_downloads_stay_within_their_memory_budget() {
     let mut fleet = Fleet::new();
     let region = Region::new(ALLOCATOR);
     fleet.list_held();

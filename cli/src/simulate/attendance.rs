@@ -14,21 +14,21 @@ use darner_scheduler::swarm::{self, Options, SessionId, Swarm};
 use super::queue::{Time, nanos};
 use super::world::{Event, Todo, World};
 
-/// A node says it lives this often.
+/// The interval between a node's heartbeats.
 const HEARTBEAT: Time = 1_000_000_000;
 /// Leases are numbered from the milliseconds that have passed, as in the scheduler's process.
 const MILLISECOND: Time = 1_000_000;
 /// A host whose session was ended dials again after this.
 const REDIAL: Time = 50_000_000;
 
-/// Which scheduler, by its place among all.
+/// The index of a scheduler.
 pub(super) type SchedulerNumber = u16;
 
 /// The schedulers and their sessions.
 #[derive(Debug)]
 pub(super) struct Attendance {
     schedulers: Vec<Scheduler>,
-    /// Whose each live session is.
+    /// The host and scheduler of each live session.
     live: BTreeMap<SessionId, (u32, SchedulerNumber)>,
     /// How many sessions there were.
     sessions: u64,
@@ -43,12 +43,12 @@ struct Scheduler {
     id: HostId,
     /// `None` while it is down.
     swarm: Option<Swarm>,
-    /// Its next turn is on its way.
+    /// A `SchedulerTurn` event is already queued.
     turn_due: bool,
 }
 
 impl Attendance {
-    /// So many schedulers, none of them up.
+    /// Creates `count` schedulers, all down.
     pub(super) fn new(count: SchedulerNumber) -> Result<Self, Invalid> {
         let schedulers = (0..count).map(|number| {
             Ok(Scheduler {
@@ -71,7 +71,7 @@ impl Attendance {
         0..SchedulerNumber::try_from(self.schedulers.len()).unwrap_or(SchedulerNumber::MAX)
     }
 
-    /// As nodes are told of them.
+    /// The list of schedulers that nodes are given.
     pub(super) fn view(&self) -> Vec<(HostId, String)> {
         let ids = self.schedulers.iter().map(|one| one.id.clone());
         ids.map(|id| (id, String::new())).collect()
@@ -92,7 +92,7 @@ impl Attendance {
 }
 
 impl World {
-    /// A scheduler that knows nothing.
+    /// Starts a scheduler with empty state.
     pub(super) fn scheduler_starts(&mut self, number: SchedulerNumber) {
         let now = self.queue.now;
         let options = Options {
@@ -104,7 +104,7 @@ impl World {
         self.attendance.schedulers[usize::from(number)].swarm = Some(swarm);
     }
 
-    /// Every session with it is over.
+    /// Stops a scheduler and ends all its sessions.
     pub(super) fn scheduler_stops(&mut self, number: SchedulerNumber) {
         self.attendance.schedulers[usize::from(number)].swarm = None;
         let scheduler = self.attendance.id(number);
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    /// The host's session opens: it says who it is and what it holds.
+    /// Opens the host's session, and sends its Hello and inventory.
     pub(super) fn attend(&mut self, host: u32, number: SchedulerNumber) {
         if self.is_gone(host) || !self.attendance.is_up(number) {
             return;
@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    pub(super) fn scheduler_hears(&mut self, session: SessionId, message: NodeMessage) {
+    pub(super) fn scheduler_receives(&mut self, session: SessionId, message: NodeMessage) {
         if let Some((_, number)) = self.attendance.live.get(&session).copied() {
             self.attendance.messages += 1;
             self.scheduler_event(number, swarm::Event::Message(session, message));
@@ -182,7 +182,7 @@ impl World {
         self.queue.after(nanos(swarm::TICK), tick);
     }
 
-    /// Nothing else may have happened meanwhile: those who wait have their turn.
+    /// Lets the scheduler work off pending parent evaluations, as its driver does.
     pub(super) fn scheduler_turn(&mut self, number: SchedulerNumber) {
         self.attendance.schedulers[usize::from(number)].turn_due = false;
         self.scheduler_event(number, swarm::Event::Turn);
@@ -229,7 +229,7 @@ impl World {
         }
     }
 
-    pub(super) fn node_hears(&mut self, session: SessionId, message: SchedulerMessage) {
+    pub(super) fn node_receives(&mut self, session: SessionId, message: SchedulerMessage) {
         let Some((host, number)) = self.attendance.live.get(&session).copied() else {
             return;
         };

@@ -1,4 +1,4 @@
-//! Makes the world of a plan: hosts and their links, contents, and when everything begins.
+//! Builds the world from a plan: hosts, links, contents and start times.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,9 +21,9 @@ use super::queue::{Queue, Time, nanos};
 use super::uploader::Uploader;
 use super::world::{Event, World};
 
-/// Hosts attend the scheduler within this time, seeds first.
+/// Hosts connect to the scheduler within this time, seeds first.
 const ATTEND: Time = 500_000_000;
-/// A host attends the scheduler at least this long before its clients ask.
+/// A host connects to the scheduler at least this long before its clients pull.
 const BEFORE: Time = 500_000_000;
 
 impl World {
@@ -90,7 +90,7 @@ impl World {
         Ok(())
     }
 
-    /// Who is honest and who is not, and what happens when.
+    /// Picks the faulty hosts and schedules the faults.
     fn plan_faults(&mut self, begins: Time) {
         let (seeds, peers) = (self.plan.seeds, self.plan.peers);
         for fault in self.plan.faults.clone() {
@@ -126,7 +126,7 @@ impl World {
             }
         }
         let all = 0..u32::try_from(seeds + peers).unwrap_or(u32::MAX);
-        self.counts.unfinished = all.filter(|host| self.counts_for(*host)).count();
+        self.counts.unfinished = all.filter(|host| self.is_measured(*host)).count();
     }
 
     fn fault_at(&mut self, begins: Time, at: Duration, failing: Failing) {
@@ -147,7 +147,7 @@ impl World {
             .collect()
     }
 
-    /// When everybody attends and asks, and the clocks.
+    /// Schedules each host's connection, pull and ticks.
     fn schedule(&mut self, begins: Time) {
         for number in self.attendance.numbers() {
             self.scheduler_starts(number);

@@ -2,7 +2,6 @@
 
 use super::exchange::Exchange;
 
-/// Counters.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Counts {
     /// Hosts whose pull is measured and not over.
@@ -28,8 +27,8 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    /// Bytes of an exchange have come.
-    pub(super) fn brought(&mut self, exchange: &Exchange, bytes: u64) {
+    /// Counts the bytes received for an exchange.
+    pub(super) fn bytes_arrived(&mut self, exchange: &Exchange, bytes: u64) {
         let from = match exchange.parent {
             None => &mut self.from_upstream,
             Some(_) if exchange.from_seed => &mut self.from_seeds,

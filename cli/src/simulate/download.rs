@@ -14,7 +14,7 @@ use super::node::{ContentId, Download, Nature, Offer};
 use super::queue::Time;
 use super::world::{Event, Todo, World};
 
-/// The model's clients are told apart by nothing.
+/// All of the model's clients share one reader id.
 const READER: u64 = 1;
 
 impl World {
@@ -28,8 +28,7 @@ impl World {
         self.ask_next(host);
     }
 
-    /// The host's clients ask for as many layers as they pull at a time; what has come is not wanted any
-    /// more.
+    /// Starts the host's next layers, up to the number that it pulls concurrently.
     fn ask_next(&mut self, host: u32) {
         let wanted = &self.nodes[host as usize].wanted;
         let asked: Vec<_> = wanted.iter().take(self.plan.at_once).copied().collect();
@@ -57,7 +56,7 @@ impl World {
         clean: bool,
     ) {
         let described = &mut self.contents[usize::from(content)];
-        described.begun(host);
+        described.reset_host(host);
         let (id, geometry) = (described.task, described.geometry);
         let held = PieceSet::empty(geometry.pieces());
         let source = described.source.clone();
@@ -103,7 +102,7 @@ impl World {
         }
     }
 
-    /// A lease has come for something the host does not have.
+    /// Handles a lease for a task that the host's sessions do not know.
     pub(super) fn take_lease(&mut self, host: u32, scheduler: HostId, lease: Lease) {
         let Some(content) = self.content_of(&lease.task) else {
             return;
@@ -120,7 +119,7 @@ impl World {
         }
     }
 
-    /// Whoever the scheduler names as a signer counts; without one, the seeds it named before.
+    /// Trusts the signers that the scheduler names; without a scheduler, the seeds that it named before.
     pub(super) fn note_signers(&mut self, host: u32, content: ContentId, event: &Heard) {
         let named: Vec<_> = match event {
             Heard::Parents { signers, .. } => signers.iter().map(|(id, _)| id).collect(),
@@ -200,7 +199,7 @@ impl World {
                 self.cancel(host, content, number);
             }
             Action::Tell(input) => self.todo.push_back(Todo::Input(host, input)),
-            // A liar does not look at its copy.
+            // The model only counts doubts: a liar would not check its copy.
             Action::Doubt(_) => self.counts.doubts += 1,
             Action::Unvouch => self.counts.unvouched += 1,
             Action::Complete => self.complete(host, content),
@@ -235,7 +234,7 @@ impl World {
         }
     }
 
-    /// Every download of the host is told how many there are.
+    /// Tells each download of the host how many run concurrently.
     fn share(&mut self, host: u32) {
         let downloads = &self.nodes[host as usize].downloads;
         let count = u32::try_from(downloads.len()).unwrap_or(u32::MAX);
@@ -261,7 +260,7 @@ impl World {
         }
     }
 
-    /// Its task hears of a piece that has come.
+    /// Reports a received piece to the host's task.
     pub(super) fn arrived(&mut self, host: u32, content: ContentId, index: u32, event: TaskEvent) {
         self.contents[usize::from(content)].holders.add(host, index);
         self.task_event(host, content, event);
@@ -278,7 +277,7 @@ impl World {
         self.task_event(host, content, moved);
     }
 
-    /// Every piece is there: the whole digest decides.
+    /// All pieces have arrived: checks the whole digest.
     fn complete(&mut self, host: u32, content: ContentId) {
         let task = self.contents[usize::from(content)].task;
         let node = &mut self.nodes[host as usize];
@@ -333,15 +332,15 @@ impl World {
         }
     }
 
-    /// Nothing more is expected of the host.
+    /// The host's pull has finished or failed.
     fn ended(&mut self, host: u32) {
-        if self.counts_for(host) {
+        if self.is_measured(host) {
             self.counts.unfinished -= 1;
         }
     }
 
     /// Whether the host is one whose pull is measured.
-    pub(super) fn counts_for(&self, host: u32) -> bool {
+    pub(super) fn is_measured(&self, host: u32) -> bool {
         let node = &self.nodes[host as usize];
         node.nature == Nature::Honest && node.host.role == Role::Mirror
     }

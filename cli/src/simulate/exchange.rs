@@ -9,24 +9,24 @@ use super::network::TransferId;
 use super::node::ContentId;
 use super::queue::Time;
 
-/// A request: its place, and which of the requests that had this place.
+/// A request's slot, and a generation that tells reuses of the slot apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct ExchangeId {
     place: u32,
-    turn: u32,
+    generation: u32,
 }
 
 impl ExchangeId {
-    /// As a number that no other request ever has.
+    /// Encodes the id as a unique number.
     pub(super) fn number(self) -> u64 {
-        (u64::from(self.turn) << 32) | u64::from(self.place)
+        (u64::from(self.generation) << 32) | u64::from(self.place)
     }
 
     /// The request of this number.
     pub(super) fn numbered(number: u64) -> Self {
         Self {
             place: (number & u64::from(u32::MAX)) as u32,
-            turn: (number >> 32) as u32,
+            generation: (number >> 32) as u32,
         }
     }
 }
@@ -45,7 +45,7 @@ pub(super) struct Exchange {
     /// The parent is in another zone.
     pub(super) crosses: bool,
     pub(super) want: Vec<(u32, Arc<PieceRun>)>,
-    /// It is sent at once or not at all.
+    /// The parent must serve it at once or refuse it, not queue it.
     pub(super) at_once: bool,
     /// What is sent.
     pub(super) pieces: Range<u32>,
@@ -59,7 +59,7 @@ pub(super) struct Exchange {
     pub(super) transfer: Option<TransferId>,
     /// It has one of the parent's upload slots.
     pub(super) holds_slot: bool,
-    /// When anything was last heard of it.
+    /// The time of its last activity.
     pub(super) heard: Time,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Exchange {
 pub(super) struct Exchanges {
     places: Vec<(u32, Option<Exchange>)>,
     free: Vec<u32>,
-    /// Whose each transfer is, by the transfer's place.
+    /// The exchange of each transfer, indexed by the transfer's slot.
     owners: Vec<Option<(TransferId, ExchangeId)>>,
 }
 
@@ -78,28 +78,28 @@ impl Exchanges {
             self.places.push((0, None));
             u32::try_from(self.places.len() - 1).unwrap_or(u32::MAX)
         });
-        let (turn, held) = &mut self.places[place as usize];
+        let (generation, held) = &mut self.places[place as usize];
         *held = Some(exchange);
-        ExchangeId { place, turn: *turn }
+        ExchangeId { place, generation: *generation }
     }
 
     pub(super) fn get(&self, id: ExchangeId) -> Option<&Exchange> {
-        let (turn, exchange) = self.places.get(id.place as usize)?;
-        exchange.as_ref().filter(|_| *turn == id.turn)
+        let (generation, exchange) = self.places.get(id.place as usize)?;
+        exchange.as_ref().filter(|_| *generation == id.generation)
     }
 
     pub(super) fn get_mut(&mut self, id: ExchangeId) -> Option<&mut Exchange> {
-        let (turn, exchange) = self.places.get_mut(id.place as usize)?;
-        exchange.as_mut().filter(|_| *turn == id.turn)
+        let (generation, exchange) = self.places.get_mut(id.place as usize)?;
+        exchange.as_mut().filter(|_| *generation == id.generation)
     }
 
     pub(super) fn remove(&mut self, id: ExchangeId) -> Option<Exchange> {
-        let (turn, exchange) = self.places.get_mut(id.place as usize)?;
-        if *turn != id.turn {
+        let (generation, exchange) = self.places.get_mut(id.place as usize)?;
+        if *generation != id.generation {
             return None;
         }
         let exchange = exchange.take()?;
-        *turn += 1;
+        *generation += 1;
         self.free.push(id.place);
         Some(exchange)
     }
@@ -113,7 +113,7 @@ impl Exchanges {
                 .is_some_and(|one| one.parent == Some(host))
         });
         theirs
-            .map(|(place, (turn, _))| ExchangeId { place, turn: *turn })
+            .map(|(place, (generation, _))| ExchangeId { place, generation: *generation })
             .collect()
     }
 
@@ -123,7 +123,7 @@ impl Exchanges {
         let reads = places
             .filter(|(_, (_, exchange))| exchange.as_ref().is_some_and(|one| one.parent.is_none()));
         reads
-            .map(|(place, (turn, _))| ExchangeId { place, turn: *turn })
+            .map(|(place, (generation, _))| ExchangeId { place, generation: *generation })
             .collect()
     }
 

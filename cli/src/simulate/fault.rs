@@ -21,7 +21,7 @@ const FIRST: SchedulerNumber = 0;
 /// A reader notices that upstream is gone.
 const READ_BREAKS: Time = 500_000_000;
 
-/// A fault, as asked for.
+/// A fault, as given with `--fault`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Fault {
     /// A share of the hosts falls silent, each at a random moment of a time.
@@ -32,7 +32,7 @@ pub(crate) enum Fault {
     Slow(f64, f64),
     /// A share sends wrong bytes for every piece.
     Liars(f64),
-    /// A share says it has everything and has nothing.
+    /// A share announces all pieces but has none.
     Boasters(f64),
     /// The scheduler restarts without memory.
     Scheduler(Duration),
@@ -79,7 +79,7 @@ impl FromStr for Fault {
                     .parse()
                     .ok()
                     .filter(|part| (0.001..=1.0).contains(part));
-                let factor = factor.ok_or("slow=5%*0.5: the part is from 0.001 to 1")?;
+                let factor = factor.ok_or("slow=5%*0.5: the factor must be from 0.001 to 1")?;
                 Self::Slow(parse_share(share)?, factor)
             }
             "liars" => Self::Liars(share()?),
@@ -102,7 +102,7 @@ fn parse_share(text: &str) -> Result<f64, String> {
     percent
         .filter(|percent: &f64| (0.0..=100.0).contains(percent))
         .map(|percent| percent / 100.0)
-        .ok_or_else(|| format!("\"{text}\" is no share such as 20%"))
+        .ok_or_else(|| format!("\"{text}\" is not a percentage such as 20%"))
 }
 
 fn parse_span(text: &str) -> Result<(Duration, Duration), String> {
@@ -124,11 +124,11 @@ pub(super) fn parse_time(text: &str) -> Result<Duration, String> {
         "s" => 1.0,
         "m" | "min" => 60.0,
         _ if number == "0" => 1.0,
-        _ => return Err(format!("\"{text}\" is no time such as 3s, 500ms or 10m")),
+        _ => return Err(format!("\"{text}\" is not a duration such as 3s, 500ms or 10m")),
     };
     let number: f64 = number
         .parse()
-        .map_err(|_| format!("\"{text}\" is no time such as 3s, 500ms or 10m"))?;
+        .map_err(|_| format!("\"{text}\" is not a duration such as 3s, 500ms or 10m"))?;
     Duration::try_from_secs_f64(number * factor).map_err(|error| error.to_string())
 }
 
@@ -171,7 +171,7 @@ impl World {
         node.gone = Some(how);
         let downloads = std::mem::take(&mut node.downloads);
         let measured = node.finished.is_none() && !node.failed;
-        if measured && self.counts_for(host) {
+        if measured && self.is_measured(host) {
             self.counts.unfinished -= 1;
         }
         let own = downloads.values().flat_map(|one| &one.exchanges);
@@ -188,7 +188,7 @@ impl World {
         }
     }
 
-    /// Whoever was connected to the host notices.
+    /// Closes the host's connections, which its children and schedulers notice.
     fn connections_close(&mut self, host: u32) {
         for exchange in self.exchanges.from(host) {
             self.end_exchange(exchange, RequestEnd::Failed(FailureKind::Unreachable));

@@ -9,16 +9,16 @@ use super::queue::{Queue, Time};
 
 /// Transfers take turns on a link by chunks of this size.
 const CHUNK: u64 = 256 << 10;
-/// A slow link sends fewer at a time, as many as take so long: what comes is to be seen to come.
+/// A slow link uses smaller chunks that take this long, so that receivers see progress.
 const CHUNK_TIME: Time = 50_000_000;
 /// Chunks of one transfer that are sent and have not been taken in: a TCP window of 1.5 MiB.
 const WINDOW: u32 = 6;
 
-/// A transfer: its place, and which of the transfers that had this place.
+/// A transfer's slot, and a generation that tells reuses of the slot apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct TransferId {
     place: u32,
-    turn: u32,
+    generation: u32,
 }
 
 /// What happens on the links.
@@ -28,29 +28,29 @@ pub(super) enum LinkEvent {
     Sent(u32),
     /// A chunk has reached the receiver's downlink.
     Reached(TransferId, u32),
-    /// It has passed it.
+    /// A chunk has passed the receiver's downlink.
     Passed(TransferId, u32),
 }
 
-/// What a transfer has come to.
+/// Progress of a transfer.
 #[derive(Debug, PartialEq)]
 pub(super) enum Moved {
     /// The sender has sent the last byte.
     Sent(TransferId),
-    /// So many bytes have come to the receiver.
-    Brought(TransferId, u32),
+    /// The receiver has got this many more bytes.
+    BytesArrived(TransferId, u32),
 }
 
 /// Some bytes on their way from one host to another, in order.
 #[derive(Debug)]
 struct Transfer {
-    turn: u32,
+    generation: u32,
     from: u32,
     to: u32,
     latency: Time,
     left: u64,
     under_way: u32,
-    /// Of chunks whose coming nobody need be told: their bytes, and when the last of them has come.
+    /// Chunks delivered without an event: their bytes, and the arrival time of the last.
     quiet: (u32, Time),
     /// All of it may be on its way at once.
     short: bool,
@@ -80,12 +80,12 @@ pub(super) struct Network {
     links: Vec<Link>,
     transfers: Vec<Transfer>,
     free: Vec<u32>,
-    /// The way between most hosts.
+    /// The latency between most hosts.
     near: Time,
 }
 
 impl Network {
-    /// No links yet; `near` is how long the way between most hosts takes.
+    /// An empty network; `near` is the latency between most hosts.
     pub(super) fn new(near: Time) -> Self {
         Self {
             near,
@@ -119,7 +119,7 @@ impl Network {
     ) -> TransferId {
         let chunk = self.links[from as usize].chunk();
         let id = self.place(Transfer {
-            turn: 0,
+            generation: 0,
             from,
             to,
             latency,
@@ -134,10 +134,10 @@ impl Network {
         id
     }
 
-    /// Stops a transfer: what is on its way is for nobody.
+    /// Stops a transfer and discards its chunks in flight.
     pub(super) fn stop(&mut self, id: TransferId) {
         if self.get(id).is_some() {
-            self.transfers[id.place as usize].turn += 1;
+            self.transfers[id.place as usize].generation += 1;
             self.free.push(id.place);
         }
     }
@@ -149,7 +149,7 @@ impl Network {
         link.sending = None;
     }
 
-    /// Takes in what happened, and says what that means to a transfer.
+    /// Processes a link event, and returns the resulting progress of a transfer.
     pub(super) fn apply<E: From<LinkEvent>>(
         &mut self,
         queue: &mut Queue<E>,
@@ -160,7 +160,7 @@ impl Network {
             LinkEvent::Reached(id, bytes) => self.reached(queue, id, bytes, queue.now),
             LinkEvent::Passed(id, bytes) => {
                 self.passed(queue, id)?;
-                return Some(Moved::Brought(id, bytes));
+                return Some(Moved::BytesArrived(id, bytes));
             }
         }
         None
@@ -179,14 +179,14 @@ impl Network {
         };
         let (to, quiet) = (transfer.to, transfer.quiet.0);
         let passed = self.pass(to, bytes, at);
-        // It waits for others that come to the same host, not for its sender.
+        // Any delay from here on is due to other transfers to the same host, not to the sender.
         if let Some(transfer) = self.get_mut(id) {
             transfer.quiet = (0, passed);
         }
         queue.at(passed, LinkEvent::Passed(id, quiet + bytes).into());
     }
 
-    /// So is one that is neither the last of its transfer nor waited for by the next.
+    /// Like `reached`, but without an event, for a chunk that is not the last and does not hold up the next.
     fn reached_quietly(&mut self, id: TransferId, bytes: u32, at: Time) {
         let Some(to) = self.get(id).map(|transfer| transfer.to) else {
             return;
@@ -198,15 +198,15 @@ impl Network {
         }
     }
 
-    /// A downlink takes bytes in from `at` on. Says when it has.
+    /// Queues bytes on a downlink at `at`. Returns when they have passed it.
     fn pass(&mut self, to: u32, bytes: u32, at: Time) -> Time {
         let link = &mut self.links[to as usize];
         link.down_free = link.down_free.max(at) + time_for(bytes, link.down);
         link.down_free
     }
 
-    /// When something last came of it that nobody was told of, or is to come.
-    pub(super) fn quietly_heard(&self, id: TransferId) -> Time {
+    /// The arrival time of the last chunk delivered without an event. It may be in the future.
+    pub(super) fn last_quiet_arrival(&self, id: TransferId) -> Time {
         self.get(id).map_or(0, |transfer| transfer.quiet.1)
     }
 
@@ -217,8 +217,7 @@ impl Network {
             moved = (transfer.left == 0).then_some(Moved::Sent(id));
             let latency = transfer.latency;
             let quietly = transfer.short && transfer.left > 0;
-            // Chunks that all have the same way arrive in the order in which they are sent: what the
-            // downlink does with them is known already.
+            // Chunks with equal latency arrive in sending order, so the downlink's work can be computed now.
             if latency == self.near {
                 let at = queue.now + latency;
                 if quietly {
@@ -247,7 +246,7 @@ impl Network {
         Some(())
     }
 
-    /// The transfer waits for its next turn, if it has one to wait for. Says whether it began to.
+    /// Queues the transfer on its uplink if it has bytes left and room in its window. Returns whether it was queued.
     fn wait_for_turn(&mut self, id: TransferId) -> bool {
         let Some(transfer) = self.get_mut(id) else {
             return false;
@@ -261,7 +260,7 @@ impl Network {
         true
     }
 
-    /// The uplink sends a chunk of whoever's turn it is.
+    /// Sends one chunk of the next transfer in the uplink's queue.
     fn next_chunk<E: From<LinkEvent>>(&mut self, queue: &mut Queue<E>, host: u32) {
         if self.links[host as usize].sending.is_some() {
             return;
@@ -285,29 +284,29 @@ impl Network {
 
     fn place(&mut self, mut transfer: Transfer) -> TransferId {
         if let Some(place) = self.free.pop() {
-            let turn = self.transfers[place as usize].turn;
-            transfer.turn = turn;
+            let generation = self.transfers[place as usize].generation;
+            transfer.generation = generation;
             self.transfers[place as usize] = transfer;
-            return TransferId { place, turn };
+            return TransferId { place, generation };
         }
         let place = u32::try_from(self.transfers.len()).unwrap_or(u32::MAX);
         self.transfers.push(transfer);
-        TransferId { place, turn: 0 }
+        TransferId { place, generation: 0 }
     }
 
     fn get(&self, id: TransferId) -> Option<&Transfer> {
         let transfer = self.transfers.get(id.place as usize)?;
-        (transfer.turn == id.turn).then_some(transfer)
+        (transfer.generation == id.generation).then_some(transfer)
     }
 
     fn get_mut(&mut self, id: TransferId) -> Option<&mut Transfer> {
         let transfer = self.transfers.get_mut(id.place as usize)?;
-        (transfer.turn == id.turn).then_some(transfer)
+        (transfer.generation == id.generation).then_some(transfer)
     }
 }
 
 impl TransferId {
-    /// A number below the most transfers there ever were at once.
+    /// The transfer's slot, which is below the peak number of concurrent transfers.
     pub(super) fn place(self) -> usize {
         self.place as usize
     }
@@ -324,7 +323,7 @@ mod tests {
     fn finish(network: &mut Network, queue: &mut Queue<LinkEvent>) -> Vec<(TransferId, Time)> {
         let mut last: Vec<(TransferId, Time)> = Vec::new();
         while let Some(event) = queue.take() {
-            if let Some(Moved::Brought(id, _)) = network.apply(queue, event) {
+            if let Some(Moved::BytesArrived(id, _)) = network.apply(queue, event) {
                 last.retain(|(other, _)| *other != id);
                 last.push((id, queue.now));
             }

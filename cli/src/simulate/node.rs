@@ -20,7 +20,7 @@ use super::offer::News;
 use super::queue::Time;
 use super::uploader::Uploader;
 
-/// Which content, by its place among all.
+/// The index of a content.
 pub(super) type ContentId = u16;
 
 /// What is pulled: a layer of an image.
@@ -29,26 +29,26 @@ pub(super) struct Content {
     pub(super) task: TaskId,
     pub(super) geometry: Geometry,
     pub(super) source: Source,
-    /// The statement about each piece that has been read, and the host that made it.
+    /// The signer and signed hash of each piece that has been read upstream.
     pub(super) statements: Vec<Option<(u32, Arc<PieceRun>)>>,
-    /// Who has which pieces. Side by side, as it is looked at for every piece of every parent and child: the
-    /// hosts' own memory is too much for the processor's cache.
+    /// Which hosts have which pieces. It is checked for every piece on every link, and per-host state would not fit the
+    /// CPU cache.
     pub(super) holders: Holders,
-    /// What hosts have been told, by their numbers. Beside that, for the same reason.
+    /// Deferred availability frames, indexed by host. Stored here for the same reason.
     pub(super) inboxes: Vec<Inbox>,
 }
 
-/// What a host has been told of a content and need not have taken in yet.
+/// Availability frames that a host has received but not processed yet.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    /// Until then its task makes nothing of what peers tell.
+    /// Until then its task does not act on frames from peers.
     pub(super) occupied_until: Time,
-    pub(super) told: Vec<(Time, Rc<News>)>,
+    pub(super) deferred: Vec<(Time, Rc<News>)>,
 }
 
 impl Content {
     /// A download begins at `host`.
-    pub(super) fn begun(&mut self, host: u32) {
+    pub(super) fn reset_host(&mut self, host: u32) {
         self.holders.forget(host);
         let host = host as usize;
         let inboxes = self.inboxes.len().max(host + 1);
@@ -66,7 +66,7 @@ pub(super) struct Holders {
 }
 
 impl Holders {
-    /// Nobody has anything; hosts are numbered below `hosts`.
+    /// An empty bitmap for hosts numbered below `hosts`.
     pub(super) fn new(pieces: u32, hosts: usize) -> Self {
         let width = hosts.div_ceil(64);
         Self {
@@ -110,7 +110,7 @@ pub(super) enum Nature {
     Honest,
     /// Sends wrong bytes for every piece.
     Liar,
-    /// Says it has everything, and has nothing.
+    /// Announces all pieces but has none.
     Boaster,
 }
 
@@ -140,7 +140,7 @@ pub(super) struct Node {
     pub(super) uploader: Uploader,
     /// What has come from upstream, for all its downloads.
     pub(super) upstream: Upstream,
-    /// When its processor is through with the pieces to verify and write.
+    /// When its processor finishes verifying and writing the queued pieces.
     pub(super) busy_until: Time,
     /// What its clients pull, and has not come yet.
     pub(super) wanted: Vec<ContentId>,
@@ -157,11 +157,11 @@ pub(super) struct Download {
     pub(super) parents: Vec<Following>,
     /// By the task's numbers, which only grow.
     pub(super) exchanges: Vec<(u64, ExchangeId)>,
-    /// Whose statements count.
+    /// Hosts whose signed piece hashes are trusted.
     pub(super) signers: Vec<u32>,
     /// The piece the client reads, if one reads in order.
     pub(super) cursor: Option<u32>,
-    /// A piece came that the true content does not have.
+    /// A corrupt piece was accepted.
     pub(super) tainted: bool,
     pub(super) received: u64,
     /// When it is to be woken next.
@@ -176,7 +176,7 @@ pub(super) struct Following {
     pub(super) heard: Time,
 }
 
-/// What a host tells its children of a content.
+/// What a host announces to its children for one content.
 #[derive(Debug)]
 pub(super) struct Offer {
     pub(super) children: Vec<Follower>,
@@ -190,16 +190,16 @@ pub(super) struct Offer {
     pub(super) held: PieceSet,
 }
 
-/// A child that is told.
+/// A child that follows the availability stream.
 #[derive(Debug)]
 pub(super) struct Follower {
     pub(super) child: u32,
-    /// What it has not been told of yet, although it is here.
+    /// Pieces held but not yet announced to this child.
     pub(super) owed: Vec<u32>,
 }
 
 impl Download {
-    /// The exchange that the task calls so.
+    /// The exchange with the task's request number `number`.
     pub(super) fn exchange(&self, number: u64) -> Option<ExchangeId> {
         let at = self.place_of(number)?;
         Some(self.exchanges[at].1)

@@ -1,4 +1,4 @@
-//! Availability streams, both ends: what a host tells its children of a content as it grows.
+//! Both ends of availability streams, on which a host announces new pieces to its children.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -13,11 +13,11 @@ use super::node::{ContentId, Download, Follower, Following, Gone, Nature};
 use super::queue::Time;
 use super::world::{Event, World};
 
-/// A child hears something at least this often.
+/// A child gets a frame at least this often.
 const HEARTBEAT: Time = 1_000_000_000;
 /// A stream that is silent this long is dead.
-const SILENCE: Time = 5_000_000_000;
-/// Nobody answers at an address whose host is gone.
+const STREAM_TIMEOUT: Time = 5_000_000_000;
+/// A connection to a dead host fails after this long.
 const CONNECT_TIMEOUT: Time = 2_000_000_000;
 
 /// One frame.
@@ -25,17 +25,17 @@ const CONNECT_TIMEOUT: Time = 2_000_000_000;
 pub(super) struct News {
     parent: u32,
     available: Vec<Range<u32>>,
-    /// It states nothing about them.
+    /// The frame carries no signed hashes.
     boasts: bool,
     received: u64,
     complete: bool,
     from_seed: bool,
-    /// It has nothing new, and waits for upstream's answer.
+    /// The parent has nothing new and is waiting for upstream's response.
     waits: bool,
 }
 
 impl World {
-    /// A child asks to be told.
+    /// A child's subscription arrives at the parent.
     pub(super) fn subscribed(&mut self, child: u32, parent: u32, content: ContentId) {
         let back = self.latency(parent, child);
         let (wait, failure) = match self.how_gone(parent) {
@@ -48,7 +48,7 @@ impl World {
         self.queue.after(wait, ended);
     }
 
-    /// Whether there is something to follow. A seed that is asked for what it does not have begins.
+    /// Whether the host offers the content. A seed that lacks it starts downloading it.
     fn offers(&mut self, host: u32, content: ContentId) -> bool {
         let node = &self.nodes[host as usize];
         if node.nature != Nature::Boaster
@@ -94,7 +94,7 @@ impl World {
 
     fn send_news(&mut self, child: u32, parent: u32, content: ContentId, news: Rc<News>) {
         let latency = self.latency(parent, child);
-        self.queue.after(latency, Event::Told(child, content, news));
+        self.queue.after(latency, Event::FrameArrived(child, content, news));
     }
 
     fn news(&self, parent: u32, content: ContentId, available: Vec<Range<u32>>) -> News {
@@ -110,7 +110,7 @@ impl World {
         }
     }
 
-    /// The host has another piece: its children hear of it one way's time later.
+    /// Announces a new piece to the host's children, after the one-way latency.
     pub(super) fn offer_piece(&mut self, host: u32, content: ContentId, index: u32) {
         let Some(offer) = self.nodes[host as usize].offers.get_mut(&content) else {
             return;
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// Tells what is new. Children that are further away hear it later.
+    /// Sends a frame with the new pieces. Children in other zones get it later.
     pub(super) fn frame(&mut self, host: u32, content: ContentId, heartbeat: bool) {
         let now = self.queue.now;
         if self.is_gone(host) {
@@ -153,7 +153,7 @@ impl World {
         fresh.sort_unstable();
         let children = std::mem::take(&mut offer.children);
         let full = offer.held.is_full();
-        // Nobody else keeps anything from anybody.
+        // Only a source withholds pieces.
         let source = offer.source;
         let common = Rc::new(News {
             complete: full,
@@ -191,9 +191,9 @@ impl World {
             }
             let longer = self.latency(host, child) - self.plan.latency.0;
             if longer == 0 {
-                self.told(child, content, news);
+                self.deliver_frame(child, content, news);
             } else {
-                let told = Event::Told(child, content, news);
+                let told = Event::FrameArrived(child, content, news);
                 self.queue.after(longer, told);
             }
         }
@@ -205,15 +205,15 @@ impl World {
         }
     }
 
-    /// Nothing of it is new to the child, and a task makes nothing of what it knows.
+    /// Whether the child has all pieces of the frame, so that its task would ignore it.
     fn knows(&self, child: u32, content: ContentId, news: &News) -> bool {
         let holders = &self.contents[usize::from(content)].holders;
         !news.available.is_empty() && holders.has_all(child, &news.available)
     }
 
-    /// A child hears a frame. While its task can make nothing of it, it is put aside: to look at every child for
-    /// every piece of every parent would keep the processor waiting for memory most of the time.
-    pub(super) fn told(&mut self, child: u32, content: ContentId, news: Rc<News>) {
+    /// Delivers a frame, or defers it while the child's task would not act on it. Visiting every child for every piece
+    /// of every parent would spend most of the time on cache misses.
+    pub(super) fn deliver_frame(&mut self, child: u32, content: ContentId, news: Rc<News>) {
         let now = self.queue.now;
         let inboxes = &mut self.contents[usize::from(content)].inboxes;
         if !news.complete
@@ -221,33 +221,33 @@ impl World {
             && let Some(inbox) = inboxes.get_mut(child as usize)
             && now < inbox.occupied_until
         {
-            inbox.told.push((now, news));
+            inbox.deferred.push((now, news));
             return;
         }
         self.catch_up(child, content);
-        self.hears(now, child, content, &news);
+        self.process_frame(now, child, content, &news);
     }
 
-    /// The child takes in what it was told before: something else happens to it.
+    /// Processes the child's deferred frames. Called before any other event reaches it.
     pub(super) fn catch_up(&mut self, child: u32, content: ContentId) {
         let inboxes = &mut self.contents[usize::from(content)].inboxes;
         let Some(inbox) = inboxes.get_mut(child as usize) else {
             return;
         };
-        if inbox.told.is_empty() {
+        if inbox.deferred.is_empty() {
             return;
         }
-        let mut told = std::mem::take(&mut inbox.told);
+        let mut told = std::mem::take(&mut inbox.deferred);
         let decided = self.todo.len();
         for (at, news) in told.drain(..) {
-            self.hears(at, child, content, &news);
+            self.process_frame(at, child, content, &news);
         }
         debug_assert_eq!(self.todo.len(), decided, "it was put aside and mattered");
-        self.contents[usize::from(content)].inboxes[child as usize].told = told;
+        self.contents[usize::from(content)].inboxes[child as usize].deferred = told;
     }
 
-    /// The child takes in what it heard at `now`, which may be past.
-    fn hears(&mut self, now: Time, child: u32, content: ContentId, news: &News) {
+    /// Processes a frame received at `now`, which may be in the past.
+    fn process_frame(&mut self, now: Time, child: u32, content: ContentId, news: &News) {
         if self.is_gone(child) {
             return;
         }
@@ -344,7 +344,7 @@ impl World {
         }
     }
 
-    /// Signs of life to children, and parents that give none.
+    /// Sends heartbeats to children, and times out silent parents.
     pub(super) fn tick_streams(&mut self, host: u32) {
         let now = self.queue.now;
         let node = &self.nodes[host as usize];
@@ -362,7 +362,7 @@ impl World {
             };
             let parents = download.parents.iter();
             let dead = parents.filter(|one| {
-                now - heard(one) >= SILENCE
+                now - heard(one) >= STREAM_TIMEOUT
                     && self.nodes[one.parent as usize].nature != Nature::Boaster
             });
             silent.extend(dead.map(|one| (*content, one.parent)));
@@ -376,7 +376,7 @@ impl World {
     }
 }
 
-/// What of `pieces` may be told now, what may not, and until when.
+/// Splits `pieces` into those to announce now and those withheld, with the time of their release.
 fn part(mut pieces: Vec<u32>, withheld: Option<(PieceSet, Time)>) -> (Vec<u32>, Vec<u32>, Time) {
     pieces.sort_unstable();
     pieces.dedup();
@@ -399,7 +399,7 @@ fn runs(indexes: &[u32]) -> Vec<Range<u32>> {
     runs
 }
 
-/// Adds an index that is behind all others.
+/// Appends an index that is greater than all in `runs`.
 pub(super) fn extend(runs: &mut Vec<Range<u32>>, index: u32) {
     match runs.last_mut() {
         Some(last) if last.end == index => last.end += 1,

@@ -1,5 +1,4 @@
-//! What a run is made of: the flags, checked and with their defaults worked out, and the limit that
-//! no scheme can beat.
+//! The plan of a run: the validated flags with their defaults, and the theoretical limit.
 
 use std::time::Duration;
 
@@ -7,7 +6,7 @@ use super::Args;
 use super::fault::Fault;
 use super::queue::Chance;
 
-/// A scheduler grants no lease before it has stood this long; pulls begin a little later.
+/// A scheduler grants no lease for this long after its start; pulls begin a little later.
 pub(super) const SETTLE: Duration = Duration::from_secs(1);
 
 /// A run, as planned.
@@ -47,7 +46,7 @@ impl Plan {
             return Err("--size is less than a byte for every layer".to_owned());
         }
         if usize::from(args.zones) > args.peers {
-            return Err("--zones is more than there are hosts".to_owned());
+            return Err("--zones must not exceed --peers".to_owned());
         }
         let (near, far) = args.latency;
         Ok(Self {

@@ -1,5 +1,4 @@
-//! What happens when, and the only source of chance: a queue of events in the order of their time,
-//! and a seeded generator.
+//! The event queue, ordered by time, and the seeded generator that is the only source of randomness.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -13,30 +12,28 @@ pub(super) fn nanos(duration: Duration) -> Time {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Events are put together by slices of time of so many binary digits of nanoseconds: a few dozen
-/// fall into one in a busy model.
+/// A time slice is `2^SLICE` nanoseconds. In a busy model a few dozen events fall into one.
 const SLICE: u32 = 13;
-/// Slices that are kept apart, a power of two; what is later than their 0.27 s is rare.
+/// Slices in the wheel, a power of two. Few events lie beyond their 0.27 s.
 const SLICES: u64 = 1 << 15;
 
-/// Events by time; of the same time, in the order they were put in.
+/// Events ordered by time, then by insertion.
 ///
-/// A wheel of time: only the events of the present slice are sorted, so that the cost of an event does
-/// not grow with how many there are. The memory of slices that are over is used for those to come, so
-/// that what is in use is little and stays in the processor's cache.
+/// This is a timing wheel: only the current slice is sorted, so the cost per event is independent of their number.
+/// Buffers of past slices are reused, so that the working set stays in the CPU cache.
 #[derive(Debug)]
 pub(super) struct Queue<E> {
-    /// Those of the slice in hand, the next one last.
+    /// Events of the current slice, the next one last.
     present: Vec<Entry<E>>,
-    /// Those that were put into that slice when it was in hand already.
-    sudden: BinaryHeap<Entry<E>>,
+    /// Events added to the current slice after it was sorted.
+    inserted: BinaryHeap<Entry<E>>,
     slice: u64,
     /// Memory that no slice uses.
     spare: Vec<Vec<Entry<E>>>,
-    /// Those of the slices that follow, each in the place of its slice.
+    /// Events of the following slices, indexed by slice.
     wheel: Vec<Vec<Entry<E>>>,
     in_wheel: usize,
-    /// All others.
+    /// Events beyond the wheel.
     later: BinaryHeap<Entry<E>>,
     next: u64,
     /// When the event taken last happened.
@@ -56,7 +53,7 @@ impl<E> Queue<E> {
     pub(super) fn new() -> Self {
         Self {
             present: Vec::new(),
-            sudden: BinaryHeap::new(),
+            inserted: BinaryHeap::new(),
             slice: 0,
             spare: Vec::new(),
             wheel: (0..SLICES).map(|_| Vec::new()).collect(),
@@ -81,7 +78,7 @@ impl<E> Queue<E> {
         let entry = Entry { at, number, event };
         let slice = at >> SLICE;
         if slice <= self.slice {
-            self.sudden.push(entry);
+            self.inserted.push(entry);
         } else if slice - self.slice < SLICES {
             let slice = &mut self.wheel[place(slice)];
             if slice.capacity() == 0
@@ -108,11 +105,11 @@ impl<E> Queue<E> {
         }
     }
 
-    /// The next one of the slice in hand.
+    /// Pops the next event of the current slice.
     fn first(&mut self) -> Option<Entry<E>> {
-        match (self.present.last(), self.sudden.peek()) {
-            (Some(present), Some(sudden)) if present < sudden => self.sudden.pop(),
-            (None, _) => self.sudden.pop(),
+        match (self.present.last(), self.inserted.peek()) {
+            (Some(present), Some(inserted)) if present < inserted => self.inserted.pop(),
+            (None, _) => self.inserted.pop(),
             (Some(_), _) => self.present.pop(),
         }
     }
@@ -161,7 +158,7 @@ impl<E> PartialOrd for Entry<E> {
 }
 
 impl<E> Ord for Entry<E> {
-    /// The heap gives the greatest first, and of a list the last is taken, so the earliest is the greatest.
+    /// Reversed, because both the heap and the sorted list pop the greatest entry.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.number).cmp(&(self.at, self.number))
     }

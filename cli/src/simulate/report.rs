@@ -1,4 +1,4 @@
-//! What a run came to, as a table and as JSON.
+//! The result of a run, as a table and as JSON.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,7 +15,7 @@ pub(crate) struct Report {
     peers: usize,
     /// Bytes of one image.
     image_bytes: u64,
-    /// The seed of chance.
+    /// The random seed.
     seed: u64,
     /// The least time any scheme needs, in seconds.
     bound_s: f64,
@@ -50,7 +50,7 @@ pub(crate) struct Report {
     sessions_closed: u64,
     /// Events of the model.
     events: u64,
-    /// Events of the model in a second of the wall's clock.
+    /// Model events per second of wall-clock time.
     events_per_s: f64,
     /// Events the scheduler took in, and how many it would take in a second on this machine.
     scheduler_events: u64,
@@ -83,7 +83,7 @@ pub(super) struct Spread {
 }
 
 impl Spread {
-    /// Of values in ascending order. A percentile is the least value that so many do not exceed.
+    /// Computes nearest-rank percentiles of values in ascending order.
     fn of(sorted: &[f64]) -> Self {
         let Some(max) = sorted.last().copied() else {
             return Self::default();
@@ -118,11 +118,11 @@ impl Report {
     pub(super) fn new(world: &World, begins: Time, seed: u64, wall: Duration) -> Self {
         let measured = (0u32..)
             .zip(&world.nodes)
-            .filter(|(number, _)| world.counts_for(*number));
+            .filter(|(number, _)| world.is_measured(*number));
         let (mut completions, mut gone, mut unfinished) = (Vec::new(), 0, 0);
         for (_, node) in measured {
             match (node.started, node.finished, node.gone) {
-                // Who had everything before it died has shown how long it takes.
+                // A host that completed before it died still counts.
                 (Some(started), Some(finished), _) => {
                     completions.push(Duration::from_nanos(finished - started).as_secs_f64());
                 }
@@ -223,7 +223,7 @@ fn line(f: &mut fmt::Formatter<'_>, name: &str, value: fmt::Arguments<'_>) -> fm
 }
 
 impl Report {
-    /// Who has what from where.
+    /// Writes the completion counts and the sources of the bytes.
     fn write_transfers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (done, gone, open) = (self.completed, self.gone, self.unfinished);
         line(
@@ -265,7 +265,7 @@ impl Report {
         Ok(())
     }
 
-    /// What went wrong, and what it took.
+    /// Writes the corrupt pieces and the cost of the simulation.
     fn write_costs(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (wrong, taken, mismatches) = (self.wrong_pieces, self.wrong_accepted, self.mismatches);
         line(

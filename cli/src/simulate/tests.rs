@@ -1,4 +1,4 @@
-//! Small shapes, run whole: what must hold of every run, and how near to the limit it comes.
+//! Whole runs of small clusters: their invariants, and how close they come to the limit.
 
 use clap::Parser as _;
 
@@ -15,7 +15,7 @@ fn run(flags: &str) -> Report {
     simulate(&Line::parse_from(line).args).unwrap()
 }
 
-/// Everything but what the wall's clock and the machine say.
+/// The report without the figures that depend on wall-clock time or the machine.
 fn figures(report: &Report) -> serde_json::Value {
     let mut figures = serde_json::to_value(report).unwrap();
     let table = figures.as_object_mut().unwrap();
@@ -53,7 +53,7 @@ fn the_same_seed_gives_the_same_result_and_another_another() {
 }
 
 #[test]
-fn a_cold_pull_reads_upstream_once_and_nobody_is_faster_than_the_limit() {
+fn a_cold_pull_reads_upstream_once_and_does_not_beat_the_limit() {
     let report = run("--peers 40 --size 100MB --layers 2 --seeds 3");
     assert!(report.is_complete());
     assert_eq!(number(&report, "/upstream_ratio"), 1.0);
@@ -64,10 +64,10 @@ fn a_cold_pull_reads_upstream_once_and_nobody_is_faster_than_the_limit() {
     assert!(over("p99") <= P99_SMALL, "{}", over("p99"));
 }
 
-/// Held by the run above; what larger shapes reach is in `docs/reference/simulate.md`.
+/// The bound for the test above. Results for larger clusters are in `docs/reference/simulate.md`.
 const P99_SMALL: f64 = 1.7;
 
-/// Where the seed's uplink is what everybody waits for, each piece that it sends twice makes all of them later.
+/// When the seed's uplink is the bottleneck, each piece that it sends twice delays all nodes.
 #[test]
 fn behind_slow_links_a_seed_sends_hardly_anything_twice() {
     let links = "--peers 8 --seeds 1 --link 25MB/s --upstream 25MB/s --in-order";
@@ -94,8 +94,8 @@ fn many_small_layers_spread_over_all_links() {
     assert!(max <= 1.5, "{max}");
 }
 
-/// A piece takes seconds, on the registry's link or on everybody's. Whoever took that for a standstill
-/// read the registry himself, and made it slower for all: six times the image was read.
+/// A piece takes seconds, on the registry's link or on all links. Nodes that mistook this for a stall would read
+/// upstream themselves and slow it further: six times the image, as measured.
 #[test]
 fn a_slow_link_is_no_standstill() {
     for links in ["--upstream 500KB/s", "--link 1MB/s --upstream 1MB/s"] {
@@ -109,10 +109,10 @@ fn a_slow_link_is_no_standstill() {
     }
 }
 
-/// Some hosts send at half the rate. Who has several of them among his parents asks the others more: he was done
-/// after 1.27 times the limit, when all parents had as many requests.
+/// Some hosts send at half the rate. A child must send more requests to its fast parents: with an even split it takes
+/// 1.27 times the limit.
 #[test]
-fn nobody_is_late_because_some_parents_are_slow() {
+fn slow_parents_delay_no_child() {
     let report = run("--peers 100 --size 300MB --layers 2 --fault slow=5%*0.5");
     assert!(report.is_complete());
     let p99 = number(&report, "/over_bound/p99");
@@ -129,7 +129,7 @@ fn layers_that_are_pulled_in_turn_come_later() {
     assert!(took(&turns) > took(&all) + 1.5);
 }
 
-/// What comes in the time that upstream takes to answer is asked for that much earlier.
+/// The next range is requested early enough to hide upstream's latency.
 #[test]
 fn an_upstream_that_takes_long_to_answer_is_not_waited_for_in_the_middle() {
     let report =
@@ -140,7 +140,7 @@ fn an_upstream_that_takes_long_to_answer_is_not_waited_for_in_the_middle() {
     assert!(took < 1.25 * least, "{took}");
 }
 
-/// Longer than anybody waits who hears nothing.
+/// The latency exceeds the timeout for a reader that reports nothing.
 #[test]
 fn an_upstream_that_begins_late_is_read_once() {
     let report = run("--peers 20 --size 100MB --upstream-latency 4500ms");
@@ -166,7 +166,7 @@ fn an_upstream_without_ranges_is_read_once_too() {
 
 /// Between them they have everything by then: the rest needs no upstream.
 #[test]
-fn when_upstream_goes_and_every_piece_is_somewhere_everybody_completes() {
+fn all_nodes_complete_if_upstream_fails_after_the_last_read() {
     let report = run("--peers 30 --size 100MB --up-link 50MB/s --fault upstream@1s");
     assert!(
         number(&report, "/completion_s/p50") > 1.0,
@@ -176,9 +176,9 @@ fn when_upstream_goes_and_every_piece_is_somewhere_everybody_completes() {
     assert_eq!(number(&report, "/upstream_ratio"), 1.0);
 }
 
-/// The model's faults bite: without a single copy of the rest nobody completes, and it is said.
+/// Checks that faults take effect: with pieces missing everywhere no node completes, and the report says so.
 #[test]
-fn when_upstream_goes_too_early_nobody_completes_and_the_run_ends() {
+fn no_node_completes_if_upstream_fails_early_and_the_run_ends() {
     let report = run("--peers 8 --size 200MB --upstream 100MB/s --fault upstream@500ms");
     assert_eq!(number(&report, "/completed"), 0.0);
     assert_eq!(number(&report, "/unfinished"), 8.0);
@@ -228,7 +228,7 @@ fn several_schedulers_and_the_restart_of_one_cost_no_read() {
 }
 
 #[test]
-fn late_hosts_are_served_by_those_who_have_it() {
+fn late_hosts_are_served_by_holders() {
     let report = run("--peers 30 --size 64MB --join 5s");
     assert!(report.is_complete());
     assert_eq!(number(&report, "/upstream_ratio"), 1.0);

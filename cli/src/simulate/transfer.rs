@@ -20,10 +20,10 @@ use super::world::{Event, Todo, World};
 /// A parent answers within this time, or it has failed.
 const ANSWER_TIMEOUT: Time = 3_000_000_000;
 /// A parent that sends nothing for this long has failed.
-const WINDOW: Time = 2_000_000_000;
-/// A piece that takes longer is told of before it is whole.
-const SIGN_OF_LIFE: Time = 500_000_000;
-/// A read that waits for upstream's answer says so from then on.
+const STALL_TIMEOUT: Time = 2_000_000_000;
+/// A transfer that takes longer reports progress before its piece is complete.
+const PROGRESS_AFTER: Time = 500_000_000;
+/// A read reports that it is waiting for upstream after this long.
 const WAITING_EVERY: Time = 1_000_000_000;
 
 impl World {
@@ -123,7 +123,7 @@ impl World {
         {
             let (content, pieces) = (exchange.content, exchange.pieces.clone());
             let request = id.number();
-            // Only who reads for others goes by how much of it they have.
+            // Only a source tracks how many copies of its pieces it has sent.
             let offer = self.nodes[parent as usize].offers.get(&content);
             if offer.is_some_and(|offer| offer.source) {
                 self.task_event(parent, content, TaskEvent::Copied { pieces });
@@ -133,7 +133,7 @@ impl World {
     }
 
     /// Bytes have come.
-    pub(super) fn brought(&mut self, transfer: TransferId, bytes: u32) {
+    pub(super) fn bytes_arrived(&mut self, transfer: TransferId, bytes: u32) {
         let now = self.queue.now;
         let Some(id) = self.exchanges.of(transfer) else {
             return;
@@ -144,7 +144,7 @@ impl World {
         exchange.heard = now;
         exchange.got += u64::from(bytes);
         exchange.received += u64::from(bytes);
-        self.counts.brought(exchange, u64::from(bytes));
+        self.counts.bytes_arrived(exchange, u64::from(bytes));
         let (child, content, parent) = (exchange.child, exchange.content, exchange.parent);
         let geometry = self.contents[usize::from(content)].geometry;
         let mut whole = Vec::new();
@@ -234,8 +234,8 @@ impl World {
         }
     }
 
-    /// The reader states what the piece hashes to. The first statement stands for all: the model's
-    /// upstream always sends the same bytes.
+    /// Records the reader's signed hash of a piece. Only the first is kept, because the model's upstream always sends
+    /// the same bytes.
     fn state(&mut self, reader: u32, content: ContentId, piece: u32) {
         let signer: &HostId = &self.nodes[reader as usize].host.id;
         let statement = &mut self.contents[usize::from(content)].statements[piece as usize];
@@ -316,7 +316,7 @@ impl World {
         }
     }
 
-    /// Nothing more comes of it: its bytes stop, its slot is free.
+    /// Ends an exchange: stops its transfer and frees its upload slot.
     pub(super) fn close(&mut self, id: ExchangeId) -> Option<Exchange> {
         let exchange = self.exchanges.remove(id)?;
         let node = &mut self.nodes[exchange.child as usize];
@@ -335,12 +335,12 @@ impl World {
             let request = id.number();
             self.upload_event(parent, Upload::Gone { request });
         }
-        self.tell_rate(&exchange);
+        self.report_rate(&exchange);
         Some(exchange)
     }
 
     /// The scheduler is told how fast a parent was, as a node does.
-    fn tell_rate(&mut self, exchange: &Exchange) {
+    fn report_rate(&mut self, exchange: &Exchange) {
         let (Some(parent), Some(began)) = (exchange.parent, exchange.answered) else {
             return;
         };
@@ -353,7 +353,7 @@ impl World {
         self.todo.push_back(Todo::Input(exchange.child, fetched));
     }
 
-    /// Parents that do not answer, or send nothing; and those that send slowly.
+    /// Times out silent parents, and reports slow transfers and waiting reads to their tasks.
     pub(super) fn tick_exchanges(&mut self, host: u32) {
         let now = self.queue.now;
         let downloads = self.nodes[host as usize].downloads.values();
@@ -363,11 +363,11 @@ impl World {
             let Some(one) = self.exchanges.get(*id).filter(|one| one.parent.is_some()) else {
                 continue;
             };
-            let quietly = one.transfer.map_or(0, |id| self.network.quietly_heard(id));
+            let quietly = one.transfer.map_or(0, |id| self.network.last_quiet_arrival(id));
             let silent = now - one.heard.max(quietly.min(now));
             match one.answered {
-                Some(_) if silent >= WINDOW => late.push(*id),
-                Some(at) if now - at >= SIGN_OF_LIFE && silent < SIGN_OF_LIFE => {
+                Some(_) if silent >= STALL_TIMEOUT => late.push(*id),
+                Some(at) if now - at >= PROGRESS_AFTER && silent < PROGRESS_AFTER => {
                     slow.push(one.content);
                 }
                 None if silent >= ANSWER_TIMEOUT => late.push(*id),

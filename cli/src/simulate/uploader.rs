@@ -1,5 +1,4 @@
-//! The parent's side of requests for pieces: gives the uploads core its events and carries out what
-//! it decides, as the desk of the pieces listener does.
+//! The parent's side of piece requests: drives the uploads state machine, as the mirror's upload queue does.
 
 use std::time::Duration;
 
@@ -66,7 +65,7 @@ impl World {
         self.uploads_decided(parent, actions);
     }
 
-    /// What the host has of a content is followed: by a new child, or there is more of it.
+    /// Tells the uploads state machine of a new child or, with `None`, of new pieces.
     pub(super) fn upload_followed(&mut self, host: u32, content: ContentId, new: Option<u32>) {
         let Node {
             uploader, offers, ..
@@ -85,7 +84,7 @@ impl World {
         self.uploads_decided(host, actions);
     }
 
-    /// Something else that the uploads are to know.
+    /// Passes any other event to the uploads state machine.
     pub(super) fn upload_event(&mut self, host: u32, event: Upload<'_>) {
         let now = Duration::from_nanos(self.queue.now);
         let actions = self.nodes[host as usize].uploader.uploads.apply(now, event);
@@ -93,7 +92,7 @@ impl World {
     }
 
     /// A timer goes off.
-    pub(super) fn patience(&mut self, host: u32) {
+    pub(super) fn upload_timer(&mut self, host: u32) {
         let now = self.queue.now;
         let uploader = &mut self.nodes[host as usize].uploader;
         if now < uploader.timer {
@@ -117,7 +116,7 @@ impl World {
             && next < uploader.timer
         {
             uploader.timer = next;
-            self.queue.at(next, Event::Patience(host));
+            self.queue.at(next, Event::UploadTimer(host));
         }
     }
 
@@ -143,7 +142,7 @@ impl World {
         self.set_timer(parent);
     }
 
-    /// What a child is not to be told of yet, and until when.
+    /// The pieces not to announce to a child yet, and until when.
     pub(super) fn withheld(
         &self,
         host: u32,

@@ -1,5 +1,5 @@
-//! The model's time: takes what happens next, lets the part it is about take it in, and carries out
-//! what the production cores decide. No decision about the swarm is made here.
+//! The event loop: dispatches the next event and carries out the actions of the production state machines. It makes no
+//! decision about the swarm.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use super::offer::News;
 use super::plan::Plan;
 use super::queue::{Queue, Time, nanos};
 
-/// Something happens.
+/// An event of the model.
 #[derive(Debug)]
 pub(super) enum Event {
     Link(LinkEvent),
@@ -45,8 +45,8 @@ pub(super) enum Event {
     },
     /// A frame is due for a host's children.
     Frame(u32, ContentId),
-    /// A frame arrives that had a longer way.
-    Told(u32, ContentId, Rc<News>),
+    /// A delayed frame arrives at a child.
+    FrameArrived(u32, ContentId, Rc<News>),
     /// An availability stream ends at the child.
     Ended(u32, u32, ContentId, Option<FailureKind>),
     /// A request arrives at the parent.
@@ -55,8 +55,8 @@ pub(super) enum Event {
     Answered(ExchangeId),
     /// The parent's refusal arrives.
     Refused(ExchangeId, RequestEnd),
-    /// Whoever waits for a slot at this host may have waited long enough.
-    Patience(u32),
+    /// A request queued for an upload slot at this host may have timed out.
+    UploadTimer(u32),
     /// The next piece of an exchange is verified and written.
     Written(ExchangeId, u32),
     /// Upstream answers, or does not.
@@ -78,7 +78,7 @@ pub(super) enum Todo {
     Input(u32, Input),
 }
 
-/// Everything.
+/// The whole state of a simulation.
 #[derive(Debug)]
 pub(super) struct World {
     pub(super) plan: Plan,
@@ -103,17 +103,17 @@ impl World {
             if self.queue.now > limit {
                 break;
             }
-            self.take_in(event);
+            self.dispatch(event);
             while let Some(todo) = self.todo.pop_front() {
                 self.carry_out(todo);
             }
         }
     }
 
-    fn take_in(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         match event {
             Event::Link(event) => match self.network.apply(&mut self.queue, event) {
-                Some(Moved::Brought(transfer, bytes)) => self.brought(transfer, bytes),
+                Some(Moved::BytesArrived(transfer, bytes)) => self.bytes_arrived(transfer, bytes),
                 Some(Moved::Sent(transfer)) => self.sent(transfer),
                 None => {}
             },
@@ -123,22 +123,22 @@ impl World {
             Event::SchedulerTick(number) => self.scheduler_tick(number),
             Event::SchedulerTurn(number) => self.scheduler_turn(number),
             Event::Attend(host, number) => self.attend(host, number),
-            Event::ToScheduler(session, message) => self.scheduler_hears(session, *message),
-            Event::FromScheduler(session, message) => self.node_hears(session, *message),
+            Event::ToScheduler(session, message) => self.scheduler_receives(session, *message),
+            Event::FromScheduler(session, message) => self.node_receives(session, *message),
             Event::Subscribe {
                 child,
                 parent,
                 content,
             } => self.subscribed(child, parent, content),
             Event::Frame(host, content) => self.frame(host, content, false),
-            Event::Told(child, content, news) => self.told(child, content, news),
+            Event::FrameArrived(child, content, news) => self.deliver_frame(child, content, news),
             Event::Ended(child, parent, content, failure) => {
                 self.stream_ended(child, parent, content, failure);
             }
             Event::Asked(id) => self.asked(id),
             Event::Answered(id) => self.answered(id),
             Event::Refused(id, end) => self.end_exchange(id, end),
-            Event::Patience(host) => self.patience(host),
+            Event::UploadTimer(host) => self.upload_timer(host),
             Event::Written(id, piece) => self.written(id, piece),
             Event::ReadAnswered(id) => self.read_answered(id),
             Event::Fault(failing) => self.fail(failing),
@@ -159,7 +159,7 @@ impl World {
         }
     }
 
-    /// Lets a host's task take in what happened.
+    /// Passes an event to a host's task.
     pub(super) fn task_event(&mut self, host: u32, content: ContentId, event: TaskEvent) {
         self.catch_up(host, content);
         let now = self.queue.now;
@@ -171,7 +171,7 @@ impl World {
         self.task_decided(host, content, actions);
     }
 
-    /// A task has taken something in.
+    /// Queues a task's actions and updates its timer.
     pub(super) fn task_decided(&mut self, host: u32, content: ContentId, actions: Vec<Action>) {
         let now = self.queue.now;
         let Some(download) = self.nodes[host as usize].downloads.get_mut(&content) else {
@@ -196,7 +196,7 @@ impl World {
             .extend(todo.map(|action| Todo::Task(host, content, action)));
     }
 
-    /// The timer that was set last goes off; those set for later before it are passed over.
+    /// Fires the download's timer. Superseded timers are ignored.
     fn wake(&mut self, host: u32, content: ContentId) {
         let now = self.queue.now;
         if let Some(download) = self.nodes[host as usize].downloads.get_mut(&content)
@@ -238,6 +238,6 @@ impl World {
         ContentId::try_from(at).ok()
     }
 
-    /// The driver's grain of time, as the mirror's.
+    /// The tick interval, the same as in the mirror's driver.
     pub(super) const TICK: Time = Duration::from_millis(100).as_nanos() as Time;
 }

@@ -18,7 +18,7 @@ use tonic::{Code, Status, Streaming};
 use super::*;
 
 /// Enough for every step on a working machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn insecure() -> Identity {
     Identity::insecure(&darner_service::identity::IdentityMetrics::default())
@@ -96,7 +96,7 @@ impl Node {
     }
 
     async fn hear(&mut self) -> Result<SchedulerMessage, Status> {
-        let message = tokio::time::timeout(PATIENCE, self.incoming.message())
+        let message = tokio::time::timeout(TEST_TIMEOUT, self.incoming.message())
             .await
             .expect("a message comes in time")?;
         let message = message.ok_or_else(|| Status::cancelled("the stream has ended"))?;
@@ -184,7 +184,7 @@ async fn a_seed_is_leased_what_a_mirror_wants_and_becomes_its_parent() {
     shutdown.drain();
     let ended = seed.end().await;
     assert_eq!(ended.code(), Code::Unavailable, "{ended}");
-    assert!(shutdown.finish(PATIENCE).await);
+    assert!(shutdown.finish(TEST_TIMEOUT).await);
 }
 
 #[tokio::test]
@@ -203,7 +203,7 @@ async fn the_newer_of_two_sessions_stays() {
         |message| matches!(message, SchedulerMessage::Found { request: 7, .. }).then_some(());
     new.until(found).await;
     drop((old, new));
-    assert!(shutdown.finish(PATIENCE).await);
+    assert!(shutdown.finish(TEST_TIMEOUT).await);
 }
 
 #[tokio::test]
@@ -220,7 +220,7 @@ async fn another_protocol_version_and_a_session_without_hello_are_refused() {
     let silent = wire::NodeMessage::from(&NodeMessage::Heartbeat);
     let refused = open(address, silent).await.err().expect("refused");
     assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(shutdown.finish(PATIENCE).await);
+    assert!(shutdown.finish(TEST_TIMEOUT).await);
 }
 
 #[tokio::test]

@@ -1,5 +1,4 @@
-//! Who attends: presence, how fast a node may talk, how busy and how fast it is ([`rates`]), and who
-//! owns repositories.
+//! Connected nodes: keep-alives, message rate limits, load and throughput ([`rates`]), and repository owners.
 
 mod rates;
 
@@ -16,19 +15,19 @@ use super::numbers::{HostNumber, NumberMap, TaskNumber};
 use super::{MAX_HOSTS, SessionId};
 use rates::{Rates, Usual};
 
-/// Messages a node may send in a second, besides those its tasks give reason to: it may get fifty small files in that
-/// time, and tell of each that it begins, has it, ends and holds it.
+/// A node's base rate limit. It may fetch fifty small files a second, and sends four messages for each: join, progress,
+/// leave and inventory.
 const MESSAGES_PER_SECOND: u64 = 250;
-/// Further messages a second for every task: progress twice, coming and going.
+/// Additional messages per second for each task: two progress reports, a join and a leave.
 const MESSAGES_PER_TASK: u64 = 4;
-/// What may come at once: as much as a node queues for one scheduler. A reconnect tells all tasks
-/// and the whole inventory in one go.
+/// The burst limit, equal to a node's queue for one scheduler. After a reconnect a node sends all its tasks and its
+/// whole inventory at once.
 const MESSAGE_BURST: u64 = 1024;
 /// Seeds named as owners of repositories; a cluster has a few.
 const MAX_SEED_OWNERS: usize = 64;
 /// Mirrors named as owners of repositories where there is no seed.
 const MAX_MIRROR_OWNERS: usize = 8;
-/// Names kept of hosts that are gone, so that one that comes back is known by its old number.
+/// Limit of remembered host ids. A host that reconnects gets its old number while its id is remembered.
 const MAX_NAMES: usize = 4 * MAX_HOSTS;
 
 /// A live session and its host.
@@ -43,11 +42,11 @@ pub(super) struct Attendant {
     pub(super) tasks: Vec<TaskNumber>,
     /// Tasks it holds a lease of.
     pub(super) leases: BTreeSet<TaskId>,
-    /// How many children it has in each task, by task; none is zero.
+    /// Its number of children in each task, sorted by task. Tasks without children are left out.
     serves: Vec<(TaskNumber, u32)>,
     /// The sum of `serves`.
     pub(super) children: u32,
-    /// Thousandths of messages it may send now.
+    /// The rate limiter's tokens, in thousandths of a message.
     allowance: u64,
     pub(super) rates: Rates,
 }
@@ -73,11 +72,11 @@ impl Attendant {
         self.session
     }
 
-    /// Notes a sign of life. `false` when it says more than it may.
+    /// Records a message for the keep-alive and the rate limit. Returns `false` if the node exceeds the limit.
     pub(super) fn heard(&mut self, now: Duration) -> bool {
         let rate = MESSAGES_PER_SECOND + MESSAGES_PER_TASK * self.tasks.len() as u64;
         let passed = now.saturating_sub(self.last_heard).as_micros();
-        // rate per second over microseconds is thousandths of a message over thousands.
+        // Messages per second times microseconds gives millionths of a message; tokens are thousandths.
         let earned = u64::try_from(passed)
             .unwrap_or(u64::MAX)
             .saturating_mul(rate)
@@ -112,7 +111,7 @@ impl Attendant {
         self.place(task).map_or(0, |at| self.serves[at].1)
     }
 
-    /// The tasks in which it is somebody's parent, and how many children it has in each.
+    /// The tasks in which it is a parent, and its number of children in each.
     pub(super) fn serves(&self) -> &[(TaskNumber, u32)] {
         &self.serves
     }
@@ -157,7 +156,7 @@ pub(super) struct Hosts {
     usual: Usual,
 }
 
-/// In an order that the coming and going of others does not change.
+/// Sorts by rendezvous rank, which stays stable when other hosts join or leave.
 type Ranked = (Reverse<u64>, SessionId);
 
 impl Hosts {
@@ -189,13 +188,12 @@ impl Hosts {
         self.by_id.get(id).copied()
     }
 
-    /// The number of a host that attends or has attended.
+    /// The number of a current or former host.
     pub(super) fn number_of(&self, id: &HostId) -> Option<HostNumber> {
         self.names.get(id).copied()
     }
 
-    /// The number of `id`: its old one, if that is remembered. `is_needed` tells whose may not be
-    /// forgotten.
+    /// Returns the remembered number of `id`, or assigns a new one. `is_needed` protects a number from eviction.
     pub(super) fn number(
         &mut self,
         id: &HostId,
@@ -280,7 +278,7 @@ impl Hosts {
         }
     }
 
-    /// Sessions that may still have holdings to tell.
+    /// Sessions that have not sent their whole inventory yet.
     pub(super) fn unlisted(&self) -> &BTreeSet<SessionId> {
         &self.unlisted
     }
@@ -289,7 +287,7 @@ impl Hosts {
         self.unlisted.remove(&session);
     }
 
-    /// Takes down how busy a host says it is.
+    /// Records the load that a host reports.
     pub(super) fn loaded(&mut self, session: SessionId, now: Duration, load: Load) {
         let Self {
             index,
@@ -302,7 +300,7 @@ impl Hosts {
         }
     }
 
-    /// Takes down how fast a host sent to a child.
+    /// Records a host's throughput as a child measured it.
     pub(super) fn seen(&mut self, session: SessionId, now: Duration, rate: u64) {
         let Self {
             index,
@@ -315,12 +313,12 @@ impl Hosts {
         }
     }
 
-    /// Whether its link gives less than half of what is usual.
+    /// Whether its self-reported throughput is less than half the cluster average.
     pub(super) fn is_slow(&self, attendant: &Attendant) -> bool {
         attendant.rates.is_slow(&self.usual)
     }
 
-    /// How fast children see it send, in percent of what is usual.
+    /// Its throughput as children measure it, in percent of the cluster average.
     pub(super) fn pace(&self, attendant: &Attendant, now: Duration) -> u32 {
         attendant.rates.pace(now, &self.usual)
     }
@@ -344,7 +342,7 @@ impl Hosts {
         silent.map(|attendant| attendant.session).collect()
     }
 
-    pub(super) fn forgive_silence(&mut self, now: Duration) {
+    pub(super) fn reset_keep_alives(&mut self, now: Duration) {
         for attendant in self.slots.iter_mut().flatten() {
             attendant.last_heard = now;
         }
@@ -360,7 +358,7 @@ fn of_session<'a>(
 }
 
 fn ranked(session: SessionId, host: &Host) -> Ranked {
-    // Any fixed key will do; this one is nobody's content.
+    // Any fixed key works; no content has this digest.
     let key = Digest::Sha256([0; 32]);
     (Reverse(rendezvous::rank(&key, &host.id)), session)
 }

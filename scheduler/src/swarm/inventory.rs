@@ -1,7 +1,6 @@
-//! Who holds what complete: content, and records of repositories.
+//! Which nodes hold which complete content and repository records.
 //!
-//! A holding costs two numbers of four bytes: the session's, in the key's list, and the key's, in
-//! the session's list.
+//! A holding costs two numbers of four bytes: the session's in the key's list, and the key's in the session's list.
 
 use std::collections::HashMap;
 
@@ -10,8 +9,8 @@ use darner_proto::digest::Digest;
 use super::numbers::NumberMap;
 use super::{SessionId, Swarm};
 
-/// Keys kept for one host. Beyond them a new one takes the place of another, which is still served there, only not
-/// found through the scheduler except by asking.
+/// Keys kept per host. Beyond this a new key evicts another. The host still serves the evicted key, but the scheduler
+/// finds it only by asking.
 const MAX_KEYS_PER_HOST: usize = 50_000;
 /// Pairs of key and holder in all, at 8 to 16 bytes each.
 const MAX_ENTRIES: usize = 20_000_000;
@@ -70,7 +69,7 @@ impl<'a> Holders<'a> {
         self.slots.iter().map(|slot| sessions[*slot as usize].id)
     }
 
-    /// At most `count` of them, from the place `start` on.
+    /// At most `count` holders, from index `start` on.
     pub(super) fn window(
         &self,
         start: usize,
@@ -106,9 +105,9 @@ impl Inventory {
         self.holders(key).contains(session)
     }
 
-    /// Says whether it was news.
+    /// Returns whether the holding was added.
     pub(super) fn add(&mut self, session: SessionId, digest: Digest) -> bool {
-        if let Some(other) = self.to_make_room(session, &digest) {
+        if let Some(other) = self.key_to_evict(session, &digest) {
             self.remove(session, &other);
         }
         if self.entries >= MAX_ENTRIES {
@@ -129,21 +128,21 @@ impl Inventory {
         true
     }
 
-    /// What a host that holds very much is not known for any more when it gains `new`: any, by chance, as nobody knows
-    /// which is asked for least.
-    fn to_make_room(&self, session: SessionId, new: &Digest) -> Option<Digest> {
+    /// The key to evict for `new` if the host is at its limit. The choice is random, because the scheduler does not
+    /// know which key is used least.
+    fn key_to_evict(&self, session: SessionId, new: &Digest) -> Option<Digest> {
         let keys = &self.sessions[*self.slots.get(&session)? as usize].keys;
         if keys.len() < MAX_KEYS_PER_HOST || self.holds(session, new) {
             return None;
         }
-        // A digest's bytes are as good as dice.
+        // A digest's bytes are random enough.
         let dice = new.hash().iter().take(4);
         let chance = dice.fold(0, |sum, byte| sum << 8 | usize::from(*byte));
         let number = *keys.get(chance % keys.len())?;
         Some(self.keys[number as usize].digest)
     }
 
-    /// Says whether it was held.
+    /// Returns whether the session held the key.
     pub(super) fn remove(&mut self, session: SessionId, digest: &Digest) -> bool {
         let (Some(number), Some(slot)) = (self.numbers.get(digest), self.slots.get(&session))
         else {
@@ -160,7 +159,7 @@ impl Inventory {
         true
     }
 
-    /// The session is gone; those of its keys that `is_asked_about`.
+    /// Removes the session. Returns those of its keys that match `is_asked_about`.
     pub(super) fn forget(
         &mut self,
         session: SessionId,
@@ -257,24 +256,24 @@ impl Swarm {
         }
     }
 
-    /// The host of `session` holds `key`: whoever looks for it is told.
+    /// Records that the host of `session` holds `key`, and answers pending lookups for it.
     pub(super) fn holder_found(&mut self, session: SessionId, key: &Digest) {
         if !self.inventory.add(session, *key) {
             return;
         }
         self.answer_finds(key);
         if self.tasks.contains_key(key) {
-            self.lease_needless(key, session);
+            self.finish_lease(key, session);
             self.source_appeared(key, session);
-            // A seed that was started anew is back: what is read meanwhile, in its place, is to be had from it.
+            // For example, a restarted seed is back: nodes that read upstream in its place can fetch from it again.
             if self.has_holder(key) {
                 self.revoke_all(key);
             }
-            self.look_after(key);
+            self.maintain_task(key);
         }
     }
 
-    /// The host of `session` does not hold these: not any more, or, when it was asked, not at all.
+    /// The host of `session` has removed these keys, or answers a query that it does not hold them.
     pub(super) fn withdrawn(&mut self, session: SessionId, keys: &[Digest]) {
         let Some(number) = self.hosts.get(session).map(|node| node.number) else {
             return;
@@ -285,7 +284,7 @@ impl Swarm {
                 if !self.takes_part(session, key) {
                     self.parent_lost(key, number);
                 }
-                self.look_after(key);
+                self.maintain_task(key);
             }
         }
         self.close_answered(keys);
@@ -303,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_holds_very_much_is_known_for_what_it_gains() {
+    fn new_keys_evict_old_ones_at_the_per_host_limit() {
         let mut inventory = Inventory::default();
         let (host, most) = (SessionId(1), MAX_KEYS_PER_HOST as u64);
         let known = |inventory: &Inventory, keys: std::ops::Range<u64>| {

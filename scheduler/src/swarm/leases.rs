@@ -1,12 +1,13 @@
-//! Who reads upstream: exactly one reader for every piece that nobody has.
+//! Leases: exactly one node reads each missing piece from upstream.
 //!
 //! ```text
-//! piece: held by nobody --(grant)--> leased --(the reader has it)--> held
-//!             ^                        |
-//!             +--(returned, expired, revoked; the reader gone and not back in time)
+//! piece: missing --(grant)--> leased --(the reader has it)--> held
+//!           ^                    |
+//!           +--(returned, expired, revoked; the reader does not reconnect in time)
 //! ```
-//! The parts: [`sourcing`] finds the next reader, [`seeds`] spreads over several of them, [`claims`]
-//! takes in those who come with a lease, [`ending`] is how leases end.
+//!
+//! [`sourcing`] finds the next reader, [`seeds`] splits a read among seeds, [`claims`] handles nodes that join with a
+//! lease, and [`ending`] ends leases.
 
 mod claims;
 mod ending;
@@ -22,15 +23,13 @@ use darner_proto::scheduler::{self, Progress, SchedulerMessage};
 use super::{Counted, SessionId, Swarm};
 pub(super) use sourcing::Sourcing;
 
-/// A lease lapses after this long without progress: sooner than the nodes that wait for it would
-/// help themselves (five seconds), and longer than a registry takes to begin an answer.
+/// A lease expires after this long without progress. That is before waiting nodes fall back to upstream (five seconds),
+/// and longer than a registry takes to start a response.
 const EXPIRY: Duration = Duration::from_secs(4);
-/// A node whose session broke has this long to come back, with what it holds and with its lease,
-/// before that is read again. By then its children have told what they had from it: nodes report
-/// twice a second.
+/// A disconnected node has this long to reconnect before its pieces and its lease are read again. By then its children
+/// have reported what they got from it: nodes report twice a second.
 const ORPHAN_GRACE: Duration = Duration::from_millis(700);
-/// Bytes that a reader may have under way at once. Those are never taken from it when a lease is
-/// divided, since bytes on their way would be read twice.
+/// Bytes that a reader may have in flight. Splitting a lease leaves them with the reader, or they would be read twice.
 const READ_AHEAD: u64 = 64 << 20;
 /// Past readers of a task whose keys are kept.
 const MAX_PAST_READERS: usize = 16;
@@ -44,43 +43,42 @@ pub(super) struct Lease {
     granted: PieceSet,
     /// What of `granted` the holder does not have yet.
     pub(super) missing: PieceSet,
-    /// How many sources the holder was told.
+    /// How many sources the lease was granted with.
     sources: usize,
-    standing: Standing,
+    state: Standing,
 }
 
-/// How a lease stands. It ends from either state when the holder has everything, hands it back or
-/// has it taken away.
+/// The state of a lease. In either state it ends when it is completed, returned or revoked.
 ///
 /// ```text
 /// granted --> reading --(no progress until the deadline)--> expired
 ///              |    ^
-///   (its session ends)  (it is back, and claims it)
+/// (session ends)    (holder reconnects and claims it)
 ///              v    |
-///            orphaned --(not back in time)--> gone
+///             orphaned --(no reconnect in time)--> removed
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
-    /// The holder reads. Every sign of progress moves the deadline.
+    /// The holder is reading. Progress extends the deadline.
     Reading {
-        /// When it is taken away.
+        /// When the lease expires.
         deadline: Duration,
     },
     /// The holder's session has ended.
     Orphaned {
-        /// How long the lease waits for it.
+        /// The deadline for the holder to reconnect.
         until: Duration,
     },
 }
 
 impl Lease {
     fn is_orphaned(&self) -> bool {
-        matches!(self.standing, Standing::Orphaned { .. })
+        matches!(self.state, Standing::Orphaned { .. })
     }
 
-    /// The holder shows that it reads.
+    /// Extends the deadline after progress.
     fn moved(&mut self, now: Duration) {
-        if let Standing::Reading { deadline } = &mut self.standing {
+        if let Standing::Reading { deadline } = &mut self.state {
             *deadline = now + EXPIRY;
         }
     }
@@ -88,26 +86,26 @@ impl Lease {
     /// The holder's session has ended.
     fn orphan(&mut self, now: Duration) {
         let until = now + ORPHAN_GRACE;
-        self.standing = Standing::Orphaned { until };
+        self.state = Standing::Orphaned { until };
     }
 
-    /// `session` holds it. Says whether it had been waited for.
-    fn take_up(&mut self, now: Duration, session: SessionId) -> bool {
+    /// Makes `session` the holder. Returns whether the lease was orphaned.
+    fn resume(&mut self, now: Duration, session: SessionId) -> bool {
         self.holder = session;
         let waited = self.is_orphaned();
         if waited {
             let deadline = now + EXPIRY;
-            self.standing = Standing::Reading { deadline };
+            self.state = Standing::Reading { deadline };
         }
         waited
     }
 
     fn is_late(&self, now: Duration) -> bool {
-        matches!(self.standing, Standing::Reading { deadline } if now >= deadline)
+        matches!(self.state, Standing::Reading { deadline } if now >= deadline)
     }
 
     fn is_lost(&self, now: Duration) -> bool {
-        matches!(self.standing, Standing::Orphaned { until } if now >= until)
+        matches!(self.state, Standing::Orphaned { until } if now >= until)
     }
 }
 
@@ -143,15 +141,15 @@ impl Swarm {
             granted,
             missing,
             sources: task.sources.len(),
-            standing: Standing::Reading { deadline },
+            state: Standing::Reading { deadline },
         });
         self.searches.close(id);
         self.mark_due(id);
         self.count(Counted::LeaseGranted(role));
-        self.tell_lease(id, reader);
+        self.send_lease(id, reader);
     }
 
-    fn tell_lease(&mut self, id: &TaskId, reader: SessionId) {
+    fn send_lease(&mut self, id: &TaskId, reader: SessionId) {
         let Some(task) = self.tasks.get(id) else {
             return;
         };
@@ -178,8 +176,8 @@ impl Swarm {
             .map_or(0, |lease| lease.number)
     }
 
-    /// A participant has gained pieces or read bytes: its lease, if it has one, lives on.
-    pub(super) fn reader_moved(
+    /// Applies a participant's progress report to its lease, if it has one.
+    pub(super) fn reader_progressed(
         &mut self,
         id: &TaskId,
         session: SessionId,
@@ -200,7 +198,7 @@ impl Swarm {
             }
         }
         let came = gained || progress.upstream_bytes > 0 || progress.upstream_ranges.is_some();
-        // Another node would read over the same way, and begin later.
+        // A queued read keeps its lease: another node would use the same path and start later.
         if came || progress.queued {
             lease.moved(now);
         }
@@ -210,16 +208,16 @@ impl Swarm {
         }
         self.lease_done(id, session);
         if learnt {
-            self.share_out(id);
+            self.split_among_seeds(id);
         }
     }
 
-    /// Sessions that read the task now.
+    /// Whether the session holds a lease for the task.
     pub(super) fn is_reading(&self, id: &TaskId, session: SessionId) -> bool {
         self.lease_number(id, session) != 0
     }
 
-    /// Who reads what, for tests of what must always hold.
+    /// Each lease's holder and missing pieces, for invariant checks.
     #[cfg(test)]
     pub(super) fn leased(&self, id: &TaskId) -> Vec<(SessionId, PieceSet)> {
         let leases = self.tasks.get(id).map(|task| task.leases.iter());

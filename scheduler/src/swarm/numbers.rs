@@ -1,5 +1,4 @@
-//! Small numbers in place of long names: what is kept for every host and task refers to others by
-//! four bytes, not by a digest or a name.
+//! Compact ids: per-host and per-task state refers to hosts and tasks by four bytes instead of a name or digest.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
@@ -16,10 +15,10 @@ pub(super) struct HostNumber(pub(super) u32);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct TaskNumber(u32);
 
-/// A map by numbers of this process's own. It is never iterated over.
+/// A map keyed by numbers that this process assigns. It is never iterated over.
 pub(super) type NumberMap<K, V> = HashMap<K, V, BuildHasherDefault<NumberHasher>>;
 
-/// Mixes a number well enough for a table. Not for what others choose.
+/// A fast hasher for numbers. Not safe for keys from untrusted input.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct NumberHasher(u64);
 

@@ -1,8 +1,7 @@
-//! Whom every participant is told to fetch from: the choice for one child, and the telling.
+//! Chooses a child's parents and sends them to it. [`super::turns`] decides when.
 //!
-//! When it is whose turn is decided in [`super::turns`]. Links are made both ways where they can be:
-//! a node that becomes a child's parent is offered the child as a parent in turn, so that all have
-//! as many children as parents and two half-complete nodes serve each other.
+//! Links are mutual where possible: a child is offered as a parent to each of its new parents. So nodes have as many
+//! children as parents, and two half-complete nodes serve each other.
 
 mod between;
 mod signers;
@@ -17,7 +16,7 @@ use super::inventory::Holders;
 use super::numbers::HostNumber;
 use super::selection::{Candidate, MAX_PARENTS, choose};
 use super::tasks::{Participant, Task};
-use super::turns::{EARLY, ENOUGH_PARENTS, RETELL, YOUNG};
+use super::turns::{EARLY_UPDATE_INTERVAL, ENOUGH_PARENTS, UPDATE_INTERVAL, EARLY_EVALUATIONS};
 use super::{Counted, SessionId, Swarm, mix};
 use signers::Signers;
 
@@ -25,22 +24,21 @@ use signers::Signers;
 /// upload slots.
 const FEWEST_CHILDREN: u32 = 16;
 const MOST_CHILDREN: u32 = 128;
-/// Children of a mirror that has not got everything itself: as many as it has parents. Where some
-/// have more children than others, these get less of each parent and are done late.
+/// Children of an incomplete mirror: about as many as it has parents. With uneven fan-out, the children of busy parents
+/// get less bandwidth and finish late.
 const EVEN_CHILDREN: u32 = MAX_PARENTS as u32 + 1;
-/// For a child that has found few parents so far there are some places more.
-const PLACES_FOR_THE_POOR: u32 = 2;
-/// Parents that are few, in a swarm where more could be had: whoever came last must not stay with the
-/// few places that the others left.
-const POOR: usize = MAX_PARENTS - 2;
-/// Participants, and as many holders, that are weighed for one child: the work per decision does
-/// not grow with the swarm.
+/// Extra child slots, reserved for children with few parents.
+const RESERVED_CHILD_SLOTS: u32 = 2;
+/// In a large swarm, a child with fewer parents than this gets more. Otherwise late joiners would be stuck with the few
+/// slots left over.
+const FEW_PARENTS: usize = MAX_PARENTS - 2;
+/// Participants, and as many holders, evaluated for one child. This keeps the work per decision independent of the
+/// swarm's size.
 const WINDOW: usize = 32;
-/// In a crowd a node without anything yet chooses this many parents; the places left are for those
-/// that choose it.
+/// In a large swarm a node without pieces chooses only this many parents. Its other slots are for nodes that choose it.
 const CHOSEN_AT_FIRST: usize = MAX_PARENTS / 3;
-/// A swarm with more nodes than this is a crowd.
-const CROWD: usize = 2 * MAX_PARENTS;
+/// A swarm with more nodes than this counts as large.
+const LARGE_SWARM: usize = 2 * MAX_PARENTS;
 /// How many children a host with so many upload slots has at most in one task.
 pub(super) fn most_children(upload_slots: u32) -> u32 {
     upload_slots
@@ -48,18 +46,18 @@ pub(super) fn most_children(upload_slots: u32) -> u32 {
         .clamp(FEWEST_CHILDREN, MOST_CHILDREN)
 }
 
-/// How many children it may have in one task, for a child that is poor or not to be one of them.
+/// A host's limit of children in one task. `poor` says that the child in question has few parents.
 fn room_for(host: &Host, complete: bool, poor: bool) -> u32 {
     let most = most_children(host.upload_slots);
     match host.role {
-        Role::Mirror if !complete && poor => most.min(EVEN_CHILDREN + PLACES_FOR_THE_POOR),
+        Role::Mirror if !complete && poor => most.min(EVEN_CHILDREN + RESERVED_CHILD_SLOTS),
         Role::Mirror if !complete => most.min(EVEN_CHILDREN),
         _ => most,
     }
 }
 
 impl Swarm {
-    /// Weighs the child's parents anew, and tells it if they have changed.
+    /// Re-evaluates the child's parents, and sends them if they have changed.
     pub(super) fn refresh(&mut self, id: &TaskId, child: SessionId) {
         let Some(parents) = self.best_parents(id, child) else {
             return;
@@ -70,15 +68,15 @@ impl Swarm {
             me.seen = task.news;
         }
         let new = self.assign(id, child, &parents);
-        self.offer_back(id, child, &new);
-        if self.lacks_places(id, child) {
-            self.come_between(id, child);
+        self.make_mutual(id, child, &new);
+        if self.needs_more_parents(id, child) {
+            self.split_links_for(id, child);
         }
-        self.tell(id, child);
+        self.send_parents(id, child);
     }
 
-    /// Whether it has found fewer parents than it may choose, in a swarm in which all could have more.
-    fn lacks_places(&self, id: &TaskId, child: SessionId) -> bool {
+    /// Whether the child has too few parents although the swarm is large enough for more.
+    fn needs_more_parents(&self, id: &TaskId, child: SessionId) -> bool {
         let Some(task) = self.tasks.get(id) else {
             return false;
         };
@@ -88,17 +86,17 @@ impl Swarm {
         let few = if me.evaluations == 0 {
             MAX_PARENTS
         } else {
-            POOR
+            FEW_PARENTS
         };
         let shunned = task.shunned.contains(&child) || self.is_banned(child);
         !shunned
             && !me.held.is_full()
-            && task.participants.len() > CROWD
+            && task.participants.len() > LARGE_SWARM
             && self.mirrors_among(me.parents()) < few
     }
 
-    /// Tells the child its parents, if it has not been told these.
-    pub(super) fn tell(&mut self, id: &TaskId, child: SessionId) {
+    /// Sends the child its parents, unless they are unchanged since the last message.
+    pub(super) fn send_parents(&mut self, id: &TaskId, child: SessionId) {
         let now = self.now;
         let Some(task) = self.tasks.get(id) else {
             return;
@@ -108,8 +106,8 @@ impl Swarm {
         };
         let sessions: Vec<_> = self.parents_of(me).collect();
         let signers = self.signers(id, task, &sessions);
-        let told = fingerprint(&sessions, &signers);
-        let message = (told != me.told).then(|| {
+        let sent_fingerprint = fingerprint(&sessions, &signers);
+        let message = (sent_fingerprint != me.sent_fingerprint).then(|| {
             let holders = self.inventory.holders(id);
             let parents = me.parents().iter().filter_map(|parent| {
                 let parent = self.hosts.numbered(*parent)?;
@@ -129,14 +127,14 @@ impl Swarm {
         });
         let me = self.tasks.get_mut(id);
         if let Some(me) = me.and_then(|task| task.participants.get_mut(&child)) {
-            me.told = told;
+            me.sent_fingerprint = sent_fingerprint;
             me.offered = false;
             me.evaluations = me.evaluations.saturating_add(1);
-            let young = if me.held.is_empty() { 2 * YOUNG } else { YOUNG };
+            let young = if me.held.is_empty() { 2 * EARLY_EVALUATIONS } else { EARLY_EVALUATIONS };
             let pause = if me.evaluations <= young {
-                EARLY
+                EARLY_UPDATE_INTERVAL
             } else {
-                RETELL
+                UPDATE_INTERVAL
             };
             me.wait_until(now + pause);
         }
@@ -160,10 +158,10 @@ impl Swarm {
             .filter_map(|session| self.candidate(task, me, node, holders, session))
             .collect();
         let lacking = me.held.pieces() - me.held.len();
-        let crowd = task.participants.len() > CROWD && me.held.is_empty();
+        let crowd = task.participants.len() > LARGE_SWARM && me.held.is_empty();
         let most = if crowd { CHOSEN_AT_FIRST } else { MAX_PARENTS };
         let most = most.max(self.mirrors_among(me.parents()).min(MAX_PARENTS));
-        let turn = mix(child.0, u64::from(me.evaluations / STEADY));
+        let turn = mix(child.0, u64::from(me.evaluations / EVALUATIONS_PER_DRAW));
         let chosen = choose(&node.host, turn, lacking, most, candidates);
         let numbers = chosen.into_iter();
         let numbers = numbers.filter_map(|parent| Some(self.hosts.get(parent)?.number));
@@ -172,7 +170,7 @@ impl Swarm {
 
     /// Whether it has few parents.
     pub(super) fn is_poor(&self, me: &Participant) -> bool {
-        self.mirrors_among(me.parents()) < POOR
+        self.mirrors_among(me.parents()) < FEW_PARENTS
     }
 
     /// How many of these are not seeds.
@@ -188,8 +186,8 @@ impl Swarm {
         parents.filter_map(|parent| Some(self.hosts.numbered(*parent)?.session()))
     }
 
-    /// Who is weighed: present parents, readers, and a window of holders and participants that is
-    /// another one for every child and every time.
+    /// The candidates: current parents, readers, and a window of holders and participants that differs for every child
+    /// and evaluation.
     fn pool(
         &self,
         task: &Task,
@@ -229,7 +227,7 @@ impl Swarm {
         let failure = me.failure_of(number);
         let slow = failure == Some(FailureKind::Slow);
         let current = me.parents().contains(&number);
-        let poor = me.evaluations >= YOUNG && self.is_poor(me);
+        let poor = me.evaluations >= EARLY_EVALUATIONS && self.is_poor(me);
         let most = room_for(host, complete, poor);
         let full = attendant.children_in(task.number) >= most;
         if (failure.is_some() && !slow) || (full && !current) {
@@ -258,8 +256,7 @@ impl Swarm {
         })
     }
 
-    /// These are the child's parents now: the load of everyone concerned follows. Returns those that
-    /// were not before.
+    /// Sets the child's parents and updates their child counts. Returns the newly added parents.
     fn assign(&mut self, id: &TaskId, child: SessionId, parents: &[HostNumber]) -> Vec<HostNumber> {
         let Some(task) = self.tasks.get_mut(id) else {
             return Vec::new();
@@ -298,7 +295,7 @@ impl Swarm {
         self.assign(id, child, &[]);
     }
 
-    /// Takes one parent from the child.
+    /// Removes one parent from the child.
     pub(super) fn part(&mut self, id: &TaskId, child: SessionId, parent: HostNumber) {
         let me = self.tasks.get(id);
         if let Some(me) = me.and_then(|task| task.participants.get(&child)) {
@@ -308,9 +305,8 @@ impl Swarm {
         }
     }
 
-    /// The child becomes a parent of those that have become its own, where they have room. They are
-    /// told at their turn.
-    fn offer_back(&mut self, id: &TaskId, child: SessionId, parents: &[HostNumber]) {
+    /// Makes the child a parent of its new parents, where they have room. A later round notifies them.
+    fn make_mutual(&mut self, id: &TaskId, child: SessionId, parents: &[HostNumber]) {
         let (Some(task), Some(node)) = (self.tasks.get(id), self.hosts.get(child)) else {
             return;
         };
@@ -344,23 +340,23 @@ impl Swarm {
             theirs.push(number);
             self.assign(id, parent, &theirs);
             if theirs.len() <= ENOUGH_PARENTS {
-                // The first of a crowd come to an empty place: they are not left waiting for their turn.
-                self.hurry(id, parent);
+                // The first nodes of a swarm find few parents, so they do not wait for a round.
+                self.queue_urgent(id, parent);
             }
         }
     }
 }
 
-/// The part of chance in a choice is the same for this many evaluations, so that a child does not
-/// change parents for nothing; then it is another, so that no bad luck lasts.
-const STEADY: u32 = 8;
+/// A child's random seed stays the same for this many evaluations, so that its parents do not churn. Then it changes,
+/// so that a bad draw does not last.
+const EVALUATIONS_PER_DRAW: u32 = 8;
 
 fn is_complete(task: &Task, holders: Holders<'_>, session: SessionId) -> bool {
     let part = task.participants.get(&session);
     holders.contains(session) || part.is_some_and(|one| one.held.is_full())
 }
 
-/// What a child is told, in short: the order of its parents does not matter.
+/// A hash of a `Parents` message that ignores the order of the parents.
 fn fingerprint(parents: &[SessionId], signers: &Signers<'_>) -> u64 {
     let mut sorted = parents.to_vec();
     sorted.sort_unstable();
@@ -370,7 +366,7 @@ fn fingerprint(parents: &[SessionId], signers: &Signers<'_>) -> u64 {
         host.hash(&mut hasher);
         key.0.hash(&mut hasher);
     }
-    // Zero is who has been told nothing.
+    // Zero is reserved for "nothing sent yet".
     hasher.finish() | 1
 }
 

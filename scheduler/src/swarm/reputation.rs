@@ -1,5 +1,5 @@
-//! Who failed whom, and who is how fast by the word of its children. One node's word lowers a host's
-//! standing; only the word of two bans it.
+//! Children's reports of parent failures and throughput. One node's report lowers a host's score; a ban takes reports
+//! from two.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -11,21 +11,21 @@ use super::numbers::HostNumber;
 use super::{Counted, SessionId, Swarm};
 
 /// A failure counts against a host this long.
-const FAILURE_MEMORY: Duration = Duration::from_secs(60);
+const FAILURE_TTL: Duration = Duration::from_secs(60);
 /// An accusation of wrong bytes is kept this long, waiting for a second one.
-const ACCUSATION_MEMORY: Duration = Duration::from_secs(600);
+const ACCUSATION_TTL: Duration = Duration::from_secs(600);
 /// Distinct hosts that must have been sent wrong bytes.
 const ACCUSERS: usize = 2;
-/// How long a banned host is nobody's parent.
+/// How long a banned host is not assigned as a parent.
 const BAN: Duration = Duration::from_secs(3600);
-/// More bans than this in a minute are not believed: then the accusers are the likelier fault.
+/// Further bans within a minute are skipped, because then the accusers are more likely at fault.
 const BANS_PER_MINUTE: usize = 3;
 const MINUTE: Duration = Duration::from_secs(60);
 /// Reporters remembered per host, and hosts remembered in all.
 const MAX_REPORTERS: usize = 64;
 const MAX_RECORDS: usize = 20_000;
 
-/// What is remembered of hosts: it outlives their sessions.
+/// Failure records of hosts. They outlive sessions.
 #[derive(Debug, Default)]
 pub(super) struct Reputation {
     records: HashMap<HostNumber, Record>,
@@ -40,7 +40,7 @@ struct Record {
 }
 
 impl Reputation {
-    /// Whether anything is remembered of it.
+    /// Whether the host has a record.
     pub(super) fn knows(&self, host: HostNumber) -> bool {
         self.records.contains_key(&host)
     }
@@ -52,17 +52,17 @@ impl Reputation {
             .is_some_and(|until| now < until)
     }
 
-    /// How many hosts it failed of late.
+    /// How many hosts have recently reported a failure of this one.
     pub(super) fn failures(&self, host: HostNumber, now: Duration) -> u32 {
         let Some(record) = self.records.get(&host) else {
             return 0;
         };
         let recent = record.failures.values();
-        let count = recent.filter(|at| now < **at + FAILURE_MEMORY).count();
+        let count = recent.filter(|at| now < **at + FAILURE_TTL).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Takes down a report. `true` when it bans the parent.
+    /// Records a report. Returns `true` if it bans the parent.
     fn report(
         &mut self,
         now: Duration,
@@ -88,7 +88,7 @@ impl Reputation {
         remember(&mut record.accusers, by, now);
         record
             .accusers
-            .retain(|_, at| now < *at + ACCUSATION_MEMORY);
+            .retain(|_, at| now < *at + ACCUSATION_TTL);
         let banned = record.banned_until.is_some_and(|until| now < until);
         if banned || record.accusers.len() < ACCUSERS || self.recent_bans.len() >= BANS_PER_MINUTE {
             return false;
@@ -101,10 +101,10 @@ impl Reputation {
 
     pub(super) fn prune(&mut self, now: Duration) {
         self.records.retain(|_, record| {
-            record.failures.retain(|_, at| now < *at + FAILURE_MEMORY);
+            record.failures.retain(|_, at| now < *at + FAILURE_TTL);
             record
                 .accusers
-                .retain(|_, at| now < *at + ACCUSATION_MEMORY);
+                .retain(|_, at| now < *at + ACCUSATION_TTL);
             record.banned_until = record.banned_until.filter(|until| now < *until);
             !record.failures.is_empty()
                 || !record.accusers.is_empty()
@@ -126,7 +126,7 @@ impl Swarm {
             .is_none_or(|attendant| self.reputation.is_banned(attendant.number, self.now))
     }
 
-    /// How fast parents sent to a child: its word about those it was given.
+    /// Records the throughput that a child reports, but only for parents that it was assigned.
     pub(super) fn parents_seen(&mut self, child: SessionId, progress: &Progress) {
         if progress.rates.is_empty() {
             return;
@@ -144,7 +144,7 @@ impl Swarm {
         }
     }
 
-    /// Only a child's word about a parent it was given counts.
+    /// Handles a failure report. It is ignored unless the reporter was assigned this parent.
     pub(super) fn parent_failed(
         &mut self,
         reporter: SessionId,
@@ -172,11 +172,11 @@ impl Swarm {
         };
         if banned {
             self.ban(session);
-        } else if self.fails_everybody(id, session, accused) {
+        } else if self.failed_all_children(id, session, accused) {
             self.shun(id, session);
         }
         self.refresh(id, reporter);
-        self.look_after(id);
+        self.maintain_task(id);
     }
 
     fn ban(&mut self, session: SessionId) {
@@ -191,7 +191,7 @@ impl Swarm {
         self.count(Counted::Banned);
         for task in tasks {
             self.shun(&task, session);
-            self.look_after(&task);
+            self.maintain_task(&task);
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Questions: who holds a key that nobody is known to hold? Asked of the nodes that may not have
-//! told everything yet, so that nobody goes upstream because a scheduler was started anew.
+//! Searches for holders of a key that has no known holder. The scheduler queries nodes whose inventory may be
+//! incomplete, so that its restart causes no upstream reads.
 //!
 //! ```text
-//! (nobody known) --> open --(all listed, answered or gone; or a second is over)--> nobody holds it
-//!                      |
-//!                      +--(an Inventory or Join names it)--> found
+//! (no known holder) --> open --(all nodes listed, answered or left; or 1 s passed)--> no holder
+//!                         |
+//!                         +--(an Inventory or Join names the key)--> found
 //! ```
 
 use std::cmp::Reverse;
@@ -17,24 +17,24 @@ use darner_proto::scheduler::SchedulerMessage;
 
 use super::{SessionId, Swarm, mix};
 
-/// Answers are waited for this long.
-const ANSWER_TIME: Duration = Duration::from_secs(1);
-/// A node asks the next scheduler too where this one has not answered; it is answered within this.
-const FIND_TIME: Duration = Duration::from_millis(800);
+/// The timeout for nodes to answer a query.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The deadline for answering a lookup. Without an answer, a node asks the next scheduler too.
+const FIND_TIMEOUT: Duration = Duration::from_millis(800);
 /// A node that has not finished its listing by then counts as if it had.
-const LISTING_TIME: Duration = Duration::from_secs(10);
-/// Questions on the way to one node at once, well within what its queue takes.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
+/// Queries in flight to one node, well below the capacity of its queue.
 const MAX_ASKED: usize = 256;
-/// Searches of nodes that wait; further ones are answered at once with nobody.
+/// Pending lookups. Further ones get an empty answer at once.
 const MAX_FINDS: usize = 4096;
-/// And of one node: it is not for one to leave others without an answer.
-const MAX_FINDS_OF_ONE: usize = 64;
+/// Pending lookups per node, so that one node cannot starve the rest.
+const MAX_FINDS_PER_NODE: usize = 64;
 /// Holders named in one answer.
 const MAX_FOUND: usize = 8;
 /// Holders considered for one answer.
 const MAX_CONSIDERED: usize = 256;
 
-/// What is being looked for, and by whom.
+/// Open searches, and the lookups that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct Searches {
     open: BTreeMap<Digest, Search>,
@@ -56,26 +56,25 @@ struct Find {
 }
 
 impl Searches {
-    /// Nothing more will be heard from the session: it is gone, or has told everything.
+    /// Stops waiting for a session that has ended or has sent its whole inventory.
     pub(super) fn forget(&mut self, session: SessionId) {
         for search in self.open.values_mut() {
             search.waiting.remove(&session);
         }
     }
 
-    /// Nobody is there to be answered any more.
+    /// Drops the pending lookups of a session that has ended.
     pub(super) fn drop_finds(&mut self, session: SessionId) {
         self.finds.retain(|find| find.session != session);
     }
 
-    /// Whether nobody waits for an answer.
     pub(super) fn is_empty(&self) -> bool {
         self.open.is_empty() && self.finds.is_empty()
     }
 
     fn is_full(&self, session: SessionId) -> bool {
         let of_one = || self.finds.iter().filter(|find| find.session == session);
-        self.finds.len() >= MAX_FINDS || of_one().nth(MAX_FINDS_OF_ONE - 1).is_some()
+        self.finds.len() >= MAX_FINDS || of_one().nth(MAX_FINDS_PER_NODE - 1).is_some()
     }
 
     /// The session has answered for this key.
@@ -97,8 +96,7 @@ impl Searches {
 }
 
 impl Swarm {
-    /// Whether it can be said that nobody holds `key` beyond what is known. If not yet, whoever may
-    /// hold it is being asked.
+    /// Whether all holders of `key` are known. If not, queries the nodes that may hold it.
     pub(super) fn all_asked(&mut self, key: &Digest) -> bool {
         let settling = self.now < self.settled;
         if !settling && self.hosts.unlisted().is_empty() {
@@ -127,13 +125,13 @@ impl Swarm {
             }
         }
         let search = Search {
-            until: self.now.max(self.settled) + ANSWER_TIME,
+            until: self.now.max(self.settled) + ANSWER_TIMEOUT,
             waiting,
         };
         self.searches.open.insert(*key, search);
     }
 
-    /// A new session is asked what others were asked before it came.
+    /// Sends the open queries to a new session.
     pub(super) fn ask_newcomer(&mut self, session: SessionId) {
         let keys: Vec<_> = self.searches.open.keys().copied().take(MAX_ASKED).collect();
         for key in keys {
@@ -154,12 +152,12 @@ impl Swarm {
             session,
             request,
             key,
-            deadline: self.now + FIND_TIME,
+            deadline: self.now + FIND_TIMEOUT,
         });
     }
 
-    /// Live holders of `key` for whoever asks in `session`: near ones first, and among these in an
-    /// order of its own, so that all askers together use all holders.
+    /// Live holders of `key`, nearest first. Ties are ordered differently for each `session`, to spread the load over
+    /// all holders.
     fn found(&self, key: &Digest, session: SessionId) -> Vec<Host> {
         let Some(asker) = self.hosts.get(session).map(|node| &node.host) else {
             return Vec::new();
@@ -186,7 +184,7 @@ impl Swarm {
         nearest.map(|(_, host)| host.clone()).collect()
     }
 
-    /// Tells those who looked for `key` who has it.
+    /// Answers the pending lookups for `key`.
     pub(super) fn answer_finds(&mut self, key: &Digest) {
         if self.searches.finds.is_empty() {
             return;
@@ -211,7 +209,7 @@ impl Swarm {
         self.send(find.session, SchedulerMessage::Found { request, holders });
     }
 
-    /// Somebody has answered for these keys: a search may be over.
+    /// A node has answered for these keys, which may end a search.
     pub(super) fn close_answered(&mut self, keys: &[Digest]) {
         if keys.iter().any(|key| self.searches.is_open(key)) {
             self.close_searches();
@@ -237,7 +235,7 @@ impl Swarm {
             .collect();
         for key in answered {
             if self.tasks.contains_key(&key) {
-                self.look_after(&key);
+                self.maintain_task(&key);
             }
         }
     }
@@ -252,7 +250,7 @@ impl Swarm {
             .filter(|session| {
                 self.hosts
                     .get(*session)
-                    .is_none_or(|node| now >= node.since + LISTING_TIME)
+                    .is_none_or(|node| now >= node.since + LISTING_TIMEOUT)
             })
             .collect();
         for session in late {
@@ -260,9 +258,9 @@ impl Swarm {
             self.searches.forget(session);
         }
         self.close_searches();
-        // What was asked a while ago may be asked again.
+        // Expire old searches, so that their keys can be queried again.
         self.searches
             .open
-            .retain(|_, search| now < search.until + ANSWER_TIME);
+            .retain(|_, search| now < search.until + ANSWER_TIMEOUT);
     }
 }

@@ -1,9 +1,8 @@
-//! Which candidates make the best parents of a child: pure arithmetic over what is known of them.
+//! Scores candidates and picks a child's parents.
 //!
-//! Measured on a model of this swarm (2,600 nodes, one cold blob): a dozen neighbours of even load,
-//! chosen with some chance, come within a few percent of the best possible; a clever choice that
-//! loads some more than others is worse than no choice at all. So usefulness decides first, load
-//! second, and what is left is spread.
+//! Measured on a model of this swarm (2,600 nodes, one cold blob): a dozen evenly loaded neighbours, chosen partly at
+//! random, come within a few percent of the optimum. A clever choice that loads nodes unevenly is worse than a random
+//! one. So useful pieces decide first, load second, and randomness the rest.
 
 use std::cmp::Reverse;
 
@@ -13,51 +12,48 @@ use super::{SessionId, mix};
 
 /// Parents of one child, seeds not counted.
 pub(super) const MAX_PARENTS: usize = 12;
-/// Seeds beside them. What one child of many gets from a seed is little: it must not cost a place
-/// among those that serve each other.
-pub(super) const SEEDS_BESIDE: usize = 2;
-/// Of these, taken without regard to nearness, so that zones do not become islands.
+/// Seed parents allowed in addition. A seed gives each of its many children little, so it must not displace a mutual
+/// link.
+pub(super) const EXTRA_SEEDS: usize = 2;
+/// Parents chosen regardless of distance, so that zones do not become islands.
 const FAR_LINKS: usize = 2;
 
-/// What a candidate is worth. The scale: a whole point of load on one side and full usefulness on the
-/// other decide between candidates that are otherwise alike; chance decides between near equals.
+/// Score for having all pieces that the child lacks; proportionally less for fewer. It is by far the largest weight,
+/// because a parent without pieces is useless.
 ///
-/// It has everything the child lacks; less in proportion. The most by far: a parent without pieces
-/// is none.
+/// The weights are scaled so that usefulness and load separate similar candidates, and randomness separates near
+/// equals.
 const USEFUL: i64 = 40;
-/// It has anything that the child lacks, for a child whose parents have nothing. While a crowd gathers
-/// nobody has much, and those who came first have chosen each other: in proportion, the first pieces
-/// would weigh less than an old link between two that have none.
+/// Bonus for having any missing piece while the child's parents have none. Early in a swarm all nodes have few pieces,
+/// so the proportional score alone would lose against an existing link between two empty nodes.
 const FEEDS: i64 = 20;
-/// It reads upstream, so it has what nobody else has yet.
+/// Bonus for reading upstream: the candidate has pieces that no other node has yet.
 const READING: i64 = 20;
-/// It has no children; less in proportion to its slots. As much as reading: a reader with all its
-/// slots taken is worth no more than an idle node with half of the pieces.
+/// Bonus for having no children; it shrinks as slots fill. It equals `READING`, so a fully loaded reader scores no more
+/// than an idle node with half of the pieces.
 const IDLE: i64 = 20;
-/// Bytes that stay in the zone cost less, and in the rack less again; but less than a half of the
-/// pieces, since a near node that has nothing helps nobody.
+/// Bonus for the same zone, where traffic is cheaper. With the rack's bonus it stays below the score for half of the
+/// pieces, because a near node without pieces is useless.
 const SAME_ZONE: i64 = 10;
 /// See [`SAME_ZONE`].
 const SAME_RACK: i64 = 5;
-/// It is a parent already: a change costs a connection and what it has under way.
+/// Bonus for a current parent: a change costs a connection and the transfers in flight.
 const KNOWN: i64 = 8;
-/// It has the child as a parent: both ways of a link in use keep the numbers of children even.
+/// Bonus if the child is the candidate's parent: mutual links keep fan-out even.
 const MUTUAL: i64 = 4;
-/// For every host that it failed of late, up to [`MAX_FAILURES`]: three weigh more than full
-/// usefulness.
+/// Penalty for each host that recently reported a failure, up to [`MAX_FAILURES`]. Three outweigh full usefulness.
 const FAILURE: i64 = 15;
 const MAX_FAILURES: u32 = 3;
-/// Its link gives less than half of what is usual: as bad as a failure, for it is one to come.
+/// Penalty for a link below half the cluster average. It equals a failure, because one is likely to follow.
 const SLOW_LINK: i64 = 15;
-/// Children see it send more slowly than is usual; less in proportion. Whoever hardly sends is worth
-/// less than one from another zone, and not less than one that failed: a trickle is reported as
-/// failure too.
+/// Maximum penalty for below-average throughput as children measure it. It outweighs the zone bonus but not a failure,
+/// because a trickle is also reported as a failure.
 const SLUGGISH: i64 = 12;
-/// Below this percentage of the usual pace a link is not worth keeping for its own sake.
-const POOR: u32 = 50;
-/// Where a mirror does as well, the seed is left to those for whom none does.
+/// Below this percentage of the average throughput, a parent is replaced if possible.
+const POOR_PACE: u32 = 50;
+/// Penalty for seeds, which saves them for children that no mirror can serve.
 const SEED: i64 = 2;
-/// The share of chance: less than half of full usefulness.
+/// The range of the random term: less than half of full usefulness.
 const SPREAD: u64 = 16;
 
 /// A host that a child may fetch from.
@@ -71,13 +67,13 @@ pub(super) struct Candidate<'a> {
     pub(super) reading: bool,
     /// Children it has in all tasks.
     pub(super) children: u32,
-    /// Hosts it failed of late.
+    /// Hosts that recently reported a failure of it.
     pub(super) failures: u32,
     /// It was too slow for this child before.
     pub(super) slow: bool,
-    /// It sends less than half of what is usual.
+    /// Its self-reported throughput is less than half the cluster average.
     pub(super) slow_link: bool,
-    /// How fast children see it send, in percent of what is usual, 100 at most.
+    /// Its throughput as children measure it, in percent of the cluster average; at most 100.
     pub(super) pace: u32,
     /// It is a parent of the child already.
     pub(super) current: bool,
@@ -88,12 +84,12 @@ pub(super) struct Candidate<'a> {
 impl Candidate<'_> {
     /// Whether it is to be replaced if there is any other.
     fn is_poor(&self) -> bool {
-        self.failures > 0 || self.slow_link || self.pace < POOR
+        self.failures > 0 || self.slow_link || self.pace < POOR_PACE
     }
 }
 
-/// The best parents, best first: at most `most`, and some seeds beside them. `lacking` is how many
-/// pieces the child misses, `turn` the child's own part of chance.
+/// The best parents, best first: at most `most`, plus some seeds. `lacking` is the number of pieces that the child
+/// misses, and `turn` its random seed.
 pub(super) fn choose(
     child: &Host,
     turn: u64,
@@ -116,7 +112,7 @@ pub(super) fn choose(
     let most = most.clamp(FAR_LINKS, MAX_PARENTS);
     let is_seed = |one: &Candidate<'_>| one.host.role == Role::Seed;
     let (mut seeds, mut candidates): (Vec<_>, Vec<_>) = candidates.into_iter().partition(is_seed);
-    seeds.truncate(SEEDS_BESIDE.max(most.saturating_sub(candidates.len())));
+    seeds.truncate(EXTRA_SEEDS.max(most.saturating_sub(candidates.len())));
     let seeds = seeds.iter().map(|one| one.session);
     if candidates.len() <= most {
         let few = candidates.iter().map(|one| one.session);
@@ -217,7 +213,7 @@ mod tests {
     const CHILD: u64 = 99;
 
     #[test]
-    fn who_has_what_is_lacking_comes_before_who_has_nothing() {
+    fn a_candidate_with_missing_pieces_ranks_above_an_empty_one() {
         let (child, other) = (host("c", Role::Mirror, "a"), host("o", Role::Mirror, "a"));
         let has = candidate(1, &other, 10);
         let has_not = candidate(2, &other, 0);
@@ -266,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn who_sends_slowly_comes_after_who_sends_as_usual() {
+    fn a_slow_candidate_ranks_below_an_average_one() {
         let (child, other) = (host("c", Role::Mirror, "a"), host("o", Role::Mirror, "a"));
         let usual = |child: u64| {
             let mut sluggish = candidate(1, &other, 10);

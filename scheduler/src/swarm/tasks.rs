@@ -1,5 +1,5 @@
-//! Who takes part in what ([`participant`]), how many copies of each piece there are
-//! ([`availability`]), and how large content is where nodes disagree ([`size`]).
+//! Tasks and their participants ([`participant`]), the number of copies of each piece ([`availability`]), and disputes
+//! about the content's size ([`size`]).
 
 mod availability;
 mod participant;
@@ -26,13 +26,13 @@ use size::Dissent;
 const MAX_TASKS: usize = 50_000;
 /// Tasks one node may take part in at once.
 const MAX_TASKS_PER_HOST: usize = 4096;
-/// One content on its way to several nodes.
+/// The download of one content by several nodes.
 #[derive(Debug)]
 pub(super) struct Task {
     pub(super) number: TaskNumber,
     pub(super) size: u64,
     pub(super) sources: Vec<Source>,
-    /// Boxed, so that the tree's spare places are small.
+    /// Boxed, so that the tree's unused slots are small.
     pub(super) participants: BTreeMap<SessionId, Box<Participant>>,
     /// The participants in the order they joined.
     pub(super) order: Vec<SessionId>,
@@ -40,14 +40,14 @@ pub(super) struct Task {
     pub(super) sourcing: Sourcing,
     /// Whether upstream takes ranges, once a reader has said so.
     pub(super) ranged: Option<bool>,
-    /// Who has read under a lease: their signed piece maps count, also after they are gone.
+    /// Hosts that have read under a lease. Their signatures stay trusted after they leave.
     pub(super) readers: Vec<(HostId, SigningKey)>,
     /// Sessions whose pieces do not count, because no other participant can get them.
     pub(super) shunned: BTreeSet<SessionId>,
-    /// Grows when there is something new for every child.
+    /// Incremented when all children's parents need re-evaluation.
     pub(super) news: u32,
-    /// How many seeds demand has called for so far.
-    pub(super) seeds_called: usize,
+    /// How many seeds have been invited to replicate the content.
+    pub(super) seeds_invited: usize,
     availability: Availability,
     dissent: Dissent,
 }
@@ -67,7 +67,7 @@ impl Task {
             readers: Vec::new(),
             shunned: BTreeSet::new(),
             news: 0,
-            seeds_called: 0,
+            seeds_invited: 0,
             availability: Availability::new(pieces),
             dissent: Dissent::new(),
         }
@@ -77,12 +77,12 @@ impl Task {
         self.availability.unheld.pieces()
     }
 
-    /// Whether every piece is held by a participant that counts.
+    /// Whether every piece is held by a participant that is not shunned.
     pub(super) fn is_all_held(&self) -> bool {
         self.availability.unheld.is_empty()
     }
 
-    /// Pieces that no participant holds and no lease is about.
+    /// Pieces that are neither held nor leased.
     pub(super) fn unread(&self) -> PieceSet {
         let mut unread = self.availability.unheld.clone();
         for lease in &self.leases {
@@ -91,7 +91,7 @@ impl Task {
         unread
     }
 
-    /// Adds sources not known yet. Says whether there were any.
+    /// Adds new sources. Returns whether there were any.
     fn learn_sources(&mut self, sources: Vec<Source>) -> bool {
         let before = self.sources.len();
         for source in sources {
@@ -144,7 +144,7 @@ impl Swarm {
         }
         let shunned = self.is_useless(&id, session);
         let moved = !self.tasks.contains_key(&id) && !join.held.is_empty();
-        // Who still misses pieces does not hold it, whatever was announced before.
+        // A node that misses pieces is not a holder, whatever it announced before.
         if !join.held.is_full() {
             self.inventory.remove(session, &id);
         }
@@ -170,7 +170,7 @@ impl Swarm {
             attendant.joined(task.number);
         }
         if moved {
-            // It was another scheduler's, and the others who take part are on their way here too.
+            // The task has moved from another scheduler, so its other participants will join soon.
             self.wait_for_return(&id);
         }
         self.claim(&id, session, join.lease);
@@ -178,12 +178,12 @@ impl Swarm {
         if let Some(reason) = self.revive(&id, new_sources) {
             return self.no_source(session, &id, reason);
         }
-        self.look_after(&id);
+        self.maintain_task(&id);
         if !known {
             self.refresh(&id, session);
         }
         self.source_appeared(&id, session);
-        self.call_seeds(&id);
+        self.invite_seeds(&id);
     }
 
     fn has_room(&self, session: SessionId, id: &TaskId) -> bool {
@@ -220,8 +220,8 @@ impl Swarm {
             self.unassign(id, session);
         }
         self.parents_seen(session, progress);
-        self.reader_moved(id, session, progress, gained);
-        self.look_after(id);
+        self.reader_progressed(id, session, progress, gained);
+        self.maintain_task(id);
     }
 
     pub(super) fn leave(&mut self, session: SessionId, id: &TaskId, outcome: Outcome) {
@@ -230,7 +230,7 @@ impl Swarm {
         }
         self.drop_participant(id, session);
         match outcome {
-            Outcome::Complete => self.lease_needless(id, session),
+            Outcome::Complete => self.finish_lease(id, session),
             Outcome::Failed => self.reader_failed(id, session),
             // The node may be moving to another scheduler with the lease, and others with it.
             Outcome::Abandoned => {
@@ -238,10 +238,9 @@ impl Swarm {
                 self.wait_for_return(id);
             }
         }
-        self.look_after(id);
+        self.maintain_task(id);
     }
 
-    /// A participant takes no further part.
     pub(super) fn drop_participant(&mut self, id: &TaskId, session: SessionId) {
         self.unassign(id, session);
         let Some(task) = self.tasks.get_mut(id) else {
@@ -254,7 +253,7 @@ impl Swarm {
         if !task.shunned.contains(&session) {
             task.availability.remove(&participant.held);
         }
-        // Of one that is gone, the children have been told already.
+        // If the node has disconnected, its children have been updated already.
         let Some(attendant) = self.hosts.get_mut(session) else {
             return;
         };
@@ -266,7 +265,7 @@ impl Swarm {
     }
 
     /// Every other participant that waits for pieces has reported this parent.
-    pub(super) fn fails_everybody(
+    pub(super) fn failed_all_children(
         &self,
         id: &TaskId,
         session: SessionId,
@@ -286,7 +285,7 @@ impl Swarm {
             && others.all(|failure| failure.is_some_and(|kind| kind != FailureKind::Slow))
     }
 
-    /// What this host has of the task counts no longer, and it does not read for others.
+    /// Stops using this host as a parent or reader for the task.
     pub(super) fn shun(&mut self, id: &TaskId, session: SessionId) {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
@@ -298,8 +297,8 @@ impl Swarm {
         }
     }
 
-    /// Sees to it that what nobody has is read, and that a task nobody needs is forgotten.
-    pub(super) fn look_after(&mut self, id: &TaskId) {
+    /// Leases missing pieces, and removes the task once it is unused.
+    pub(super) fn maintain_task(&mut self, id: &TaskId) {
         self.source(id);
         let now = self.now;
         if self.tasks.get(id).is_some_and(|task| {
@@ -309,8 +308,8 @@ impl Swarm {
         }
     }
 
-    /// Every task in which time alone may change something.
-    pub(super) fn look_after_all(&mut self) {
+    /// Maintains every task that has a timer which may have expired.
+    pub(super) fn maintain_tasks(&mut self) {
         let quiet = |task: &Task| {
             task.is_all_held() && task.leases.is_empty() && !task.participants.is_empty()
         };
@@ -321,7 +320,7 @@ impl Swarm {
             .collect();
         for id in waiting {
             self.remind(&id);
-            self.look_after(&id);
+            self.maintain_task(&id);
         }
     }
 
@@ -329,7 +328,7 @@ impl Swarm {
         self.send(session, SchedulerMessage::NoSource { task: *id, reason });
     }
 
-    /// Whether some live host that counts holds the whole content.
+    /// Whether a live, usable host holds the whole content.
     pub(super) fn has_holder(&self, id: &TaskId) -> bool {
         let Some(task) = self.tasks.get(id) else {
             return false;
@@ -340,10 +339,10 @@ impl Swarm {
             .any(|holder| !task.shunned.contains(&holder) && !self.is_useless(id, holder))
     }
 
-    /// Whether nobody can, or may, fetch the task from this host; a new session does not mend that.
+    /// Whether the host is banned or has failed all participants. Reconnecting does not reset this.
     pub(super) fn is_useless(&self, id: &TaskId, session: SessionId) -> bool {
         let host = self.hosts.get(session).map(|node| node.number);
-        self.is_banned(session) || host.is_none_or(|host| self.fails_everybody(id, session, host))
+        self.is_banned(session) || host.is_none_or(|host| self.failed_all_children(id, session, host))
     }
 
     pub(super) fn is_seed(&self, session: SessionId) -> bool {

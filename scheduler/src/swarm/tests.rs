@@ -1,4 +1,4 @@
-//! Scenarios: what a scheduler says to nodes that do this and that.
+//! Scenario tests: the scheduler's responses to sequences of node messages.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,7 +25,7 @@ mod view;
 const MIB: u64 = 1 << 20;
 const FIRST_LEASE: u64 = 1000;
 
-/// A scheduler with nodes attached, and what it last said to each.
+/// A scheduler with connected nodes, and the messages that it sent to each.
 struct Cluster {
     swarm: Swarm,
     now: Duration,
@@ -214,7 +214,7 @@ impl Cluster {
         self.apply(Event::Closed(session));
     }
 
-    /// Lets time pass in ticks; everybody lives.
+    /// Advances time in ticks, with heartbeats from all nodes.
     fn pass(&mut self, ms: u64) {
         let end = self.now + Duration::from_millis(ms);
         while self.now < end {
@@ -227,7 +227,7 @@ impl Cluster {
         }
     }
 
-    /// What a node has heard since it was last asked for.
+    /// Takes the messages sent to a node since the last call.
     fn heard(&mut self, name: &str) -> Vec<SchedulerMessage> {
         self.heard.remove(&self.nodes[name]).unwrap_or_default()
     }
@@ -242,7 +242,7 @@ impl Cluster {
             })
     }
 
-    /// Everybody's leases since they were last asked for.
+    /// Takes each node's latest lease since the last call.
     fn leases(&mut self) -> Vec<(String, Lease)> {
         let names: Vec<_> = self.nodes.keys().cloned().collect();
         names
@@ -251,7 +251,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The parents a node was last told.
+    /// The parents last sent to a node.
     fn parents(&mut self, name: &str) -> Option<Vec<String>> {
         self.heard(name)
             .into_iter()
@@ -334,7 +334,7 @@ fn a_silent_node_is_gone_and_one_that_speaks_is_not() {
 }
 
 #[test]
-fn a_scheduler_that_does_not_keep_up_waits_longer_for_what_has_not_been_heard() {
+fn lag_extends_the_keep_alive_timeout() {
     let mut cluster = Cluster::of(&[], &["m-1", "m-2"]);
     let silent = cluster.nodes.remove("m-2").expect("attends");
     for _ in 0..80 {
@@ -342,13 +342,13 @@ fn a_scheduler_that_does_not_keep_up_waits_longer_for_what_has_not_been_heard() 
         cluster.pass(100);
     }
     assert_eq!(cluster.closed, []);
-    // It keeps up again: the silence is one.
+    // The lag is over, so the keep-alive times out.
     cluster.pass(2500);
     assert_eq!(cluster.closed, [(silent, CloseReason::Silent)]);
 }
 
 #[test]
-fn when_the_scheduler_itself_slept_nobody_is_silent() {
+fn a_scheduler_pause_times_out_no_node() {
     let mut cluster = Cluster::of(&[], &["m-1"]);
     cluster.now += Duration::from_secs(60);
     cluster.apply(Event::Tick);

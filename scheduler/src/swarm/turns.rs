@@ -1,18 +1,17 @@
-//! When a child's parents are weighed: in bounded portions, so that no event has to wait for a
-//! crowd.
+//! Schedules parent evaluation in bounded batches, so that no event waits for a large swarm.
 //!
 //! ```text
-//! joins, reports a parent ---------------------------------> weighed at once
-//! loses a parent, starves when a source appears --(hurry)--> queued: some after every event
-//! starves -------------------------------------------------> seen by a round of its own
-//! has been given a parent that chose it -------------------> told by a round of its own
-//! anything else -------------------------------------------> seen by the round that goes on and
-//!                                                             on over all children
+//! child joins or reports a parent ---------------------> evaluated at once
+//! loses a parent, or starves when a source appears ----> urgent queue: some after every event
+//! starves (no parent has a piece that it lacks) -------> round over starving children
+//! was given a parent to make a link mutual ------------> round that only notifies
+//! anything else ---------------------------------------> continuous round over all children
 //! ```
-//! Rounds go on with every event; where there is none, with turns that the driver gives while a round
-//! for those in need is not over. So nobody waits for others to have something to say.
 //!
-//! A child is told at most twice a second, a new one more often at first, and only what has changed.
+//! Rounds advance with every event. Without events, the driver sends `Turn` until the urgent work is done, so no child
+//! depends on other nodes' traffic.
+//!
+//! A child gets only changes, and at most twice a second; a new child more often.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -25,75 +24,73 @@ use super::parents::most_children;
 use super::tasks::{Participant, Task};
 use super::{SessionId, Swarm, mix};
 
-/// A child whose picture has changed is told no sooner than this after the last time.
-pub(super) const RETELL: Duration = Duration::from_millis(500);
-/// The first times it may be sooner: while a crowd gathers, much changes.
-pub(super) const EARLY: Duration = Duration::from_millis(50);
-/// How many times are the first; twice as many for one that has nothing yet.
-pub(super) const YOUNG: u32 = 4;
+/// The minimum interval between two `Parents` messages to a child.
+pub(super) const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum interval for a new child, because much changes while a swarm forms.
+pub(super) const EARLY_UPDATE_INTERVAL: Duration = Duration::from_millis(50);
+/// A child is new for this many evaluations; for twice as many while it has no pieces.
+pub(super) const EARLY_EVALUATIONS: u32 = 4;
 /// A child with fewer parents is offered more as they come.
 pub(super) const ENOUGH_PARENTS: usize = 4;
-/// Every child's parents are weighed again at least this often: what was good may have become slow,
-/// and better ones may have come.
+/// Every child's parents are re-evaluated at least this often: they may have become slow, or better ones may have
+/// joined.
 const REVIEW: Duration = Duration::from_secs(4);
-/// Children weighed after one event because it is urgent: a quarter of a millisecond's work.
+/// Urgent evaluations after each event: a quarter of a millisecond's work.
 const URGENT_PER_EVENT: usize = 16;
-/// A portion of the round: children looked at, and of these weighed.
-const PORTION: Portion = Portion {
+/// The batch size after an ordinary event.
+const BATCH: Portion = Portion {
     looks: 64,
-    weighed: 4,
-    told: 6,
+    evaluated: 4,
+    notified: 6,
 };
-/// The portion that a tick takes, when nothing else happens.
-const TICK_PORTION: Portion = Portion {
+/// The batch size after a tick.
+const TICK_BATCH: Portion = Portion {
     looks: 1000,
-    weighed: 40,
-    told: 60,
+    evaluated: 40,
+    notified: 60,
 };
-/// Of those weighed in a portion, so many in four may be children that starve: they come before those
-/// that could only do better, and do not keep them waiting for good.
-const STARVING: usize = 3;
-/// Portions follow each other no sooner: ten thousand children are weighed in a second at most.
+/// At most 3 of 4 evaluations go to starving children, so that the other children still get a turn.
+const STARVING_QUARTERS: usize = 3;
+/// The minimum interval between batches, which limits evaluations to ten thousand a second.
 const PAUSE: Duration = Duration::from_micros(400);
-/// Rounds begin no sooner after each other, however few children there are.
-const ROUND: Duration = EARLY;
+/// The minimum interval between the starts of two rounds.
+const ROUND: Duration = EARLY_UPDATE_INTERVAL;
 
-/// The first holders of a content are news for everybody who waits.
+/// Each of a content's first few holders triggers an urgent evaluation of starving children.
 const FEW_HOLDERS: usize = 4;
 
-/// Who downloads a content.
+/// A participant of a task.
 type Child = (TaskId, SessionId);
 
-/// How much is done at once.
+/// The limits of one batch.
 #[derive(Debug, Clone, Copy)]
 struct Portion {
     looks: usize,
-    weighed: usize,
-    /// Of those that have been given a parent which chose them, so many are told; that costs a fifth
-    /// of weighing.
-    told: usize,
+    evaluated: usize,
+    /// Children notified of a parent added for a mutual link. That costs a fifth of an evaluation.
+    notified: usize,
 }
 
-/// Whose turn it is.
+/// The urgent queue and the position of each round.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     urgent: VecDeque<Child>,
     starving: Round,
     offered: Round,
     all: Round,
-    next_portion: Duration,
+    next_batch: Duration,
 }
 
 /// A walk over all children.
 #[derive(Debug, Default)]
 struct Round {
-    /// Who was looked at last; `None` before its beginning.
+    /// The child visited last; `None` between rounds.
     cursor: Option<Child>,
     /// When the next one may begin.
     next: Duration,
 }
 
-/// Whom a round is for.
+/// Which children a round serves.
 #[derive(Debug, Clone, Copy)]
 enum Whom {
     Starving,
@@ -102,14 +99,14 @@ enum Whom {
 }
 
 impl Turns {
-    /// Whether somebody waits who is in need: a round for these is not over, or the queue is not empty.
+    /// Whether urgent work remains: queued children, or an unfinished round over starving or offered ones.
     pub(super) fn is_behind(&self) -> bool {
         let rounds = [&self.starving, &self.offered];
         !self.urgent.is_empty() || rounds.iter().any(|round| round.cursor.is_some())
     }
 
-    fn round(&mut self, whom: Whom) -> &mut Round {
-        match whom {
+    fn round(&mut self, round_kind: Whom) -> &mut Round {
+        match round_kind {
             Whom::Starving => &mut self.starving,
             Whom::Offered => &mut self.offered,
             Whom::All => &mut self.all,
@@ -118,8 +115,8 @@ impl Turns {
 }
 
 impl Swarm {
-    /// Somebody has something of the task: those who have nobody useful are next, as many as it may
-    /// have children, and if it is the whole, the others when it is their turn.
+    /// A node has pieces of the task. Queues as many starving children as it has room for. If it is complete, also
+    /// marks all other children for re-evaluation.
     pub(super) fn source_appeared(&mut self, id: &TaskId, session: SessionId) {
         let Some(task) = self.tasks.get(id) else {
             return;
@@ -133,7 +130,7 @@ impl Swarm {
         if !complete && !reading && part.is_none_or(|one| one.held.is_empty()) {
             return;
         }
-        // In a large swarm a further holder is no event; whoever starves is seen at its turn.
+        // In a large swarm one more holder changes little, and the rounds reach starving children anyway.
         let few = reading || (complete && self.inventory.count(id) <= FEW_HOLDERS);
         let children = node.children_in(task.number);
         let room = most_children(node.host.upload_slots).saturating_sub(children);
@@ -152,14 +149,14 @@ impl Swarm {
             .take(room as usize)
             .collect();
         for child in starving {
-            self.hurry(id, child);
+            self.queue_urgent(id, child);
         }
         if complete {
             self.mark_due(id);
         }
     }
 
-    /// Every child's parents are weighed anew when it is their turn.
+    /// Marks all children of the task for re-evaluation in the next round.
     pub(super) fn mark_due(&mut self, id: &TaskId) {
         if let Some(task) = self.tasks.get_mut(id) {
             task.news = task.news.wrapping_add(1);
@@ -178,8 +175,8 @@ impl Swarm {
         })
     }
 
-    /// The child is to be weighed as soon as may be.
-    pub(super) fn hurry(&mut self, id: &TaskId, child: SessionId) {
+    /// Queues the child for urgent evaluation.
+    pub(super) fn queue_urgent(&mut self, id: &TaskId, child: SessionId) {
         let task = self.tasks.get_mut(id);
         if let Some(me) = task.and_then(|task| task.participants.get_mut(&child))
             && !me.queued
@@ -189,7 +186,7 @@ impl Swarm {
         }
     }
 
-    /// Somebody can no longer be a parent: its children lose it at once and are told soon.
+    /// Removes a parent from all its children, and queues them for urgent evaluation.
     pub(super) fn parent_lost(&mut self, id: &TaskId, parent: HostNumber) {
         let Some(task) = self.tasks.get(id) else {
             return;
@@ -201,12 +198,12 @@ impl Swarm {
             .collect();
         for child in children {
             self.part(id, child, parent);
-            self.hurry(id, child);
+            self.queue_urgent(id, child);
         }
     }
 
-    /// What follows every event.
-    pub(super) fn take_turns(&mut self, is_tick: bool) {
+    /// Works off part of the urgent queue and of the rounds. Runs after every event.
+    pub(super) fn run_evaluations(&mut self, is_tick: bool) {
         for _ in 0..URGENT_PER_EVENT {
             let Some((id, child)) = self.turns.urgent.pop_front() else {
                 break;
@@ -219,36 +216,36 @@ impl Swarm {
             }
         }
         if is_tick {
-            self.go_round(TICK_PORTION);
-        } else if self.now >= self.turns.next_portion {
-            self.turns.next_portion = self.now + PAUSE;
-            self.go_round(PORTION);
+            self.advance_rounds(TICK_BATCH);
+        } else if self.now >= self.turns.next_batch {
+            self.turns.next_batch = self.now + PAUSE;
+            self.advance_rounds(BATCH);
         }
     }
 
-    /// Goes on with the rounds, or begins them when it is time.
-    fn go_round(&mut self, portion: Portion) {
+    /// Advances all rounds by one batch, and starts those that are due.
+    fn advance_rounds(&mut self, batch: Portion) {
         let few = Portion {
-            weighed: portion.weighed * STARVING / 4,
-            ..portion
+            evaluated: batch.evaluated * STARVING_QUARTERS / 4,
+            ..batch
         };
-        let weighed = self.go_on(Whom::Starving, few);
-        let told = Portion {
-            weighed: portion.told,
-            ..portion
+        let evaluated = self.advance_round(Whom::Starving, few);
+        let notified = Portion {
+            evaluated: batch.notified,
+            ..batch
         };
-        self.go_on(Whom::Offered, told);
+        self.advance_round(Whom::Offered, notified);
         let rest = Portion {
-            weighed: portion.weighed - weighed,
-            ..portion
+            evaluated: batch.evaluated - evaluated,
+            ..batch
         };
-        self.go_on(Whom::All, rest);
+        self.advance_round(Whom::All, rest);
     }
 
-    /// Goes on with a round, and says how many had their turn.
-    fn go_on(&mut self, whom: Whom, portion: Portion) -> usize {
+    /// Advances one round. Returns how many children it served.
+    fn advance_round(&mut self, round_kind: Whom, batch: Portion) -> usize {
         let now = self.now;
-        let round = self.turns.round(whom);
+        let round = self.turns.round(round_kind);
         if round.cursor.is_none() {
             if now < round.next {
                 return 0;
@@ -256,19 +253,19 @@ impl Swarm {
             round.next = now + ROUND;
         }
         let start = round.cursor.take();
-        let (due, cursor) = self.look(whom, portion, start);
-        self.turns.round(whom).cursor = cursor;
+        let (due, cursor) = self.look(round_kind, batch, start);
+        self.turns.round(round_kind).cursor = cursor;
         for (id, child) in &due {
             let me = self.tasks.get(id);
             let me = me.and_then(|task| Some((task, task.participants.get(child)?)));
             let Some((task, me)) = me else { continue };
-            let only_told = match whom {
+            let notify_only = match round_kind {
                 Whom::Starving => false,
                 Whom::Offered => true,
-                Whom::All => me.offered && !self.needs_weighing(id, task, me),
+                Whom::All => me.offered && !self.needs_evaluation(id, task, me),
             };
-            if only_told {
-                self.tell(id, *child);
+            if notify_only {
+                self.send_parents(id, *child);
             } else {
                 self.refresh(id, *child);
             }
@@ -276,35 +273,34 @@ impl Swarm {
         due.len()
     }
 
-    /// Looks at some children, from the one after `start` on: those whose turn it is, and who was
-    /// looked at last, if any are left.
+    /// Scans a batch of children after `start`. Returns those that are due, and the cursor if the round is not over.
     fn look(
         &self,
-        whom: Whom,
-        portion: Portion,
+        round_kind: Whom,
+        batch: Portion,
         start: Option<Child>,
     ) -> (Vec<Child>, Option<Child>) {
         let mut due = Vec::new();
-        let mut looks = portion.looks;
+        let mut looks = batch.looks;
         let mut cursor = start;
         let first = match &start {
             Some((id, _)) => Bound::Included(*id),
             None => Bound::Unbounded,
         };
         for (id, task) in self.tasks.range((first, Bound::Unbounded)) {
-            // A task without children costs a look too.
+            // An empty task uses up scan budget too.
             looks = looks.saturating_sub(1);
             let after = match &start {
                 Some((last, child)) if last == id => Bound::Excluded(*child),
                 _ => Bound::Unbounded,
             };
             for (child, me) in task.participants.range((after, Bound::Unbounded)) {
-                if looks == 0 || due.len() >= portion.weighed {
+                if looks == 0 || due.len() >= batch.evaluated {
                     return (due, cursor);
                 }
                 looks -= 1;
                 cursor = Some((*id, *child));
-                if self.is_due(whom, id, task, me) {
+                if self.is_due(round_kind, id, task, me) {
                     due.push((*id, *child));
                 }
             }
@@ -316,20 +312,21 @@ impl Swarm {
         (due, None)
     }
 
-    fn is_due(&self, whom: Whom, id: &TaskId, task: &Task, me: &Participant) -> bool {
+    fn is_due(&self, round_kind: Whom, id: &TaskId, task: &Task, me: &Participant) -> bool {
         self.now >= me.not_before()
             && !me.held.is_full()
-            && match whom {
+            && match round_kind {
                 Whom::Starving => self.starves(id, task, me),
-                // Who has nothing yet is to know soon whom it may have it from.
+                // A child without pieces is notified of a new parent at once.
                 Whom::Offered if me.held.is_empty() => me.offered,
-                // The round over all comes in time where it is short, and weighs them too.
+                // Leave time for the round over all children: in a small swarm it comes first, and also re-evaluates
+                // them.
                 Whom::Offered => me.offered && self.now >= me.not_before() + ROUND,
-                Whom::All => me.offered || self.needs_weighing(id, task, me),
+                Whom::All => me.offered || self.needs_evaluation(id, task, me),
             }
     }
 
-    fn needs_weighing(&self, id: &TaskId, task: &Task, me: &Participant) -> bool {
+    fn needs_evaluation(&self, id: &TaskId, task: &Task, me: &Participant) -> bool {
         me.seen != task.news
             || me.parents().len() < ENOUGH_PARENTS
             || (me.parents().len() + 1 < task.participants.len() && self.is_poor(me))

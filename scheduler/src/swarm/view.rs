@@ -1,5 +1,5 @@
-//! What is on its way, as people are shown it. Looking changes nothing and takes a bounded time: of
-//! very many participants only the first are counted in detail.
+//! Read-only views of running tasks, for operators. To bound the time, a view counts only the first participants in
+//! detail.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,11 @@ use darner_proto::swarms::{LinkView, MAX_LINKS, MAX_PARTS, MAX_VIEWS, PartView, 
 use super::tasks::Task;
 use super::{SessionId, Swarm};
 
-/// Participants that one look goes through: a few milliseconds.
+/// Participants visited for one view: a few milliseconds of work.
 const MAX_VISITED: usize = 10_000;
 
 impl Swarm {
-    /// Everything at a glance.
+    /// An overview of the largest tasks.
     pub fn view(&self) -> Swarms {
         let mut largest: Vec<_> = self.tasks.iter().collect();
         largest.sort_by_key(|(_, task)| std::cmp::Reverse(task.participants.len()));
@@ -43,7 +43,7 @@ impl Swarm {
         }
     }
 
-    /// One task, with those who take part.
+    /// One task, with its participants.
     pub fn view_of(&self, id: &TaskId) -> Swarms {
         let Some(task) = self.tasks.get(id) else {
             return Swarms::default();
@@ -102,7 +102,7 @@ impl Swarm {
         links: &mut BTreeMap<(SessionId, SessionId), u32>,
     ) {
         for (child, participant) in task.participants.iter().take(visited) {
-            // Who has everything fetches nothing, whatever it was told before.
+            // A complete node fetches nothing, whichever parents it was assigned.
             if participant.held.is_full() {
                 continue;
             }

@@ -1,38 +1,37 @@
-//! How fast hosts send: by their own word, and as the children see who fetch from them.
+//! Upload throughput of hosts, both self-reported and measured by their children.
 //!
-//! Both are compared with what is usual in this cluster, and only who is slower is set apart: what a
-//! fast host has to spare shows in its free slots, and a host preferred by name would be overrun.
+//! Both are compared with the cluster average, and only slow hosts are treated differently. A fast host's spare
+//! capacity already shows in its free slots, and preferring it further would overload it.
 
 use std::time::Duration;
 
 use darner_proto::scheduler::Load;
 
-/// A new measurement of a host's own counts a quarter, so that one bad second is not held against it
-/// and four are.
+/// A self-reported sample has weight 1/4, so that one bad second does not mark a host as slow but four do.
 const OWN_SHARE: u64 = 4;
-/// A child's counts an eighth: a host has some dozens of children, who each tell twice a second.
+/// A child's sample has weight 1/8: a host has dozens of children, and each reports twice a second.
 const SEEN_SHARE: u64 = 8;
-/// In what is usual each counts for little, as one of very many.
+/// A sample has weight 1/64 in the cluster average, which very many hosts feed.
 const USUAL_SHARE: u64 = 64;
-/// What children saw counts this long: who is avoided for it is not measured again.
-const SEEN_MEMORY: Duration = Duration::from_secs(60);
-/// More than any link gives: what is claimed beyond does not move the averages further.
+/// Children's measurements expire, because a host that is avoided as slow is not measured again.
+const SEEN_TTL: Duration = Duration::from_secs(60);
+/// Samples are capped at this rate, faster than any link, so that false reports cannot skew the averages further.
 const FASTEST: u64 = 50_000_000_000;
 
-/// What is known of a host's sending.
+/// One host's upload load and throughput.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::swarm) struct Rates {
-    /// Upload slots taken when it last told.
+    /// Upload slots in use at its last report.
     pub(in crate::swarm) busy: u32,
-    told: Option<Duration>,
-    /// Bytes a second that it sends when all its slots are taken: what its link gives.
+    reported_at: Option<Duration>,
+    /// Self-reported bytes per second with all slots in use: the capacity of its link.
     own: Option<u64>,
-    /// Bytes a second that one transfer from it gives.
+    /// Bytes per second of one transfer, as children measure it.
     seen: Option<u64>,
     seen_at: Duration,
 }
 
-/// What hosts usually send: slow averages over all that tell.
+/// Slow-moving averages over all reporting hosts.
 #[derive(Debug, Default)]
 pub(super) struct Usual {
     own: Option<u64>,
@@ -40,10 +39,10 @@ pub(super) struct Usual {
 }
 
 impl Rates {
-    /// Takes down how busy the host says it is, and what that tells of its link.
+    /// Records a load report. With all slots in use, the report also measures the link's capacity.
     pub(super) fn loaded(&mut self, now: Duration, load: Load, slots: u32, usual: &mut Usual) {
-        let passed = self.told.map_or(0, |told| {
-            let passed = now.saturating_sub(told).as_millis();
+        let passed = self.reported_at.map_or(0, |reported_at| {
+            let passed = now.saturating_sub(reported_at).as_millis();
             u64::try_from(passed).unwrap_or(u64::MAX)
         });
         if passed > 0 && load.busy >= slots {
@@ -52,12 +51,12 @@ impl Rates {
             blend(&mut usual.own, own, USUAL_SHARE);
         }
         self.busy = load.busy;
-        self.told = Some(now);
+        self.reported_at = Some(now);
     }
 
-    /// Takes down how fast it sent to a child.
+    /// Records the throughput that a child measured.
     pub(super) fn seen(&mut self, now: Duration, rate: u64, usual: &mut Usual) {
-        if now >= self.seen_at + SEEN_MEMORY {
+        if now >= self.seen_at + SEEN_TTL {
             self.seen = None;
         }
         blend(&mut self.seen, rate, SEEN_SHARE);
@@ -65,15 +64,15 @@ impl Rates {
         self.seen_at = now;
     }
 
-    /// Whether its link gives less than half of what is usual, by its own word.
+    /// Whether its self-reported throughput is less than half the cluster average.
     pub(super) fn is_slow(&self, usual: &Usual) -> bool {
         let known = self.own.zip(usual.own);
         known.is_some_and(|(rate, usual)| rate < usual / 2)
     }
 
-    /// How fast children see it send, in percent of what is usual: 100 where that is not known.
+    /// Its throughput as children measure it, in percent of the cluster average; 100 if unknown.
     pub(super) fn pace(&self, now: Duration, usual: &Usual) -> u32 {
-        let fresh = now < self.seen_at + SEEN_MEMORY;
+        let fresh = now < self.seen_at + SEEN_TTL;
         match self.seen.zip(usual.seen).filter(|_| fresh) {
             Some((rate, usual)) if rate < usual => {
                 u32::try_from(rate.saturating_mul(100) / usual).unwrap_or(100)
@@ -83,7 +82,7 @@ impl Rates {
     }
 }
 
-/// Moves an average by its share towards a new value, which alone is the first.
+/// Updates an exponential moving average with weight `1 / share`. The first sample initialises it.
 fn blend(average: &mut Option<u64>, new: u64, share: u64) -> u64 {
     let new = new.min(FASTEST);
     let old = average.unwrap_or(new);
@@ -103,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_children_see_sending_slowly_is_told_from_the_usual_for_a_minute() {
+    fn low_measured_throughput_lowers_the_pace_for_a_minute() {
         let (mut usual, mut fast, mut slow) =
             (Usual::default(), Rates::default(), Rates::default());
         assert_eq!(slow.pace(at(1), &usual), 100, "nothing is known");

@@ -1,4 +1,4 @@
-//! Nodes that come with a lease: from an earlier scheduler, or from before their session broke.
+//! Nodes that join with a lease, granted by another scheduler or before their session broke.
 
 use darner_proto::id::TaskId;
 use darner_proto::piece_set::PieceSet;
@@ -7,7 +7,7 @@ use darner_proto::scheduler::{LeaseClaim, SchedulerMessage};
 use super::super::{Counted, SessionId, Swarm};
 
 impl Swarm {
-    /// A participant has come with a lease of its own, or without the one it had.
+    /// Reconciles the lease that a joining node claims, if any, with the one on record.
     pub(in crate::swarm) fn claim(
         &mut self,
         id: &TaskId,
@@ -23,20 +23,20 @@ impl Swarm {
         let own = task.leases.iter().position(|lease| lease.host == host);
         match (claim, own) {
             (None, None) => {}
-            // Granted, and not heard of before the node joined by itself.
+            // The node joined on its own before the grant reached it.
             (None, Some(own)) if !task.leases[own].is_orphaned() => {}
             (None, Some(own)) => {
-                // A node that has come back without it has forgotten it.
+                // The node reconnected without the lease, so it has lost it.
                 task.leases.remove(own);
             }
-            (Some(claim), Some(own)) => self.take_up(id, session, own, claim.lease),
+            (Some(claim), Some(own)) => self.resume(id, session, own, claim.lease),
             (Some(claim), None) => self.adopt(id, session, &claim),
         }
         self.lease_done(id, session);
     }
 
-    /// The holder is back, or says again that it holds its lease. What others read by now is theirs.
-    fn take_up(&mut self, id: &TaskId, session: SessionId, own: usize, claimed: u64) {
+    /// Resumes a lease that its holder claims again, minus the pieces leased to other nodes since.
+    fn resume(&mut self, id: &TaskId, session: SessionId, own: usize, claimed: u64) {
         let now = self.now;
         let Some(task) = self.tasks.get_mut(id) else {
             return;
@@ -57,19 +57,19 @@ impl Swarm {
             lease.missing.subtract(&participant.held);
         }
         let empty = lease.missing.is_empty();
-        if lease.take_up(now, session) {
+        if lease.resume(now, session) {
             changed = true;
             self.note_lease(id, session);
         }
         if changed && empty {
             self.revoke(id, session);
         } else if changed {
-            self.tell_lease(id, session);
+            self.send_lease(id, session);
         }
     }
 
-    /// A lease from an earlier scheduler goes on under a new number, as far as nobody else reads the
-    /// same: so numbers grow whatever a node claims.
+    /// Continues another scheduler's lease, minus the pieces leased to other nodes. It gets a new number, so that
+    /// numbers increase whatever a node claims.
     fn adopt(&mut self, id: &TaskId, session: SessionId, claim: &LeaseClaim) {
         let Some(task) = self.tasks.get(id) else {
             return;

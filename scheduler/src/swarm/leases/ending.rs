@@ -8,7 +8,7 @@ use super::Lease;
 use super::sourcing::MAX_TRIES_PER_HOST;
 
 impl Swarm {
-    /// The holder gave the lease back. One with another number is of the past.
+    /// The holder returned the lease. A return with another lease number is stale and ignored.
     pub(in crate::swarm) fn lease_returned(
         &mut self,
         session: SessionId,
@@ -43,7 +43,7 @@ impl Swarm {
                 sourcing.failed(&lease.host, 1, reason);
             }
         }
-        self.look_after(id);
+        self.maintain_task(id);
     }
 
     /// The holder's own download failed.
@@ -58,7 +58,7 @@ impl Swarm {
     }
 
     /// The holder has the whole content.
-    pub(in crate::swarm) fn lease_needless(&mut self, id: &TaskId, session: SessionId) {
+    pub(in crate::swarm) fn finish_lease(&mut self, id: &TaskId, session: SessionId) {
         if self.end_lease(id, session).is_some() {
             self.count(Counted::LeaseDone);
         }
@@ -70,11 +70,11 @@ impl Swarm {
             leases.any(|lease| lease.holder == session && lease.missing.is_empty())
         });
         if done {
-            self.lease_needless(id, session);
+            self.finish_lease(id, session);
         }
     }
 
-    /// The holder's session is over, or it left without a word on the lease.
+    /// The holder disconnected, or left the task without returning the lease.
     pub(in crate::swarm) fn orphan(&mut self, id: &TaskId, session: SessionId) {
         let now = self.now;
         let Some(task) = self.tasks.get_mut(id) else {
@@ -91,7 +91,6 @@ impl Swarm {
         }
     }
 
-    /// Takes the lease away from its holder.
     pub(in crate::swarm) fn revoke(&mut self, id: &TaskId, session: SessionId) {
         let Some(lease) = self.end_lease(id, session) else {
             return;
@@ -123,7 +122,7 @@ impl Swarm {
         Some(lease)
     }
 
-    /// Leases whose time is over.
+    /// Ends expired leases, and orphaned ones whose holder has not reconnected in time.
     pub(in crate::swarm) fn tick_leases(&mut self) {
         let now = self.now;
         let mut expired = Vec::new();

@@ -1,4 +1,4 @@
-//! Several seeds for one content: shares of a large read, and further holders of what many want.
+//! Several seeds for one content: splitting a large read, and replicating popular content.
 
 use darner_proto::geometry::Geometry;
 use darner_proto::id::TaskId;
@@ -9,24 +9,23 @@ use super::super::hosts::Attendant;
 use super::super::{SessionId, Swarm};
 use super::READ_AHEAD;
 
-/// A share of fewer bytes is not worth a reader of its own: nodes read as many with one request.
+/// A smaller share is not worth its own reader: nodes read this much with one request.
 const MIN_SHARE: u64 = 16 << 20;
-/// Readers of one task at once: one upstream connection more each, or several.
+/// Concurrent readers of one task. Each adds at least one upstream connection.
 const MAX_READERS: usize = 8;
-/// Participants for which one seed is enough. A seed has some dozens of children at a time, and they
-/// have theirs; where there are more, a further seed is to hold the content too, for those who come
-/// when the first crowd is gone.
+/// Participants per seed. A seed serves dozens of children, which serve their own. With more participants another seed
+/// stores the content too, for nodes that pull after the first wave has left.
 const CHILDREN_PER_SEED: usize = 64;
-/// Seeds called for one task.
-const MAX_CALLED: usize = 64;
+/// Seeds invited to replicate one task.
+const MAX_INVITED: usize = 64;
 
-/// How many pieces of content of this size have so many bytes: sixteen at least, as nodes read no fewer at once.
+/// The number of pieces in `bytes` for content of this size; at least 16, a node's smallest read.
 fn pieces_in(bytes: u64, size: u64) -> u32 {
     Geometry::of(size).pieces_in(bytes).max(16)
 }
 
 impl Swarm {
-    /// How many of these readers, first ones first, may begin at once on so many pieces.
+    /// How many of `readers`, from the front, may start at once on `needed` pieces.
     pub(super) fn at_once(
         &self,
         readers: &[SessionId],
@@ -49,8 +48,8 @@ impl Swarm {
             .collect()
     }
 
-    /// Upstream takes ranges: the one reader of a large content gives the other seeds their part.
-    pub(super) fn share_out(&mut self, id: &TaskId) {
+    /// Splits the only lease of a large content among seeds, once upstream is known to support ranges.
+    pub(super) fn split_among_seeds(&mut self, id: &TaskId) {
         let Some(task) = self.tasks.get(id) else {
             return;
         };
@@ -92,25 +91,25 @@ impl Swarm {
             task.leases[0].granted.subtract(&given);
             task.leases[0].missing.subtract(&given);
         }
-        self.tell_lease(id, holder);
+        self.send_lease(id, holder);
         for (other, share) in others.iter().zip(divide(&given, &weights)) {
             self.grant(id, *other, share);
-            // It may take part already, invited as a holder: nothing else makes it known as a source.
+            // The seed may have joined already as a replica. Then nothing else announces it as a source.
             self.source_appeared(id, *other);
         }
     }
 
-    /// Many want it: further seeds are invited to hold it, in its weighted rendezvous order.
-    pub(in crate::swarm) fn call_seeds(&mut self, id: &TaskId) {
+    /// Invites more seeds to replicate popular content, in weighted rendezvous order.
+    pub(in crate::swarm) fn invite_seeds(&mut self, id: &TaskId) {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
-        let wanted = (task.participants.len() / CHILDREN_PER_SEED).min(MAX_CALLED);
-        let before = task.seeds_called;
+        let wanted = (task.participants.len() / CHILDREN_PER_SEED).min(MAX_INVITED);
+        let before = task.seeds_invited;
         if wanted <= before {
             return;
         }
-        task.seeds_called = wanted;
+        task.seeds_invited = wanted;
         let called: Vec<_> = self
             .hosts
             .seeds_for(id)

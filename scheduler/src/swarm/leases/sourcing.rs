@@ -1,9 +1,9 @@
-//! The search for a reader of what nobody has.
+//! Finds a reader for pieces that no node holds.
 //!
-//! When nobody is left to try, the task is *exhausted*: everybody is told, and for a moment newcomers
-//! too, so that a thousand asking for what does not exist cost upstream two requests and not a
-//! thousand. Two, as one reader may be refused what another is given: by a wrong credential, an old
-//! address, or another mirror of the registry in its settings.
+//! When no candidate is left, the task is *exhausted*. All participants get `NoSource`, and for a moment so do nodes
+//! that join. A thousand pulls of missing content thus cost upstream two requests. It is two because upstream may
+//! refuse one reader and accept another: the first may have a wrong credential, an old address, or another mirror of
+//! the registry in its settings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,44 +20,44 @@ use super::seeds::divide;
 const MAX_TRIES: u32 = 4;
 /// Tries of one host.
 pub(super) const MAX_TRIES_PER_HOST: u32 = 2;
-/// The pause before the next reader when upstream failed one: doubling from the first to the last.
+/// Minimum and maximum of the exponential backoff after upstream has failed a reader.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
-/// "There is no source" is remembered this long.
-const EXHAUSTED_MEMORY: Duration = Duration::from_secs(1);
-/// And told this often to those who stay. A node that still gets pieces from others when it first hears it goes
-/// on with them, and must hear it again once they are all.
-const EXHAUSTED_AGAIN: Duration = Duration::from_secs(1);
+/// How long the result "no source" is cached.
+const EXHAUSTED_TTL: Duration = Duration::from_secs(1);
+/// The interval at which `NoSource` is repeated. A node that still gets pieces from peers carries on after the first
+/// one, and needs another once its peers have nothing more.
+const EXHAUSTED_RESEND: Duration = Duration::from_secs(1);
 
-/// How the search for a reader stands.
+/// The state of the search for a reader.
 ///
 /// ```text
-/// seeking --(refused twice; nobody is left to try)--> exhausted
-///    ^                                                    |
-///    +-----(somebody joins with a new source, or later)---+
+/// seeking --(refused twice, or no candidate left)--> exhausted
+///    ^                                                   |
+///    +---(a node joins with a new source, or later)------+
 /// ```
 #[derive(Debug)]
 pub(in crate::swarm) enum Sourcing {
-    /// Somebody may still be found.
+    /// Candidates may remain.
     Seeking(Search),
-    /// Nobody is.
+    /// No candidate is left.
     Exhausted {
-        /// Since when.
+        /// When the task became exhausted.
         since: Duration,
-        /// When everybody was last told.
-        told: Duration,
-        /// What the last reader said.
+        /// When participants were last sent `NoSource`.
+        notified_at: Duration,
+        /// The last reader's reason for returning its lease.
         reason: ReturnReason,
     },
 }
 
-/// Who was tried.
+/// Failed attempts so far, and the backoff.
 #[derive(Debug, Default)]
 pub(in crate::swarm) struct Search {
     not_before: Duration,
     /// Readers in a row without one piece gained.
     tries: u32,
     tried: BTreeMap<HostId, u32>,
-    /// Upstream has refused one of them, and given nothing to anybody since.
+    /// Upstream has refused a reader, and no reader has gained a piece since.
     refused: bool,
     last_reason: Option<ReturnReason>,
 }
@@ -83,16 +83,16 @@ impl Sourcing {
         }
     }
 
-    /// Whether it is still remembered that there is no source.
+    /// Whether the cached "no source" is still fresh.
     pub(in crate::swarm) fn remembers(&self, now: Duration) -> bool {
-        matches!(self, Self::Exhausted { since, .. } if now < *since + EXHAUSTED_MEMORY)
+        matches!(self, Self::Exhausted { since, .. } if now < *since + EXHAUSTED_TTL)
     }
 
     fn may_ask(&self, now: Duration) -> bool {
         self.search().is_some_and(|one| now >= one.not_before)
     }
 
-    fn is_hopeless(&self) -> bool {
+    fn is_out_of_tries(&self) -> bool {
         self.search().is_none_or(|one| one.tries >= MAX_TRIES)
     }
 
@@ -112,7 +112,7 @@ impl Sourcing {
             .unwrap_or(0)
     }
 
-    /// A reader did not read: that counts as so many tries of its host.
+    /// Records a reader's failure as `tries` attempts of its host.
     pub(super) fn failed(&mut self, host: &HostId, tries: u32, reason: ReturnReason) {
         if let Some(search) = self.search_mut() {
             *search.tried.entry(host.clone()).or_default() += tries;
@@ -122,7 +122,7 @@ impl Sourcing {
         }
     }
 
-    /// A reader has read something.
+    /// A reader has gained a piece, which resets the failure counts.
     pub(super) fn gained(&mut self, host: &HostId) {
         if let Some(search) = self.search_mut() {
             search.tries = 0;
@@ -131,7 +131,7 @@ impl Sourcing {
         }
     }
 
-    /// Upstream failed a reader: the next is asked after a while.
+    /// Backs off after upstream has failed a reader.
     pub(super) fn pause(&mut self, now: Duration) {
         if let Some(search) = self.search_mut() {
             let doublings = search.tries.min(MAX_TRIES);
@@ -139,7 +139,7 @@ impl Sourcing {
         }
     }
 
-    /// Nobody is asked before `until`.
+    /// Grants no lease before `until`.
     fn wait(&mut self, until: Duration) {
         if let Some(search) = self.search_mut() {
             search.not_before = search.not_before.max(until);
@@ -148,7 +148,7 @@ impl Sourcing {
 }
 
 impl Swarm {
-    /// Leases what nobody has and nobody reads, if somebody needs it and it may be read now.
+    /// Leases the pieces that are neither held nor leased, if the task has participants and is not backing off.
     pub(in crate::swarm) fn source(&mut self, id: &TaskId) {
         let Some(task) = self.tasks.get(id) else {
             return;
@@ -170,9 +170,9 @@ impl Swarm {
         let ranged = task.ranged == Some(true);
         let size = task.size;
         let readers = self.candidates(id);
-        if task.sourcing.is_hopeless() || readers.is_empty() {
+        if task.sourcing.is_out_of_tries() || readers.is_empty() {
             let reason = task.sourcing.last_reason();
-            // While somebody still reads another part, it may take this one over in the end.
+            // A node that still reads another part may take this one over afterwards.
             if !reading {
                 self.exhaust(id, reason);
             }
@@ -185,8 +185,8 @@ impl Swarm {
         }
     }
 
-    /// Who may read now, the first to be asked first: seeds in the task's weighted rendezvous order,
-    /// then participants in the order they came; those already tried behind those not.
+    /// Possible readers, best first: seeds in the task's weighted rendezvous order, then participants in join order.
+    /// Hosts that have failed come last.
     pub(super) fn candidates(&self, id: &TaskId) -> Vec<SessionId> {
         let Some(task) = self.tasks.get(id) else {
             return Vec::new();
@@ -198,7 +198,7 @@ impl Swarm {
             .chain(mirrors.filter(|session| !self.is_seed(*session)))
             .filter(|session| !task.shunned.contains(session) && !self.is_useless(id, *session))
             .filter_map(|session| Some((&self.hosts.get(session)?.host.id, session)))
-            // Also not one whose lease waits for it to come and claim it.
+            // This also skips a host whose orphaned lease waits to be claimed.
             .filter(|(host, _)| task.leases.iter().all(|lease| lease.host != **host))
             .map(|(host, session)| (task.sourcing.tries_of(host), session))
             .filter(|(tries, _)| *tries < MAX_TRIES_PER_HOST)
@@ -207,7 +207,7 @@ impl Swarm {
         ranked.into_iter().map(|(_, session)| session).collect()
     }
 
-    /// Somebody who had something of the task is gone: it may be back at once.
+    /// Delays new leases after a node with pieces has left, because it may reconnect at once.
     pub(in crate::swarm) fn wait_for_return(&mut self, id: &TaskId) {
         let until = self.now + ORPHAN_GRACE;
         if let Some(task) = self.tasks.get_mut(id) {
@@ -215,7 +215,7 @@ impl Swarm {
         }
     }
 
-    /// Nobody is left to try: everybody is told.
+    /// Marks the task as exhausted and notifies all participants.
     pub(in crate::swarm) fn exhaust(&mut self, id: &TaskId, reason: ReturnReason) {
         let now = self.now;
         let Some(task) = self.tasks.get_mut(id) else {
@@ -223,41 +223,41 @@ impl Swarm {
         };
         task.sourcing = Sourcing::Exhausted {
             since: now,
-            told: now,
+            notified_at: now,
             reason,
         };
-        self.tell_exhausted(id, reason);
+        self.send_exhausted(id, reason);
     }
 
-    /// Whoever has stayed in an exhausted task is told again, now and then.
+    /// Periodically repeats `NoSource` to the remaining participants of an exhausted task.
     pub(in crate::swarm) fn remind(&mut self, id: &TaskId) {
         let now = self.now;
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
         let (is_all_held, is_read) = (task.is_all_held(), !task.leases.is_empty());
-        let Sourcing::Exhausted { told, reason, .. } = &mut task.sourcing else {
+        let Sourcing::Exhausted { notified_at, reason, .. } = &mut task.sourcing else {
             return;
         };
-        if now < *told + EXHAUSTED_AGAIN {
+        if now < *notified_at + EXHAUSTED_RESEND {
             return;
         }
-        *told = now;
+        *notified_at = now;
         let reason = *reason;
         if !is_all_held && !is_read && !self.has_holder(id) {
-            self.tell_exhausted(id, reason);
+            self.send_exhausted(id, reason);
         }
     }
 
-    fn tell_exhausted(&mut self, id: &TaskId, reason: ReturnReason) {
+    fn send_exhausted(&mut self, id: &TaskId, reason: ReturnReason) {
         let participants = self.tasks.get(id).map(|task| task.order.clone());
         for participant in participants.into_iter().flatten() {
             self.no_source(participant, id, reason);
         }
     }
 
-    /// A node has joined. An exhausted task is tried anew when it brings a source not tried, or when
-    /// some time has passed; otherwise the reason there is none.
+    /// Retries an exhausted task if a joining node brings a new source or the cached result has expired. Otherwise
+    /// returns the reason why there is no source.
     pub(in crate::swarm) fn revive(
         &mut self,
         id: &TaskId,

@@ -1,12 +1,12 @@
-//! Places for whoever finds none: a link between two others is split, and the newcomer stands between
-//! them.
+//! Finds parents for a late joiner by splitting a link between two other nodes.
 //!
 //! ```text
 //! one <---> other      becomes      one <---> newcomer <---> other
 //! ```
-//! In a crowd all have as many links as they may when the last come, and these would wait for somebody
-//! to make room while everybody else fills the others' links. Split, nobody has fewer than before, the
-//! newcomer has as many as they, and who is linked to whom stays a matter of chance.
+//!
+//! In a large swarm all nodes are at their link limit when the last ones join, and these would have to wait for a free
+//! slot. After a split no node has fewer links than before, the newcomer has as many as the rest, and the graph stays
+//! random.
 
 use darner_proto::id::{Role, TaskId};
 
@@ -19,9 +19,9 @@ use super::{HostNumber, WINDOW};
 type Link = (SessionId, SessionId);
 
 impl Swarm {
-    /// Puts the child between others until it has as many parents as there may be, as far as links are
-    /// found that can be split. The others are told at their turn: until then they serve each other.
-    pub(super) fn come_between(&mut self, id: &TaskId, child: SessionId) {
+    /// Splits links until the child has the maximum of parents or no link is left. A later round notifies the two ends;
+    /// until then they keep serving each other.
+    pub(super) fn split_links_for(&mut self, id: &TaskId, child: SessionId) {
         let me = self.tasks.get(id);
         let me = me.and_then(|task| task.participants.get(&child));
         let has = me.map_or(MAX_PARENTS, |me| self.mirrors_among(me.parents()));
@@ -31,7 +31,7 @@ impl Swarm {
             if taken.len() >= 2 * pairs {
                 return;
             }
-            // Each host gives a place once: what it loses is told at one time.
+            // Split at most one link per host, because it learns of all its lost links at once.
             if !taken.contains(&one) && !taken.contains(&other) {
                 self.split(id, (one, other), child);
                 taken.extend([one, other]);
@@ -39,7 +39,7 @@ impl Swarm {
         }
     }
 
-    /// Links between others, those near the child first.
+    /// Links between other nodes, those near the child first.
     fn links_to_split(&self, id: &TaskId, child: SessionId) -> Vec<Link> {
         let (Some(task), Some(node)) = (self.tasks.get(id), self.hosts.get(child)) else {
             return Vec::new();
@@ -74,19 +74,19 @@ impl Swarm {
         one: SessionId,
         chance: u64,
     ) -> Option<Link> {
-        let theirs = self.stands_open(task, me, child, one)?.parents();
+        let theirs = self.linkable(task, me, child, one)?.parents();
         let number = self.hosts.get(one)?.number;
         let first = usize::try_from(mix(chance, 0) % theirs.len().max(1) as u64).unwrap_or(0);
         let mut others = theirs[first..].iter().chain(&theirs[..first]);
         others.find_map(|other| {
             let other = self.hosts.numbered(*other)?.session();
-            let them = self.stands_open(task, me, child, other)?;
+            let them = self.linkable(task, me, child, other)?;
             them.parents().contains(&number).then_some((one, other))
         })
     }
 
-    /// A mirror that takes part, is in good repute, misses pieces, and is not linked to the child.
-    fn stands_open<'a>(
+    /// The participant, if it is an incomplete mirror without recent failures that is not linked to the child.
+    fn linkable<'a>(
         &self,
         task: &'a Task,
         me: &Participant,
@@ -125,7 +125,7 @@ impl Swarm {
         }
     }
 
-    /// One of the parents of `session` is another one from now on.
+    /// Replaces the parent `old` of `session` with `new`.
     fn replace(&mut self, id: &TaskId, session: SessionId, old: HostNumber, new: HostNumber) {
         let them = self.tasks.get_mut(id);
         let Some(them) = them.and_then(|task| task.participants.get_mut(&session)) else {

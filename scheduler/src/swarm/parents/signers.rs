@@ -1,4 +1,4 @@
-//! Whose statements about pieces count.
+//! Which hosts a child trusts to sign piece hashes.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,17 @@ use super::super::{SessionId, Swarm};
 
 /// Keys named to one child.
 const MAX_SIGNERS: usize = 64;
-/// Of these, hosts that hold the content and may have signed what others pass on.
+/// Of these, the limit for holders, which may have signed hashes that peers pass on.
 const MAX_HOLDER_SIGNERS: usize = 16;
 
 pub(super) type Signers<'a> = BTreeMap<&'a HostId, SigningKey>;
 
 impl Swarm {
-    /// Whose statements about pieces count: the seeds, and whoever has read it upstream under a
-    /// lease; without seeds, the members it deals with. To say that one holds the whole is not
-    /// enough: a liar says so too, and its statements would let wrong bytes reach a client before
-    /// the whole digest decides.
+    /// The trusted signers: seeds, and hosts that have read the content under a lease. Without seeds, also the child's
+    /// parents and some participants and holders.
+    ///
+    /// Claiming to hold the content is not enough otherwise. A malicious node can claim that too, and its hashes would
+    /// let wrong bytes reach a client before the whole digest is checked.
     pub(super) fn signers<'a>(
         &'a self,
         id: &TaskId,

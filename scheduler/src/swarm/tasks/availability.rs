@@ -7,11 +7,11 @@ use super::super::MAX_HOSTS;
 /// A piece has no more copies than there are hosts.
 const _: () = assert!(MAX_HOSTS <= u16::MAX as usize);
 
-/// Copies of each piece among the participants that count.
+/// Copies of each piece among the participants that are not shunned.
 #[derive(Debug)]
 pub(super) struct Availability {
     copies: Box<[u16]>,
-    /// Pieces that nobody who counts holds.
+    /// Pieces with no such copy.
     pub(super) unheld: PieceSet,
 }
 

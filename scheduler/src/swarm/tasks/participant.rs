@@ -7,31 +7,30 @@ use darner_proto::scheduler::FailureKind;
 
 use super::super::numbers::HostNumber;
 
-/// Hosts that a child was told to fetch from, the last ones, to know a report about them for real.
+/// Current and former parents remembered per child, to validate its reports about them.
 const MAX_GIVEN: usize = 64;
 
 /// One node's part. There are very many: fields are chosen so that all fit 96 bytes.
 #[derive(Debug)]
 pub(in crate::swarm) struct Participant {
     pub(in crate::swarm) held: PieceSet,
-    /// Whom it was told to fetch from: first its parents, best first, then those that were, the last
-    /// one last.
+    /// Current parents, best first, then former parents, oldest first.
     given: Box<[HostNumber]>,
     failed: Box<[(HostNumber, FailureKind)]>,
-    /// When its parents may be told again.
+    /// The earliest time for the next `Parents` message.
     not_before_micros: u64,
-    /// What it was last told, in short.
-    pub(in crate::swarm) told: u64,
-    /// The task's news when its parents were last weighed.
+    /// The fingerprint of the last `Parents` message.
+    pub(in crate::swarm) sent_fingerprint: u64,
+    /// The task's `news` at the last evaluation.
     pub(in crate::swarm) seen: u32,
     pub(in crate::swarm) evaluations: u32,
     /// How many of `given` are its parents.
     parents: u8,
-    /// It came because it was leased the task, and knows the size from here.
+    /// It joined because of a lease, and got the size from this scheduler.
     pub(super) invited: bool,
-    /// It has become the parent of one that was made its own in turn, and has not been told yet.
+    /// A parent was added to make a link mutual, and this node has not been notified yet.
     pub(in crate::swarm) offered: bool,
-    /// It stands in the queue of those that need parents now.
+    /// It is in the queue for urgent evaluation.
     pub(in crate::swarm) queued: bool,
 }
 
@@ -42,7 +41,7 @@ impl Participant {
             given: Box::default(),
             failed: Box::default(),
             not_before_micros: 0,
-            told: 0,
+            sent_fingerprint: 0,
             seen: 0,
             evaluations: 0,
             parents: 0,
@@ -52,12 +51,12 @@ impl Participant {
         }
     }
 
-    /// Its parents may be told again from `time` on.
+    /// Delays the next `Parents` message until `time`.
     pub(in crate::swarm) fn wait_until(&mut self, time: Duration) {
         self.not_before_micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     }
 
-    /// When its parents may be told again.
+    /// The earliest time for the next `Parents` message.
     pub(in crate::swarm) fn not_before(&self) -> Duration {
         Duration::from_micros(self.not_before_micros)
     }
@@ -67,7 +66,7 @@ impl Participant {
         &self.given[..usize::from(self.parents)]
     }
 
-    /// These are its parents now, [`MAX_GIVEN`] at most.
+    /// Keeps at most [`MAX_GIVEN`] current and former parents.
     pub(in crate::swarm) fn set_parents(&mut self, parents: &[HostNumber]) {
         let parents = &parents[..parents.len().min(MAX_GIVEN)];
         let (were, past) = self.given.split_at(usize::from(self.parents));
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_given_is_remembered_up_to_a_bound() {
+    fn former_parents_are_remembered_up_to_a_limit() {
         let numbers = |range: std::ops::Range<u32>| range.map(HostNumber).collect::<Vec<_>>();
         let mut one = Participant::new(PieceSet::empty(8), false);
         one.set_parents(&numbers(0..14));

@@ -1,4 +1,4 @@
-//! How large content is: its digest does not tell, and nodes may lie.
+//! Settles disputes about a content's size: the digest does not reveal it, and nodes may lie.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,9 +8,9 @@ use super::super::numbers::HostNumber;
 use super::super::{SessionId, Swarm};
 use super::Task;
 
-/// Sizes that were claimed against a task's own and are kept to see who is right.
+/// Conflicting sizes tracked per task.
 const MAX_DISSENT: usize = 4;
-/// What nodes said of a size other than the task's own, by size.
+/// The hosts that claim each conflicting size.
 pub(super) type Dissent = BTreeMap<u64, BTreeSet<HostNumber>>;
 
 impl Task {
@@ -22,8 +22,8 @@ impl Task {
 }
 
 impl Swarm {
-    /// The first to join says how large the content is. Whoever says otherwise is refused, until
-    /// more hosts say the same other size than have said the first: then those were wrong.
+    /// The first node to join sets the size. Nodes that claim another size are refused until they outnumber those that
+    /// back the current one; then the task starts over.
     pub(super) fn agrees_on_size(&mut self, session: SessionId, join: &Join) -> bool {
         let Some(host) = self.hosts.get(session).map(|node| node.number) else {
             return false;

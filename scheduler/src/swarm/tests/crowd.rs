@@ -1,5 +1,4 @@
-//! A crowd that asks for the same at once: whoever comes last finds as many parents as whoever came
-//! first.
+//! Many nodes pull the same content at once: the last gets as many parents as the first.
 
 use super::super::selection::MAX_PARENTS;
 use super::*;
@@ -16,7 +15,7 @@ fn crowd() -> (Cluster, Vec<String>) {
     (cluster, names)
 }
 
-/// How many mirrors each is to fetch from.
+/// The number of mirror parents of each mirror.
 fn links(cluster: &Cluster) -> Vec<usize> {
     let task = &cluster.swarm.tasks[&task()];
     let mirrors = task.participants.iter().filter(|(session, _)| {
@@ -45,7 +44,7 @@ fn the_last_of_a_crowd_has_all_its_parents_at_once() {
 }
 
 #[test]
-fn everybody_is_told_though_nobody_says_anything() {
+fn all_children_get_parents_without_further_messages() {
     let (mut cluster, names) = crowd();
     cluster.pass(100);
     let mut turns = 0;

@@ -1,4 +1,4 @@
-//! Parents: who fetches from whom.
+//! Parent assignment.
 
 use super::*;
 
@@ -44,7 +44,7 @@ fn the_reader_becomes_everybodys_parent_when_it_has_begun() {
 }
 
 #[test]
-fn seeds_sign_and_whoever_says_it_holds_the_whole_does_not() {
+fn seeds_are_trusted_signers_and_mere_holders_are_not() {
     let signers = |cluster: &mut Cluster, name: &str| {
         let heard = cluster.heard(name);
         let signers = heard.into_iter().rev().find_map(|message| match message {
@@ -92,7 +92,7 @@ fn a_new_holder_is_told_but_not_more_than_twice_a_second() {
     }
     cluster.list("s-1", &[task()]);
     cluster.join("m-0", join(10, &[]));
-    // At first it is told more often.
+    // A new child gets updates more often.
     for n in 1..10 {
         cluster.list(&format!("m-{n}"), &[task()]);
         cluster.pass(100);
@@ -125,7 +125,7 @@ fn fan_out_is_bounded() {
     for n in 0..200 {
         let parents = cluster.parents(&format!("m-{n}")).expect("told");
         assert!(
-            (1..=selection::MAX_PARENTS + selection::SEEDS_BESIDE).contains(&parents.len()),
+            (1..=selection::MAX_PARENTS + selection::EXTRA_SEEDS).contains(&parents.len()),
             "{parents:?}"
         );
         for parent in parents {
@@ -196,7 +196,7 @@ fn one_node_cannot_ban_another_and_two_can() {
             "{mirror}: {parents:?}"
         );
     }
-    // A new session does not wash it off, an hour does.
+    // The ban survives a reconnect and expires after an hour.
     cluster.attend("m-2", Role::Mirror);
     cluster.list("m-2", &[task()]);
     cluster.leave("m-4", Outcome::Failed);
@@ -278,7 +278,7 @@ fn the_odd_size_is_refused_until_more_hosts_say_so() {
 }
 
 #[test]
-fn whoever_its_children_see_sending_slowly_gets_fewer_of_them() {
+fn a_slow_parent_gets_fewer_children() {
     let mut cluster = Cluster::of(&["s-1"], &[]);
     // Enough of them that a child can do without any one.
     for n in 0..3 * selection::MAX_PARENTS {
@@ -331,7 +331,7 @@ fn whoever_its_children_see_sending_slowly_gets_fewer_of_them() {
 }
 
 #[test]
-fn only_the_word_of_those_it_serves_counts_against_a_hosts_rate() {
+fn only_a_hosts_children_can_report_its_throughput() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2", "m-3"]);
     cluster.list("s-1", &[task()]);
     cluster.join("m-1", join(10, &[]));
@@ -356,7 +356,7 @@ fn only_the_word_of_those_it_serves_counts_against_a_hosts_rate() {
         hosts.pace(seed, cluster.now)
     };
     tell(&mut cluster, "m-1", "s-1", 100 * MIB);
-    // Neither takes part, and m-3 was never a parent.
+    // m-2 is not a participant, and m-3 was never a parent.
     tell(&mut cluster, "m-2", "s-1", 1);
     tell(&mut cluster, "m-1", "m-3", 1);
     assert_eq!(pace(&cluster), 100);
@@ -364,9 +364,9 @@ fn only_the_word_of_those_it_serves_counts_against_a_hosts_rate() {
     assert!(pace(&cluster) < 100);
 }
 
-/// Everybody is to be weighed anew, which takes a crowd a while; one of them has nobody useful.
+/// All children are due for re-evaluation, which takes a while in a large swarm. One of them starves.
 #[test]
-fn who_starves_is_weighed_before_the_rest_of_the_crowd() {
+fn a_starving_child_is_evaluated_first() {
     const CROWD: usize = 600;
     let mut cluster = Cluster::of(&[], &[]);
     let names: Vec<_> = (0..CROWD).map(|n| format!("m-{n}")).collect();
@@ -375,7 +375,7 @@ fn who_starves_is_weighed_before_the_rest_of_the_crowd() {
         cluster.list(name, &[]);
         cluster.join(name, join(100, &[pieces..pieces + 1]));
     }
-    // Has what any of them has, and came last.
+    // This node joins last and already has every piece that its peers have.
     cluster.attend("last", Role::Mirror);
     cluster.list("last", &[]);
     cluster.join("last", join(100, &[0..60]));

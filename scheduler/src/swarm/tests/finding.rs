@@ -1,4 +1,4 @@
-//! Searches: who holds this?
+//! Lookups of holders.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn find(request: u64) -> NodeMessage {
 }
 
 #[test]
-fn known_holders_are_named_at_once_and_nobody_when_all_have_listed() {
+fn lookups_are_answered_at_once_when_all_inventories_are_complete() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2"]);
     cluster.say("m-1", find(1));
     assert_eq!(found(&mut cluster, "m-1"), Some((1, vec![])));
@@ -37,7 +37,7 @@ fn known_holders_are_named_at_once_and_nobody_when_all_have_listed() {
 }
 
 #[test]
-fn who_has_not_listed_yet_is_asked() {
+fn a_node_with_an_incomplete_inventory_is_queried() {
     let mut cluster = Cluster::of(&[], &["m-1"]);
     cluster.attend("m-2", Role::Mirror);
     cluster.say("m-1", find(1));
@@ -94,9 +94,9 @@ fn near_holders_come_first_and_at_most_eight() {
 }
 
 #[test]
-fn one_that_floods_with_lookups_leaves_others_their_answers_and_is_sent_away() {
+fn a_lookup_flood_starves_no_other_node_and_closes_the_session() {
     let mut cluster = Cluster::of(&[], &["m-1", "liar"]);
-    // It has not told yet what it holds: searches wait for it.
+    // m-2 has not sent its inventory yet, so searches wait for it.
     cluster.attend("m-2", Role::Mirror);
     let key = |number: u64| Digest::sha256(&number.to_be_bytes());
     let lookup = |request| NodeMessage::Find {

@@ -1,4 +1,4 @@
-//! A whole cold pull, played to its end between nodes that do as mirrors do.
+//! A whole cold pull, with simulated nodes that behave like mirrors.
 
 use super::*;
 
@@ -14,7 +14,7 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// Does what the scheduler has said to `name`.
+    /// Applies the scheduler's messages to `name`.
     fn hear(&mut self, cluster: &mut Cluster, name: &str) {
         for message in cluster.heard(name) {
             match message {
@@ -73,7 +73,7 @@ impl Nodes {
         (gain, read)
     }
 
-    /// A round of transfers, told to the scheduler. Returns the pieces read from upstream.
+    /// Runs one round of transfers and reports them. Returns the pieces read from upstream.
     fn transfer(&mut self, cluster: &mut Cluster, chance: u64) -> u64 {
         let names: Vec<_> = self.held.keys().cloned().collect();
         let gains: Vec<_> = names.iter().map(|name| self.gain(name, chance)).collect();
@@ -139,7 +139,7 @@ fn play(seed: u64, reader_dies: bool) -> u64 {
 }
 
 #[test]
-fn everybody_gets_everything_and_upstream_is_read_once() {
+fn all_nodes_complete_and_upstream_is_read_once() {
     for seed in 0..3 {
         assert_eq!(play(seed, false), u64::from(PIECES), "seed {seed}");
     }

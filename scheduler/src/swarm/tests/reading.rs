@@ -1,4 +1,4 @@
-//! Leases: who reads upstream, and when.
+//! Leases: which node reads upstream, and when.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn refused() -> SchedulerMessage {
 }
 
 impl Cluster {
-    /// Upstream refuses whoever was given the lease.
+    /// Upstream refuses the current lease holder.
     fn refuse(&mut self) -> String {
         let (reader, lease) = self.leases().remove(0);
         self.give_back(&reader, lease.lease, ReturnReason::Refused);
@@ -94,13 +94,13 @@ fn without_seeds_the_first_mirror_to_join_reads() {
 }
 
 #[test]
-fn nothing_is_read_that_somebody_holds() {
+fn held_content_is_not_read_upstream() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2", "m-3"]);
     cluster.list("m-1", &[task()]);
     cluster.join("m-2", join(10, &[]));
     cluster.pass(2000);
     assert_eq!(cluster.leases(), []);
-    // The holder evicts it: what nobody has now is read.
+    // The holder evicts the content, so the missing pieces are leased.
     cluster.say("m-2", gained(&[0..2]));
     cluster.say("m-1", NodeMessage::Withdraw(vec![task()]));
     assert_eq!(cluster.lease("s-1").expect("leased").ranges, [2..10]);
@@ -108,7 +108,7 @@ fn nothing_is_read_that_somebody_holds() {
 
 /// As when the only seed is upgraded during a pull.
 #[test]
-fn when_a_holder_is_back_nobody_reads_in_its_place_any_more() {
+fn leases_are_revoked_when_a_holder_reconnects() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1"]);
     cluster.list("s-1", &[task()]);
     cluster.join("m-1", join(10, &[0..2]));
@@ -159,7 +159,7 @@ fn a_lease_without_progress_passes_on_and_one_with_does_not() {
     assert!(cluster.counted.contains(&Counted::LeaseExpired));
     let (second, again) = cluster.leases().remove(0);
     assert!(second != first && again.lease > lease.lease);
-    // The old holder's word on the old lease is of no account.
+    // The old holder's return of the expired lease is ignored.
     cluster.give_back(&first, lease.lease, ReturnReason::Refused);
     cluster.pass(500);
     assert_eq!(
@@ -240,7 +240,7 @@ fn what_one_reader_is_refused_another_may_be_given() {
 }
 
 #[test]
-fn whoever_stays_is_told_again_that_there_is_no_source() {
+fn no_source_is_repeated_to_remaining_participants() {
     let mut cluster = Cluster::of(&["s-1", "s-2"], &["m-1", "m-2"]);
     cluster.join("m-1", join(10, &[]));
     cluster.join("m-2", join(10, &[]));
@@ -344,7 +344,7 @@ fn a_claim_to_what_another_reads_is_revoked() {
 }
 
 #[test]
-fn nothing_is_read_while_the_scheduler_settles_and_everybody_is_asked() {
+fn a_settling_scheduler_queries_all_nodes_and_grants_no_lease() {
     let mut cluster = Cluster::new(2000);
     cluster.attend("s-1", Role::Seed);
     cluster.attend("m-1", Role::Mirror);
@@ -403,7 +403,7 @@ fn a_node_that_is_still_listing_is_waited_for_a_second_and_not_longer() {
 }
 
 #[test]
-fn the_lease_is_given_as_soon_as_everybody_has_listed() {
+fn the_lease_is_granted_once_all_inventories_are_complete() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1"]);
     cluster.attend("m-2", Role::Mirror);
     cluster.join("m-1", join(10, &[]));
@@ -412,7 +412,7 @@ fn the_lease_is_given_as_soon_as_everybody_has_listed() {
 }
 
 #[test]
-fn a_seed_that_nobody_can_reach_stops_reading() {
+fn an_unreachable_seed_loses_its_lease() {
     let mut cluster = Cluster::of(&["s-1", "s-2"], &["m-1", "m-2"]);
     cluster.join("m-1", join(10, &[]));
     cluster.join("m-2", join(10, &[]));
@@ -428,7 +428,7 @@ fn a_seed_that_nobody_can_reach_stops_reading() {
 }
 
 #[test]
-fn a_task_that_nobody_needs_is_forgotten() {
+fn an_unused_task_is_removed() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1"]);
     cluster.join("m-1", join(10, &[]));
     cluster.leave("m-1", Outcome::Abandoned);
@@ -449,7 +449,7 @@ fn a_node_that_joins_what_it_announced_does_not_hold_it() {
 }
 
 #[test]
-fn a_seed_that_came_back_does_not_read_for_those_who_have_given_it_up() {
+fn a_seed_reported_unreachable_gets_no_lease_after_reconnecting() {
     let mut cluster = Cluster::of(&["s-1", "s-2"], &["m-1"]);
     cluster.join("m-1", join(10, &[]));
     let (first, lease) = cluster.leases().remove(0);

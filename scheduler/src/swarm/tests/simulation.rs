@@ -1,5 +1,4 @@
-//! Anything may happen in any order: what must hold all the same. A failure names its seed, and the
-//! same seed gives the same run.
+//! Invariants under random sequences of events. A failure prints its seed, which reproduces the run.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -15,7 +14,7 @@ const SEEDS: u64 = 3;
 const TASKS: u64 = 3;
 const PIECES: u32 = 150;
 const STEPS: u32 = 400;
-/// Of the many schedules.
+/// Steps per run in the tests with many cases.
 const SHORT: u32 = 50;
 
 /// What the nodes know of a lease they hold.
@@ -39,11 +38,11 @@ struct World {
     parents: HashMap<(SessionId, TaskId), Vec<HostId>>,
     counted: Vec<Counted>,
     highest: u64,
-    /// Nodes say only what is so.
+    /// Nodes send only true reports.
     honest: bool,
-    /// Who holds what complete, by its own word.
+    /// The complete content that each node has announced.
     complete: BTreeSet<(SessionId, TaskId)>,
-    /// Who was told that there is no source and has not left yet.
+    /// Nodes that got `NoSource` and have not left yet.
     failed: Vec<(SessionId, TaskId)>,
     rounds: u32,
 }
@@ -197,7 +196,7 @@ impl World {
         NodeMessage::Leave { task, outcome }
     }
 
-    /// Who was told that there is no source gives up.
+    /// Nodes that got `NoSource` leave the task.
     fn leave_failed(&mut self) {
         for (session, task) in std::mem::take(&mut self.failed) {
             if self.held.contains_key(&(session, task)) {
@@ -261,7 +260,7 @@ impl World {
         })
     }
 
-    /// The session is over: what was its is nobody's.
+    /// Drops all state of a closed session.
     fn forget(&mut self, session: SessionId) {
         self.sessions.remove(&session);
         self.held.retain(|(one, _), _| *one != session);
@@ -313,7 +312,7 @@ impl World {
             SchedulerMessage::Parents { task, parents, .. } => {
                 let me = &self.sessions[&session];
                 let parents: Vec<_> = parents.into_iter().map(|one| one.host.id).collect();
-                assert!(parents.len() <= selection::MAX_PARENTS + selection::SEEDS_BESIDE);
+                assert!(parents.len() <= selection::MAX_PARENTS + selection::EXTRA_SEEDS);
                 let distinct: BTreeSet<_> = parents.iter().collect();
                 assert_eq!(distinct.len(), parents.len(), "a parent twice");
                 for parent in &parents {
@@ -360,7 +359,7 @@ impl World {
         self.check_load();
     }
 
-    /// By what the nodes believe, nobody reads what another reads.
+    /// From the nodes' point of view, too, no piece has two readers.
     fn check_nodes(&self) {
         let mut reading: HashMap<TaskId, PieceSet> = HashMap::new();
         for ((session, task), known) in &self.leases {
@@ -377,7 +376,7 @@ impl World {
         }
     }
 
-    /// The load that is kept is the load there is, and it is bounded.
+    /// The cached child counts are correct and within their limits.
     fn check_load(&self) {
         let mut children: HashMap<(SessionId, TaskId), u32> = HashMap::new();
         for (id, task) in &self.swarm.tasks {
@@ -426,7 +425,7 @@ proptest! {
         }
     }
 
-    /// The same events give the same answers: there is no clock and no chance inside.
+    /// The same events give the same actions: the state machine has no clock and no randomness.
     #[test]
     fn a_run_can_be_repeated(seed in any::<u64>()) {
         let run = || {
@@ -444,7 +443,7 @@ proptest! {
     }
 }
 
-/// The runs above are worth something: between them everything that can happen to a lease does.
+/// Guards the tests above: their runs must cover every outcome of a lease.
 #[test]
 fn random_runs_reach_every_kind_of_end() {
     let mut counted = Vec::new();

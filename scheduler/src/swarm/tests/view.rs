@@ -1,13 +1,13 @@
-//! What people are shown.
+//! The views for operators.
 
 use super::*;
 
 #[test]
-fn a_task_is_shown_with_who_has_what_and_feeds_whom() {
+fn a_task_view_shows_pieces_and_parents() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2"]);
     cluster.join("m-1", join(10, &[0..3]));
     cluster.join("m-2", join(10, &[]));
-    // It waits for those that may have more, before anybody is to read.
+    // The scheduler waits for nodes that may have more pieces before it grants a lease.
     cluster.pass(1000);
     let lease = cluster.lease("s-1").expect("leased");
     cluster.join("s-1", claim(10, &[], lease.lease, 3..10));

@@ -1,6 +1,4 @@
-//! Whatever has happened, once the nodes do their part and no more goes wrong, everything ends: who
-//! wants pieces that somebody holds, or that can be read, is told of them until it has all, and then
-//! nothing is left.
+//! Liveness: once faults stop, every node gets all pieces that are held or readable, and no state is left behind.
 
 use super::*;
 
@@ -8,15 +6,14 @@ use super::*;
 const ROUND: Duration = TICK;
 const PIECES_PER_ROUND: usize = 12;
 const ROUNDS_PER_HEARTBEAT: u32 = 10;
-/// Everything is over within so much time: the longest waits are those for a reader that is gone
-/// (four seconds), and between readers that upstream failed (four seconds, four times).
+/// The deadline for a run. The longest waits are lease expiry (four seconds) and backoff between readers (four seconds,
+/// four times).
 const IN_TIME: Duration = Duration::from_secs(60);
-/// It is remembered a moment that there is no source, and what was asked is forgotten a second after
-/// its answer.
+/// Long enough for the cached "no source" and finished searches to expire.
 const MEMORY: Duration = Duration::from_secs(3);
 
 impl World {
-    /// A world in which nodes fail and lie to nobody; they come, go, hand leases back and lose them.
+    /// A world without false reports. Nodes still join, leave, return leases and lose them.
     fn honest(seed: u64) -> Self {
         Self {
             honest: true,
@@ -24,7 +21,7 @@ impl World {
         }
     }
 
-    /// Every node does its part for a while. Who still wants something then.
+    /// Runs without faults until the deadline. Returns the downloads that are still unfinished.
     fn finish(&mut self) -> Vec<(SessionId, TaskId)> {
         let end = self.now + IN_TIME;
         for session in self.sessions.keys().copied().collect::<Vec<_>>() {
@@ -58,7 +55,7 @@ impl World {
         self.check();
     }
 
-    /// Who was given a lease for a task it did not have takes part in it.
+    /// Nodes join the tasks for which they got a lease.
     fn begin_leased(&mut self) {
         let mut leased: Vec<_> = self.leases.keys().copied().collect();
         leased.sort_unstable();
@@ -129,7 +126,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(10_000))]
 
     #[test]
-    fn who_wants_pieces_gets_them_in_the_end_and_nothing_is_left(seed in any::<u64>()) {
+    fn every_download_ends_and_no_state_is_left(seed in any::<u64>()) {
         let mut world = World::honest(seed);
         for _ in 0..SHORT {
             world.step();
@@ -145,9 +142,9 @@ proptest! {
     }
 }
 
-/// The runs above are worth something: most who take part get everything.
+/// Guards the test above: most participants must complete rather than fail.
 #[test]
-fn most_who_want_something_get_it() {
+fn most_downloads_complete() {
     let (mut got, mut failed) = (0, 0);
     for seed in 0..200 {
         let mut world = World::honest(seed);
