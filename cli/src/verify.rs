@@ -211,7 +211,9 @@ impl Seen {
 impl Told {
     /// Only a mirror on this machine reports holders.
     async fn ask_for_holders(&mut self, via: &Url) {
-        let http = reqwest::Client::builder().no_proxy().timeout(REQUEST_TIMEOUT);
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .timeout(REQUEST_TIMEOUT);
         let Ok(http) = http.build() else { return };
         let asked = self.blobs.iter().map(async |blob| {
             let mut url = via.clone();

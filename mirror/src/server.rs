@@ -57,7 +57,7 @@ mod cluster;
 mod private;
 
 pub use check::start_faults;
-use cluster::{announce, directory, gossip, host, inventory, schedulers, report_state};
+use cluster::{announce, directory, gossip, host, inventory, report_state, schedulers};
 
 /// A mirror or seed that is bound to its addresses.
 #[derive(Debug)]

@@ -62,16 +62,10 @@ pub(crate) enum ClientError {
     #[error(
         "{path} can be read by other users (mode {mode:o}): revoke its token, remove it, and log in again"
     )]
-    Exposed {
-        path: PathBuf,
-        mode: u32,
-    },
+    Exposed { path: PathBuf, mode: u32 },
     /// The login file is invalid.
     #[error("{path} is no login file: {why}; remove it, and log in again")]
-    BadLogin {
-        path: PathBuf,
-        why: String,
-    },
+    BadLogin { path: PathBuf, why: String },
     /// The login file cannot be written.
     #[error("{path} cannot be written")]
     Keep {

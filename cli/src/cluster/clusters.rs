@@ -9,11 +9,11 @@ use reqwest::header::HeaderValue;
 use reqwest::{Method, StatusCode, header};
 use serde_json::{Value, json};
 
-use super::triggers::remove;
 use super::client::{Client, ClientError};
 use super::people::{print, segment};
 use super::rules;
 use super::table::{self, string};
+use super::triggers::remove;
 use super::{Common, Output};
 
 const CLUSTERS: &str = "/api/v1/clusters";

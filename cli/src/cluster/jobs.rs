@@ -7,10 +7,10 @@ use darner_proto::hub::{REGISTRY, Revision};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::triggers;
 use super::client::{Client, ClientError};
 use super::people::{print, segment};
 use super::table::{self, string};
+use super::triggers;
 use super::waiting::wait;
 use super::{Common, Output};
 

@@ -33,7 +33,9 @@ pub(super) async fn look(settings: &Settings) -> Vec<Finding> {
 }
 
 async fn ask(url: &str) -> reqwest::Result<State> {
-    let client = reqwest::Client::builder().no_proxy().timeout(REQUEST_TIMEOUT);
+    let client = reqwest::Client::builder()
+        .no_proxy()
+        .timeout(REQUEST_TIMEOUT);
     let answer = client.build()?.get(url).send().await;
     let answer = answer.map_err(reqwest::Error::without_url)?;
     answer.json().await.map_err(reqwest::Error::without_url)

@@ -171,7 +171,10 @@ async fn refused(
 }
 
 fn about_credentials(given: &settings::Upstream, image: &Image, error: &UpstreamError) -> Finding {
-    let found = format!("has {image} without credentials, but {}", with_causes(error));
+    let found = format!(
+        "has {image} without credentials, but {}",
+        with_causes(error)
+    );
     Finding::warning("upstream", subject(given), found).fix(
         "correct the credentials of the [[upstream]]: private images and higher limits need them",
     )

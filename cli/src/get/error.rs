@@ -92,9 +92,7 @@ pub(crate) enum GetError {
     Name,
     /// More files than `--max-files` allows.
     #[error("there are more than {most} files and directories; allow more with --max-files")]
-    TooMany {
-        most: usize,
-    },
+    TooMany { most: usize },
     /// The storage library failed.
     #[cfg(feature = "object-storage")]
     #[error(

@@ -77,7 +77,8 @@ fn name(part: &str) -> Option<OsString> {
 /// Whether this is a valid local file name.
 pub(super) fn is_name(name: &[u8]) -> bool {
     let plain = |byte: &u8| !byte.is_ascii_control() && !matches!(byte, b'/' | b'\\');
-    let taken = matches!(name, b"." | b"..") || TEMPORARY_SUFFIXES.iter().any(|end| name.ends_with(end));
+    let taken =
+        matches!(name, b"." | b"..") || TEMPORARY_SUFFIXES.iter().any(|end| name.ends_with(end));
     (1..=MAX_NAME).contains(&name.len()) && name.iter().all(plain) && !taken
 }
 

@@ -154,7 +154,8 @@ impl<'a> Transfer<'a> {
 
     /// Requests the rest from the mirror, if it was down and is back.
     async fn back(&mut self) -> Option<Body> {
-        self.away.filter(|asked| asked.elapsed() >= MIRROR_RETRY_INTERVAL)?;
+        self.away
+            .filter(|asked| asked.elapsed() >= MIRROR_RETRY_INTERVAL)?;
         let rest = self.open(Place::Mirror, None).await;
         self.away = Some(Instant::now());
         let rest = rest.ok().filter(|rest| rest.at == self.partial.len())?;

@@ -80,7 +80,10 @@ impl Exchanges {
         });
         let (generation, held) = &mut self.places[place as usize];
         *held = Some(exchange);
-        ExchangeId { place, generation: *generation }
+        ExchangeId {
+            place,
+            generation: *generation,
+        }
     }
 
     pub(super) fn get(&self, id: ExchangeId) -> Option<&Exchange> {
@@ -113,7 +116,10 @@ impl Exchanges {
                 .is_some_and(|one| one.parent == Some(host))
         });
         theirs
-            .map(|(place, (generation, _))| ExchangeId { place, generation: *generation })
+            .map(|(place, (generation, _))| ExchangeId {
+                place,
+                generation: *generation,
+            })
             .collect()
     }
 
@@ -123,7 +129,10 @@ impl Exchanges {
         let reads = places
             .filter(|(_, (_, exchange))| exchange.as_ref().is_some_and(|one| one.parent.is_none()));
         reads
-            .map(|(place, (generation, _))| ExchangeId { place, generation: *generation })
+            .map(|(place, (generation, _))| ExchangeId {
+                place,
+                generation: *generation,
+            })
             .collect()
     }
 

@@ -124,7 +124,11 @@ pub(super) fn parse_time(text: &str) -> Result<Duration, String> {
         "s" => 1.0,
         "m" | "min" => 60.0,
         _ if number == "0" => 1.0,
-        _ => return Err(format!("\"{text}\" is not a duration such as 3s, 500ms or 10m")),
+        _ => {
+            return Err(format!(
+                "\"{text}\" is not a duration such as 3s, 500ms or 10m"
+            ));
+        }
     };
     let number: f64 = number
         .parse()

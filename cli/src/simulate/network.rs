@@ -291,7 +291,10 @@ impl Network {
         }
         let place = u32::try_from(self.transfers.len()).unwrap_or(u32::MAX);
         self.transfers.push(transfer);
-        TransferId { place, generation: 0 }
+        TransferId {
+            place,
+            generation: 0,
+        }
     }
 
     fn get(&self, id: TransferId) -> Option<&Transfer> {

@@ -94,7 +94,8 @@ impl World {
 
     fn send_news(&mut self, child: u32, parent: u32, content: ContentId, news: Rc<News>) {
         let latency = self.latency(parent, child);
-        self.queue.after(latency, Event::FrameArrived(child, content, news));
+        self.queue
+            .after(latency, Event::FrameArrived(child, content, news));
     }
 
     fn news(&self, parent: u32, content: ContentId, available: Vec<Range<u32>>) -> News {

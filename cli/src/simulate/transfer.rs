@@ -363,7 +363,9 @@ impl World {
             let Some(one) = self.exchanges.get(*id).filter(|one| one.parent.is_some()) else {
                 continue;
             };
-            let quietly = one.transfer.map_or(0, |id| self.network.last_quiet_arrival(id));
+            let quietly = one
+                .transfer
+                .map_or(0, |id| self.network.last_quiet_arrival(id));
             let silent = now - one.heard.max(quietly.min(now));
             match one.answered {
                 Some(_) if silent >= STALL_TIMEOUT => late.push(*id),

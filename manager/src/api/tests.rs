@@ -18,13 +18,13 @@ use crate::users::accounts::{self, AccountChange};
 use crate::users::credentials::{self, ApiCaller, ApiCredential};
 use crate::users::{Name, Role};
 
-mod triggers;
 mod cluster;
 mod connections;
 mod filters;
 mod images;
 mod people;
 mod routes;
+mod triggers;
 
 pub(crate) const PASSWORD: &str = "correct horse battery";
 

@@ -207,7 +207,10 @@ mod tests {
             event("push", Some("12"), 2),
         ]});
         let expected = [("library/debian".to_owned(), format!("@{}", digest(2)))];
-        assert_eq!(parsed_pushes(RegistryKind::Distribution, &envelope), expected);
+        assert_eq!(
+            parsed_pushes(RegistryKind::Distribution, &envelope),
+            expected
+        );
     }
 
     #[test]

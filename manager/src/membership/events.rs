@@ -48,10 +48,7 @@ pub enum MembershipAction {
 pub enum MembershipRefusal {
     /// The limit of hosts in this role is reached.
     #[error("the cluster has {most} hosts of role {role} already, which is the maximum")]
-    Full {
-        role: Role,
-        most: usize,
-    },
+    Full { role: Role, most: usize },
     /// No manager can have published this version.
     #[error("known_version: {0} cannot have been published by a manager")]
     Version(u64),

@@ -267,6 +267,13 @@ mod tests {
             then.rates,
             [("m-1".parse().unwrap(), 2 * MIN_PIECE_LENGTH)].into()
         );
-        assert!(TaskSeen::of(&Digest::sha256(b"y"), vec![scheduler_reply(Vec::new(), 0)], None).is_none());
+        assert!(
+            TaskSeen::of(
+                &Digest::sha256(b"y"),
+                vec![scheduler_reply(Vec::new(), 0)],
+                None
+            )
+            .is_none()
+        );
     }
 }

@@ -32,9 +32,7 @@ pub enum ApiCredential {
     /// A personal access token, by its id.
     Token(String),
     /// A session. Requests that change something need its CSRF token in a header.
-    Session {
-        csrf: String,
-    },
+    Session { csrf: String },
 }
 
 /// A token as shown in lists, without its secret.

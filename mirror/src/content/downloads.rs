@@ -359,12 +359,7 @@ impl Tasks {
         Ok(store.get(digest).map_or(Reading::Bypass, Reading::Stored))
     }
 
-    async fn live(
-        &self,
-        digest: &Digest,
-        size: u64,
-        start: Beginning,
-    ) -> Result<Live, StoreError> {
+    async fn live(&self, digest: &Digest, size: u64, start: Beginning) -> Result<Live, StoreError> {
         let cell = self.inner.live.lock().entry(*digest).or_default().clone();
         let live = cell
             .get_or_try_init(|| self.begin(digest, size, start))

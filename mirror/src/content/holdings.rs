@@ -141,7 +141,11 @@ impl Looking {
             }
         }
         for facts in images {
-            let name = name(repository, &facts.digest, &parent_indexes(&facts.digest, &listed));
+            let name = name(
+                repository,
+                &facts.digest,
+                &parent_indexes(&facts.digest, &listed),
+            );
             let platform = platforms.get(&facts.digest).map(String::as_str);
             let facts = self.with_platform(store, facts, platform);
             if facts.platform == OF_NO_PLATFORM {

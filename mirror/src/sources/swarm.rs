@@ -29,10 +29,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub use private::Seeds;
 use keepers::Table;
 use link::{LinkEvent, Session};
 pub use peers::{Credential, PeerError, Peers};
+pub use private::Seeds;
 use sessions::{Input, Output, Sessions, TaskEvent};
 
 /// The length of the driver's input queue. It only routes, so a longer queue would only hide a stall.
@@ -135,7 +135,9 @@ impl Swarm {
     /// Describes a current problem: another machine has this node's id, or no scheduler is reachable.
     pub fn trouble(&self) -> Option<String> {
         let duplicate_id = self.duplicate_id.lock().clone();
-        if let Some((_, words)) = duplicate_id.filter(|(heard, _)| heard.elapsed() < DUPLICATE_ID_WARNING_FOR) {
+        if let Some((_, words)) =
+            duplicate_id.filter(|(heard, _)| heard.elapsed() < DUPLICATE_ID_WARNING_FOR)
+        {
             return Some(words);
         }
         let silent = self.silent.lock();

@@ -16,7 +16,7 @@ use super::inventory::Holders;
 use super::numbers::HostNumber;
 use super::selection::{Candidate, MAX_PARENTS, choose};
 use super::tasks::{Participant, Task};
-use super::turns::{EARLY_UPDATE_INTERVAL, ENOUGH_PARENTS, UPDATE_INTERVAL, EARLY_EVALUATIONS};
+use super::turns::{EARLY_EVALUATIONS, EARLY_UPDATE_INTERVAL, ENOUGH_PARENTS, UPDATE_INTERVAL};
 use super::{Counted, SessionId, Swarm, mix};
 use signers::Signers;
 
@@ -130,7 +130,11 @@ impl Swarm {
             me.sent_fingerprint = sent_fingerprint;
             me.offered = false;
             me.evaluations = me.evaluations.saturating_add(1);
-            let young = if me.held.is_empty() { 2 * EARLY_EVALUATIONS } else { EARLY_EVALUATIONS };
+            let young = if me.held.is_empty() {
+                2 * EARLY_EVALUATIONS
+            } else {
+                EARLY_EVALUATIONS
+            };
             let pause = if me.evaluations <= young {
                 EARLY_UPDATE_INTERVAL
             } else {

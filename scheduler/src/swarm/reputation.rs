@@ -86,9 +86,7 @@ impl Reputation {
             return false;
         }
         remember(&mut record.accusers, by, now);
-        record
-            .accusers
-            .retain(|_, at| now < *at + ACCUSATION_TTL);
+        record.accusers.retain(|_, at| now < *at + ACCUSATION_TTL);
         let banned = record.banned_until.is_some_and(|until| now < until);
         if banned || record.accusers.len() < ACCUSERS || self.recent_bans.len() >= BANS_PER_MINUTE {
             return false;
@@ -102,9 +100,7 @@ impl Reputation {
     pub(super) fn prune(&mut self, now: Duration) {
         self.records.retain(|_, record| {
             record.failures.retain(|_, at| now < *at + FAILURE_TTL);
-            record
-                .accusers
-                .retain(|_, at| now < *at + ACCUSATION_TTL);
+            record.accusers.retain(|_, at| now < *at + ACCUSATION_TTL);
             record.banned_until = record.banned_until.filter(|until| now < *until);
             !record.failures.is_empty()
                 || !record.accusers.is_empty()

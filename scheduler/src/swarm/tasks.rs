@@ -342,7 +342,8 @@ impl Swarm {
     /// Whether the host is banned or has failed all participants. Reconnecting does not reset this.
     pub(super) fn is_useless(&self, id: &TaskId, session: SessionId) -> bool {
         let host = self.hosts.get(session).map(|node| node.number);
-        self.is_banned(session) || host.is_none_or(|host| self.failed_all_children(id, session, host))
+        self.is_banned(session)
+            || host.is_none_or(|host| self.failed_all_children(id, session, host))
     }
 
     pub(super) fn is_seed(&self, session: SessionId) -> bool {

@@ -76,10 +76,7 @@ pub enum JoinError {
     Unusable(#[source] MaterialError),
     /// The certificate cannot be written to disk.
     #[error("the certificate cannot be written to {path}: {why}")]
-    Keep {
-        path: PathBuf,
-        why: String,
-    },
+    Keep { path: PathBuf, why: String },
 }
 
 pub(super) async fn open(

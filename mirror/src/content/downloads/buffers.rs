@@ -225,7 +225,8 @@ mod tests {
                     tokio::time::timeout(Duration::from_secs(10), buffers.take(UNIT as usize));
                 let mut buffer = taken.await.expect("there is room");
                 buffer.extend(&[content; UNIT as usize]);
-                let sign = |index, piece: &[u8]| Ok::<_, Infallible>(Arc::new(run_of(index, piece)));
+                let sign =
+                    |index, piece: &[u8]| Ok::<_, Infallible>(Arc::new(run_of(index, piece)));
                 let piece = vec![(index, buffer.freeze())];
                 partial.write(piece, sign).await.unwrap();
             }

@@ -207,7 +207,10 @@ pub(super) async fn run(
         }
     };
     context.metrics.ended(reported);
-    context.swarm.tell(Input::Leave(shared.task, reported)).await;
+    context
+        .swarm
+        .tell(Input::Leave(shared.task, reported))
+        .await;
     sources
 }
 

@@ -227,7 +227,10 @@ impl Passing {
             tokio::task::consume_budget().await;
             if self.signers.verify(&self.task, size, &run) {
                 let skipped = about.start - run.first as usize;
-                for (place, hash) in trusted_hashes.iter_mut().zip(run.hashes.into_iter().skip(skipped)) {
+                for (place, hash) in trusted_hashes
+                    .iter_mut()
+                    .zip(run.hashes.into_iter().skip(skipped))
+                {
                     place.get_or_insert(hash);
                 }
             }

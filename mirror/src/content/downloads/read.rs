@@ -170,7 +170,11 @@ impl Reader {
             if self.offset > before {
                 outage = Hiccup::default();
             }
-            empty_resumes = if self.offset > before { 0 } else { empty_resumes + 1 };
+            empty_resumes = if self.offset > before {
+                0
+            } else {
+                empty_resumes + 1
+            };
             if empty_resumes > MAX_EMPTY_RESUMES {
                 return Err(ReadError::NoProgress);
             }
@@ -329,7 +333,9 @@ impl Reader {
     /// Reports received bytes in batches.
     async fn received(&mut self, bytes: u64) {
         self.unreported += bytes;
-        let due = self.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= REPORT_INTERVAL);
+        let due = self
+            .reported_at
+            .is_none_or(|reported_at| reported_at.elapsed() >= REPORT_INTERVAL);
         if due || self.unreported >= REPORT_BYTES {
             self.reported_at = Some(Instant::now());
             let unreported = std::mem::take(&mut self.unreported);

@@ -19,10 +19,10 @@ mod events;
 mod expected;
 mod lease;
 mod links;
-mod stalls;
 mod picker;
 mod reads;
 mod requests;
+mod stalls;
 mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,9 +40,9 @@ pub use events::{Action, Event, Failure, RequestEnd, Upstream};
 use expected::Expected;
 use lease::{Extent, HeldLease};
 use links::Links;
-use stalls::ALONE_GRACE;
 use reads::{Lead, Read, Streams};
 use requests::Requests;
+use stalls::ALONE_GRACE;
 
 /// How often progress is reported to the scheduler. The first piece is reported at once.
 const REPORT_EVERY: Duration = Duration::from_millis(500);

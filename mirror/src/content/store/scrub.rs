@@ -340,7 +340,11 @@ mod tests {
         assert_eq!(until(&pass(now, true)), HOUR);
         assert_eq!(until(&pass(now - 3_000_000, true)), HOUR / 6);
         assert_eq!(until(&pass(now - 4_000_000, true)), Duration::ZERO);
-        assert_eq!(until(&pass(now, false)), Duration::ZERO, "the pass continues");
+        assert_eq!(
+            until(&pass(now, false)),
+            Duration::ZERO,
+            "the pass continues"
+        );
         assert_eq!(until(&pass(now * 2, true)), HOUR, "the clock was set back");
     }
 

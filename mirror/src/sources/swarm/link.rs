@@ -33,7 +33,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first and the longest delay between attempts; it doubles each time.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The back-off when another machine has this node's id, and the two keep taking each other's session.
-const DUPLICATE_ID_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const DUPLICATE_ID_BACKOFF: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(60));
 /// A session that has lasted this long resets the back-off for a duplicate id.
 const STABLE_SESSION: Duration = Duration::from_secs(90);
 /// A scheduler's message names at most some dozens of hosts.

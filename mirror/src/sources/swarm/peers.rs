@@ -277,7 +277,12 @@ fn locate(headers: &mut HeaderMap, sources: &[Supply]) -> Result<(), Invalid> {
     };
     let value = |text: &str| {
         let value = HeaderValue::from_str(text);
-        value.map_err(|_| Invalid::new("file", "has a URL or validator that is not a valid header value"))
+        value.map_err(|_| {
+            Invalid::new(
+                "file",
+                "has a URL or validator that is not a valid header value",
+            )
+        })
     };
     let mut url = value(&located.url)?;
     url.set_sensitive(true);
@@ -416,8 +421,14 @@ mod tests {
             not_after: 1,
         };
         assert!(is_expected_peer(&peer("a", Role::Seed), &host(Role::Seed)));
-        assert!(is_expected_peer(&peer("a", Role::Mirror), &host(Role::Mirror)));
-        assert!(!is_expected_peer(&peer("a", Role::Mirror), &host(Role::Seed)));
+        assert!(is_expected_peer(
+            &peer("a", Role::Mirror),
+            &host(Role::Mirror)
+        ));
+        assert!(!is_expected_peer(
+            &peer("a", Role::Mirror),
+            &host(Role::Seed)
+        ));
         assert!(!is_expected_peer(&peer("b", Role::Seed), &host(Role::Seed)));
     }
 

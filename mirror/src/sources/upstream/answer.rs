@@ -115,7 +115,11 @@ pub(super) async fn manifest(
 }
 
 /// Checks that the body is the requested manifest.
-fn validate_manifest(reference: &Reference, headers: &HeaderMap, bytes: Bytes) -> Result<Manifest, Fault> {
+fn validate_manifest(
+    reference: &Reference,
+    headers: &HeaderMap,
+    bytes: Bytes,
+) -> Result<Manifest, Fault> {
     let asked = match reference {
         Reference::Digest(asked) => Some(*asked),
         // Ignore `Docker-Content-Digest`: it may be the digest of another format of the manifest.
@@ -219,11 +223,13 @@ fn check_content_range(headers: &HeaderMap, asked: &Range<u64>, size: u64) -> Re
     let value = headers
         .get(CONTENT_RANGE)
         .and_then(|value| value.to_str().ok());
-    let (range, total) = value
-        .and_then(content_range)
-        .ok_or(Fault::InvalidResponse("a 206 without a readable Content-Range"))?;
+    let (range, total) = value.and_then(content_range).ok_or(Fault::InvalidResponse(
+        "a 206 without a readable Content-Range",
+    ))?;
     if range != *asked {
-        return Err(Fault::InvalidResponse("another range than the one asked for"));
+        return Err(Fault::InvalidResponse(
+            "another range than the one asked for",
+        ));
     }
     if total.is_some_and(|total| total != size) {
         return Err(Fault::InvalidResponse(

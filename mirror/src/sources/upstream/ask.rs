@@ -11,16 +11,16 @@ use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use super::Access;
+use super::auth_steps::{self, Said, Shown, Step};
 use super::body::Body;
 use super::challenge::Challenge;
 use super::clients::Line;
 use super::credentials::Keyring;
 use super::error::Fault;
-use super::auth_steps::{self, Said, Shown, Step};
 use super::limit::{Permit, Slots};
 use super::metrics::{Counts, Kind};
-use super::timeouts::{self, Patience};
 use super::setup::Setup;
+use super::timeouts::{self, Patience};
 use super::token::{Key, Tokens};
 use super::wire::{Hop, Pass, Wire};
 
@@ -271,7 +271,10 @@ impl Asker {
             }
         }
         let anonymous_key = key.of(Access::Anonymous);
-        let met = self.tokens.meet(&self.wire, &anonymous_key, challenge).await;
+        let met = self
+            .tokens
+            .meet(&self.wire, &anonymous_key, challenge)
+            .await;
         match (met, wrong) {
             (Err(fault), wrong) if fault.is_refusal() => Err(wrong.unwrap_or(fault)),
             (met, wrong) => Ok((met?, Access::Anonymous, wrong)),
@@ -294,7 +297,11 @@ impl Asker {
             return Ok(hop);
         };
         let there = (&hop.url, service);
-        pass.guest = Some(self.tokens.fetch_guest_token(&self.wire, key, there).await?);
+        pass.guest = Some(
+            self.tokens
+                .fetch_guest_token(&self.wire, key, there)
+                .await?,
+        );
         self.wire.follow(ask, pass, Some(account)).await
     }
 

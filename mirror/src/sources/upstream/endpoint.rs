@@ -303,7 +303,8 @@ fn range_header(range: &Range<u64>, size: u64) -> Result<HeaderValue, Fault> {
         ));
     }
     let text = format!("bytes={}-{}", range.start, range.end - 1);
-    HeaderValue::try_from(text).map_err(|_| Fault::InvalidResponse("nothing: the range fits in no header"))
+    HeaderValue::try_from(text)
+        .map_err(|_| Fault::InvalidResponse("nothing: the range fits in no header"))
 }
 
 /// A blob's size from an answer to a request for it, or for its first byte.

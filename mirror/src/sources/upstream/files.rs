@@ -362,7 +362,8 @@ impl Inner {
         let permit = timeout(timeouts::DOWNLOAD_SLOT_WAIT, self.slots.take(true)).await;
         let permit = permit.unwrap_or(Err(Fault::Full))?;
         let follows = shown.is_none();
-        let mut answer = with_headers_timeout(self.reach(&Method::GET, url, &headers, follows)).await?;
+        let mut answer =
+            with_headers_timeout(self.reach(&Method::GET, url, &headers, follows)).await?;
         let (status, headers) = (answer.status(), std::mem::take(answer.headers_mut()));
         // An unsatisfiable range means that the file has changed.
         let gone = [

@@ -186,8 +186,8 @@ impl Origin {
     /// A challenge's realm as the URL of the token service, if it is one for this registry: on its
     /// own host, or on the host known to belong to it.
     pub(super) fn token_service(&self, realm: &str) -> Result<Url, Fault> {
-        let url =
-            Url::parse(realm).map_err(|_| Fault::InvalidResponse("a token service that is no URL"))?;
+        let url = Url::parse(realm)
+            .map_err(|_| Fault::InvalidResponse("a token service that is no URL"))?;
         let vetted = !has_credentials(&url)
             && (self.is_given_service(&url)
                 || self.may_use_scheme_of(&url)

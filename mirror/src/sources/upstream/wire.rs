@@ -19,11 +19,11 @@ use super::ask::Ask;
 use super::clients::Line;
 use super::dial::Guard;
 use super::error::Fault;
-use super::peer_limits::Hearsay;
 use super::hub::Hub;
 use super::limit::{Counted, Limits, wait};
 use super::metrics::{Counts, Kind};
 use super::origin::Origin;
+use super::peer_limits::Hearsay;
 use super::routes::straight;
 use super::setup::{Authorities, Setup};
 

@@ -236,7 +236,12 @@ impl Swarm {
             return;
         };
         let (is_all_held, is_read) = (task.is_all_held(), !task.leases.is_empty());
-        let Sourcing::Exhausted { notified_at, reason, .. } = &mut task.sourcing else {
+        let Sourcing::Exhausted {
+            notified_at,
+            reason,
+            ..
+        } = &mut task.sourcing
+        else {
             return;
         };
         if now < *notified_at + EXHAUSTED_RESEND {

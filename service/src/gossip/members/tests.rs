@@ -197,7 +197,11 @@ fn a_member_with_a_temporarily_wrong_clock_rejoins_within_a_minute_of_the_fix() 
         let took = is_back(&mut network, 3..4);
         assert!(took <= Duration::from_secs(60), "{wrong}: {took:?}");
         let others = (0..20).filter(|name| *name != 3);
-        assert!(others.into_iter().all(|name| network.generations_of(name) == 1));
+        assert!(
+            others
+                .into_iter()
+                .all(|name| network.generations_of(name) == 1)
+        );
     }
 }
 

@@ -77,12 +77,16 @@ impl World {
     }
 
     fn proof(&self, request: &Request) -> UpstreamVerdict {
-        let credential = request.credential.expect("only clients with a credential are checked");
+        let credential = request
+            .credential
+            .expect("only clients with a credential are checked");
         match self.registry {
             Registry::Down | Registry::Limiting => UpstreamVerdict::Unreachable,
             Registry::Empty => UpstreamVerdict::Absent,
             Registry::Up if self.admits(request.repository, credential) => {
-                UpstreamVerdict::Granted { life: GRANT_LIFETIME }
+                UpstreamVerdict::Granted {
+                    life: GRANT_LIFETIME,
+                }
             }
             Registry::Up => UpstreamVerdict::Refused,
         }
@@ -183,7 +187,9 @@ impl Model {
     }
 
     fn left(&self, now: Duration, request: &Request) -> Duration {
-        let credential = request.credential.expect("only clients with a credential have a grant");
+        let credential = request
+            .credential
+            .expect("only clients with a credential have a grant");
         let yes = self.last_yes(request.repository, credential);
         yes.map_or(Duration::ZERO, |when| {
             (when + 5 * MINUTE).saturating_sub(now)

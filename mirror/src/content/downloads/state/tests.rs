@@ -1,9 +1,9 @@
 mod elsewhere;
 mod giving_way;
-mod trust;
 mod reading;
 mod seeds;
 mod stuck;
+mod trust;
 
 use super::*;
 use darner_proto::digest::Digest;

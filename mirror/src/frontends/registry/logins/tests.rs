@@ -160,7 +160,10 @@ async fn an_account_is_put_into_tokens_for_the_registries_named_alone() {
             "scope=repository%3Aone.test%2Fa%3Apull&account=alice",
             account(),
         ),
-        ("scope=repository:other.test/a/b:pull", TokenHolder::Anonymous),
+        (
+            "scope=repository:other.test/a/b:pull",
+            TokenHolder::Anonymous,
+        ),
         // For the default registry.
         ("scope=repository:library/a:pull", TokenHolder::Anonymous),
         ("scope=registry:catalog:*", TokenHolder::Anonymous),

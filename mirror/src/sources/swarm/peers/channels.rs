@@ -88,7 +88,9 @@ impl Channels {
             left: head.length,
             buffered: buffered.freeze(),
             stream: Some(stream),
-            pool: head.keep_alive.then(|| (self.clone(), host.address.clone())),
+            pool: head
+                .keep_alive
+                .then(|| (self.clone(), host.address.clone())),
         };
         body.end();
         Ok((head.response, body))

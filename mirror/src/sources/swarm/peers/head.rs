@@ -38,7 +38,9 @@ pub(super) struct Head {
 pub(super) fn take(received: &mut BytesMut) -> Result<Option<Head>, Invalid> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut answer = httparse::Response::new(&mut headers);
-    let parsed = answer.parse(received).map_err(|error| bad(error.to_string()))?;
+    let parsed = answer
+        .parse(received)
+        .map_err(|error| bad(error.to_string()))?;
     let httparse::Status::Complete(length) = parsed else {
         return match received.len() < MAX_HEAD {
             true => Ok(None),
@@ -59,7 +61,10 @@ fn head(answer: &httparse::Response<'_, '_>) -> Result<Head, Invalid> {
         let name = HeaderName::try_from(field.name);
         let value = HeaderValue::from_bytes(field.value);
         let (Ok(name), Ok(value)) = (name, value) else {
-            return Err(bad(format!("has a field {:?} that is not valid", field.name)));
+            return Err(bad(format!(
+                "has a field {:?} that is not valid",
+                field.name
+            )));
         };
         response.headers_mut().append(name, value);
     }

@@ -146,7 +146,8 @@ impl Holdings {
     /// Replaces the set of held keys; the difference is announced in the next turns.
     pub(super) fn replace(&mut self, keys: Vec<Digest>) {
         let keys = keys.into_iter().collect();
-        self.unannounced.extend(self.keys.symmetric_difference(&keys));
+        self.unannounced
+            .extend(self.keys.symmetric_difference(&keys));
         self.keys = keys;
     }
 
