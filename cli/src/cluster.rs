@@ -22,9 +22,9 @@ mod terminal;
 mod triggers;
 mod waiting;
 
-pub(crate) use login::Login;
+pub(crate) use login::LoginArgs;
 
-use client::{Client, ClientError};
+use client::{ClientError, ManagerApiClient};
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -35,7 +35,7 @@ enum Output {
 
 /// Flags of every such command.
 #[derive(Debug, Args)]
-struct Common {
+struct ClusterFlags {
     /// Output format; json is the API's, with all pages of a list in one
     #[arg(long, short, value_enum, default_value = "table")]
     output: Output,
@@ -49,35 +49,35 @@ struct Common {
 
 /// The commands that need a login.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Ask {
+pub(crate) enum ClusterCommand {
     /// Show whether the cluster is well, and what to do if not
     Status(show::Status),
     /// List the mirrors, seeds and schedulers
     Nodes(show::Nodes),
     /// List the images on nodes, and remove them
-    Images(images::Images),
+    Images(images::ImagesCommand),
     /// List the running downloads
-    Tasks(tasks::Tasks),
+    Tasks(tasks::TasksCommand),
     /// Show the running downloads, and keep updating
-    Top(tasks::Top),
+    Top(tasks::TopArgs),
     /// Load images and files onto nodes before clients pull them
-    Preheat(jobs::Preheat),
+    Preheat(jobs::PreheatArgs),
     /// Show, cancel and retry preheat jobs
     #[command(visible_alias = "jobs")]
-    Job(jobs::OfJobs),
+    Job(jobs::JobsCommand),
     /// Start preheat jobs at times of the day
-    Schedule(triggers::Schedule),
+    Schedule(triggers::ScheduleCommand),
     /// Start preheat jobs when a registry notifies of a push
     Webhook(triggers::Webhook),
     /// Divide nodes into clusters, and set rules for them
-    Cluster(clusters::Cluster),
+    Cluster(clusters::ClustersCommand),
     /// Manage tokens for programs, and tokens for joining the cluster
-    Token(people::Token),
+    Token(people::TokenCommand),
     /// Manage accounts
     User(people::User),
 }
 
-impl Ask {
+impl ClusterCommand {
     pub(crate) async fn run(self) -> ExitCode {
         let ended = match self {
             Self::Status(status) => status.run().await,
@@ -105,8 +105,8 @@ fn exit_code(ended: Result<ExitCode, ClientError>) -> ExitCode {
     })
 }
 
-impl Common {
-    fn client(&self) -> Result<Client, ClientError> {
-        Client::logged_in(self.login_file.as_deref())
+impl ClusterFlags {
+    fn client(&self) -> Result<ManagerApiClient, ClientError> {
+        ManagerApiClient::logged_in(self.login_file.as_deref())
     }
 }

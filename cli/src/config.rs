@@ -7,22 +7,22 @@ use std::process::ExitCode;
 use clap::{Subcommand, ValueEnum};
 use darner_proto::id::Role as Member;
 use darner_service::access::check_directory;
-use darner_service::config::{self, Command, StartFault};
+use darner_service::config::{self, ProcessCommand, StartFault};
 use darner_service::directory::Directory;
-use darner_service::identity::Identity;
+use darner_service::identity::ProcessIdentity;
 use darner_service::listener::try_bind;
 use darner_service::settings::Settings;
 
-use crate::run::{self, Args};
+use crate::run::{self, RoleArgs};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Config {
+pub(crate) struct ConfigCommand {
     #[command(subcommand)]
-    what: What,
+    what: ConfigSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum ConfigSubcommand {
     Check(Check),
 }
 
@@ -34,28 +34,28 @@ enum What {
 #[derive(Debug, clap::Args)]
 struct Check {
     /// The command
-    command: Role,
+    command: ConfigRoleArg,
     #[command(flatten)]
-    args: Args,
+    args: RoleArgs,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Role {
+enum ConfigRoleArg {
     Up,
     Mirror,
     Scheduler,
     Manager,
 }
 
-impl Config {
+impl ConfigCommand {
     /// Prints success to standard output, or the faults to standard error.
     pub(crate) fn run(self) -> ExitCode {
-        let What::Check(Check { command, args }) = self.what;
+        let ConfigSubcommand::Check(Check { command, args }) = self.what;
         let command = match command {
-            Role::Up => Command::Up,
-            Role::Mirror => Command::Mirror,
-            Role::Scheduler => Command::Scheduler,
-            Role::Manager => Command::Manager,
+            ConfigRoleArg::Up => ProcessCommand::Up,
+            ConfigRoleArg::Mirror => ProcessCommand::Mirror,
+            ConfigRoleArg::Scheduler => ProcessCommand::Scheduler,
+            ConfigRoleArg::Manager => ProcessCommand::Manager,
         };
         match run::startable_settings(command, args) {
             Ok(_) => run::result(format_args!("nothing is wrong with these settings\n")),
@@ -75,7 +75,7 @@ struct ListenError {
 }
 
 /// What prevents a process of `command` from starting with `settings` on this host. Changes nothing.
-pub(crate) fn start_faults(command: Command, settings: &Settings) -> Vec<StartFault> {
+pub(crate) fn start_faults(command: ProcessCommand, settings: &Settings) -> Vec<StartFault> {
     // All other checks of the data directory would fail for the same reason.
     if let Some(fault) = StartFault::of("data_dir", check_directory(&settings.data_dir)) {
         return vec![fault];
@@ -85,18 +85,21 @@ pub(crate) fn start_faults(command: Command, settings: &Settings) -> Vec<StartFa
         .filter_map(|(setting, address)| StartFault::of(setting, check_listener(address)))
         .collect();
     let member = match command {
-        Command::Scheduler => Some(Member::Scheduler),
-        Command::Mirror => Some(settings.mirror.role),
-        Command::Manager | Command::Up => None,
+        ProcessCommand::Scheduler => Some(Member::Scheduler),
+        ProcessCommand::Mirror => Some(settings.mirror.role),
+        ProcessCommand::Manager | ProcessCommand::Up => None,
     };
     if let Some(role) = member {
-        faults.extend(StartFault::of("identity", Identity::check(settings, role)));
+        faults.extend(StartFault::of(
+            "identity",
+            ProcessIdentity::check(settings, role),
+        ));
         faults.extend(StartFault::of("data_dir", Directory::check(settings, role)));
     }
-    if matches!(command, Command::Manager | Command::Up) {
+    if matches!(command, ProcessCommand::Manager | ProcessCommand::Up) {
         faults.extend(darner_manager::server::start_faults(settings));
     }
-    if matches!(command, Command::Mirror | Command::Up) {
+    if matches!(command, ProcessCommand::Mirror | ProcessCommand::Up) {
         faults.extend(darner_mirror::server::start_faults(settings));
     }
     faults

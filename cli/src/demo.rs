@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use bytesize::ByteSize;
 use darner_service::rate::bytes_per_second;
-use darner_service::settings::Log;
+use darner_service::settings::LogSettings;
 use darner_service::telemetry;
 use futures_util::future::try_join_all;
 use tempfile::TempDir;
@@ -28,13 +28,13 @@ mod pace;
 mod report;
 mod upstream;
 
-use bars::{Bars, NodeBar};
-use cluster::{Base, Cluster, Node};
-use image::Image;
-use report::{NodeRow, Round};
-use upstream::Upstream;
+use bars::{DemoBars, NodeBar};
+use cluster::{DemoBaseSettings, DemoCluster, DemoNode};
+use image::DemoImage;
+use report::{DemoRound, NodeRow};
+use upstream::DemoUpstream;
 
-use crate::pull::{self, Choice};
+use crate::pull::{self, PlatformChoice};
 use crate::run::{say, show};
 
 /// As shells report a process that SIGINT ended.
@@ -51,7 +51,7 @@ const MAX_RATIO: f64 = 1.01;
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct DemoArgs {
     /// Mirrors that pull at the same moment
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=MAX_NODES))]
     nodes: u16,
@@ -70,9 +70,9 @@ pub(crate) struct Args {
 }
 
 /// Runs the demo and returns the exit status.
-pub(crate) async fn run(args: Args) -> ExitCode {
+pub(crate) async fn run(args: DemoArgs) -> ExitCode {
     if args.verbose
-        && let Err(error) = telemetry::start(&Log::default())
+        && let Err(error) = telemetry::start(&LogSettings::default())
     {
         say(format_args!("error: {:#}", anyhow::Error::new(error)));
         return ExitCode::FAILURE;
@@ -87,14 +87,14 @@ pub(crate) async fn run(args: Args) -> ExitCode {
 }
 
 /// Runs the demo in a temporary directory, which is removed on every outcome.
-async fn in_directory(args: &Args) -> anyhow::Result<ExitCode> {
+async fn in_directory(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     // Catch signals from here on, so that cleanup always runs.
     let mut interrupt =
         signal(SignalKind::interrupt()).context("signals cannot be listened for")?;
     let mut terminate =
         signal(SignalKind::terminate()).context("signals cannot be listened for")?;
     let dir = make_directory()?;
-    let mut cluster = Cluster::default();
+    let mut cluster = DemoCluster::default();
     let ended = tokio::select! {
         ended = play(args, dir.path(), &mut cluster) => ended,
         _ = interrupt.recv() => Ok(ExitCode::from(INTERRUPTED)),
@@ -116,16 +116,16 @@ fn make_directory() -> anyhow::Result<TempDir> {
     })
 }
 
-async fn play(args: &Args, dir: &Path, cluster: &mut Cluster) -> anyhow::Result<ExitCode> {
+async fn play(args: &DemoArgs, dir: &Path, cluster: &mut DemoCluster) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let size = args.size;
-    let image = tokio::task::spawn_blocking(move || Image::generate(size)).await?;
+    let image = tokio::task::spawn_blocking(move || DemoImage::generate(size)).await?;
     let shutdown = cluster.add().shutdown;
-    let upstream = Upstream::start(image.clone(), args.upstream_rate, &shutdown);
+    let upstream = DemoUpstream::start(image.clone(), args.upstream_rate, &shutdown);
     let upstream = upstream
         .await
         .context("the upstream registry cannot listen on loopback")?;
-    let base = Base::new(dir, upstream.address(), args.link_rate);
+    let base = DemoBaseSettings::new(dir, upstream.address(), args.link_rate);
     let started = cluster.start(base, args.nodes);
     let started = tokio::time::timeout(START_TIMEOUT, started).await;
     started
@@ -137,7 +137,7 @@ async fn play(args: &Args, dir: &Path, cluster: &mut Cluster) -> anyhow::Result<
         report::bytes(image.size()),
         image.layers(),
     ));
-    let stage = Stage {
+    let stage = DemoContext {
         dir,
         image: &image,
         cluster,
@@ -156,22 +156,22 @@ async fn play(args: &Args, dir: &Path, cluster: &mut Cluster) -> anyhow::Result<
 }
 
 /// Where the pulls happen.
-struct Stage<'a> {
+struct DemoContext<'a> {
     dir: &'a Path,
-    image: &'a Image,
-    cluster: &'a Cluster,
-    upstream: &'a Upstream,
+    image: &'a DemoImage,
+    cluster: &'a DemoCluster,
+    upstream: &'a DemoUpstream,
     /// Whether there is a terminal to draw on.
     bars: bool,
 }
 
-impl Stage<'_> {
+impl DemoContext<'_> {
     /// Pulls on all nodes at once, as clients that hold nothing.
-    async fn round(&self, name: &str) -> anyhow::Result<Round> {
+    async fn round(&self, name: &str) -> anyhow::Result<DemoRound> {
         let (seed, nodes) = (self.cluster.seed()?, self.cluster.mirrors());
         let (sent_before, seed_before) = (self.upstream.sent(), seed.fetched()?);
         let clients = self.dir.join(format!("clients-{name}"));
-        let bars = Bars::new(nodes, self.image.size(), self.bars)?;
+        let bars = DemoBars::new(nodes, self.image.size(), self.bars)?;
         let began = Instant::now();
         let pulls = nodes.iter().zip(bars.of_nodes());
         let pulls = pulls.map(|(node, bar)| self.pull(node, &clients, bar));
@@ -183,7 +183,7 @@ impl Stage<'_> {
         bars.clear();
         let checked = rows.iter().map(|row| self.check(clients.join(&row.name)));
         try_join_all(checked).await?;
-        Ok(Round {
+        Ok(DemoRound {
             nodes: rows,
             seed: seed.fetched()? - seed_before,
             image_bytes: self.image.size(),
@@ -192,17 +192,22 @@ impl Stage<'_> {
         })
     }
 
-    async fn pull(&self, node: &Node, clients: &Path, bar: &NodeBar) -> anyhow::Result<NodeRow> {
+    async fn pull(
+        &self,
+        node: &DemoNode,
+        clients: &Path,
+        bar: &NodeBar,
+    ) -> anyhow::Result<NodeRow> {
         let output = clients.join(&node.name);
         std::fs::create_dir_all(&output)?;
         let before = node.fetched()?;
         let began = Instant::now();
-        let request = pull::Request {
+        let request = pull::ImagePullRequest {
             image: &image::NAME.parse()?,
             via: &format!("http://{}", node.address).parse()?,
             ca: None,
             output: &output,
-            choice: Choice::Host,
+            choice: PlatformChoice::Host,
         };
         let pulled = pull::pull(&request, bar).await;
         let pulled = pulled.with_context(|| format!("the pull on {} failed", node.name))?;

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::ValueEnum;
-use darner_service::config::Command;
+use darner_service::config::ProcessCommand;
 use darner_service::identity::local::{AUTHORITY, DIRECTORY};
 use darner_service::settings::Settings;
 
@@ -29,10 +29,10 @@ mod state;
 mod tls;
 mod upstreams;
 
-use crate::pull::Image;
-use crate::run::{self, Args};
-use crate::setup::prove::{self, ProofError};
-use crate::setup::{HostRoot, Runtime};
+use crate::pull::PullImageName;
+use crate::run::{self, RoleArgs};
+use crate::setup::prove::{self, MirrorProbeError};
+use crate::setup::{HostRoot, RuntimeFamily};
 use crate::up::reachable;
 use finding::{Finding, Level};
 
@@ -43,11 +43,11 @@ use finding::{Finding, Level};
 pub(crate) struct Doctor {
     /// What runs here, or is to run here
     #[arg(default_value = "up")]
-    role: Role,
+    role: DoctorRoleArg,
     /// An image that has to come through, such as a private one; may be repeated [default:
     /// hello-world of Docker Hub]
     #[arg(long, value_name = "IMAGE")]
-    image: Vec<Image>,
+    image: Vec<PullImageName>,
     /// How the findings are told
     #[arg(long, short, value_name = "FORM", default_value = "text")]
     output: Output,
@@ -58,11 +58,11 @@ pub(crate) struct Doctor {
     #[arg(long, value_name = "DIR", default_value = "/", hide = true)]
     root: PathBuf,
     #[command(flatten)]
-    args: Args,
+    args: RoleArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Role {
+enum DoctorRoleArg {
     Up,
     Mirror,
 }
@@ -76,8 +76,8 @@ enum Output {
 /// Runs the checks and prints the findings.
 pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     let command = match doctor.role {
-        Role::Up => Command::Up,
-        Role::Mirror => Command::Mirror,
+        DoctorRoleArg::Up => ProcessCommand::Up,
+        DoctorRoleArg::Mirror => ProcessCommand::Mirror,
     };
     let settings = match run::settings(command, doctor.args.clone()) {
         Ok(settings) => settings,
@@ -96,7 +96,7 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
 }
 
 /// Checks that the mirror responds, over plain HTTP if it accepts that.
-async fn ping(settings: &Settings, mirror: &str) -> Result<(), ProofError> {
+async fn ping(settings: &Settings, mirror: &str) -> Result<(), MirrorProbeError> {
     let registry = &settings.registry;
     if !registry.tls || registry.listen.ip().is_loopback() {
         return prove::ping(prove::MirrorEndpoint::plain(mirror)).await;
@@ -112,13 +112,13 @@ async fn ping(settings: &Settings, mirror: &str) -> Result<(), ProofError> {
 }
 
 /// Whether the image's registry is not configured in the mirror.
-async fn is_unknown(mirror: &str, image: &Image) -> bool {
+async fn is_unknown(mirror: &str, image: &PullImageName) -> bool {
     let known = prove::knows(prove::MirrorEndpoint::plain(mirror), &image.source.registry).await;
     matches!(known, Ok(false))
 }
 
 impl Doctor {
-    async fn look(&self, command: Command, settings: &Settings) -> Vec<Finding> {
+    async fn look(&self, command: ProcessCommand, settings: &Settings) -> Vec<Finding> {
         let listen = reachable(settings.registry.listen);
         let mirror = format!("http://{listen}");
         let host = HostRoot::new(self.root.clone());
@@ -126,7 +126,7 @@ impl Doctor {
         let is_up = answers.is_ok();
         let mut findings = vec![match answers {
             Ok(()) => Finding::ok("mirror", &mirror, "answers"),
-            Err(ProofError::Unreachable { why, .. }) => {
+            Err(MirrorProbeError::Unreachable { why, .. }) => {
                 Finding::failure("mirror", &mirror, format!("does not answer: {why}"))
                     .fix("start it: `darner up`, or `darner mirror` as a service")
             }
@@ -168,19 +168,23 @@ impl Doctor {
         }
         let mut findings = Vec::new();
         for image in &images {
-            let asked =
-                prove::ask(prove::MirrorEndpoint::plain(mirror), image, &Runtime::ALL).await;
+            let asked = prove::ask(
+                prove::MirrorEndpoint::plain(mirror),
+                image,
+                &RuntimeFamily::ALL,
+            )
+            .await;
             let subject = image.to_string();
             findings.push(match asked {
                 Ok(_) => Finding::ok("round-trip", subject, "the mirror has it for every runtime"),
-                Err(ProofError::Status { status, .. })
+                Err(MirrorProbeError::Status { status, .. })
                     if status.as_u16() == 404 && is_unknown(mirror, image).await =>
                 {
                     let registry = &image.source.registry;
                     let found = format!("the mirror does not know the registry {registry}: it is pulled from directly");
                     Finding::failure("round-trip", subject, found).fix(upstreams::known(registry))
                 }
-                Err(ProofError::Status { status, .. })
+                Err(MirrorProbeError::Status { status, .. })
                     if matches!(status.as_u16(), 401 | 403) =>
                 {
                     let found = format!("private: anonymous requests get {status}");

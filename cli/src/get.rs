@@ -38,22 +38,22 @@ use crate::run::{say, show};
 pub(crate) use error::GetError;
 use objects::SCHEMES;
 pub(crate) use partial::blocking;
-use partial::{Partial, is_stdout};
-use progress::Progress;
-use source::Client;
+use partial::{PartialGetFile, is_stdout};
+use progress::FileProgress;
+use source::GetClient;
 pub(crate) use source::{path, shown};
-use transfer::{Ended, Transfer};
+use transfer::{GetOutcome, GetTransfer};
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Prints the file's digest, and with --recursive each file's. Exit status: 0 done, 1 failed, 2 wrong usage, 4 neither a mirror \
                   nor the file's server can be reached, 5 access denied."
 )]
-pub(crate) struct Args {
+pub(crate) struct GetArgs {
     /// The file: an http:// or https:// URL, an object such as s3://bucket/key, gs://bucket/key or
     /// az://container/key, a model such as hf://team/model or hf://datasets/team/data@revision, or the
     /// digest of a file that was put into the cluster
-    what: What,
+    what: GetTarget,
     /// Output file, or - for standard output; with --recursive and for models, the directory
     #[arg(long, short, value_name = "FILE")]
     output: PathBuf,
@@ -91,7 +91,7 @@ pub(crate) struct Args {
 
 /// The file to download.
 #[derive(Debug, Clone)]
-pub(crate) enum What {
+pub(crate) enum GetTarget {
     Url(Box<Url>),
     /// An object in a cloud's storage.
     Object(Box<Url>),
@@ -99,7 +99,7 @@ pub(crate) enum What {
     Digest(Digest),
 }
 
-impl FromStr for What {
+impl FromStr for GetTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -125,7 +125,7 @@ impl FromStr for What {
 }
 
 /// Omits the query and fragment, which may contain secrets.
-impl std::fmt::Display for What {
+impl std::fmt::Display for GetTarget {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Url(url) | Self::Object(url) => {
@@ -148,8 +148,8 @@ fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
 }
 
 /// A file, and where it goes.
-struct Wanted<'a> {
-    what: &'a What,
+struct GetRequest<'a> {
+    what: &'a GetTarget,
     output: &'a Path,
     /// The digest it must have.
     expected: Option<Digest>,
@@ -160,17 +160,17 @@ struct Wanted<'a> {
 }
 
 /// Downloads the file and returns the exit status.
-pub(crate) async fn run(mut args: Args) -> ExitCode {
+pub(crate) async fn run(mut args: GetArgs) -> ExitCode {
     let model: Option<Revision> = match &args.what {
-        What::Url(url) => url.as_str().parse().ok(),
+        GetTarget::Url(url) => url.as_str().parse().ok(),
         _ => None,
     };
     if let Some(revision) = model {
         return ended(models::get(&mut args, &revision).await);
     }
     let got = match (&args.what, args.recursive) {
-        (What::Url(url) | What::Object(url), true) => tree::get(&args, url).await,
-        (What::Digest(_), true) => Err(GetError::NoListing),
+        (GetTarget::Url(url) | GetTarget::Object(url), true) => tree::get(&args, url).await,
+        (GetTarget::Digest(_), true) => Err(GetError::NoListing),
         (_, false) => get(&args).await.and_then(|digest| {
             if is_stdout(&args.output) {
                 say(format_args!("{digest}"));
@@ -193,28 +193,28 @@ fn ended(got: Result<(), GetError>) -> ExitCode {
     }
 }
 
-async fn get(args: &Args) -> Result<Digest, GetError> {
+async fn get(args: &GetArgs) -> Result<Digest, GetError> {
     let expected = match (&args.what, args.digest) {
-        (What::Digest(digest), None) => Some(*digest),
-        (What::Digest(digest), Some(given)) if given != *digest => {
+        (GetTarget::Digest(digest), None) => Some(*digest),
+        (GetTarget::Digest(digest), Some(given)) if given != *digest => {
             return Err(GetError::TwoDigests);
         }
         (_, given) => given,
     };
-    let wanted = Wanted {
+    let wanted = GetRequest {
         what: &args.what,
         output: &args.output,
         expected,
         dated: false,
         may_be_page: true,
     };
-    let progress = Progress::new(io::stderr().is_terminal());
-    let client = Client::new(args, expected)?;
+    let progress = FileProgress::new(io::stderr().is_terminal());
+    let client = GetClient::new(args, expected)?;
     let mut got = file(&client, &wanted, &progress).await;
     // The origin has a different file by now, but the cluster may still hold the expected one.
     if let (Err(GetError::WrongBytes { .. }), Some(digest)) = (&got, expected) {
-        let what = &What::Digest(digest);
-        let held = file(&client, &Wanted { what, ..wanted }, &progress).await;
+        let what = &GetTarget::Digest(digest);
+        let held = file(&client, &GetRequest { what, ..wanted }, &progress).await;
         got = held.or(got);
     }
     got.inspect(|_| progress.done())
@@ -222,20 +222,20 @@ async fn get(args: &Args) -> Result<Digest, GetError> {
 
 /// Downloads one file to its output.
 async fn file(
-    client: &Client,
-    wanted: &Wanted<'_>,
-    progress: &Progress,
+    client: &GetClient,
+    wanted: &GetRequest<'_>,
+    progress: &FileProgress,
 ) -> Result<Digest, GetError> {
     let (output, expected) = (wanted.output, wanted.expected);
     let mut may_try_again = true;
     loop {
-        let mut partial = Partial::open(output, wanted.what, expected).await?;
+        let mut partial = PartialGetFile::open(output, wanted.what, expected).await?;
         let dated = wanted.dated && partial.len() == 0;
         let since = dated.then(|| date_of(output)).flatten();
-        let transfer = Transfer::new(client, wanted, since, &mut partial, progress);
+        let transfer = GetTransfer::new(client, wanted, since, &mut partial, progress);
         let modified = match transfer.complete().await {
-            Ok(Ended::Unchanged) => return partial.leave().await,
-            Ok(Ended::Whole { modified }) => modified.filter(|_| wanted.dated),
+            Ok(GetOutcome::Unchanged) => return partial.leave().await,
+            Ok(GetOutcome::Whole { modified }) => modified.filter(|_| wanted.dated),
             Err(error) => {
                 if error.is_request_error() && !error.is_transient() {
                     partial.forget();

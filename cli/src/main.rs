@@ -44,45 +44,45 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 )]
 struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: DarnerCommand,
 }
 
 // `defer` builds only the arguments of the subcommand that is run.
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
-enum Command {
+enum DarnerCommand {
     /// Run a complete mirror for this host, in one process
-    Up(run::Args),
+    Up(run::RoleArgs),
     /// Run a mirror, or a seed
-    Mirror(run::Args),
+    Mirror(run::RoleArgs),
     /// Run a scheduler, which tells nodes where to get each layer
-    Scheduler(run::Args),
+    Scheduler(run::RoleArgs),
     /// Run the manager, which admits nodes and serves the console
     Manager(manager::Manage),
     /// Show how a small cluster on this machine pulls an image
-    Demo(demo::Args),
+    Demo(demo::DemoArgs),
     /// Pull an image through a mirror into an OCI image layout
-    Pull(pull::Args),
+    Pull(pull::PullArgs),
     /// Download a file through a mirror, from a URL or from the cluster
-    Get(Box<get::Args>),
+    Get(Box<get::GetArgs>),
     /// Put a file into the cluster
-    Put(put::Args),
+    Put(put::PutArgs),
     /// Read an image through a mirror, and show where each layer comes from
-    Verify(verify::Args),
+    Verify(verify::VerifyArgs),
     /// Simulate how fast a cluster of any size pulls an image
-    Simulate(simulate::Args),
+    Simulate(simulate::SimulateArgs),
     /// Let the container runtimes of this host pull through its mirror
-    Setup(Box<setup::Setup>),
+    Setup(Box<setup::SetupArgs>),
     /// Undo `darner setup`
-    Teardown(setup::Teardown),
+    Teardown(setup::TeardownArgs),
     /// Check everything that pulls through the mirror of this host need
     Doctor(Box<doctor::Doctor>),
     /// Log in to the manager
-    Login(cluster::Login),
+    Login(cluster::LoginArgs),
     #[command(flatten)]
-    Ask(cluster::Ask),
+    Ask(cluster::ClusterCommand),
     /// Check settings without starting anything
-    Config(config::Config),
+    Config(config::ConfigCommand),
     /// Print the completions of a shell
     Completion(manual::Completion),
     /// Write a manual page for each command
@@ -112,10 +112,13 @@ const MAX_FILES: u64 = 1 << 18;
 fn main() -> ExitCode {
     let command = Cli::parse().command;
     match command {
-        Command::Up(_) | Command::Mirror(_) | Command::Scheduler(_) | Command::Manager(_) => {
+        DarnerCommand::Up(_)
+        | DarnerCommand::Mirror(_)
+        | DarnerCommand::Scheduler(_)
+        | DarnerCommand::Manager(_) => {
             pages::small();
         }
-        Command::Simulate(_) => pages::large(),
+        DarnerCommand::Simulate(_) => pages::large(),
         _ => {}
     }
     // Memory holds clients' credentials: disable core dumps, and let only root attach.
@@ -141,27 +144,27 @@ fn main() -> ExitCode {
 
 /// Runs a command. The future is boxed, because the runtime would otherwise have a copy of each command's code for
 /// every way that it can block on one.
-fn run(command: Command) -> Pin<Box<dyn Future<Output = ExitCode>>> {
+fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
     Box::pin(async {
         match command {
-            Command::Up(args) => up::run(args).await,
-            Command::Mirror(args) => mirror::run(args).await,
-            Command::Scheduler(args) => scheduler::run(args).await,
-            Command::Manager(args) => manager::run(args).await,
-            Command::Demo(args) => demo::run(args).await,
-            Command::Pull(args) => run::interruptible(pull::run(args)).await,
-            Command::Get(args) => run::interruptible(get::run(*args)).await,
-            Command::Put(args) => put::run(args).await,
-            Command::Verify(args) => verify::run(args).await,
-            Command::Login(login) => login.run().await,
-            Command::Ask(ask) => ask.run().await,
-            Command::Config(config) => config.run(),
-            Command::Completion(completion) => completion.run(),
-            Command::Manual(manual) => manual.run(),
-            Command::Simulate(args) => simulate::run(&args),
-            Command::Doctor(args) => doctor::run(*args).await,
-            Command::Setup(args) => setup::setup(*args).await,
-            Command::Teardown(args) => setup::teardown(&args),
+            DarnerCommand::Up(args) => up::run(args).await,
+            DarnerCommand::Mirror(args) => mirror::run(args).await,
+            DarnerCommand::Scheduler(args) => scheduler::run(args).await,
+            DarnerCommand::Manager(args) => manager::run(args).await,
+            DarnerCommand::Demo(args) => demo::run(args).await,
+            DarnerCommand::Pull(args) => run::interruptible(pull::run(args)).await,
+            DarnerCommand::Get(args) => run::interruptible(get::run(*args)).await,
+            DarnerCommand::Put(args) => put::run(args).await,
+            DarnerCommand::Verify(args) => verify::run(args).await,
+            DarnerCommand::Login(login) => login.run().await,
+            DarnerCommand::Ask(ask) => ask.run().await,
+            DarnerCommand::Config(config) => config.run(),
+            DarnerCommand::Completion(completion) => completion.run(),
+            DarnerCommand::Manual(manual) => manual.run(),
+            DarnerCommand::Simulate(args) => simulate::run(&args),
+            DarnerCommand::Doctor(args) => doctor::run(*args).await,
+            DarnerCommand::Setup(args) => setup::setup(*args).await,
+            DarnerCommand::Teardown(args) => setup::teardown(&args),
         }
     })
 }

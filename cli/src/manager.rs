@@ -5,38 +5,38 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use darner_manager::database::Location;
+use darner_manager::database::DatabaseLocation;
 use darner_manager::database::backup::backup;
-use darner_manager::server::Manager;
-use darner_service::config::Command;
+use darner_manager::server::ManagerInstance;
+use darner_service::config::ProcessCommand;
 
 mod authority;
 
-use crate::run::{self, Args, Process};
+use crate::run::{self, RoleArgs, RoleProcess};
 
 // What to run, or what to do with the manager's data.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct Manage {
     #[command(flatten)]
-    run: Args,
+    run: RoleArgs,
     #[command(subcommand)]
-    task: Option<Task>,
+    task: Option<ManagerSubcommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Task {
+enum ManagerSubcommand {
     /// Copy the manager's database to a new file while the manager runs
     Backup {
         #[command(flatten)]
-        settings: Args,
+        settings: RoleArgs,
         /// The copy; this file must not exist yet
         #[arg(value_name = "FILE")]
         to: PathBuf,
     },
     /// Create, list and remove join tokens
     #[command(subcommand)]
-    Token(authority::Token),
+    Token(authority::ManagerTokenSubcommand),
     /// Revoke a node's certificates; every process refuses them within a minute
     Revoke(authority::Revoke),
     /// Replace the certificate authority; certificates of the old one stay valid until they expire
@@ -47,16 +47,16 @@ enum Task {
 pub(crate) async fn run(manage: Manage) -> ExitCode {
     match manage.task {
         None => serve(manage.run).await,
-        Some(Task::Backup { settings, to }) => copy(settings, to).await,
-        Some(Task::Token(token)) => authority::token(token).await,
-        Some(Task::Revoke(revoke)) => authority::revoke(revoke).await,
-        Some(Task::RotateAuthority(rotate)) => authority::rotate(rotate).await,
+        Some(ManagerSubcommand::Backup { settings, to }) => copy(settings, to).await,
+        Some(ManagerSubcommand::Token(token)) => authority::token(token).await,
+        Some(ManagerSubcommand::Revoke(revoke)) => authority::revoke(revoke).await,
+        Some(ManagerSubcommand::RotateAuthority(rotate)) => authority::rotate(rotate).await,
     }
 }
 
-async fn serve(args: Args) -> ExitCode {
-    let start = async |process: &mut Process| {
-        let Process {
+async fn serve(args: RoleArgs) -> ExitCode {
+    let start = async |process: &mut RoleProcess| {
+        let RoleProcess {
             settings,
             metrics,
             identity,
@@ -64,17 +64,17 @@ async fn serve(args: Args) -> ExitCode {
             shutdown,
             ..
         } = process;
-        let manager = Manager::bind(settings, metrics, health, identity, shutdown).await?;
+        let manager = ManagerInstance::bind(settings, metrics, health, identity, shutdown).await?;
         let bound = manager.addresses();
         print_setup_link(&manager);
         manager.serve();
         Ok(bound)
     };
-    run::role(Command::Manager, args, start).await
+    run::role(ProcessCommand::Manager, args, start).await
 }
 
 /// Prints the link to standard error and not to the log, which other users may read.
-pub(crate) fn print_setup_link(manager: &Manager) {
+pub(crate) fn print_setup_link(manager: &ManagerInstance) {
     if let Some(link) = manager.setup_link() {
         run::say(format_args!(
             "Make the first administrator, within a day: open this link in a browser on this host, or run darner login --setup '{}'",
@@ -83,12 +83,12 @@ pub(crate) fn print_setup_link(manager: &Manager) {
     }
 }
 
-async fn copy(args: Args, to: PathBuf) -> ExitCode {
-    let settings = match run::settings(Command::Manager, args) {
+async fn copy(args: RoleArgs, to: PathBuf) -> ExitCode {
+    let settings = match run::settings(ProcessCommand::Manager, args) {
         Ok(settings) => settings,
         Err(ended) => return ended,
     };
-    match backup(&Location::of(&settings), &to).await {
+    match backup(&DatabaseLocation::of(&settings), &to).await {
         Ok(bytes) => {
             let _ = writeln!(std::io::stdout(), "{}: {bytes} bytes", to.display());
             ExitCode::SUCCESS

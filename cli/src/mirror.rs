@@ -3,19 +3,19 @@
 
 use std::process::ExitCode;
 
-use darner_mirror::server::Mirror;
-use darner_scheduler::server::Scheduler;
-use darner_service::config::Command;
-use darner_service::identity::Identity;
+use darner_mirror::server::MirrorServer;
+use darner_scheduler::server::BoundScheduler;
+use darner_service::config::ProcessCommand;
+use darner_service::identity::ProcessIdentity;
 
-use crate::run::{self, Args, Process};
+use crate::run::{self, RoleArgs, RoleProcess};
 use crate::setup::watch;
 use crate::up::address_of;
 
 /// Runs until a signal.
-pub(crate) async fn run(args: Args) -> ExitCode {
-    let start = async |process: &mut Process| {
-        let Process {
+pub(crate) async fn run(args: RoleArgs) -> ExitCode {
+    let start = async |process: &mut RoleProcess| {
+        let RoleProcess {
             settings,
             metrics,
             identity,
@@ -23,11 +23,13 @@ pub(crate) async fn run(args: Args) -> ExitCode {
             shutdown,
             ..
         } = process;
-        let identity = Identity::open(settings, settings.mirror.role, identity, shutdown).await?;
+        let identity =
+            ProcessIdentity::open(settings, settings.mirror.role, identity, shutdown).await?;
         let mut bound = Vec::new();
         if settings.gossip.enabled {
             let own = identity.clone();
-            let scheduler = Scheduler::beside(settings, metrics, health, own, shutdown).await?;
+            let scheduler =
+                BoundScheduler::beside(settings, metrics, health, own, shutdown).await?;
             bound.extend(scheduler.addresses());
             scheduler.serve();
             // Gossip advertises the port that was actually bound.
@@ -35,7 +37,7 @@ pub(crate) async fn run(args: Args) -> ExitCode {
                 settings.scheduler.listen.set_port(address.port());
             }
         }
-        let mirror = Mirror::bind(settings, metrics, health, identity, shutdown).await?;
+        let mirror = MirrorServer::bind(settings, metrics, health, identity, shutdown).await?;
         bound.extend(mirror.addresses());
         if let Some(registry) = address_of("registry", &bound) {
             watch::start(settings, registry, health, shutdown);
@@ -43,5 +45,5 @@ pub(crate) async fn run(args: Args) -> ExitCode {
         mirror.serve();
         Ok(bound)
     };
-    run::role(Command::Mirror, args, start).await
+    run::role(ProcessCommand::Mirror, args, start).await
 }

@@ -33,15 +33,15 @@ mod tests;
 
 pub(crate) use client::MANIFEST_TYPES;
 pub(crate) use error::PullError;
-pub(crate) use image::Image;
-pub(crate) use manifests::Blob;
-pub(crate) use platform::Platform;
+pub(crate) use image::PullImageName;
+pub(crate) use manifests::PullBlob;
+pub(crate) use platform::PullPlatform;
 
 use crate::run::{result, say};
-use client::Client;
+use client::PullClient;
 use layout::Layout;
-use manifests::Content;
-use progress::{Bars, Event, Lines, Watch};
+use manifests::PullImageContent;
+use progress::{Lines, PullBars, PullEvent, PullObserver};
 
 /// Blobs fetched at once, as containerd does; the mirror fetches each from many sides at once.
 const BLOBS_AT_ONCE: usize = 3;
@@ -51,9 +51,9 @@ const BLOBS_AT_ONCE: usize = 3;
     after_help = "Prints the digest of what index.json of the layout names. Exit status: 0 done, 1 failed, \
                   2 wrong usage, 4 the mirror cannot be reached, 5 access denied."
 )]
-pub(crate) struct Args {
+pub(crate) struct PullArgs {
     /// The image, such as debian:12, ghcr.io/owner/name or name@sha256:…
-    image: Image,
+    image: PullImageName,
     /// The mirror to pull through
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = client::parse_mirror)]
     via: Box<Url>,
@@ -62,7 +62,7 @@ pub(crate) struct Args {
     output: PathBuf,
     /// Platform, as OS/ARCH[/VARIANT] [default: this machine's]
     #[arg(long, value_name = "PLATFORM", conflicts_with = "all_platforms")]
-    platform: Option<Platform>,
+    platform: Option<PullPlatform>,
     /// Pull the images of all platforms, with their index
     #[arg(long)]
     all_platforms: bool,
@@ -70,24 +70,24 @@ pub(crate) struct Args {
 
 /// Which images of an index are meant.
 #[derive(Debug, Clone)]
-pub(crate) enum Choice {
+pub(crate) enum PlatformChoice {
     /// The best match for this machine. An image without an index is accepted for any platform.
     Host,
     /// One, and no other.
-    Only(Platform),
+    Only(PullPlatform),
     /// Every one, and the index itself.
     All,
 }
 
 /// What is to be pulled, through which mirror, and to where.
 #[derive(Debug)]
-pub(crate) struct Request<'a> {
-    pub(crate) image: &'a Image,
+pub(crate) struct ImagePullRequest<'a> {
+    pub(crate) image: &'a PullImageName,
     pub(crate) via: &'a Url,
     /// The only authority to trust, PEM; without it the system's.
     pub(crate) ca: Option<&'a str>,
     pub(crate) output: &'a Path,
-    pub(crate) choice: Choice,
+    pub(crate) choice: PlatformChoice,
 }
 
 /// What has been pulled.
@@ -103,26 +103,29 @@ pub(crate) struct Pulled {
 
 /// Whether blobs are stored or only verified.
 #[derive(Debug, Clone, Copy)]
-enum Blobs {
+enum PullBlobMode {
     Kept,
     Checked,
 }
 
 /// Reads all of what `request` says through the mirror, checks every byte, and keeps nothing but the
 /// manifests, in its output directory.
-pub(crate) async fn check(request: &Request<'_>, watch: &impl Watch) -> Result<Pulled, PullError> {
-    let (_, _, pulled) = bring(request, Blobs::Checked, watch).await?;
+pub(crate) async fn check(
+    request: &ImagePullRequest<'_>,
+    watch: &impl PullObserver,
+) -> Result<Pulled, PullError> {
+    let (_, _, pulled) = bring(request, PullBlobMode::Checked, watch).await?;
     Ok(pulled)
 }
 
 /// Pulls the image and returns the exit status.
-pub(crate) async fn run(args: Args) -> ExitCode {
+pub(crate) async fn run(args: PullArgs) -> ExitCode {
     let choice = match args.platform {
-        Some(platform) => Choice::Only(platform),
-        None if args.all_platforms => Choice::All,
-        None => Choice::Host,
+        Some(platform) => PlatformChoice::Only(platform),
+        None if args.all_platforms => PlatformChoice::All,
+        None => PlatformChoice::Host,
     };
-    let request = Request {
+    let request = ImagePullRequest {
         image: &args.image,
         via: &args.via,
         ca: None,
@@ -130,7 +133,7 @@ pub(crate) async fn run(args: Args) -> ExitCode {
         choice,
     };
     let pulled = if io::stderr().is_terminal() {
-        pull(&request, &Bars::new()).await
+        pull(&request, &PullBars::new()).await
     } else {
         pull(&request, &Lines::new()).await
     };
@@ -150,27 +153,30 @@ pub(crate) async fn run(args: Args) -> ExitCode {
 }
 
 /// Pulls the image and reports progress to `watch`. The layout names the image only once it is complete.
-pub(crate) async fn pull(request: &Request<'_>, watch: &impl Watch) -> Result<Pulled, PullError> {
-    let (layout, content, pulled) = bring(request, Blobs::Kept, watch).await?;
+pub(crate) async fn pull(
+    request: &ImagePullRequest<'_>,
+    watch: &impl PullObserver,
+) -> Result<Pulled, PullError> {
+    let (layout, content, pulled) = bring(request, PullBlobMode::Kept, watch).await?;
     layout.name(&content.top, request.image).await?;
-    watch.see(Event::Done { pulled: &pulled });
+    watch.see(PullEvent::Done { pulled: &pulled });
     Ok(pulled)
 }
 
 async fn bring(
-    request: &Request<'_>,
-    blobs_are: Blobs,
-    watch: &impl Watch,
-) -> Result<(Layout, Content, Pulled), PullError> {
-    let client = Client::new(request.via, request.ca, &request.image.source)?;
+    request: &ImagePullRequest<'_>,
+    blobs_are: PullBlobMode,
+    watch: &impl PullObserver,
+) -> Result<(Layout, PullImageContent, Pulled), PullError> {
+    let client = PullClient::new(request.via, request.ca, &request.image.source)?;
     let layout = Layout::open(request.output).await?;
     let content = manifests::fetch(&client, &layout, request, watch).await?;
     layout.keep();
-    let Content { top, blobs } = &content;
-    watch.see(Event::Planned { blobs });
+    let PullImageContent { top, blobs } = &content;
+    watch.see(PullEvent::Planned { blobs });
     let one = async |blob| match blobs_are {
-        Blobs::Kept => blob::fetch(&client, &layout, blob, watch).await,
-        Blobs::Checked => blob::check(&client, blob, watch).await,
+        PullBlobMode::Kept => blob::fetch(&client, &layout, blob, watch).await,
+        PullBlobMode::Checked => blob::check(&client, blob, watch).await,
     };
     let fetched = stream::iter(blobs)
         .map(one)
@@ -179,7 +185,7 @@ async fn bring(
         .await?;
     let pulled = Pulled {
         digest: top.digest,
-        bytes: blobs.iter().map(|blob: &Blob| blob.size).sum(),
+        bytes: blobs.iter().map(|blob: &PullBlob| blob.size).sum(),
         fetched,
     };
     Ok((layout, content, pulled))

@@ -15,7 +15,7 @@ use futures_util::stream;
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::{StatusCode, Url};
 
-use crate::get::{GetError, blocking, path, progress::Progress, shown};
+use crate::get::{GetError, blocking, path, progress::FileProgress, shown};
 use crate::pull::client::parse_mirror;
 use crate::run::{result, say};
 
@@ -29,7 +29,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
     after_help = "Prints the digest that `darner get` takes on any node of the cluster. Exit status: 0 done, \
                   1 failed, 2 wrong usage, 4 the mirror cannot be reached, 5 access denied."
 )]
-pub(crate) struct Args {
+pub(crate) struct PutArgs {
     /// The file, or - for standard input
     file: PathBuf,
     /// Keep it for this time on each node that has it, such as 12h or 7d, and then remove it
@@ -52,7 +52,7 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 }
 
 /// Uploads the file and returns the exit status.
-pub(crate) async fn run(args: Args) -> ExitCode {
+pub(crate) async fn run(args: PutArgs) -> ExitCode {
     match put(&args).await {
         Ok(digest) => result(format_args!("{digest}\n")),
         Err(error) => {
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: Args) -> ExitCode {
     }
 }
 
-async fn put(args: &Args) -> Result<Digest, GetError> {
+async fn put(args: &PutArgs) -> Result<Digest, GetError> {
     let path_of_file = args.file.clone();
     let (file, digest, size) = blocking(move || read(&path_of_file)).await?;
     let client = reqwest::Client::builder()
@@ -72,7 +72,7 @@ async fn put(args: &Args) -> Result<Digest, GetError> {
         .no_proxy()
         .build()
         .map_err(GetError::Client)?;
-    let progress = Arc::new(Progress::new(io::stderr().is_terminal()));
+    let progress = Arc::new(FileProgress::new(io::stderr().is_terminal()));
     progress.opened(0, Some(size), None);
     let body = reqwest::Body::wrap_stream(chunks(file, progress.clone()));
     let mut request = client
@@ -146,7 +146,7 @@ fn read(path: &Path) -> Result<(File, Digest, u64), GetError> {
 /// The file in order, as it is sent.
 fn chunks(
     file: File,
-    progress: Arc<Progress>,
+    progress: Arc<FileProgress>,
 ) -> impl stream::Stream<Item = io::Result<Bytes>> + Send + use<> {
     let file = Arc::new(file);
     stream::try_unfold((file, progress), async |(file, progress)| {

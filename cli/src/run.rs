@@ -11,14 +11,14 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use darner_service::admin::Admin;
+use darner_service::admin::AdminListener;
 use darner_service::config::{self, Flag, Sources, StartFault};
-use darner_service::health::Health;
+use darner_service::health::ProcessHealth;
 use darner_service::identity::{IdentityMetrics, warn_insecure};
 use darner_service::kubernetes::{self, DaemonSet, NodeEvents};
-use darner_service::metrics::Metrics;
-use darner_service::settings::{Log, Settings};
-use darner_service::shutdown::Shutdown;
+use darner_service::metrics::MetricsRegistry;
+use darner_service::settings::{LogSettings, Settings};
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::{self, TelemetryError};
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -36,11 +36,11 @@ const FAILED_GRACE: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A listener's name and address.
-pub(crate) type Bound = (&'static str, SocketAddr);
+pub(crate) type NamedListenAddress = (&'static str, SocketAddr);
 
 // Flags of every role. They win over variables, which win over the settings file.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct RoleArgs {
     /// Settings file (TOML)
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -60,7 +60,7 @@ pub(crate) struct Args {
     set: Vec<String>,
 }
 
-impl Args {
+impl RoleArgs {
     fn sources(self) -> Sources {
         let mut flags: Vec<_> = self
             .set
@@ -80,23 +80,23 @@ impl Args {
 
 /// A process that has settings and a log, and nothing else yet.
 #[derive(Debug)]
-pub(crate) struct Process {
-    command: config::Command,
+pub(crate) struct RoleProcess {
+    command: config::ProcessCommand,
     sources: Sources,
     pub(crate) settings: Settings,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: MetricsRegistry,
     pub(crate) identity: IdentityMetrics,
-    pub(crate) health: Health,
-    pub(crate) shutdown: Shutdown,
+    pub(crate) health: ProcessHealth,
+    pub(crate) shutdown: ProcessShutdown,
 }
 
-impl Process {
+impl RoleProcess {
     /// Reads the settings and starts the log with `start_log`. On failure, prints the error and returns the exit
     /// status.
     pub(crate) fn new(
-        command: config::Command,
-        args: Args,
-        start_log: impl FnOnce(&Log) -> Result<(), TelemetryError>,
+        command: config::ProcessCommand,
+        args: RoleArgs,
+        start_log: impl FnOnce(&LogSettings) -> Result<(), TelemetryError>,
     ) -> Result<Self, ExitCode> {
         let sources = args.sources();
         let settings = load(command, &sources, |_| Vec::new())?;
@@ -107,15 +107,15 @@ impl Process {
         if settings.identity.insecure {
             warn_insecure();
         }
-        let metrics = Metrics::default();
+        let metrics = MetricsRegistry::default();
         Ok(Self {
             command,
             sources,
             settings,
             identity: IdentityMetrics::new(&metrics),
             metrics,
-            health: Health::default(),
-            shutdown: Shutdown::default(),
+            health: ProcessHealth::default(),
+            shutdown: ProcessShutdown::default(),
         })
     }
 
@@ -123,10 +123,10 @@ impl Process {
     /// is ready, and need not end.
     pub(crate) async fn run(
         mut self,
-        start: impl AsyncFnOnce(&mut Self) -> anyhow::Result<Vec<Bound>>,
-        meanwhile: impl AsyncFnOnce(&Self, &[Bound]),
+        start: impl AsyncFnOnce(&mut Self) -> anyhow::Result<Vec<NamedListenAddress>>,
+        meanwhile: impl AsyncFnOnce(&Self, &[NamedListenAddress]),
     ) -> ExitCode {
-        let mut signals = match Signals::new() {
+        let mut signals = match ShutdownSignals::new() {
             Ok(signals) => signals,
             Err(error) => return self.failed(error).await,
         };
@@ -135,10 +135,11 @@ impl Process {
             Ok(lock) => lock,
             Err(error) => return self.failed(error).await,
         };
-        let admin = match Admin::bind(&self.settings.admin, &self.metrics, &self.health).await {
-            Ok(admin) => admin,
-            Err(error) => return self.failed(error.into()).await,
-        };
+        let admin =
+            match AdminListener::bind(&self.settings.admin, &self.metrics, &self.health).await {
+                Ok(admin) => admin,
+                Err(error) => return self.failed(error.into()).await,
+            };
         // Liveness probes must pass while the process waits for the manager or opens a large store.
         let (starting, address) = (self.health.part("start"), admin.address());
         let admin = admin.serve();
@@ -226,9 +227,9 @@ impl Process {
 
     async fn start(
         &mut self,
-        start: impl AsyncFnOnce(&mut Self) -> anyhow::Result<Vec<Bound>>,
+        start: impl AsyncFnOnce(&mut Self) -> anyhow::Result<Vec<NamedListenAddress>>,
         admin: SocketAddr,
-    ) -> anyhow::Result<Vec<Bound>> {
+    ) -> anyhow::Result<Vec<NamedListenAddress>> {
         if let Some(key) = kubernetes::cluster_key(&self.settings).await {
             self.settings.identity.cluster_key = Some(key);
         }
@@ -240,7 +241,7 @@ impl Process {
         Ok(bound)
     }
 
-    async fn end(&self, signals: &mut Signals) -> ExitCode {
+    async fn end(&self, signals: &mut ShutdownSignals) -> ExitCode {
         let grace = self.settings.shutdown.grace;
         tracing::info!(grace_seconds = grace.as_secs_f64(), "stopping");
         tokio::select! {
@@ -282,7 +283,7 @@ impl Process {
 
     /// Kubernetes events, in which a mirror in a pod reports what it lacks.
     fn events(&self) -> Option<NodeEvents> {
-        let is_mirror = matches!(self.command, config::Command::Mirror);
+        let is_mirror = matches!(self.command, config::ProcessCommand::Mirror);
         NodeEvents::of(&self.settings).filter(|_| is_mirror)
     }
 
@@ -304,11 +305,11 @@ impl Process {
 
 /// Runs the role of `command` by itself, from its settings to its end.
 pub(crate) async fn role(
-    command: config::Command,
-    args: Args,
-    start: impl AsyncFnOnce(&mut Process) -> anyhow::Result<Vec<Bound>>,
+    command: config::ProcessCommand,
+    args: RoleArgs,
+    start: impl AsyncFnOnce(&mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddress>>,
 ) -> ExitCode {
-    match Process::new(command, args, plain_log) {
+    match RoleProcess::new(command, args, plain_log) {
         Ok(process) => process.run(start, async |_, _| {}).await,
         Err(ended) => ended,
     }
@@ -324,21 +325,24 @@ pub(crate) async fn interruptible(work: impl Future<Output = ExitCode>) -> ExitC
 }
 
 /// The settings of `command`. On failure, prints the faults and returns the exit status.
-pub(crate) fn settings(command: config::Command, args: Args) -> Result<Settings, ExitCode> {
+pub(crate) fn settings(
+    command: config::ProcessCommand,
+    args: RoleArgs,
+) -> Result<Settings, ExitCode> {
     load(command, &args.sources(), |_| Vec::new())
 }
 
 /// Like [`settings`], but also reports faults that would prevent a start.
 pub(crate) fn startable_settings(
-    command: config::Command,
-    args: Args,
+    command: config::ProcessCommand,
+    args: RoleArgs,
 ) -> Result<Settings, ExitCode> {
     let start = |settings: &_| start_faults(command, settings);
     load(command, &args.sources(), start)
 }
 
 fn load(
-    command: config::Command,
+    command: config::ProcessCommand,
     sources: &Sources,
     start: impl FnOnce(&Settings) -> Vec<StartFault>,
 ) -> Result<Settings, ExitCode> {
@@ -350,12 +354,12 @@ fn load(
 
 /// The signals that ask a process to end. Held from before anything is started, so that none kills
 /// it half-way.
-struct Signals {
+struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl Signals {
+impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
         let listen = |kind| signal(kind).context("signals cannot be listened for");
         Ok(Self {
@@ -373,7 +377,7 @@ impl Signals {
 }
 
 /// Logs every change of readiness, for ever.
-async fn log_readiness(health: &Health) -> Infallible {
+async fn log_readiness(health: &ProcessHealth) -> Infallible {
     loop {
         health.ready().await;
         tracing::info!("ready");
@@ -416,7 +420,7 @@ pub(crate) fn result(text: fmt::Arguments<'_>) -> ExitCode {
 }
 
 /// The log of a role that runs by itself.
-pub(crate) fn plain_log(log: &Log) -> Result<(), TelemetryError> {
+pub(crate) fn plain_log(log: &LogSettings) -> Result<(), TelemetryError> {
     telemetry::start(log)
 }
 
@@ -430,7 +434,7 @@ mod tests {
 
     use super::*;
 
-    fn process(data_dir: &std::path::Path, grace: &str) -> Process {
+    fn process(data_dir: &std::path::Path, grace: &str) -> RoleProcess {
         let sources = Sources {
             flags: vec![
                 Flag::named("", "data_dir", data_dir.to_string_lossy()),
@@ -440,14 +444,14 @@ mod tests {
             ],
             ..Sources::default()
         };
-        Process {
-            command: config::Command::Up,
-            settings: config::load(config::Command::Up, &sources).unwrap(),
+        RoleProcess {
+            command: config::ProcessCommand::Up,
+            settings: config::load(config::ProcessCommand::Up, &sources).unwrap(),
             sources,
-            metrics: Metrics::default(),
+            metrics: MetricsRegistry::default(),
             identity: IdentityMetrics::default(),
-            health: Health::default(),
-            shutdown: Shutdown::default(),
+            health: ProcessHealth::default(),
+            shutdown: ProcessShutdown::default(),
         }
     }
 
@@ -466,7 +470,7 @@ mod tests {
             (1..signals).for_each(|_| interrupt());
             pending::<()>().await;
         };
-        let start = async |_: &mut Process| {
+        let start = async |_: &mut RoleProcess| {
             shutdown.spawn(work);
             Ok(Vec::new())
         };
@@ -496,7 +500,7 @@ mod tests {
         drop(free);
         let mut process = process(directory.path(), "1s");
         process.settings.admin.listen = admin;
-        let start = async |_: &mut Process| pending().await;
+        let start = async |_: &mut RoleProcess| pending().await;
         let asked = async {
             (
                 answer(admin, "/healthz").await,

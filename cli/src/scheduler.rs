@@ -3,16 +3,16 @@
 use std::process::ExitCode;
 
 use darner_proto::id::Role;
-use darner_scheduler::server::Scheduler;
-use darner_service::config::Command;
-use darner_service::identity::Identity;
+use darner_scheduler::server::BoundScheduler;
+use darner_service::config::ProcessCommand;
+use darner_service::identity::ProcessIdentity;
 
-use crate::run::{self, Args, Process};
+use crate::run::{self, RoleArgs, RoleProcess};
 
 /// Runs until a signal.
-pub(crate) async fn run(args: Args) -> ExitCode {
-    let start = async |process: &mut Process| {
-        let Process {
+pub(crate) async fn run(args: RoleArgs) -> ExitCode {
+    let start = async |process: &mut RoleProcess| {
+        let RoleProcess {
             settings,
             metrics,
             identity,
@@ -20,11 +20,11 @@ pub(crate) async fn run(args: Args) -> ExitCode {
             shutdown,
             ..
         } = process;
-        let identity = Identity::open(settings, Role::Scheduler, identity, shutdown).await?;
-        let scheduler = Scheduler::bind(settings, metrics, health, identity, shutdown).await?;
+        let identity = ProcessIdentity::open(settings, Role::Scheduler, identity, shutdown).await?;
+        let scheduler = BoundScheduler::bind(settings, metrics, health, identity, shutdown).await?;
         let bound = scheduler.addresses();
         scheduler.serve();
         Ok(bound)
     };
-    run::role(Command::Scheduler, args, start).await
+    run::role(ProcessCommand::Scheduler, args, start).await
 }

@@ -50,7 +50,7 @@ mod step;
 mod tests;
 pub(crate) mod watch;
 
-use crate::pull::Image;
+use crate::pull::PullImageName;
 use crate::run::{result, say};
 use error::SetupError;
 use report::SetupReport;
@@ -64,7 +64,7 @@ pub(crate) use plan::HostView;
 pub(crate) use runtimes::containerd::{self, HOSTS_FILE};
 pub(crate) use runtimes::docker::FILE as DAEMON;
 pub(crate) use runtimes::{
-    CA_FILE, Effect, FoundRuntime, Runtime, SetupOptions, containers, docker, k3s,
+    CA_FILE, FoundRuntime, ReloadMethod, RuntimeFamily, SetupOptions, containers, docker, k3s,
 };
 pub(crate) use session::JOURNAL;
 
@@ -78,11 +78,11 @@ const WOULD_CHANGE: u8 = 6;
                   refused and the others are done, 2 wrong usage, 4 the mirror cannot be reached, 6 with \
                   --dry-run: something would change, 130 interrupted and everything as before."
 )]
-pub(crate) struct Setup {
+pub(crate) struct SetupArgs {
     #[command(subcommand)]
     node: Option<node::NodeCommand>,
     #[command(flatten)]
-    run: Run,
+    run: SetupRunArgs,
     /// URL of the mirror
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = mirror_url)]
     mirror: String,
@@ -108,7 +108,7 @@ pub(crate) struct Setup {
     /// The image to pull through the mirror as a test [default: hello-world of Docker Hub, if that
     /// registry is set up]
     #[arg(long, value_name = "IMAGE", conflicts_with = "no_proof")]
-    probe: Option<Image>,
+    probe: Option<PullImageName>,
     /// Skip the test: the mirror is not running yet
     #[arg(long)]
     no_proof: bool,
@@ -119,13 +119,13 @@ pub(crate) struct Setup {
     after_help = "Exit status: 0 done or nothing to do, 1 failed and everything as before, or a runtime was \
                   refused and the others are done, 2 wrong usage, 6 with --dry-run: something would change."
 )]
-pub(crate) struct Teardown {
+pub(crate) struct TeardownArgs {
     #[command(flatten)]
-    run: Run,
+    run: SetupRunArgs,
 }
 
 #[derive(Debug, clap::Args)]
-struct Run {
+struct SetupRunArgs {
     /// The runtimes to configure
     #[arg(default_value = "all")]
     runtime: Vec<RuntimeChoice>,
@@ -134,7 +134,7 @@ struct Run {
     dry_run: bool,
     /// Output format
     #[arg(long, short, value_name = "FORM", default_value = "text")]
-    output: Output,
+    output: SetupOutputFormat,
     /// The host's root directory. For another directory than /, such as an image that is being
     /// built, runtimes are neither asked for their version nor reloaded, and nothing is tested
     /// without --probe
@@ -143,12 +143,12 @@ struct Run {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Output {
+enum SetupOutputFormat {
     Text,
     Json,
 }
 
-pub(crate) async fn setup(args: Setup) -> ExitCode {
+pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
     if let Some(node) = args.node {
         return match node.run().await {
             Ok(done) => result(format_args!("{done}\n")),
@@ -187,7 +187,7 @@ pub(crate) async fn setup(args: Setup) -> ExitCode {
     )
 }
 
-pub(crate) fn teardown(args: &Teardown) -> ExitCode {
+pub(crate) fn teardown(args: &TeardownArgs) -> ExitCode {
     let runtimes = RuntimeChoice::runtimes(&args.run.runtime);
     tell(args.run.output, args.run.session().tear_down(&runtimes))
 }
@@ -211,18 +211,18 @@ fn mirror_url(text: &str) -> Result<String, Invalid> {
     }
 }
 
-impl Run {
+impl SetupRunArgs {
     fn session(&self) -> SetupRun {
         SetupRun::new(self.root.clone(), self.dry_run)
     }
 }
 
-fn tell(output: Output, done: Result<SetupReport, SetupError>) -> ExitCode {
+fn tell(output: SetupOutputFormat, done: Result<SetupReport, SetupError>) -> ExitCode {
     match done {
         Ok(report) => {
             let shown = match output {
-                Output::Text => result(format_args!("{report}")),
-                Output::Json => result(format_args!("{}\n", report.json())),
+                SetupOutputFormat::Text => result(format_args!("{report}")),
+                SetupOutputFormat::Json => result(format_args!("{}\n", report.json())),
             };
             if let Some(refused) = report.refusal() {
                 say(format_args!(

@@ -32,8 +32,8 @@ mod transfer;
 mod uploader;
 mod world;
 
-use fault::Fault;
-use plan::Plan;
+use fault::SimFault;
+use plan::SimPlan;
 use report::Report;
 use world::World;
 
@@ -57,7 +57,7 @@ const RUN_TIMEOUT: (f64, Duration) = (20.0, Duration::from_secs(120));
     The cluster of Kraken's published figures:\n  \
     darner simulate --peers 2600 --size 3GB --layers 2 --link 300MB/s --seeds 5 --upstream 1.5GB/s\n\n\
     Exit status: 0 every node that could get its image has it, 1 some have not, 2 wrong usage.")]
-pub(crate) struct Args {
+pub(crate) struct SimulateArgs {
     /// Nodes that pull, without seeds
     #[arg(long, value_name = "N", default_value_t = 300, value_parser = parse_peers)]
     peers: usize,
@@ -113,8 +113,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = fault::parse_time)]
     join: Duration,
     /// A fault, from the list below; may be given several times
-    #[arg(long, value_name = "FAULT", value_parser = str::parse::<Fault>)]
-    fault: Vec<Fault>,
+    #[arg(long, value_name = "FAULT", value_parser = str::parse::<SimFault>)]
+    fault: Vec<SimFault>,
     /// Seed of the random numbers
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
@@ -134,7 +134,7 @@ enum Output {
 }
 
 /// Runs the simulation and prints its figures.
-pub(crate) fn run(args: &Args) -> ExitCode {
+pub(crate) fn run(args: &SimulateArgs) -> ExitCode {
     let report = match simulate(args) {
         Ok(report) => report,
         Err(reason) => {
@@ -153,8 +153,8 @@ pub(crate) fn run(args: &Args) -> ExitCode {
     }
 }
 
-fn simulate(args: &Args) -> Result<Report, String> {
-    let plan = Plan::new(args)?;
+fn simulate(args: &SimulateArgs) -> Result<Report, String> {
+    let plan = SimPlan::new(args)?;
     let timeout = RUN_TIMEOUT.1 + args.join + Duration::from_secs_f64(plan.bound() * RUN_TIMEOUT.0);
     let began = Instant::now();
     let (mut world, begins) = World::new(plan).map_err(|invalid| invalid.to_string())?;
@@ -162,7 +162,7 @@ fn simulate(args: &Args) -> Result<Report, String> {
     Ok(Report::new(&world, begins, args.seed, began.elapsed()))
 }
 
-fn show(args: &Args, report: &Report) -> anyhow::Result<()> {
+fn show(args: &SimulateArgs, report: &Report) -> anyhow::Result<()> {
     match args.output {
         Output::Table => run::show(format_args!("{report}")),
         Output::Json => {

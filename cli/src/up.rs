@@ -7,34 +7,34 @@ use std::io::{self, IsTerminal as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process::ExitCode;
 
-use darner_manager::server::Manager;
-use darner_mirror::server::Mirror;
+use darner_manager::server::ManagerInstance;
+use darner_mirror::server::MirrorServer;
 use darner_proto::id::Role;
-use darner_scheduler::server::Scheduler;
-use darner_service::config::Command;
-use darner_service::identity::Identity;
+use darner_scheduler::server::BoundScheduler;
+use darner_service::config::ProcessCommand;
+use darner_service::identity::ProcessIdentity;
 
-use crate::run::{self, Args, Bound, Process};
+use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
 use crate::setup::watch;
 
 mod live;
 mod served;
 mod welcome;
 
-use live::Live;
+use live::LiveStatusLine;
 
 /// Runs until a signal.
-pub(crate) async fn run(args: Args) -> ExitCode {
-    let live = io::stderr().is_terminal().then(Live::new);
+pub(crate) async fn run(args: RoleArgs) -> ExitCode {
+    let live = io::stderr().is_terminal().then(LiveStatusLine::new);
     let start_log = |log: &_| match &live {
         Some(live) => live.start_log(log),
         None => run::plain_log(log),
     };
-    let process = match Process::new(Command::Up, args, start_log) {
+    let process = match RoleProcess::new(ProcessCommand::Up, args, start_log) {
         Ok(process) => process,
         Err(ended) => return ended,
     };
-    let meanwhile = async |process: &Process, bound: &[Bound]| {
+    let meanwhile = async |process: &RoleProcess, bound: &[NamedListenAddress]| {
         let text = welcome::text(&process.settings, bound);
         // Standard output may be closed.
         let _ = run::show(format_args!("{text}"));
@@ -49,8 +49,8 @@ pub(crate) async fn run(args: Args) -> ExitCode {
     ended
 }
 
-async fn start(process: &mut Process) -> anyhow::Result<Vec<Bound>> {
-    let Process {
+async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddress>> {
+    let RoleProcess {
         settings,
         metrics,
         identity,
@@ -63,7 +63,7 @@ async fn start(process: &mut Process) -> anyhow::Result<Vec<Bound>> {
             "[manager] address and [scheduler] addresses mean nothing to `darner up`: it has its own"
         );
     }
-    let manager = Manager::bind(settings, metrics, health, identity, shutdown).await?;
+    let manager = ManagerInstance::bind(settings, metrics, health, identity, shutdown).await?;
     let mut bound = manager.addresses();
     crate::manager::print_setup_link(&manager);
     settings.scheduler.addresses.clear();
@@ -74,15 +74,15 @@ async fn start(process: &mut Process) -> anyhow::Result<Vec<Bound>> {
     let of = async |role: Role| match &authority {
         Some(authority) => {
             let issuer = authority.issuer(role.into(), settings.node.id.clone());
-            Identity::issued(issuer, identity, shutdown).await
+            ProcessIdentity::issued(issuer, identity, shutdown).await
         }
-        None => Ok(Identity::insecure(identity)),
+        None => Ok(ProcessIdentity::insecure(identity)),
     };
     let (schedules, mirrors) = (of(Role::Scheduler).await?, of(settings.mirror.role).await?);
-    let scheduler = Scheduler::bind(settings, metrics, health, schedules, shutdown).await?;
+    let scheduler = BoundScheduler::bind(settings, metrics, health, schedules, shutdown).await?;
     bound.extend(scheduler.addresses());
     scheduler.serve();
-    let mirror = Mirror::bind(settings, metrics, health, mirrors, shutdown).await?;
+    let mirror = MirrorServer::bind(settings, metrics, health, mirrors, shutdown).await?;
     bound.extend(mirror.addresses());
     if let Some(registry) = address_of("registry", &bound) {
         watch::start(settings, registry, health, shutdown);
@@ -92,7 +92,7 @@ async fn start(process: &mut Process) -> anyhow::Result<Vec<Bound>> {
 }
 
 /// Where `what` listens.
-pub(crate) fn address_of(what: &str, bound: &[Bound]) -> Option<SocketAddr> {
+pub(crate) fn address_of(what: &str, bound: &[NamedListenAddress]) -> Option<SocketAddr> {
     let found = bound.iter().find(|(name, _)| *name == what);
     found.map(|(_, address)| *address)
 }

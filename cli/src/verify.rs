@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
-use crate::pull::progress::{Event, FOREIGN, Watch};
-use crate::pull::{self, Choice, Image, Platform, Pulled, client};
+use crate::pull::progress::{FOREIGN, PullEvent, PullObserver};
+use crate::pull::{self, PlatformChoice, PullImageName, PullPlatform, Pulled, client};
 use crate::run::{result, say, temporary_directory};
 
 /// A scheduler answers within a second, but gets several requests at once.
@@ -27,15 +27,15 @@ const BLOBS_AT_ONCE: usize = 8;
     after_help = "Exit status: 0 every byte is right, 1 failed, 2 wrong usage, 4 the mirror cannot be \
                   reached, 5 access denied."
 )]
-pub(crate) struct Args {
+pub(crate) struct VerifyArgs {
     /// An image, such as debian:12, ghcr.io/owner/name or name@sha256:…
-    image: Image,
+    image: PullImageName,
     /// The mirror to read through
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = client::parse_mirror)]
     via: Box<Url>,
     /// Platform of the image, as OS/ARCH[/VARIANT] [default: this machine's]
     #[arg(long, value_name = "PLATFORM", conflicts_with = "all_platforms")]
-    platform: Option<Platform>,
+    platform: Option<PullPlatform>,
     /// All platforms of the image
     #[arg(long)]
     all_platforms: bool,
@@ -51,7 +51,7 @@ enum Output {
 }
 
 /// Verifies the image and prints the report.
-pub(crate) async fn run(args: Args) -> ExitCode {
+pub(crate) async fn run(args: VerifyArgs) -> ExitCode {
     // For manifests, which are small.
     let directory = match temporary_directory() {
         Ok(directory) => directory,
@@ -60,18 +60,18 @@ pub(crate) async fn run(args: Args) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let request = pull::Request {
+    let request = pull::ImagePullRequest {
         image: &args.image,
         via: &args.via,
         ca: None,
         output: directory.path(),
         choice: match args.platform.clone() {
-            Some(platform) => Choice::Only(platform),
-            None if args.all_platforms => Choice::All,
-            None => Choice::Host,
+            Some(platform) => PlatformChoice::Only(platform),
+            None if args.all_platforms => PlatformChoice::All,
+            None => PlatformChoice::Host,
         },
     };
-    let seen = Seen::default();
+    let seen = VerifyObserver::default();
     let began = Instant::now();
     match pull::check(&request, &seen).await {
         Ok(pulled) => {
@@ -91,13 +91,13 @@ pub(crate) async fn run(args: Args) -> ExitCode {
 
 /// Records the events of each blob.
 #[derive(Debug, Default)]
-struct Seen {
-    blobs: Mutex<Vec<Transfer>>,
+struct VerifyObserver {
+    blobs: Mutex<Vec<VerifyTransfer>>,
     left_out: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Debug)]
-struct Transfer {
+struct VerifyTransfer {
     digest: Digest,
     size: u64,
     /// Where the mirror said it had the first byte of each answer.
@@ -107,20 +107,20 @@ struct Transfer {
     cuts: u32,
 }
 
-impl Watch for Seen {
-    fn see(&self, event: Event<'_>) {
+impl PullObserver for VerifyObserver {
+    fn see(&self, event: PullEvent<'_>) {
         let mut blobs = self.blobs.lock();
-        let mut with = |digest: &Digest, change: &dyn Fn(&mut Transfer)| {
+        let mut with = |digest: &Digest, change: &dyn Fn(&mut VerifyTransfer)| {
             let known = blobs.iter_mut().find(|known| known.digest == *digest);
             known.map(change);
         };
         match event {
-            Event::Foreign { blob } => {
+            PullEvent::Foreign { blob } => {
                 let mut left_out = self.left_out.lock();
                 left_out.insert(blob.digest.to_string());
             }
-            Event::Planned { blobs: planned } => {
-                let planned = planned.iter().map(|blob| Transfer {
+            PullEvent::Planned { blobs: planned } => {
+                let planned = planned.iter().map(|blob| VerifyTransfer {
                     digest: blob.digest,
                     size: blob.size,
                     sources: Vec::new(),
@@ -130,7 +130,7 @@ impl Watch for Seen {
                 });
                 *blobs = planned.collect();
             }
-            Event::Opened { blob, at, source } => with(&blob.digest, &|transfer| {
+            PullEvent::Opened { blob, at, source } => with(&blob.digest, &|transfer| {
                 if at == 0 {
                     transfer.began = Instant::now();
                 }
@@ -139,8 +139,8 @@ impl Watch for Seen {
                     transfer.sources.push(source);
                 }
             }),
-            Event::Cut { blob, .. } => with(&blob.digest, &|transfer| transfer.cuts += 1),
-            Event::Finished { blob } => with(&blob.digest, &|transfer| {
+            PullEvent::Cut { blob, .. } => with(&blob.digest, &|transfer| transfer.cuts += 1),
+            PullEvent::Finished { blob } => with(&blob.digest, &|transfer| {
                 transfer.took = transfer.began.elapsed();
             }),
             _ => {}
@@ -150,19 +150,19 @@ impl Watch for Seen {
 
 /// The report, as it is serialised for `-o json`.
 #[derive(Debug, Serialize)]
-struct Told {
+struct VerifyReport {
     image: String,
     digest: String,
     bytes: u64,
     seconds: f64,
     /// The configuration first, then the layers.
-    blobs: Vec<ToldBlob>,
+    blobs: Vec<VerifyBlobReport>,
     /// Non-distributable layers, which are not verified.
     left_out: BTreeSet<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct ToldBlob {
+struct VerifyBlobReport {
     digest: String,
     bytes: u64,
     /// `store`, `peer` or `upstream`; several when it was cut and went on from elsewhere.
@@ -172,12 +172,12 @@ struct ToldBlob {
     cuts: u32,
     /// The blob's current holders; `None` if the mirror does not report them.
     #[serde(flatten)]
-    held: Option<Holders>,
+    held: Option<VerifiedBlobHolders>,
 }
 
 /// The holders of a blob, as `mirror/src/frontends/registry/holders.rs` says it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Holders {
+struct VerifiedBlobHolders {
     /// This node's own mirror.
     #[serde(rename(serialize = "held_here"))]
     here: bool,
@@ -185,11 +185,10 @@ struct Holders {
     nodes: Vec<String>,
 }
 
-impl Seen {
-    fn told(self, image: &Image, pulled: &Pulled, took: Duration) -> Told {
+impl VerifyObserver {
+    fn told(self, image: &PullImageName, pulled: &Pulled, took: Duration) -> VerifyReport {
         let blobs = self.blobs.into_inner();
-        let blobs = blobs;
-        let blobs = blobs.into_iter().map(|transfer| ToldBlob {
+        let blobs = blobs.into_iter().map(|transfer| VerifyBlobReport {
             digest: transfer.digest.to_string(),
             bytes: transfer.size,
             sources: transfer.sources,
@@ -197,7 +196,7 @@ impl Seen {
             cuts: transfer.cuts,
             held: None,
         });
-        Told {
+        VerifyReport {
             image: image.to_string(),
             digest: pulled.digest.to_string(),
             bytes: pulled.bytes,
@@ -208,7 +207,7 @@ impl Seen {
     }
 }
 
-impl Told {
+impl VerifyReport {
     /// Only a mirror on this machine reports holders.
     async fn ask_for_holders(&mut self, via: &Url) {
         let http = reqwest::Client::builder()
@@ -222,7 +221,7 @@ impl Told {
             let answer = answer.error_for_status().ok()?;
             serde_json::from_slice(&answer.bytes().await.ok()?).ok()
         });
-        let held: Vec<Option<Holders>> =
+        let held: Vec<Option<VerifiedBlobHolders>> =
             stream::iter(asked).buffered(BLOBS_AT_ONCE).collect().await;
         for (blob, held) in self.blobs.iter_mut().zip(held) {
             blob.held = held;
@@ -250,7 +249,7 @@ impl Told {
 /// Digits of a digest that are shown, its algorithm among them.
 const SHORT: usize = 19;
 
-impl fmt::Display for Told {
+impl fmt::Display for VerifyReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{} is {}", self.image, self.digest)?;
         for blob in &self.blobs {
@@ -291,7 +290,7 @@ fn short(digest: &str) -> String {
     digest.chars().take(SHORT).collect()
 }
 
-impl fmt::Display for Holders {
+impl fmt::Display for VerifiedBlobHolders {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let own = self.here.then(|| "this node".to_owned());
         let all: Vec<_> = own.into_iter().chain(self.nodes.iter().cloned()).collect();
@@ -321,18 +320,18 @@ mod tests {
 
     #[test]
     fn bytes_are_summed_by_where_they_came_from() {
-        let blob = |bytes, sources: &[&str]| ToldBlob {
+        let blob = |bytes, sources: &[&str]| VerifyBlobReport {
             digest: "sha256:0123456789abcdef0123".to_owned(),
             bytes,
             sources: sources.iter().map(|name| (*name).to_owned()).collect(),
             seconds: 0.5,
             cuts: u32::from(sources.len() > 1),
-            held: Some(Holders {
+            held: Some(VerifiedBlobHolders {
                 here: true,
                 nodes: vec!["node-2".to_owned()],
             }),
         };
-        let mut told = Told {
+        let mut told = VerifyReport {
             image: "docker.io/library/a:1".to_owned(),
             digest: "sha256:ff".to_owned(),
             bytes: 6000,
@@ -369,13 +368,13 @@ mod tests {
 
     #[test]
     fn a_foreign_layer_is_reported() {
-        let seen = Seen::default();
-        let blob = pull::Blob {
+        let seen = VerifyObserver::default();
+        let blob = pull::PullBlob {
             digest: Digest::sha256(b"a layer of Windows"),
             size: 7,
         };
-        seen.see(Event::Foreign { blob: &blob });
-        seen.see(Event::Planned { blobs: &[] });
+        seen.see(PullEvent::Foreign { blob: &blob });
+        seen.see(PullEvent::Planned { blobs: &[] });
         let pulled = Pulled {
             digest: blob.digest,
             bytes: 0,

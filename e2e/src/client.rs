@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, Method};
 
 use crate::darner::Darner;
-use crate::image::{Blob, Image};
+use crate::image::{TestBlob, TestImage};
 
 /// The media types that runtimes accept.
 pub const ACCEPT: &str = "application/vnd.docker.distribution.manifest.v2+json, \
@@ -30,7 +30,7 @@ const RESUMES: u32 = 5;
 
 /// A client of one mirror, for one registry.
 #[derive(Debug, Clone)]
-pub struct Client {
+pub struct TestClient {
     http: reqwest::Client,
     base: String,
     registry: String,
@@ -60,7 +60,7 @@ pub struct PullStats {
     pub cuts: u32,
 }
 
-impl Client {
+impl TestClient {
     /// A client that pulls images of `registry` through `mirror`.
     pub fn new(mirror: &Darner, registry: &str) -> Result<Self> {
         Self::at(&mirror.url("registry")?, registry)
@@ -130,7 +130,7 @@ impl Client {
     }
 
     /// Pulls an image by its tag.
-    pub async fn pull(&self, image: &Image) -> Result<PullStats> {
+    pub async fn pull(&self, image: &TestImage) -> Result<PullStats> {
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         let head = self.head(&path).await?;
         ensure!(head.status == 200, "HEAD {path}: {}", head.describe());
@@ -144,7 +144,7 @@ impl Client {
     }
 
     /// Pulls an image by its digest.
-    pub async fn pull_by_digest(&self, image: &Image) -> Result<PullStats> {
+    pub async fn pull_by_digest(&self, image: &TestImage) -> Result<PullStats> {
         for manifest in &image.manifests {
             self.manifest(image, manifest).await?;
         }
@@ -161,7 +161,7 @@ impl Client {
             }))
     }
 
-    async fn manifest(&self, image: &Image, manifest: &Blob) -> Result<()> {
+    async fn manifest(&self, image: &TestImage, manifest: &TestBlob) -> Result<()> {
         let path = format!("{}/manifests/{}", image.repository, manifest.digest);
         let answer = self.get(&path).await?;
         ensure!(answer.status == 200, "GET {path}: {}", answer.describe());
@@ -176,7 +176,7 @@ impl Client {
 
     /// Downloads a blob of an image, and checks its length and digest. Continues an interrupted
     /// download, as runtimes do.
-    pub async fn blob(&self, image: &Image, blob: &Blob) -> Result<PullStats> {
+    pub async fn blob(&self, image: &TestImage, blob: &TestBlob) -> Result<PullStats> {
         let path = format!("{}/blobs/{}", image.repository, blob.digest);
         let mut download = BlobDownload {
             hash: blob.digest.hasher(),
@@ -187,7 +187,9 @@ impl Client {
             let before = download.length;
             match download.fetch(self, &path, blob.size).await {
                 Ok(()) => break,
-                Err(error) if cuts < RESUMES && error.is::<Cut>() && download.length > before => {
+                Err(error)
+                    if cuts < RESUMES && error.is::<BodyCutError>() && download.length > before =>
+                {
                     cuts += 1;
                 }
                 Err(error) => {
@@ -210,15 +212,15 @@ impl Client {
 
 /// The connection was interrupted during a body.
 #[derive(Debug)]
-struct Cut(reqwest::Error);
+struct BodyCutError(reqwest::Error);
 
-impl std::fmt::Display for Cut {
+impl std::fmt::Display for BodyCutError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "cut: {:?}", self.0)
     }
 }
 
-impl std::error::Error for Cut {}
+impl std::error::Error for BodyCutError {}
 
 struct BlobDownload {
     hash: Hasher,
@@ -226,7 +228,7 @@ struct BlobDownload {
 }
 
 impl BlobDownload {
-    async fn fetch(&mut self, client: &Client, path: &str, size: u64) -> Result<()> {
+    async fn fetch(&mut self, client: &TestClient, path: &str, size: u64) -> Result<()> {
         let mut request = client.request(Method::GET, path);
         if self.length > 0 {
             request = request.header("range", format!("bytes={}-", self.length));
@@ -243,7 +245,7 @@ impl BlobDownload {
         let announced = answer.content_length();
         let left = size - self.length;
         ensure!(announced == Some(left), "length {announced:?}, not {left}");
-        while let Some(chunk) = answer.chunk().await.map_err(Cut)? {
+        while let Some(chunk) = answer.chunk().await.map_err(BodyCutError)? {
             self.hash.update(&chunk);
             self.length += chunk.len() as u64;
         }

@@ -3,13 +3,13 @@
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 
-use crate::client::{Client, PullStats};
-use crate::darner::{Darner, Settings};
-use crate::image::Image;
+use crate::client::{PullStats, TestClient};
+use crate::darner::{Darner, TestSettings};
+use crate::image::TestImage;
 use crate::members;
 use crate::place;
 use crate::scene::Scene;
-use crate::upstream::{NAME, Upstream};
+use crate::upstream::{NAME, TestUpstream};
 use crate::wait;
 use crate::web::Web;
 
@@ -47,7 +47,7 @@ impl ClusterShape {
 
 /// A running manager, scheduler, seeds and mirrors.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct TestCluster {
     pub manager: Darner,
     pub scheduler: Darner,
     /// `seed-1` and so on.
@@ -68,7 +68,7 @@ struct Joining<'a> {
 
 impl Joining<'_> {
     /// Adds the settings of a member in `role`.
-    fn member(&self, settings: Settings, role: &str) -> Result<Settings> {
+    fn member(&self, settings: TestSettings, role: &str) -> Result<TestSettings> {
         let address = self.manager.address("manager")?;
         if self.plain {
             let settings = settings.set("manager.address", format!("http://{address}"));
@@ -91,7 +91,7 @@ impl Joining<'_> {
 
     async fn nodes(
         &self,
-        upstream: &Upstream,
+        upstream: &TestUpstream,
         shape: ClusterShape,
     ) -> Result<(Vec<Darner>, Vec<Darner>)> {
         let start = |role: &'static str, count: usize| {
@@ -102,7 +102,7 @@ impl Joining<'_> {
         Ok((seeds, start("mirror", shape.mirrors).await?))
     }
 
-    async fn mirror(&self, upstream: &Upstream, role: &str, name: String) -> Result<Darner> {
+    async fn mirror(&self, upstream: &TestUpstream, role: &str, name: String) -> Result<Darner> {
         let mut settings = mirror_settings(self.scene, upstream, &name)?;
         if let Some(host) = &self.web {
             settings = settings.route(host).set("proxy.listen", "127.0.0.1:0");
@@ -110,15 +110,24 @@ impl Joining<'_> {
         self.mirror_with(settings, role, name).await
     }
 
-    async fn mirror_with(&self, settings: Settings, role: &str, name: String) -> Result<Darner> {
+    async fn mirror_with(
+        &self,
+        settings: TestSettings,
+        role: &str,
+        name: String,
+    ) -> Result<Darner> {
         let settings = self.member(settings.set("mirror.role", role), role)?;
         Darner::start(self.scene, &name, "mirror", &settings).await
     }
 }
 
-impl Cluster {
+impl TestCluster {
     /// Starts all processes, first the manager. The others join with its tokens.
-    pub async fn start(scene: &Scene, upstream: &Upstream, shape: ClusterShape) -> Result<Self> {
+    pub async fn start(
+        scene: &Scene,
+        upstream: &TestUpstream,
+        shape: ClusterShape,
+    ) -> Result<Self> {
         let mut settings = manager_settings(scene)?;
         if shape.plain {
             settings = in_plain_text(settings);
@@ -126,20 +135,20 @@ impl Cluster {
         Self::start_with(scene, upstream, shape, &settings).await
     }
 
-    /// As [`Cluster::start`], with a web server whose files are shared.
+    /// As [`TestCluster::start`], with a web server whose files are shared.
     pub async fn start_beside(
         scene: &Scene,
-        upstream: &Upstream,
+        upstream: &TestUpstream,
         shape: ClusterShape,
         web: &Web,
     ) -> Result<Self> {
         Self::start_beside_host(scene, upstream, shape, web.host()).await
     }
 
-    /// As [`Cluster::start`], with a host whose files are shared.
+    /// As [`TestCluster::start`], with a host whose files are shared.
     pub async fn start_beside_host(
         scene: &Scene,
-        upstream: &Upstream,
+        upstream: &TestUpstream,
         shape: ClusterShape,
         host: String,
     ) -> Result<Self> {
@@ -163,12 +172,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// As [`Cluster::start`], with these settings for the manager.
+    /// As [`TestCluster::start`], with these settings for the manager.
     pub async fn start_with(
         scene: &Scene,
-        upstream: &Upstream,
+        upstream: &TestUpstream,
         shape: ClusterShape,
-        manager: &Settings,
+        manager: &TestSettings,
     ) -> Result<Self> {
         let manager = Darner::start(scene, "manager", "manager", manager).await?;
         let joining = Joining {
@@ -193,7 +202,7 @@ impl Cluster {
     pub async fn gossiping_mirror(
         &self,
         scene: &Scene,
-        upstream: &Upstream,
+        upstream: &TestUpstream,
         name: &str,
         by: Option<&Darner>,
     ) -> Result<Darner> {
@@ -214,13 +223,16 @@ impl Cluster {
     }
 
     /// A client for each mirror.
-    pub fn clients(&self) -> Result<Vec<Client>> {
-        let clients = self.mirrors.iter().map(|mirror| Client::new(mirror, NAME));
+    pub fn clients(&self) -> Result<Vec<TestClient>> {
+        let clients = self
+            .mirrors
+            .iter()
+            .map(|mirror| TestClient::new(mirror, NAME));
         clients.collect()
     }
 
     /// All mirrors pull at the same time.
-    pub async fn pull_everywhere(&self, image: &Image) -> Result<Vec<PullStats>> {
+    pub async fn pull_everywhere(&self, image: &TestImage) -> Result<Vec<PullStats>> {
         let clients = self.clients()?;
         let pulls = clients
             .iter()
@@ -257,7 +269,7 @@ pub async fn add_scheduler(scene: &Scene, manager: &Darner, name: &str) -> Resul
 /// Starts another mirror in the cluster of `manager`.
 pub async fn join_mirror(
     scene: &Scene,
-    upstream: &Upstream,
+    upstream: &TestUpstream,
     manager: &Darner,
     name: &str,
 ) -> Result<Darner> {
@@ -274,7 +286,7 @@ pub async fn join_mirror(
 pub async fn join_with(
     scene: &Scene,
     manager: &Darner,
-    settings: Settings,
+    settings: TestSettings,
     (role, name): (&str, &str),
 ) -> Result<Darner> {
     join_by(scene, (manager, false), settings, (role, name)).await
@@ -284,7 +296,7 @@ pub async fn join_with(
 pub async fn join_by(
     scene: &Scene,
     (manager, plain): (&Darner, bool),
-    settings: Settings,
+    settings: TestSettings,
     (role, name): (&str, &str),
 ) -> Result<Darner> {
     let joining = Joining {
@@ -297,7 +309,7 @@ pub async fn join_by(
 }
 
 /// The settings of a scene's manager.
-pub fn manager_settings(scene: &Scene) -> Result<Settings> {
+pub fn manager_settings(scene: &Scene) -> Result<TestSettings> {
     // A restarted process must have the same address.
     Ok(node(scene, "manager")?
         .set("manager.listen", place::fixed_port()?)
@@ -305,30 +317,30 @@ pub fn manager_settings(scene: &Scene) -> Result<Settings> {
 }
 
 /// For operators who trust the network.
-pub fn in_plain_text(settings: Settings) -> Settings {
+pub fn in_plain_text(settings: TestSettings) -> TestSettings {
     settings.set("identity.insecure", true)
 }
 
 /// The settings of a mirror of the test registry, without scheduler or manager.
-pub fn mirror_settings(scene: &Scene, upstream: &Upstream, name: &str) -> Result<Settings> {
+pub fn mirror_settings(scene: &Scene, upstream: &TestUpstream, name: &str) -> Result<TestSettings> {
     let settings = unknowing_settings(scene, name)?.set("registry.default_upstream", NAME);
     Ok(settings.upstream(NAME, &upstream.url()))
 }
 
 /// The settings of a mirror without the test registry.
-pub fn unknowing_settings(scene: &Scene, name: &str) -> Result<Settings> {
+pub fn unknowing_settings(scene: &Scene, name: &str) -> Result<TestSettings> {
     Ok(node(scene, name)?
         .set("registry.listen", place::fixed_port()?)
         .set("pieces.listen", place::fixed_port()?))
 }
 
 /// The settings of `darner up` for the test registry. Every listener has a free port.
-pub fn up_settings(scene: &Scene, upstream: &Upstream) -> Result<Settings> {
+pub fn up_settings(scene: &Scene, upstream: &TestUpstream) -> Result<TestSettings> {
     up_settings_at(scene, &upstream.url())
 }
 
 /// As [`up_settings`], for the registry at `url` under the test registry's name.
-pub fn up_settings_at(scene: &Scene, url: &str) -> Result<Settings> {
+pub fn up_settings_at(scene: &Scene, url: &str) -> Result<TestSettings> {
     let mut settings = node(scene, "up")?;
     for listener in [
         "registry.listen",
@@ -345,12 +357,12 @@ pub fn up_settings_at(scene: &Scene, url: &str) -> Result<Settings> {
 }
 
 /// Starts `darner up` for the test registry.
-pub async fn start_up(scene: &Scene, upstream: &Upstream) -> Result<Darner> {
+pub async fn start_up(scene: &Scene, upstream: &TestUpstream) -> Result<Darner> {
     Darner::start(scene, "up", "up", &up_settings(scene, upstream)?).await
 }
 
 /// The settings of any process of a scene.
-pub fn node(scene: &Scene, name: &str) -> Result<Settings> {
+pub fn node(scene: &Scene, name: &str) -> Result<TestSettings> {
     let data = scene.make_directory(format!("data-{name}"))?;
-    Ok(Settings::new(&data).set("node.id", name))
+    Ok(TestSettings::new(&data).set("node.id", name))
 }

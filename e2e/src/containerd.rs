@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::image::{Blob, Image};
-use crate::process::{self, Process};
+use crate::image::{TestBlob, TestImage};
+use crate::process::{self, TestProcess};
 use crate::scene::Scene;
 use crate::system::{Release, System, has_overlay};
 use crate::{place, wait};
@@ -36,7 +36,7 @@ use cri::image_service_client::ImageServiceClient;
 #[derive(Debug)]
 pub struct Containerd {
     // In this order: the process must end before its directories are removed.
-    _process: Process,
+    _process: TestProcess,
     socket: PathBuf,
     hosts: PathBuf,
     root: PathBuf,
@@ -87,7 +87,7 @@ impl Installed {
         trust(&mut command, self.authority.as_deref());
         // Removes the output of an earlier start.
         fs::write(&self.log, "")?;
-        let mut process = Process::start("containerd", command, &self.log)?.polite();
+        let mut process = TestProcess::start("containerd", command, &self.log)?.polite();
         process
             .wait_output("its start", |output| {
                 output
@@ -313,7 +313,7 @@ impl Containerd {
 
     /// Removes an image and waits until its blobs are gone, so that the next pull downloads it
     /// again.
-    pub async fn remove(&self, image: &Image, reference: &str) -> Result<()> {
+    pub async fn remove(&self, image: &TestImage, reference: &str) -> Result<()> {
         let request = cri::RemoveImageRequest {
             image: spec(reference),
         };
@@ -326,7 +326,7 @@ impl Containerd {
     }
 
     /// As [`Containerd::remove`], for an image that `ctr` pulled.
-    pub async fn ctr_remove(&self, image: &Image, reference: &str) -> Result<()> {
+    pub async fn ctr_remove(&self, image: &TestImage, reference: &str) -> Result<()> {
         let mut command = self.ctr()?;
         command.args(["images", "rm", "--sync", reference]);
         process::run(command).await?;
@@ -355,7 +355,7 @@ impl Containerd {
     }
 
     /// Checks every byte of these blobs in containerd's store.
-    pub fn check_blobs(&self, blobs: &[Blob]) -> Result<()> {
+    pub fn check_blobs(&self, blobs: &[TestBlob]) -> Result<()> {
         for blob in blobs {
             let path = self.blob_file(blob);
             let bytes = fs::read(&path).with_context(|| path.display().to_string())?;
@@ -374,12 +374,12 @@ impl Containerd {
         self.root.join("io.containerd.metadata.v1.bolt/meta.db")
     }
 
-    fn blob_file(&self, blob: &Blob) -> PathBuf {
+    fn blob_file(&self, blob: &TestBlob) -> PathBuf {
         self.content().join("blobs/sha256").join(blob.digest.hex())
     }
 
     /// The number of the image's layers that were unpacked, in all snapshots.
-    pub fn unpacked_layers(&self, image: &Image) -> Result<usize> {
+    pub fn unpacked_layers(&self, image: &TestImage) -> Result<usize> {
         let plugin = format!("io.containerd.snapshotter.v1.{}", self.snapshotter);
         let snapshots = self.root.join(plugin).join("snapshots");
         let count = fs::read_dir(&snapshots)

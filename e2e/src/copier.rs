@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::image::Image;
+use crate::image::TestImage;
 use crate::scene::Scene;
 use crate::{place, process};
 
@@ -55,7 +55,7 @@ impl Copier {
     }
 
     /// Checks the manifest and every copied blob.
-    pub fn check(&self, image: &Image) -> Result<()> {
+    pub fn check(&self, image: &TestImage) -> Result<()> {
         for blob in image.manifests.iter().chain(&image.blobs) {
             let path = self.layout().join("blobs/sha256").join(blob.digest.hex());
             let bytes = fs::read(&path).with_context(|| path.display().to_string())?;

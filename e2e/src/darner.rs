@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::place;
-use crate::process::Process;
+use crate::process::TestProcess;
 use crate::scene::Scene;
 
 /// The query parameters of signatures: those of the tests' web server, and of Amazon's, Google's
@@ -21,11 +21,11 @@ const SIGNATURES: [&str; 9] = [
 
 /// A builder for a settings file.
 #[derive(Debug, Clone, Default)]
-pub struct Settings {
+pub struct TestSettings {
     table: toml::Table,
 }
 
-impl Settings {
+impl TestSettings {
     /// The settings of a process with its state in `data_dir`. Its listeners have free ports.
     pub fn new(data_dir: &Path) -> Self {
         Self::default()
@@ -121,7 +121,7 @@ pub struct Darner {
     subcommand: String,
     directory: PathBuf,
     starts: u32,
-    process: Process,
+    process: TestProcess,
     addresses: BTreeMap<String, SocketAddr>,
 }
 
@@ -131,7 +131,7 @@ impl Darner {
         scene: &Scene,
         name: &str,
         subcommand: &str,
-        settings: &Settings,
+        settings: &TestSettings,
     ) -> Result<Self> {
         Self::start_in(scene, name, subcommand, settings, &[]).await
     }
@@ -141,7 +141,7 @@ impl Darner {
         scene: &Scene,
         name: &str,
         subcommand: &str,
-        settings: &Settings,
+        settings: &TestSettings,
         environment: &[(&str, &str)],
     ) -> Result<Self> {
         let mut command = command()?;
@@ -155,7 +155,7 @@ impl Darner {
         scene: &Scene,
         name: &str,
         subcommand: &str,
-        settings: &Settings,
+        settings: &TestSettings,
         command: Command,
     ) -> Result<Self> {
         let directory = scene.path("");
@@ -287,10 +287,10 @@ impl Darner {
     }
 
     /// The current metrics.
-    pub async fn metrics(&self) -> Result<Metrics> {
+    pub async fn metrics(&self) -> Result<ScrapedMetrics> {
         let (status, text) = self.admin("/metrics").await?;
         ensure!(status == 200, "/metrics of {} answered {status}", self.name);
-        Ok(Metrics { text })
+        Ok(ScrapedMetrics { text })
     }
 }
 
@@ -300,11 +300,11 @@ fn spawn(
     name: &str,
     subcommand: &str,
     start: u32,
-) -> Result<Process> {
+) -> Result<TestProcess> {
     command.arg(subcommand).arg("--config");
     command.arg(directory.join(format!("{name}.toml")));
     let log = directory.join(format!("{name}-{start}.log"));
-    Process::start(name, command, &log)
+    TestProcess::start(name, command, &log)
 }
 
 /// The tested binary, without environment variables that change its settings.
@@ -336,12 +336,12 @@ pub fn field<'a>(message: &'a Value, name: &str) -> Option<&'a str> {
 
 /// The metrics of one scrape.
 #[derive(Debug, Clone)]
-pub struct Metrics {
+pub struct ScrapedMetrics {
     /// The scraped text.
     pub text: String,
 }
 
-impl Metrics {
+impl ScrapedMetrics {
     /// The sum of all series of `name` with `labels` among their labels, for example
     /// `source="peer"`.
     pub fn sum(&self, name: &str, labels: &str) -> f64 {
@@ -353,7 +353,7 @@ impl Metrics {
             .sum()
     }
 
-    /// As [`Metrics::sum`], for a metric that must exist.
+    /// As [`ScrapedMetrics::sum`], for a metric that must exist.
     pub fn require(&self, name: &str) -> Result<f64> {
         if !self.text.lines().any(|line| series(line, name).is_some()) {
             bail!("no metric {name} in:\n{}", self.text);
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn settings_come_out_as_written_in_the_manual() {
-        let text = Settings::new(Path::new("/d"))
+        let text = TestSettings::new(Path::new("/d"))
             .set("node.id", "n")
             .upstream("docker.io", "http://127.0.0.1:1")
             .of_upstream("tag_ttl", "1s")
@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn metrics_are_summed_over_labels() {
-        let metrics = Metrics {
+        let metrics = ScrapedMetrics {
             text: "a_total{source=\"peer\"} 2\na_total{source=\"store\"} 3\na_total_x 9\n".into(),
         };
         assert_eq!(metrics.sum("a_total", "source=\"peer\""), 2.0);

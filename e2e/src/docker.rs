@@ -16,8 +16,8 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UnixStream};
 
-use crate::image::Image;
-use crate::process::{self, Process};
+use crate::image::TestImage;
+use crate::process::{self, TestProcess};
 use crate::scene::Scene;
 use crate::system::{Release, System, has_overlay};
 use crate::{alone, place, wait};
@@ -25,7 +25,7 @@ use crate::{alone, place, wait};
 #[derive(Debug)]
 pub struct Dockerd {
     // In this order: the process must end before its directory is removed.
-    process: Process,
+    process: TestProcess,
     directory: TempDir,
     /// The directory of containerd's store, if it is used.
     blobs: Option<PathBuf>,
@@ -116,7 +116,7 @@ impl Dockerd {
              --host \"unix://$2/socket\"",
         );
         command.arg("sh").arg(root).arg(directory.path());
-        let process = Process::start("dockerd", command, &scene.path("dockerd.log"))?.polite();
+        let process = TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.polite();
         Self::answering(process, directory, None).await
     }
 
@@ -148,7 +148,7 @@ impl Dockerd {
         command.arg("--config-file").arg(&file);
         flags(&mut command, &data, directory.path());
         let log = scene.path(format!("{name}.log"));
-        let process = Process::start(name, command, &log)?.polite();
+        let process = TestProcess::start(name, command, &log)?.polite();
         Self::answering(process, directory, blobs(told.store, &data)).await
     }
 
@@ -187,7 +187,7 @@ impl Dockerd {
         flags(&mut command, &data, directory.path());
         // Where the host's programs expect it.
         command.arg("--host=unix:///run/docker.sock");
-        let process = Process::start("dockerd", command, &scene.path("dockerd.log"))?.polite();
+        let process = TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.polite();
         Self::answering(process, directory, blobs(store, &data)).await
     }
 
@@ -202,7 +202,7 @@ impl Dockerd {
     }
 
     async fn answering(
-        process: Process,
+        process: TestProcess,
         directory: TempDir,
         blobs: Option<PathBuf>,
     ) -> Result<Self> {
@@ -310,7 +310,7 @@ impl Dockerd {
 
     /// Checks the digest that dockerd computed for the image, and with containerd's store all
     /// bytes.
-    pub async fn check(&self, image: &Image, reference: &str) -> Result<()> {
+    pub async fn check(&self, image: &TestImage, reference: &str) -> Result<()> {
         let told = self.get(&format!("/images/{reference}/json")).await?;
         let told: Value = serde_json::from_str(&told)?;
         let id = told["Id"].as_str().context("no id")?;
@@ -334,7 +334,7 @@ impl Dockerd {
 
     /// Removes an image and waits until its layers are gone, so that the next pull downloads it
     /// again.
-    pub async fn remove(&self, image: &Image, reference: &str) -> Result<()> {
+    pub async fn remove(&self, image: &TestImage, reference: &str) -> Result<()> {
         let path = format!("/images/{reference}?force=true");
         self.ask("DELETE", &path, "").await?;
         let Some(blobs) = &self.blobs else {

@@ -24,7 +24,7 @@ use http::{StatusCode, header};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::image::Blob;
+use crate::image::TestBlob;
 
 /// What is wrong with the pieces that it sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl MaliciousPeer {
         lie: PeerFault,
         scheduler: &str,
         honest: SocketAddr,
-        blobs: &[Blob],
+        blobs: &[TestBlob],
     ) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;

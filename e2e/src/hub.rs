@@ -28,11 +28,11 @@ use sha2::Digest as _;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
-use crate::cluster::{self, Cluster, ClusterShape, seeds};
-use crate::darner::{Darner, Settings};
+use crate::cluster::{self, ClusterShape, TestCluster, seeds};
+use crate::darner::{Darner, TestSettings};
 use crate::place;
 use crate::scene::Scene;
-use crate::upstream::Upstream;
+use crate::upstream::TestUpstream;
 
 /// A public model.
 pub const MODEL: &str = "Team/Model-1B";
@@ -215,13 +215,13 @@ impl ModelHub {
     }
 
     /// A cluster whose nodes read models from this hub.
-    pub async fn cluster(&self, scene: &Scene, shape: ClusterShape) -> Result<Cluster> {
-        let upstream = Upstream::start(scene).await?;
+    pub async fn cluster(&self, scene: &Scene, shape: ClusterShape) -> Result<TestCluster> {
+        let upstream = TestUpstream::start(scene).await?;
         let none = ClusterShape {
             plain: shape.plain,
             ..seeds(0)
         };
-        let mut cluster = Cluster::start(scene, &upstream, none).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, none).await?;
         for (role, count) in [("seed", shape.seeds), ("mirror", shape.mirrors)] {
             for number in 1..=count {
                 let name = format!("{role}-{number}");
@@ -239,7 +239,7 @@ impl ModelHub {
     }
 
     /// Adds this hub to the settings.
-    pub fn known_to(&self, settings: Settings) -> Settings {
+    pub fn known_to(&self, settings: TestSettings) -> TestSettings {
         settings.upstream(darner_proto::hub::REGISTRY, &self.url())
     }
 }

@@ -12,7 +12,7 @@ use darner_proto::digest::Digest;
 use serde_json::{Value, json};
 
 use crate::place;
-use crate::registry::{Pusher, Registry};
+use crate::registry::{DistributionRegistry, Pusher};
 use layer::GeneratedLayer;
 
 /// Part of the storage's path. Every machine generates the images again when it changes.
@@ -21,20 +21,20 @@ const MIB: u64 = 1 << 20;
 
 /// An image in the upstream registry.
 #[derive(Debug, Clone)]
-pub struct Image {
+pub struct TestImage {
     pub repository: String,
     pub tag: String,
     /// The digest of the manifest or index with the tag.
     pub digest: Digest,
     /// The index, if there is one, and every manifest.
-    pub manifests: Vec<Blob>,
+    pub manifests: Vec<TestBlob>,
     /// The configurations and layers of all platforms, without duplicates.
-    pub blobs: Vec<Blob>,
+    pub blobs: Vec<TestBlob>,
 }
 
 /// A manifest, configuration or layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Blob {
+pub struct TestBlob {
     pub digest: Digest,
     /// In bytes.
     pub size: u64,
@@ -42,13 +42,13 @@ pub struct Blob {
     pub media_type: String,
 }
 
-impl Blob {
+impl TestBlob {
     fn is_config(&self) -> bool {
         self.media_type.contains("config") || self.media_type.contains("container.image")
     }
 }
 
-impl Image {
+impl TestImage {
     /// The size of all blobs.
     pub fn bytes(&self) -> u64 {
         self.blobs.iter().map(|blob| blob.size).sum()
@@ -65,27 +65,27 @@ impl Image {
     }
 
     /// The path of a blob below `/v2/`.
-    pub fn blob_path(&self, blob: &Blob) -> String {
+    pub fn blob_path(&self, blob: &TestBlob) -> String {
         format!("{}/blobs/{}", self.repository, blob.digest)
     }
 
     /// The blobs that a runtime of this machine (amd64) pulls: with an index, those of the first
     /// manifest, which are the first blobs.
-    pub fn own_blobs(&self) -> Result<Vec<&Blob>> {
-        let config = self.blobs.iter().position(Blob::is_config);
+    pub fn own_blobs(&self) -> Result<Vec<&TestBlob>> {
+        let config = self.blobs.iter().position(TestBlob::is_config);
         let config = config.context("no configuration")?;
         Ok(self.blobs[..=config].iter().collect())
     }
 
-    /// The layers of [`Image::own_blobs`].
-    pub fn own_layers(&self) -> Result<Vec<&Blob>> {
+    /// The layers of [`TestImage::own_blobs`].
+    pub fn own_layers(&self) -> Result<Vec<&TestBlob>> {
         let mut blobs = self.own_blobs()?;
         blobs.retain(|blob| !blob.is_config());
         Ok(blobs)
     }
 
-    /// The configuration of [`Image::own_blobs`].
-    pub fn own_config(&self) -> Result<&Blob> {
+    /// The configuration of [`TestImage::own_blobs`].
+    pub fn own_config(&self) -> Result<&TestBlob> {
         self.blobs
             .iter()
             .find(|blob| blob.is_config())
@@ -93,12 +93,12 @@ impl Image {
     }
 
     /// The manifest that a runtime of this machine uses: with an index, the first one.
-    pub fn own_manifest(&self) -> Result<&Blob> {
+    pub fn own_manifest(&self) -> Result<&TestBlob> {
         let named = self.manifests.get(1).or_else(|| self.manifests.first());
         named.context("no manifest")
     }
 
-    pub fn largest(&self) -> Result<&Blob> {
+    pub fn largest(&self) -> Result<&TestBlob> {
         let largest = self.blobs.iter().max_by_key(|blob| blob.size);
         largest.context("an image without blobs")
     }
@@ -106,21 +106,21 @@ impl Image {
 
 /// All images and their storage.
 #[derive(Debug, Clone)]
-pub struct Images {
+pub struct TestImages {
     /// For a read-only registry.
     pub storage: PathBuf,
     /// OCI, six gzip layers, 144 MB unpacked.
-    pub big: Image,
+    pub big: TestImage,
     /// Docker schema 2, three layers, some tens of MB.
-    pub middle: Image,
+    pub middle: TestImage,
     /// An OCI index with three platforms.
-    pub multi: Image,
+    pub multi: TestImage,
     /// OCI, one layer of some KB.
-    pub tiny: Image,
+    pub tiny: TestImage,
 }
 
 /// The images of this machine. Generates them if they do not exist.
-pub async fn images() -> Result<Images> {
+pub async fn images() -> Result<TestImages> {
     let root = place::target()?.join(format!("e2e/images-{VERSION}"));
     fs::create_dir_all(&root)?;
     let list = root.join("images.json");
@@ -142,7 +142,7 @@ async fn make(root: &Path) -> Result<Value> {
         fs::remove_dir_all(&storage)?;
     }
     let work = tempfile::tempdir_in(root)?;
-    let registry = Registry::start(work.path(), &storage, false).await?;
+    let registry = DistributionRegistry::start(work.path(), &storage, false).await?;
     let mut maker = ImageMaker {
         pusher: registry.pusher(),
         work: work.path().to_owned(),
@@ -151,18 +151,18 @@ async fn make(root: &Path) -> Result<Value> {
     let big = [60, 40, 24, 12, 6, 2].map(|mib| mib * MIB);
     let middle = [32, 14, 4].map(|mib| mib * MIB);
     Ok(json!({
-        "middle": maker.single("test/middle", Form::Docker, &middle).await?,
-        "big": maker.single("test/big", Form::Oci, &big).await?,
+        "middle": maker.single("test/middle", TestImageFormat::Docker, &middle).await?,
+        "big": maker.single("test/big", TestImageFormat::Oci, &big).await?,
         "multi": maker.index("test/multi").await?,
-        "tiny": maker.single("test/tiny", Form::Oci, &[8 << 10]).await?,
+        "tiny": maker.single("test/tiny", TestImageFormat::Oci, &[8 << 10]).await?,
     }))
 }
 
 /// An image of `mib` MiB in four layers without files, which cannot be unpacked, in a registry of
 /// the scene.
-pub async fn of_size(directory: &Path, mib: u64) -> Result<(Registry, Image)> {
+pub async fn of_size(directory: &Path, mib: u64) -> Result<(DistributionRegistry, TestImage)> {
     let storage = directory.join("storage-of-size");
-    let registry = Registry::start(directory, &storage, false).await?;
+    let registry = DistributionRegistry::start(directory, &storage, false).await?;
     let maker = ImageMaker {
         pusher: registry.pusher(),
         work: directory.to_owned(),
@@ -171,7 +171,12 @@ pub async fn of_size(directory: &Path, mib: u64) -> Result<(Registry, Image)> {
     let length = usize::try_from(mib * MIB / 4)?;
     let layers = (1..=4).map(|number| GeneratedLayer::noise(number, length));
     let layers: Vec<_> = layers.collect();
-    let part = maker.part("test/of-size", (Form::Oci, "amd64"), &layers, TAG);
+    let part = maker.part(
+        "test/of-size",
+        (TestImageFormat::Oci, "amd64"),
+        &layers,
+        TAG,
+    );
     let part = part.await?;
     let described = described("test/of-size", &part.manifest, &[&part]);
     Ok((registry, read_image(&described)?))
@@ -179,12 +184,12 @@ pub async fn of_size(directory: &Path, mib: u64) -> Result<(Registry, Image)> {
 
 /// The family of a manifest's media types.
 #[derive(Debug, Clone, Copy)]
-enum Form {
+enum TestImageFormat {
     Oci,
     Docker,
 }
 
-impl Form {
+impl TestImageFormat {
     fn types(self) -> [&'static str; 3] {
         match self {
             Self::Oci => [
@@ -224,7 +229,12 @@ impl ImageMaker {
     }
 
     /// An image with one manifest, and a layer of about each of `sizes` bytes before compression.
-    async fn single(&mut self, repository: &str, form: Form, sizes: &[u64]) -> Result<Value> {
+    async fn single(
+        &mut self,
+        repository: &str,
+        form: TestImageFormat,
+        sizes: &[u64],
+    ) -> Result<Value> {
         let mut layers = Vec::new();
         for size in sizes {
             layers.push(self.layer(*size).await?);
@@ -240,7 +250,12 @@ impl ImageMaker {
         for architecture in ["amd64", "arm64", "arm"] {
             let own = self.layer(MIB).await?;
             let layers = [shared.clone(), own];
-            let part = self.part(repository, (Form::Oci, architecture), &layers, "");
+            let part = self.part(
+                repository,
+                (TestImageFormat::Oci, architecture),
+                &layers,
+                "",
+            );
             parts.push((architecture, part.await?));
         }
         let manifests: Vec<_> = parts
@@ -263,7 +278,7 @@ impl ImageMaker {
     async fn part(
         &self,
         repository: &str,
-        (form, architecture): (Form, &str),
+        (form, architecture): (TestImageFormat, &str),
         layers: &[GeneratedLayer],
         reference: &str,
     ) -> Result<PlatformImage> {
@@ -341,9 +356,9 @@ fn described(repository: &str, top: &Value, parts: &[&PlatformImage]) -> Value {
     json!({"repository": repository, "tag": TAG, "manifests": manifests, "blobs": blobs})
 }
 
-fn read(storage: PathBuf, list: &Value) -> Result<Images> {
+fn read(storage: PathBuf, list: &Value) -> Result<TestImages> {
     let image = |name: &str| read_image(&list[name]).with_context(|| format!("image {name}"));
-    Ok(Images {
+    Ok(TestImages {
         storage,
         big: image("big")?,
         middle: image("middle")?,
@@ -352,13 +367,13 @@ fn read(storage: PathBuf, list: &Value) -> Result<Images> {
     })
 }
 
-fn read_image(image: &Value) -> Result<Image> {
+fn read_image(image: &Value) -> Result<TestImage> {
     let text = |value: &Value| value.as_str().map(str::to_owned).context("not text");
-    let blobs = |list: &Value| -> Result<Vec<Blob>> {
+    let blobs = |list: &Value| -> Result<Vec<TestBlob>> {
         let list = list.as_array().context("not a list")?;
         list.iter()
             .map(|blob| {
-                Ok(Blob {
+                Ok(TestBlob {
                     digest: text(&blob["digest"])?.parse()?,
                     size: blob["size"].as_u64().context("no size")?,
                     media_type: text(&blob["mediaType"])?,
@@ -367,7 +382,7 @@ fn read_image(image: &Value) -> Result<Image> {
             .collect()
     };
     let manifests = blobs(&image["manifests"])?;
-    Ok(Image {
+    Ok(TestImage {
         repository: text(&image["repository"])?,
         tag: text(&image["tag"])?,
         digest: manifests.first().context("no manifest")?.digest,

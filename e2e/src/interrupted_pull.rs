@@ -3,25 +3,25 @@
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 
-use crate::client::Client;
-use crate::cluster::{Cluster, ClusterShape};
-use crate::image::Image;
+use crate::client::TestClient;
+use crate::cluster::{ClusterShape, TestCluster};
+use crate::image::TestImage;
 use crate::scene::Scene;
-use crate::upstream::Upstream;
+use crate::upstream::TestUpstream;
 use crate::wait;
 
 /// In bytes per second: slow enough that a pull takes some seconds, fast enough for a test.
 const UPSTREAM_RATE: u64 = 8 << 20;
 
-pub async fn start(scene: &Scene, shape: ClusterShape) -> Result<(Upstream, Cluster)> {
-    let upstream = Upstream::start(scene).await?;
+pub async fn start(scene: &Scene, shape: ClusterShape) -> Result<(TestUpstream, TestCluster)> {
+    let upstream = TestUpstream::start(scene).await?;
     upstream.throttle(Some(UPSTREAM_RATE));
-    let cluster = Cluster::start(scene, &upstream, shape).await?;
+    let cluster = TestCluster::start(scene, &upstream, shape).await?;
     Ok((upstream, cluster))
 }
 
 /// Waits until upstream has sent a third of the image.
-pub async fn under_way(upstream: &Upstream, image: &Image) -> Result<()> {
+pub async fn under_way(upstream: &TestUpstream, image: &TestImage) -> Result<()> {
     wait::until_true("a third of the image", || {
         upstream.ledger().blob_bytes(image) > image.bytes() / 3
     })
@@ -33,8 +33,8 @@ pub async fn under_way(upstream: &Upstream, image: &Image) -> Result<()> {
 
 /// All `clients` pull, and `meanwhile` runs during the pull.
 pub async fn pull_while(
-    clients: &[Client],
-    image: &Image,
+    clients: &[TestClient],
+    image: &TestImage,
     happens: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     let pulls = try_join_all(clients.iter().map(|client| client.pull(image)));

@@ -6,20 +6,20 @@ use anyhow::Result;
 use darner_service::gossip::members::KEEPERS;
 use futures_util::future::try_join_all;
 
-use crate::client::Client;
+use crate::client::TestClient;
 use crate::cluster::mirror_settings;
-use crate::darner::{Darner, Settings};
-use crate::image::Image;
+use crate::darner::{Darner, TestSettings};
+use crate::image::TestImage;
 use crate::place;
 use crate::scene::Scene;
-use crate::upstream::{NAME, Upstream};
+use crate::upstream::{NAME, TestUpstream};
 use crate::wait;
 
 /// The cluster key: 64 hexadecimal digits.
 const KEY: &str = "6e6f7420612073656372657420627574206f6620612074657374206f6e6c7921";
 
 /// Starts `member-1` and so on, which all join through the first one.
-pub async fn start(scene: &Scene, upstream: &Upstream, count: usize) -> Result<Vec<Darner>> {
+pub async fn start(scene: &Scene, upstream: &TestUpstream, count: usize) -> Result<Vec<Darner>> {
     let first = join(scene, upstream, "member-1", None).await?;
     let names = (2..=count).map(|number| format!("member-{number}"));
     let others = names.map(async |name| join(scene, upstream, &name, Some(&first)).await);
@@ -32,7 +32,7 @@ pub async fn start(scene: &Scene, upstream: &Upstream, count: usize) -> Result<V
 /// Starts a member that joins through `by`.
 pub async fn join(
     scene: &Scene,
-    upstream: &Upstream,
+    upstream: &TestUpstream,
     name: &str,
     by: Option<&Darner>,
 ) -> Result<Darner> {
@@ -43,10 +43,10 @@ pub async fn join(
 /// The settings of a member.
 pub fn settings(
     scene: &Scene,
-    upstream: &Upstream,
+    upstream: &TestUpstream,
     name: &str,
     by: Option<&Darner>,
-) -> Result<Settings> {
+) -> Result<TestSettings> {
     let key = key(scene)?.display().to_string();
     let settings = mirror_settings(scene, upstream, name)?;
     gossiping(settings.set("identity.cluster_key_file", key), by)
@@ -62,7 +62,7 @@ pub fn key(scene: &Scene) -> Result<PathBuf> {
 }
 
 /// Adds to a mirror's `settings` what a member that joins through `by` needs.
-pub fn gossiping(settings: Settings, by: Option<&Darner>) -> Result<Settings> {
+pub fn gossiping(settings: TestSettings, by: Option<&Darner>) -> Result<TestSettings> {
     let by: Vec<toml::Value> = match by {
         Some(other) => vec![other.address("pieces")?.to_string().into()],
         None => Vec::new(),
@@ -96,13 +96,13 @@ pub async fn settled(members: &[&Darner]) -> Result<()> {
 }
 
 /// A client for each member.
-pub fn clients(members: &[Darner]) -> Result<Vec<Client>> {
-    let clients = members.iter().map(|member| Client::new(member, NAME));
+pub fn clients(members: &[Darner]) -> Result<Vec<TestClient>> {
+    let clients = members.iter().map(|member| TestClient::new(member, NAME));
     clients.collect()
 }
 
 /// All members pull at the same time.
-pub async fn pull_everywhere(members: &[Darner], image: &Image) -> Result<()> {
+pub async fn pull_everywhere(members: &[Darner], image: &TestImage) -> Result<()> {
     let clients = clients(members)?;
     try_join_all(clients.iter().map(|client| client.pull(image))).await?;
     Ok(())

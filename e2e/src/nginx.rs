@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context as _, Result, bail};
 
 use crate::authority::TestAuthority;
-use crate::process::Process;
+use crate::process::TestProcess;
 use crate::scene::Scene;
 use crate::{place, wait};
 
@@ -19,7 +19,7 @@ const HUB: [&str; 2] = ["registry-1.docker.io", "index.docker.io"];
 /// A running nginx. Its access log shows each request with its credentials.
 #[derive(Debug)]
 pub struct Nginx {
-    _process: Process,
+    _process: TestProcess,
     log: PathBuf,
 }
 
@@ -56,7 +56,7 @@ impl Nginx {
         let mut command = Command::new(place::required_tool("nginx")?);
         command.arg("-e").arg("stderr").arg("-c").arg(&config);
         let log_file = scene.path(format!("{name}.log"));
-        let process = Process::start(name, command, &log_file)?.polite();
+        let process = TestProcess::start(name, command, &log_file)?.polite();
         let what = format!("{name} listens");
         wait::until_true(&what, || std::net::TcpStream::connect(listens).is_ok()).await?;
         Ok(Self {

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use crate::image::Image;
+use crate::image::TestImage;
 use crate::process;
 use crate::scene::Scene;
 use crate::system::{System, has_overlay};
@@ -109,7 +109,7 @@ impl Podman {
     }
 
     /// Checks the digests that the program computed for the pulled image.
-    pub fn check(&self, image: &Image) -> Result<()> {
+    pub fn check(&self, image: &TestImage) -> Result<()> {
         let images = self.list("images")?;
         let found = images.first().context("no image")?;
         let id = image.own_config()?.digest.hex();

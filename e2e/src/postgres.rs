@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use rustix::process::Signal;
 
-use crate::process::{self, Process};
+use crate::process::{self, TestProcess};
 use crate::wait;
 
 /// A running server. It ends when dropped, and its data is removed.
@@ -15,7 +15,7 @@ use crate::wait;
 pub struct Postgres {
     programs: PathBuf,
     directory: tempfile::TempDir,
-    server: Option<Process>,
+    server: Option<TestProcess>,
 }
 
 impl Postgres {
@@ -61,7 +61,7 @@ impl Postgres {
         command.arg("-F").arg("-D").arg(directory.join("data"));
         command.arg("-k").arg(directory).args(["-h", ""]);
         let log = directory.join("log");
-        self.server = Some(Process::start("postgres", command, &log)?.polite());
+        self.server = Some(TestProcess::start("postgres", command, &log)?.polite());
         wait::until("PostgreSQL", async || {
             let mut ask = self.command("pg_isready").ok()?;
             process::run_quietly(&mut ask).then_some(())

@@ -3,8 +3,8 @@
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
-use crate::cluster::Cluster;
-use crate::image::Image;
+use crate::cluster::TestCluster;
+use crate::image::TestImage;
 use crate::operator::{self, told};
 use crate::scene::Scene;
 use crate::upstream::NAME;
@@ -14,7 +14,7 @@ use crate::wait;
 pub const SLOW: u64 = 2 << 20;
 
 /// Logs in to the cluster's manager, and waits until it knows every node.
-pub async fn operated(scene: &Scene, cluster: Cluster) -> Result<Cluster> {
+pub async fn operated(scene: &Scene, cluster: TestCluster) -> Result<TestCluster> {
     operator::set_up(scene, &cluster.manager)?;
     // Includes the scheduler.
     let all = 1 + cluster.seeds.len() + cluster.mirrors.len();
@@ -27,7 +27,7 @@ pub async fn operated(scene: &Scene, cluster: Cluster) -> Result<Cluster> {
 }
 
 /// The name of the image in jobs.
-pub fn name(image: &Image) -> String {
+pub fn name(image: &TestImage) -> String {
     format!("{NAME}/{}:{}", image.repository, image.tag)
 }
 

@@ -15,14 +15,14 @@ const LEAVE: Duration = Duration::from_secs(3);
 
 /// A running process. Stopped when dropped.
 #[derive(Debug)]
-pub struct Process {
+pub struct TestProcess {
     name: String,
     log: PathBuf,
     child: Child,
     polite: bool,
 }
 
-impl Process {
+impl TestProcess {
     /// Starts `command`. Standard output and error are appended to `log`.
     pub fn start(name: &str, mut command: Command, log: &Path) -> Result<Self> {
         let file = File::options()
@@ -111,7 +111,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for TestProcess {
     fn drop(&mut self) {
         if self.polite && self.signal(Signal::TERM).is_ok() {
             let started = Instant::now();

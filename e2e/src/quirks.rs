@@ -25,7 +25,7 @@ pub use answer::{QuirkAnswer, QuirkRequest};
 use content::QuirkContent;
 pub use list::LIST;
 
-use crate::image::Image;
+use crate::image::TestImage;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Quirk {
@@ -43,7 +43,7 @@ pub struct Quirk {
 pub struct QuirkyRegistry {
     pub quirk: Quirk,
     /// The first has the tags [`FIRST`]; the second is to be pulled after [`QuirkyRegistry::later`].
-    pub images: [Image; 2],
+    pub images: [TestImage; 2],
     address: SocketAddr,
     state: Arc<QuirkState>,
     _listeners: JoinSet<std::io::Result<()>>,

@@ -11,7 +11,7 @@ use http::StatusCode;
 
 use crate::authority::Pair;
 use crate::place;
-use crate::process::Process;
+use crate::process::TestProcess;
 
 /// The clients that may read.
 #[derive(Debug, Clone, Default)]
@@ -73,19 +73,19 @@ impl RegistryAccess {
 }
 
 #[derive(Debug)]
-pub struct Registry {
-    _process: Process,
+pub struct DistributionRegistry {
+    _process: TestProcess,
     address: SocketAddr,
 }
 
-impl Registry {
+impl DistributionRegistry {
     /// Starts a registry with this storage. Its configuration and log are in `directory`.
     pub async fn start(directory: &Path, storage: &Path, read_only: bool) -> Result<Self> {
         let name = "docker-registry";
         Self::start_as((directory, name), storage, read_only, &RegistryAccess::Open).await
     }
 
-    /// As [`Registry::start`], with a name for its files and restricted access.
+    /// As [`DistributionRegistry::start`], with a name for its files and restricted access.
     pub async fn start_as(
         (directory, name): (&Path, &str),
         storage: &Path,
@@ -108,7 +108,7 @@ impl Registry {
         let mut command = Command::new(place::required_tool("docker-registry")?);
         command.arg("serve").arg(&config);
         let log = directory.join(format!("{name}.log"));
-        let mut process = Process::start("docker-registry", command, &log)?;
+        let mut process = TestProcess::start("docker-registry", command, &log)?;
         let address = process
             .wait_output("its address", |output| {
                 let (_, rest) = output.split_once("listening on ")?;

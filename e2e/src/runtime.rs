@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::containerd::{Containerd, Platforms};
 use crate::copier::Copier;
 use crate::docker::Dockerd;
-use crate::image::Image;
+use crate::image::TestImage;
 use crate::podman::Podman;
 use crate::skopeo::Skopeo;
 
@@ -23,7 +23,7 @@ pub enum ContainerdClient {
 
 /// A client that pulls images.
 #[derive(Debug)]
-pub enum Runtime {
+pub enum TestRuntime {
     Containerd(Arc<Containerd>, ContainerdClient),
     Docker(Arc<Dockerd>),
     /// podman or buildah.
@@ -75,7 +75,7 @@ impl PullUser {
 /// The image to pull.
 #[derive(Debug, Clone)]
 pub struct ImagePull<'a> {
-    pub image: &'a Image,
+    pub image: &'a TestImage,
     /// The registry. A Docker daemon takes only an address for one, and any other name as part of
     /// Docker Hub.
     pub registry: &'a str,
@@ -144,7 +144,7 @@ impl LoginFiles {
     }
 }
 
-impl Runtime {
+impl TestRuntime {
     /// Pulls the image. Fails with the runtime's error.
     pub async fn pull(&self, wanted: &ImagePull<'_>, logins: &LoginFiles) -> Result<()> {
         let (reference, login) = (wanted.reference(), wanted.who.login());

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use memchr::memmem;
 use parking_lot::Mutex;
 
-use crate::image::{Images, images};
+use crate::image::{TestImages, images};
 use crate::place;
 
 /// Only tests that hang take this long, even on a busy machine.
@@ -25,7 +25,7 @@ const SHOWN_WIDTH: usize = 400;
 #[derive(Debug)]
 pub struct Scene {
     directory: PathBuf,
-    images: Images,
+    images: TestImages,
 }
 
 /// Runs a test in its own scene.
@@ -92,7 +92,7 @@ fn prepare(name: &str) -> Result<PathBuf> {
 
 impl Scene {
     /// The images in the upstream registry.
-    pub fn images(&self) -> &Images {
+    pub fn images(&self) -> &TestImages {
         &self.images
     }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::image::Image;
+use crate::image::TestImage;
 use crate::scene::Scene;
 use crate::system::System;
 use crate::{place, process};
@@ -61,7 +61,7 @@ impl Skopeo {
     }
 
     /// Copies an image with all its platforms into a directory, and checks every byte.
-    pub async fn copy(&self, image: &Image, reference: &str) -> Result<()> {
+    pub async fn copy(&self, image: &TestImage, reference: &str) -> Result<()> {
         self.remove()?;
         let out = self.directory.join("image");
         let mut command = self.system.command("skopeo")?;
@@ -104,7 +104,7 @@ pub fn copy_on(root: &Path, reference: &str, out: &Path) -> Result<Command> {
     Ok(command)
 }
 
-fn check(image: &Image, out: &Path) -> Result<()> {
+fn check(image: &TestImage, out: &Path) -> Result<()> {
     for blob in &image.blobs {
         let path = out.join(blob.digest.hex());
         let bytes = fs::read(&path).with_context(|| path.display().to_string())?;

@@ -8,10 +8,10 @@ use std::path::Path;
 use anyhow::Result;
 
 use crate::authority::{Pair, TestAuthority};
-use crate::darner::Settings;
+use crate::darner::TestSettings;
 use crate::nginx::{Nginx, NginxRequest};
 use crate::place;
-use crate::registry::{Registry, RegistryAccess};
+use crate::registry::{DistributionRegistry, RegistryAccess};
 use crate::scene::Scene;
 
 /// The path before `/v2/`.
@@ -44,7 +44,7 @@ pub struct StrictRegistry {
     other: SocketAddr,
     // In this order: nginx must end before the servers behind it.
     nginx: Nginx,
-    _registry: Registry,
+    _registry: DistributionRegistry,
 }
 
 impl StrictRegistry {
@@ -52,7 +52,8 @@ impl StrictRegistry {
     pub async fn start(scene: &Scene, access: &RegistryAccess, other: SecondHost) -> Result<Self> {
         let directory = scene.path("");
         let place = (directory.as_path(), "registry-strict");
-        let registry = Registry::start_as(place, &scene.images().storage, true, access).await?;
+        let registry =
+            DistributionRegistry::start_as(place, &scene.images().storage, true, access).await?;
         let address: SocketAddr = place::fixed_port()?.parse()?;
         let beside = SocketAddr::from(([127, 0, 0, 2], address.port()));
         let authority = TestAuthority::new(scene, "strict-authority")?;
@@ -133,7 +134,7 @@ impl StrictRegistry {
     }
 
     /// Gives the last `[[upstream]]` the authority and a client certificate.
-    pub fn let_in(&self, settings: Settings) -> Settings {
+    pub fn let_in(&self, settings: TestSettings) -> TestSettings {
         shows(trusts(settings, self.authority()), &self.pair)
     }
 
@@ -155,12 +156,12 @@ impl StrictRegistry {
 }
 
 /// Makes the last `[[upstream]]` trust only this authority.
-pub fn trusts(settings: Settings, authority: &Path) -> Settings {
+pub fn trusts(settings: TestSettings, authority: &Path) -> TestSettings {
     settings.of_upstream("ca_file", authority.display().to_string())
 }
 
 /// Gives the last `[[upstream]]` this client certificate.
-pub fn shows(settings: Settings, pair: &Pair) -> Settings {
+pub fn shows(settings: TestSettings, pair: &Pair) -> TestSettings {
     settings
         .of_upstream("client_cert_file", pair.certificate.display().to_string())
         .of_upstream("client_key_file", pair.key.display().to_string())

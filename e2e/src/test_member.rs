@@ -11,9 +11,9 @@ use bytes::Bytes;
 use darner_proto::id::{HostId, Role};
 use darner_proto::wire;
 use darner_proto::wire::manager_client::ManagerClient;
-use darner_service::config::{Command, Flag, Sources, load};
-use darner_service::identity::{Connector, Identity, IdentityMetrics, PeerRole, Protocol};
-use darner_service::shutdown::Shutdown;
+use darner_service::config::{Flag, ProcessCommand, Sources, load};
+use darner_service::identity::{Connector, IdentityMetrics, PeerRole, ProcessIdentity, Protocol};
+use darner_service::shutdown::ProcessShutdown;
 use http::Request;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
@@ -27,7 +27,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use tower::Service as _;
 
-use crate::darner::{Darner, Settings};
+use crate::darner::{Darner, TestSettings};
 use crate::scene::Scene;
 use crate::simulated_node::SimulatedNode;
 
@@ -81,8 +81,8 @@ impl Port {
 #[derive(Debug)]
 pub struct TestMember {
     id: HostId,
-    identity: Identity,
-    shutdown: Shutdown,
+    identity: ProcessIdentity,
+    shutdown: ProcessShutdown,
 }
 
 impl TestMember {
@@ -103,7 +103,7 @@ impl TestMember {
         Self::open(scene, Role::Mirror, name, &settings).await
     }
 
-    async fn open(scene: &Scene, role: Role, name: &str, settings: &Settings) -> Result<Self> {
+    async fn open(scene: &Scene, role: Role, name: &str, settings: &TestSettings) -> Result<Self> {
         let path = scene.path(format!("guest-{name}.toml"));
         std::fs::write(&path, settings.text())?;
         let sources = Sources {
@@ -115,15 +115,15 @@ impl TestMember {
             ..Sources::default()
         };
         let command = match role {
-            Role::Scheduler => Command::Scheduler,
-            _ => Command::Mirror,
+            Role::Scheduler => ProcessCommand::Scheduler,
+            _ => ProcessCommand::Mirror,
         };
         let mut settings = load(command, &sources)?;
         settings.mirror.role = role;
-        let (metrics, shutdown) = (IdentityMetrics::default(), Shutdown::default());
+        let (metrics, shutdown) = (IdentityMetrics::default(), ProcessShutdown::default());
         Ok(Self {
             id: settings.node.id.clone(),
-            identity: Identity::open(&settings, role, &metrics, &shutdown).await?,
+            identity: ProcessIdentity::open(&settings, role, &metrics, &shutdown).await?,
             shutdown,
         })
     }
@@ -178,9 +178,9 @@ impl TestMember {
 }
 
 /// Separate settings, since there may be a process with the same name.
-fn settings(scene: &Scene, name: &str) -> Result<Settings> {
+fn settings(scene: &Scene, name: &str) -> Result<TestSettings> {
     let data = scene.make_directory(format!("data-guest-{name}"))?;
-    Ok(Settings::new(&data).set("node.id", name))
+    Ok(TestSettings::new(&data).set("node.id", name))
 }
 
 impl Drop for TestMember {

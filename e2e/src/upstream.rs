@@ -1,7 +1,7 @@
 //! The upstream registry of mirrors: a proxy in front of a real registry. It counts requests and
 //! bytes, injects faults, and can be switched off.
 //!
-//! It has two listeners: the registry, and the other host to which [`Fault::Redirect`] redirects.
+//! It has two listeners: the registry, and the other host to which [`InjectedFault::Redirect`] redirects.
 
 mod body;
 mod fault;
@@ -23,13 +23,13 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-pub use fault::{Fault, Rule};
-pub use guard::{Guard, TOKEN};
+pub use fault::{InjectedFault, InjectionRule};
+pub use guard::{TOKEN, TestUpstreamAuth};
 pub use ledger::{ProxiedRequest, RequestLog};
 
-use crate::image::{Image, Images};
+use crate::image::{TestImage, TestImages};
 use crate::place;
-use crate::registry::Registry;
+use crate::registry::DistributionRegistry;
 use crate::scene::Scene;
 use body::ProxyLink;
 
@@ -41,9 +41,9 @@ pub const SIGNATURE: &str = "canary-signature-of-an-address";
 
 /// A registry with a proxy in front of it.
 #[derive(Debug)]
-pub struct Upstream {
-    pub images: Images,
-    _registry: Registry,
+pub struct TestUpstream {
+    pub images: TestImages,
+    _registry: DistributionRegistry,
     state: Arc<ProxyState>,
     front: ProxyListener,
     other: ProxyListener,
@@ -61,8 +61,8 @@ struct ProxyState {
     http: reqwest::Client,
     registry: SocketAddr,
     ledger: RequestLog,
-    rules: Mutex<Vec<Rule>>,
-    guard: Mutex<Guard>,
+    rules: Mutex<Vec<InjectionRule>>,
+    guard: Mutex<TestUpstreamAuth>,
     link: Arc<ProxyLink>,
     /// The addresses of the proxy's two hosts: the registry and the other one.
     front: SocketAddr,
@@ -75,9 +75,9 @@ enum ProxyHost {
     Other,
 }
 
-impl Upstream {
+impl TestUpstream {
     /// Checks that upstream has sent the image once, and at most a hundredth of it again.
-    pub fn read_once(&self, image: &Image) -> Result<()> {
+    pub fn read_once(&self, image: &TestImage) -> Result<()> {
         let ratio = self.ledger().ratio(image);
         ensure!(ratio <= 1.01, "{ratio}:\n{}", self.ledger().describe());
         Ok(())
@@ -86,13 +86,13 @@ impl Upstream {
     /// Starts the registry with all images, and the proxy without faults.
     pub async fn start(scene: &Scene) -> Result<Self> {
         let storage = &scene.images().storage;
-        let registry = Registry::start(&scene.path(""), storage, true).await?;
+        let registry = DistributionRegistry::start(&scene.path(""), storage, true).await?;
         Self::before(scene, registry).await
     }
 
-    /// As [`Upstream::start`], for a registry that has the same images already. It receives the
+    /// As [`TestUpstream::start`], for a registry that has the same images already. It receives the
     /// credentials of requests, unless the proxy itself requires some.
-    pub async fn before(scene: &Scene, registry: Registry) -> Result<Self> {
+    pub async fn before(scene: &Scene, registry: DistributionRegistry) -> Result<Self> {
         let images = scene.images().clone();
         // The port must be free again after the proxy was off.
         let front = place::listener().await?;
@@ -127,7 +127,7 @@ impl Upstream {
     }
 
     /// Adds a rule. The first matching rule applies.
-    pub fn rule(&self, rule: Rule) {
+    pub fn rule(&self, rule: InjectionRule) {
         self.state.rules.lock().push(rule);
     }
 
@@ -136,7 +136,7 @@ impl Upstream {
     }
 
     /// Requires credentials from now on.
-    pub fn guard(&self, guard: Guard) {
+    pub fn guard(&self, guard: TestUpstreamAuth) {
         *self.state.guard.lock() = guard;
     }
 
@@ -234,14 +234,14 @@ async fn front(
     }
     let fault = early.or_else(|| fault::take(&mut state.rules.lock(), request, false));
     match fault {
-        Some(Fault::Status(status)) => {
+        Some(InjectedFault::Status(status)) => {
             let mut response = Response::new(Body::from(fault::error_body(status)));
             *response.status_mut() = StatusCode::from_u16(status)?;
             let json = HeaderValue::from_static("application/json");
             response.headers_mut().insert(header::CONTENT_TYPE, json);
             Ok(response)
         }
-        Some(Fault::Redirect) => {
+        Some(InjectedFault::Redirect) => {
             let separator = if request.uri().query().is_some() {
                 '&'
             } else {
@@ -254,8 +254,8 @@ async fn front(
                 .header(header::LOCATION, location)
                 .body(Body::empty())?)
         }
-        Some(Fault::Silent) => std::future::pending().await,
-        Some(Fault::Late(seconds)) => {
+        Some(InjectedFault::Silent) => std::future::pending().await,
+        Some(InjectedFault::Late(seconds)) => {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             forward(state, request, logged, None).await
         }
@@ -267,16 +267,16 @@ async fn forward(
     state: &ProxyState,
     request: &Request<Incoming>,
     logged: usize,
-    fault: Option<Fault>,
+    fault: Option<InjectedFault>,
 ) -> Result<Response<Body>> {
     let path = request.uri().path_and_query().context("no path")?;
     let url = format!("http://{}{path}", state.registry);
-    let open = matches!(*state.guard.lock(), Guard::Open);
+    let open = matches!(*state.guard.lock(), TestUpstreamAuth::Open);
     let mut asked = state.http.request(request.method().clone(), url);
     for (name, value) in request.headers() {
         let dropped = name == header::HOST
             || (name == header::AUTHORIZATION && !open)
-            || (name == header::RANGE && fault == Some(Fault::IgnoreRange));
+            || (name == header::RANGE && fault == Some(InjectedFault::IgnoreRange));
         if !dropped {
             asked = asked.header(name, value);
         }

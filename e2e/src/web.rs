@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result};
 use darner_proto::digest::Digest;
 
 use crate::place;
-use crate::process::Process;
+use crate::process::TestProcess;
 use crate::scene::Scene;
 use crate::wait;
 
@@ -25,7 +25,7 @@ pub struct Web {
     address: SocketAddr,
     root: PathBuf,
     log: PathBuf,
-    process: Process,
+    process: TestProcess,
 }
 
 /// A request and the size of its answer.
@@ -52,7 +52,7 @@ impl Web {
         std::fs::write(&config, text(&directory, address, rate))?;
         let mut command = Command::new(place::required_tool("nginx")?);
         command.arg("-c").arg(&config).arg("-p").arg(&directory);
-        let process = Process::start("nginx", command, &scene.path("nginx.log"))?;
+        let process = TestProcess::start("nginx", command, &scene.path("nginx.log"))?;
         let new = Self {
             address,
             root,

@@ -16,7 +16,7 @@ use axum::response::Response;
 use axum::routing::get;
 use axum::serve::IncomingStream;
 use axum::{Router, middleware};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
@@ -25,16 +25,16 @@ use utoipa_axum::routes;
 use crate::authority::Authority;
 use crate::clusters::Clusters;
 use crate::console;
-use crate::database::Database;
-use crate::figures::Tallies;
+use crate::database::ManagerDatabase;
+use crate::figures::NodeCounterTracker;
 use crate::hooks::Hooks;
-use crate::images::Images;
+use crate::images::ImageCatalogHandle;
 use crate::jobs::Jobs;
 use crate::jobs::schedules::Schedules;
 use crate::members::Members;
-use crate::oidc::Oidc;
+use crate::oidc::OidcLogin;
 use crate::removals::Removals;
-use crate::swarms::Swarms;
+use crate::swarms::SwarmsCache;
 use crate::users::password::PasswordHasher;
 use crate::users::throttle::Throttle;
 
@@ -68,7 +68,7 @@ pub(crate) mod webhooks;
 use access::Security;
 use live::EventStreams;
 use problem::Problem;
-use visitor::Visitor;
+use visitor::ApiClientAddress;
 
 /// Maximum number of connections: the API is for operators and their tools, not for members.
 pub(crate) const MAX_CONNECTIONS: usize = 256;
@@ -89,22 +89,22 @@ pub struct Api {
     pub schedules: Schedules,
     /// Webhooks that create jobs.
     pub hooks: Hooks,
-    pub tallies: Tallies,
-    pub images: Images,
+    pub tallies: NodeCounterTracker,
+    pub images: ImageCatalogHandle,
     pub removals: Removals,
     /// Running downloads between nodes.
-    pub swarms: Swarms,
+    pub swarms: SwarmsCache,
     /// The certificate authority; `None` in plain-text clusters.
     pub authority: Option<Authority>,
     /// The database, for accounts, tokens and the audit log.
-    pub database: Database,
+    pub database: ManagerDatabase,
     pub passwords: PasswordHasher,
     /// Login with an identity provider, if configured.
-    pub oidc: Option<Oidc>,
+    pub oidc: Option<OidcLogin>,
     throttle: Arc<Mutex<Throttle>>,
     began: Instant,
     pub(crate) streams: EventStreams,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 /// The parts that an [`Api`] is made of.
@@ -117,18 +117,18 @@ pub struct ApiParts {
     pub jobs: Jobs,
     /// Webhooks that create jobs.
     pub hooks: Hooks,
-    pub tallies: Tallies,
-    pub images: Images,
+    pub tallies: NodeCounterTracker,
+    pub images: ImageCatalogHandle,
     pub removals: Removals,
     /// Running downloads between nodes.
-    pub swarms: Swarms,
+    pub swarms: SwarmsCache,
     /// The certificate authority; `None` in plain-text clusters.
     pub authority: Option<Authority>,
     /// The database, for accounts, tokens and the audit log.
-    pub database: Database,
+    pub database: ManagerDatabase,
     pub passwords: PasswordHasher,
     /// Login with an identity provider, if configured.
-    pub oidc: Option<Oidc>,
+    pub oidc: Option<OidcLogin>,
 }
 
 #[derive(OpenApi)]
@@ -150,7 +150,7 @@ pub struct ApiParts {
 struct ApiDocument;
 
 impl Api {
-    pub fn new(parts: ApiParts, shutdown: Shutdown) -> Self {
+    pub fn new(parts: ApiParts, shutdown: ProcessShutdown) -> Self {
         let ApiParts {
             members,
             clusters,
@@ -192,11 +192,11 @@ pub(crate) async fn serve<L>(listener: L, api: Api)
 where
     L: axum::serve::Listener,
     L::Addr: std::fmt::Debug,
-    Visitor: for<'a> Connected<IncomingStream<'a, L>>,
+    ApiClientAddress: for<'a> Connected<IncomingStream<'a, L>>,
 {
     let shutdown = api.shutdown.clone();
     let draining = shutdown.clone();
-    let routes = routes(api).into_make_service_with_connect_info::<Visitor>();
+    let routes = routes(api).into_make_service_with_connect_info::<ApiClientAddress>();
     let serving = axum::serve(listener, routes)
         .with_graceful_shutdown(async move { draining.draining().await });
     let late = async {

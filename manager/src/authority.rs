@@ -15,17 +15,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use darner_proto::id::{HostId, Role};
 use darner_proto::trust::Trust;
-use darner_service::identity::issued::Issued;
+use darner_service::identity::issued::IssuedChain;
 use darner_service::identity::peer::PeerRole;
 use darner_service::identity::token::{JoinToken, TokenFileError, TokenHash};
-use darner_service::identity::{Identity, Peer};
+use darner_service::identity::{Peer, ProcessIdentity};
 use darner_service::kubernetes::KubernetesError;
 use darner_service::settings::Settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 
 use crate::database::authority as stored;
 use crate::database::poll::poll_every;
-use crate::database::{Database, DatabaseError};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
 use crate::users::audit::AuditEntry;
 
@@ -41,7 +41,7 @@ pub(crate) mod tests;
 
 use issue::{CertificateError, CertificateOrder};
 pub(crate) use local::identity;
-pub use revoke::Revoked;
+pub use revoke::RevokeOutcome;
 use seal::{Seal, SealError};
 use standing_tokens::StandingTokens;
 use state::{AuthorityRefusal, AuthorityState, JoinTokenSummary};
@@ -60,7 +60,7 @@ pub struct Authority {
 
 #[derive(Debug)]
 struct AuthorityShared {
-    database: Database,
+    database: ManagerDatabase,
     lifetime: Duration,
     /// Whether this manager issues certificates; `false` if they come from files.
     issues: bool,
@@ -70,7 +70,7 @@ struct AuthorityShared {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum AuthorityError {
+pub enum ClusterAuthorityError {
     /// The rules do not allow it.
     #[error(transparent)]
     Refused(#[from] AuthorityRefusal),
@@ -105,7 +105,10 @@ impl Authority {
     ///
     /// # Errors
     /// The database or the document in it cannot be used.
-    pub async fn open(database: Database, settings: &Settings) -> Result<Self, AuthorityError> {
+    pub async fn open(
+        database: ManagerDatabase,
+        settings: &Settings,
+    ) -> Result<Self, ClusterAuthorityError> {
         let seal = settings.manager.seal_key.as_ref().map(Seal::new);
         let authority = Self {
             shared: Arc::new(AuthorityShared {
@@ -134,7 +137,7 @@ impl Authority {
         uses: Option<u32>,
         time: Duration,
         by: &str,
-    ) -> Result<JoinToken, AuthorityError> {
+    ) -> Result<JoinToken, ClusterAuthorityError> {
         let expires = unix_now().saturating_add(time.as_secs());
         self.create_token_until(role, uses, expires, by).await
     }
@@ -149,11 +152,11 @@ impl Authority {
         uses: Option<u32>,
         expires: u64,
         by: &str,
-    ) -> Result<JoinToken, AuthorityError> {
+    ) -> Result<JoinToken, ClusterAuthorityError> {
         if !self.shared.issues {
             return Err(AuthorityRefusal::NotIssuing.into());
         }
-        let token = JoinToken::generate(role).map_err(|_| AuthorityError::Busy)?;
+        let token = JoinToken::generate(role).map_err(|_| ClusterAuthorityError::Busy)?;
         let now = unix_now();
         let uses_told = uses.map_or("any number of".to_owned(), |uses| uses.to_string());
         let entry = AuditEntry {
@@ -172,7 +175,7 @@ impl Authority {
     ///
     /// # Errors
     /// The database is unavailable.
-    pub async fn tokens(&self) -> Result<Vec<JoinTokenSummary>, AuthorityError> {
+    pub async fn tokens(&self) -> Result<Vec<JoinTokenSummary>, ClusterAuthorityError> {
         let mut state = self.state().await?;
         state.prune(unix_now());
         Ok(state.tokens())
@@ -182,7 +185,11 @@ impl Authority {
     ///
     /// # Errors
     /// The database is unavailable.
-    pub async fn remove_token(&self, number: &str, by: &str) -> Result<bool, AuthorityError> {
+    pub async fn remove_token(
+        &self,
+        number: &str,
+        by: &str,
+    ) -> Result<bool, ClusterAuthorityError> {
         let entry = AuditEntry {
             actor: by,
             action: "join-token.revoke",
@@ -202,7 +209,7 @@ impl Authority {
     ///
     /// # Errors
     /// Too many rotations within the lifetime of a certificate, or the database is unavailable.
-    pub async fn rotate(&self, by: &str) -> Result<(), AuthorityError> {
+    pub async fn rotate(&self, by: &str) -> Result<(), ClusterAuthorityError> {
         if !self.shared.issues {
             return Err(AuthorityRefusal::NotIssuing.into());
         }
@@ -211,7 +218,7 @@ impl Authority {
 
     /// Checks inside the compare and swap whether a signing key is needed: if several managers
     /// start over one new database, only the first creates one.
-    async fn add_signing_key(&self, rotation: Rotation<'_>) -> Result<(), AuthorityError> {
+    async fn add_signing_key(&self, rotation: Rotation<'_>) -> Result<(), ClusterAuthorityError> {
         let lifetime = self.shared.lifetime;
         let entry = match rotation {
             Rotation::IfUnsigned => None,
@@ -245,7 +252,7 @@ impl Authority {
     ///
     /// # Errors
     /// The database is unavailable.
-    pub async fn trust(&self) -> Result<Trust, AuthorityError> {
+    pub async fn trust(&self) -> Result<Trust, ClusterAuthorityError> {
         let mut state = self.state().await?;
         state.prune(unix_now());
         Ok(state.trust())
@@ -253,12 +260,17 @@ impl Authority {
 
     /// Reads the document for changes and passes them to the members and to this process's own
     /// identity, until the process drains.
-    pub(crate) async fn follow(self, members: Members, identity: Identity, shutdown: Shutdown) {
+    pub(crate) async fn follow(
+        self,
+        members: Members,
+        identity: ProcessIdentity,
+        shutdown: ProcessShutdown,
+    ) {
         let look = async || {
             let trust = self.trust().await?;
             identity.update_trust(&trust);
             members.trust(trust);
-            Ok::<_, AuthorityError>(())
+            Ok::<_, ClusterAuthorityError>(())
         };
         let trouble = "the trusted certificates cannot be read from the database";
         tokio::join!(
@@ -280,7 +292,7 @@ impl Authority {
         id: &HostId,
         role: Role,
         request: &[u8],
-    ) -> Result<Issued, AuthorityError> {
+    ) -> Result<IssuedChain, ClusterAuthorityError> {
         if !self.shared.issues {
             return Err(AuthorityRefusal::NotIssuing.into());
         }
@@ -307,7 +319,7 @@ impl Authority {
     }
 
     /// Renews the certificate of an authenticated process.
-    async fn renew(&self, shown: &Peer, key: &[u8]) -> Result<Issued, AuthorityError> {
+    async fn renew(&self, shown: &Peer, key: &[u8]) -> Result<IssuedChain, ClusterAuthorityError> {
         // Read from the database: this manager may not know of a recent revocation yet.
         let trust = self.state().await?.trust();
         if trust.is_revoked(&shown.id, shown.not_before) {
@@ -321,7 +333,7 @@ impl Authority {
         role: PeerRole,
         id: &HostId,
         key: &[u8],
-    ) -> Result<Issued, AuthorityError> {
+    ) -> Result<IssuedChain, ClusterAuthorityError> {
         let state = self.state().await?;
         let authority = state.signing().ok_or(AuthorityRefusal::NotIssuing)?;
         let (now, lifetime) = (unix_now(), self.shared.lifetime);
@@ -335,41 +347,41 @@ impl Authority {
         let certificate = issue::certificate(authority, key, &order)?;
         let mut chain = vec![Bytes::from(certificate)];
         chain.extend(state.cross_certificates().cloned().map(Bytes::from));
-        Ok(Issued {
+        Ok(IssuedChain {
             chain,
             authorities: state.trust().authorities,
         })
     }
 
     /// The stored hash of a join token's secret.
-    async fn token_hash(&self, number: &str) -> Result<Option<TokenHash>, AuthorityError> {
+    async fn token_hash(&self, number: &str) -> Result<Option<TokenHash>, ClusterAuthorityError> {
         match self.shared.standing.token(number).await {
             Some(standing) => Ok(Some(standing.hash())),
             None => Ok(self.state().await?.token_hash(number)),
         }
     }
 
-    async fn state(&self) -> Result<AuthorityState, AuthorityError> {
+    async fn state(&self) -> Result<AuthorityState, ClusterAuthorityError> {
         Ok(self.read().await?.1)
     }
 
-    async fn read(&self) -> Result<(i64, AuthorityState), AuthorityError> {
+    async fn read(&self) -> Result<(i64, AuthorityState), ClusterAuthorityError> {
         let (revision, stored) = self.stored().await?;
         let state = seal::opened(self.shared.seal.as_ref(), stored)?;
         Ok((revision, state))
     }
 
-    async fn stored(&self) -> Result<(i64, AuthorityState), AuthorityError> {
+    async fn stored(&self) -> Result<(i64, AuthorityState), ClusterAuthorityError> {
         let (revision, document) = stored::read(&self.shared.database).await?;
         let state = serde_json::from_str(&document);
         Ok((
             revision,
-            state.map_err(|error| AuthorityError::Damaged(error.to_string()))?,
+            state.map_err(|error| ClusterAuthorityError::Damaged(error.to_string()))?,
         ))
     }
 
     /// Encrypts a signing key that was stored before a seal key was configured.
-    async fn seal(&self) -> Result<(), AuthorityError> {
+    async fn seal(&self) -> Result<(), ClusterAuthorityError> {
         let (revision, state) = self.stored().await?;
         let is_plain = state.authorities.iter().any(|one| one.key.is_some());
         if self.shared.seal.is_some() && is_plain {
@@ -382,8 +394,8 @@ impl Authority {
     async fn change<T>(
         &self,
         entry: Option<AuditEntry<'_>>,
-        mut change: impl FnMut(&mut AuthorityState) -> Result<T, AuthorityError>,
-    ) -> Result<T, AuthorityError> {
+        mut change: impl FnMut(&mut AuthorityState) -> Result<T, ClusterAuthorityError>,
+    ) -> Result<T, ClusterAuthorityError> {
         for _ in 0..MAX_TRIES {
             let (revision, state) = self.read().await?;
             let mut wanted = state.clone();
@@ -393,7 +405,7 @@ impl Authority {
                 return Ok(changed);
             }
         }
-        Err(AuthorityError::Busy)
+        Err(ClusterAuthorityError::Busy)
     }
 
     /// Writes the document unless its revision has changed; returns whether it was written.
@@ -402,10 +414,10 @@ impl Authority {
         revision: i64,
         state: &AuthorityState,
         entry: Option<AuditEntry<'_>>,
-    ) -> Result<bool, AuthorityError> {
+    ) -> Result<bool, ClusterAuthorityError> {
         let state = seal::sealed(self.shared.seal.as_ref(), state.clone())?;
         let document = serde_json::to_string(&state)
-            .map_err(|error| AuthorityError::Damaged(error.to_string()))?;
+            .map_err(|error| ClusterAuthorityError::Damaged(error.to_string()))?;
         Ok(stored::replace(&self.shared.database, revision, document, entry).await?)
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::invalid::Invalid;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use serde::Serialize;
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
@@ -21,7 +21,7 @@ use utoipa::ToSchema;
 use crate::authority::seal::{Seal, SealError};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
-use crate::database::{Database, DatabaseError, WriteTransaction};
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::members::Members;
 use crate::users::Name;
 use crate::users::accounts::decode;
@@ -51,7 +51,7 @@ const TABLE: NamedTable = NamedTable {
 /// The clusters. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Clusters {
-    database: Database,
+    database: ManagerDatabase,
     members: Members,
     seal: Option<Arc<Seal>>,
 }
@@ -104,7 +104,7 @@ pub enum ClusterError {
 impl Clusters {
     /// The clusters in `database`. They apply to `members` after the first [`Self::reload`].
     /// Passwords are encrypted with `seal`.
-    pub fn new(database: Database, members: Members, seal: Option<Arc<Seal>>) -> Self {
+    pub fn new(database: ManagerDatabase, members: Members, seal: Option<Arc<Seal>>) -> Self {
         Self {
             database,
             members,
@@ -205,7 +205,7 @@ impl Clusters {
     }
 
     /// Polls for other managers' changes until the process drains.
-    pub async fn run(self, shutdown: Shutdown) {
+    pub async fn run(self, shutdown: ProcessShutdown) {
         if !self.database.is_shared() {
             return;
         }

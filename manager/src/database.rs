@@ -6,7 +6,7 @@
 //! database ([`sqlite`], [`postgres`]) differ. Each module has the statements for its own tables;
 //! those for members are in [`members`].
 //!
-//! A write is one transaction, from [`Database::begin`] to its commit. If the database is
+//! A write is one transaction, from [`ManagerDatabase::begin`] to its commit. If the database is
 //! unavailable, full or locked, the write fails within seconds and nothing is written.
 
 use std::path::PathBuf;
@@ -53,7 +53,7 @@ const CONNECTIONS: u32 = 8;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
-pub enum Location {
+pub enum DatabaseLocation {
     File(PathBuf),
     /// The URL of a PostgreSQL database.
     Postgres(Secret),
@@ -61,13 +61,13 @@ pub enum Location {
 
 /// An open database. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Database {
+pub struct ManagerDatabase {
     shared: Arc<DatabaseShared>,
 }
 
 #[derive(Debug)]
 struct DatabaseShared {
-    location: Location,
+    location: DatabaseLocation,
     /// Locked while it is reopened, so that only one task does it.
     open: Mutex<OpenDatabase>,
     openings: AtomicU64,
@@ -91,7 +91,7 @@ pub struct WriteTransaction {
     generation: u64,
 }
 
-impl Location {
+impl DatabaseLocation {
     /// The configured location.
     pub fn of(settings: &Settings) -> Self {
         let manager = &settings.manager;
@@ -118,14 +118,14 @@ impl Location {
     }
 }
 
-impl Database {
+impl ManagerDatabase {
     /// Opens the database and migrates its schema. A missing SQLite file and its directory are
     /// created with modes 0600 and 0700. `errors` counts later failures.
     ///
     /// # Errors
     /// The database was written by a later version (it is not changed), is damaged, or the file
     /// system, SQLite or PostgreSQL fails.
-    pub async fn open(location: Location, errors: Counter) -> Result<Self, DatabaseError> {
+    pub async fn open(location: DatabaseLocation, errors: Counter) -> Result<Self, DatabaseError> {
         let open = open(&location, 0).await?;
         Ok(Self {
             shared: Arc::new(DatabaseShared {
@@ -161,8 +161,8 @@ impl Database {
     pub async fn begin(&self) -> Result<WriteTransaction, DatabaseError> {
         let (pool, generation) = self.pool().await?;
         let statement = match self.shared.location {
-            Location::File(_) => "BEGIN IMMEDIATE",
-            Location::Postgres(_) => "BEGIN",
+            DatabaseLocation::File(_) => "BEGIN IMMEDIATE",
+            DatabaseLocation::Postgres(_) => "BEGIN",
         };
         let begun = pool.begin_with(statement).await;
         Ok(WriteTransaction {
@@ -297,7 +297,7 @@ impl Database {
 }
 
 impl WriteTransaction {
-    /// The [`Database::generation`] that this transaction belongs to.
+    /// The [`ManagerDatabase::generation`] that this transaction belongs to.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -306,7 +306,7 @@ impl WriteTransaction {
     ///
     /// # Errors
     /// The commit failed; as far as we know nothing was written.
-    pub async fn commit(self, database: &Database) -> Result<(), DatabaseError> {
+    pub async fn commit(self, database: &ManagerDatabase) -> Result<(), DatabaseError> {
         let committed = self.transaction.commit().await;
         committed.map_err(|error| database.failed(error))
     }
@@ -326,14 +326,14 @@ impl std::ops::DerefMut for WriteTransaction {
     }
 }
 
-async fn open(location: &Location, generation: u64) -> Result<OpenDatabase, DatabaseError> {
+async fn open(location: &DatabaseLocation, generation: u64) -> Result<OpenDatabase, DatabaseError> {
     sqlx::any::install_default_drivers();
     let (pool, file) = match location {
-        Location::File(path) => {
+        DatabaseLocation::File(path) => {
             let (pool, file) = sqlite::open(path).await?;
             (pool, Some(file))
         }
-        Location::Postgres(url) => (postgres::open(url).await?, None),
+        DatabaseLocation::Postgres(url) => (postgres::open(url).await?, None),
     };
     Ok(OpenDatabase {
         pool,

@@ -3,7 +3,7 @@
 //! A node's counters start at zero with its process. So that restarts and departures do not reduce
 //! the totals, the increments are summed up here since this manager's start; the first report of a
 //! node adds all it has counted by then. A node that returns continues from its last report. Only
-//! nodes that this manager hears are included. [`CounterBoard`] is the pure state; [`Tallies`]
+//! nodes that this manager hears are included. [`CounterBoard`] is the pure state; [`NodeCounterTracker`]
 //! gives it the clock and the members.
 
 use std::cmp::Reverse;
@@ -15,7 +15,7 @@ use darner_proto::figures::{BytesBySource, Figures, UpstreamFigures};
 use darner_proto::id::Role;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::shortcoming::Shortcoming;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -25,7 +25,7 @@ use crate::users::now;
 
 pub mod history;
 
-use history::{History, Point, Span};
+use history::{ChartSpan, History, Point};
 
 /// Interval between checks for nodes that have left, and between points of the history.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ const MAX_GONE: usize = MAX_MIRRORS;
 
 /// The nodes' counters. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Tallies {
+pub struct NodeCounterTracker {
     board: Arc<Mutex<CounterBoard>>,
 }
 
@@ -59,7 +59,7 @@ pub struct CounterBoard {
     /// counted.
     seen: CounterTotals,
     past: History<6>,
-    registries: BTreeMap<RegistryPattern, RegistryCourse>,
+    registries: BTreeMap<RegistryPattern, RegistryReadHistory>,
     /// The shortcomings that members report; those without any are left out.
     lacking: BTreeMap<MemberKey, Vec<Shortcoming>>,
 }
@@ -79,7 +79,7 @@ struct CountedNode {
 
 /// The history and failures of reads from one registry.
 #[derive(Debug)]
-struct RegistryCourse {
+struct RegistryReadHistory {
     /// The totals at the last step.
     last: UpstreamTotals,
     /// Bytes read.
@@ -137,7 +137,7 @@ pub struct UpstreamQuota {
 
 /// The current state of all nodes together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Present {
+pub struct ClusterGauges {
     /// Nodes that have reported.
     pub nodes: usize,
     pub running: u64,
@@ -251,7 +251,7 @@ impl CounterBoard {
         self.past.push(now, point);
         for (registry, totals) in &self.seen.upstreams {
             let course = self.registries.entry(registry.clone());
-            let course = course.or_insert_with(|| RegistryCourse {
+            let course = course.or_insert_with(|| RegistryReadHistory {
                 last: UpstreamTotals::default(),
                 past: History::new(PART_STEPS),
                 failed: None,
@@ -270,8 +270,8 @@ impl CounterBoard {
     }
 
     /// The current state of all nodes together.
-    pub fn present(&self) -> Present {
-        let mut present = Present::default();
+    pub fn present(&self) -> ClusterGauges {
+        let mut present = ClusterGauges::default();
         for figures in self.members() {
             present.nodes += 1;
             present.running += figures.running;
@@ -308,7 +308,7 @@ impl CounterBoard {
 
     /// The cluster's history, oldest first: bytes sent to clients from the store, peers, seeds and registries,
     /// and bytes and requests from registries, all since the first report of each node.
-    pub fn past(&self, span: Span) -> Vec<Point<6>> {
+    pub fn past(&self, span: ChartSpan) -> Vec<Point<6>> {
         self.past.points(span).collect()
     }
 
@@ -318,13 +318,13 @@ impl CounterBoard {
     }
 
     /// A node's history: bytes sent to clients, sent to other nodes, and read from registries.
-    pub fn past_of(&self, key: &MemberKey, span: Span) -> Vec<Point<3>> {
+    pub fn past_of(&self, key: &MemberKey, span: ChartSpan) -> Vec<Point<3>> {
         let node = self.nodes.get(key);
         node.map_or_else(Vec::new, |node| node.past.points(span).collect())
     }
 
     /// A registry's history: bytes read from it.
-    pub fn past_of_registry(&self, registry: &RegistryPattern, span: Span) -> Vec<Point<1>> {
+    pub fn past_of_registry(&self, registry: &RegistryPattern, span: ChartSpan) -> Vec<Point<1>> {
         let course = self.registries.get(registry);
         course.map_or_else(Vec::new, |course| course.past.points(span).collect())
     }
@@ -354,7 +354,7 @@ impl CounterBoard {
     }
 }
 
-impl RegistryCourse {
+impl RegistryReadHistory {
     fn step(&mut self, now: i64, totals: UpstreamTotals) {
         self.past.push(now, [totals.bytes]);
         let before = std::mem::replace(&mut self.last, totals);
@@ -436,7 +436,7 @@ impl CounterTotals {
     }
 }
 
-impl Tallies {
+impl NodeCounterTracker {
     /// Takes in a node's report.
     pub fn report(&self, key: MemberKey, figures: Figures) {
         self.board.lock().report(key, figures);
@@ -458,7 +458,7 @@ impl Tallies {
     }
 
     /// Checks for members that have left until the process drains.
-    pub async fn run(self, members: Members, shutdown: Shutdown) {
+    pub async fn run(self, members: Members, shutdown: ProcessShutdown) {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -531,7 +531,7 @@ mod tests {
         // Its process restarted.
         let anew = Figures {
             run: 2,
-            ..told(20, 1, Some(20))
+            ..reported_figures(20, 1, Some(20))
         };
         board.report(key("a"), anew);
         assert_eq!(board.totals().served.store, 132);
@@ -571,7 +571,7 @@ mod tests {
         board.report(key("a"), reported_figures(1003, 100, None));
         board.step(10_000, |_| true);
         assert_eq!(board.totals().served.store, 1003);
-        let past = board.past(Span::HalfHour);
+        let past = board.past(ChartSpan::HalfHour);
         let past: Vec<_> = past.iter().map(|(_, totals)| totals[0]).collect();
         assert_eq!(past, [0, 0, 3]);
     }
@@ -619,7 +619,7 @@ mod tests {
         };
         let read = Figures {
             uploaded_bytes: 5 * image,
-            ..told(0, image, None)
+            ..reported_figures(0, image, None)
         };
         board.report(seed, read.clone());
         assert_eq!(saved(&board), 4 * image);
@@ -690,15 +690,15 @@ mod tests {
         board.step(5000, |_| true);
         let restarted = Figures {
             run: 2,
-            ..told(7, 1, None)
+            ..reported_figures(7, 1, None)
         };
         board.report(key("a"), restarted);
         board.step(10_000, |_| true);
-        let past = board.past_of(&key("a"), Span::HalfHour);
+        let past = board.past_of(&key("a"), ChartSpan::HalfHour);
         let served: Vec<_> = past.iter().map(|(_, moved)| (moved[0], moved[2])).collect();
         assert_eq!(served.last(), Some(&(37, 1)));
         let registry = "docker.io".parse().unwrap();
-        let past = board.past_of_registry(&registry, Span::HalfHour);
+        let past = board.past_of_registry(&registry, ChartSpan::HalfHour);
         assert_eq!(past.last(), Some(&(10_000, [1])));
     }
 }

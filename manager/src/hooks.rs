@@ -20,7 +20,7 @@ use utoipa::ToSchema;
 
 use crate::authority::seal::{Seal, SealError};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
-use crate::database::{Database, DatabaseError, WriteTransaction};
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::jobs::plan::JobPlan;
 use crate::jobs::{IdempotencyKey, JobError, Jobs, MAX_IMAGES, Requester};
 use crate::random;
@@ -50,7 +50,7 @@ const PREFIX: &str = "darner_hook_";
 /// The webhooks. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Hooks {
-    database: Database,
+    database: ManagerDatabase,
     jobs: Jobs,
     seal: Option<Arc<Seal>>,
 }
@@ -176,7 +176,7 @@ impl WebhookSettings {
 
 impl Hooks {
     /// The webhooks in `database`, which create their jobs with `jobs`.
-    pub fn new(database: Database, jobs: Jobs, seal: Option<Arc<Seal>>) -> Self {
+    pub fn new(database: ManagerDatabase, jobs: Jobs, seal: Option<Arc<Seal>>) -> Self {
         Self {
             database,
             jobs,

@@ -1,13 +1,13 @@
 //! Which nodes hold which images, as the nodes report it. The catalog is in memory; nodes report
 //! everything again to a manager that has started. It covers only the nodes that this manager
-//! hears. [`catalog`] is the state machine; [`Images`] shares it and drops nodes that have left the
+//! hears. [`catalog`] is the state machine; [`ImageCatalogHandle`] shares it and drops nodes that have left the
 //! cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::holdings::{HoldingsReply, HoldingsReport};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -21,7 +21,8 @@ mod views;
 
 use catalog::Catalog;
 pub use views::{
-    BlobSeen, HolderSeen, ImageCursor, ImageFilter, ImageRow, ImageSeen, NameSeen, Visibility,
+    CatalogBlobView, CatalogHolderView, CatalogImageView, CatalogNameView, ImageCursor,
+    ImageFilter, ImageRow, Visibility,
 };
 
 /// Interval between checks for nodes that have left.
@@ -29,11 +30,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The catalog of images. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Images {
+pub struct ImageCatalogHandle {
     catalog: Arc<Mutex<Catalog>>,
 }
 
-impl Images {
+impl ImageCatalogHandle {
     /// Takes in a node's report.
     pub fn report(&self, key: &MemberKey, report: HoldingsReport) -> HoldingsReply {
         self.catalog.lock().apply(key, report)
@@ -50,7 +51,7 @@ impl Images {
     }
 
     /// Drops nodes that have left the cluster, until the process drains.
-    pub async fn run(self, members: Members, shutdown: Shutdown) {
+    pub async fn run(self, members: Members, shutdown: ProcessShutdown) {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

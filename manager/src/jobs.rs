@@ -16,9 +16,9 @@ use darner_proto::invalid::Invalid;
 use darner_proto::preheat::{Order, OrderReport};
 use parking_lot::Mutex;
 
-use crate::database::{Database, DatabaseError};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
-use crate::membership::{MemberKey, Membership};
+use crate::membership::{MemberKey, MembershipState};
 use crate::random;
 
 pub mod board;
@@ -36,7 +36,7 @@ mod tests;
 use board::{BoardAction, BoardEvent, JobBoard};
 use job::{Job, JobItem, JobPhase, JobSummary};
 pub use request::{CreatedJob, IdempotencyKey, JobRequest, Requester};
-use rows::Audited;
+use rows::JobAuditEntry;
 pub use targets::TargetNodes;
 
 /// Maximum number of unfinished jobs; more are refused.
@@ -59,7 +59,7 @@ struct JobsShared {
     changed: Mutex<BTreeSet<String>>,
     /// Jobs whose write has begun or failed.
     unwritten: Mutex<BTreeSet<String>>,
-    database: Database,
+    database: ManagerDatabase,
     members: Members,
 }
 
@@ -107,7 +107,7 @@ pub enum JobError {
 
 impl Jobs {
     /// No jobs are known until [`Jobs::run`] has read the database.
-    pub fn new(database: Database, members: Members) -> Self {
+    pub fn new(database: ManagerDatabase, members: Members) -> Self {
         Self {
             shared: Arc::new(JobsShared {
                 board: Mutex::default(),
@@ -149,7 +149,7 @@ impl Jobs {
             tracing::warn!(by, %to, "no node has the label of a job; only the seeds load it");
         }
         let job = self.job(&wanted, by.actor)?;
-        let audited = Audited {
+        let audited = JobAuditEntry {
             actor: by.actor,
             action: "job.create",
         };
@@ -277,7 +277,7 @@ impl Jobs {
         change: fn(&mut Job),
     ) -> Result<Job, JobError> {
         let known = self.shared.board.lock().get(id).cloned();
-        let change = Some((Audited { actor, action }, change));
+        let change = Some((JobAuditEntry { actor, action }, change));
         let written = rows::write(&self.shared.database, id, known.as_ref(), change).await?;
         let job = written.ok_or(JobError::Absent)?;
         self.apply(BoardEvent::Take(job.clone()));
@@ -320,7 +320,7 @@ impl Jobs {
 }
 
 /// The nodes that hold content: mirrors and seeds.
-fn hosts(members: &Membership) -> impl Iterator<Item = &Arc<Host>> {
+fn hosts(members: &MembershipState) -> impl Iterator<Item = &Arc<Host>> {
     let roles = [Role::Mirror, Role::Seed].into_iter();
     let records = roles.flat_map(|role| members.of_role(role, None));
     records.map(|record| &record.host)

@@ -11,15 +11,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use darner_proto::id::Host;
 use darner_proto::manager::Configuration;
 use darner_proto::trust::Trust;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::clusters::set::ClusterSet;
 use crate::membership::{
-    EventTime, MemberKey, Membership, MembershipAction, MembershipEvent, MembershipRefusal,
-    MembershipSnapshot, ROLES, RemoteMembers, Timing,
+    EventTime, MemberKey, MembershipAction, MembershipEvent, MembershipRefusal, MembershipSnapshot,
+    MembershipState, ROLES, RemoteMembers, Timing,
 };
 use crate::metrics::ManagerMetrics;
 
@@ -34,7 +34,7 @@ pub struct Members {
 
 #[derive(Debug)]
 struct MembersShared {
-    membership: Mutex<Membership>,
+    membership: Mutex<MembershipState>,
     began: Instant,
     published: watch::Sender<Arc<Configuration>>,
     settled: watch::Sender<bool>,
@@ -62,7 +62,7 @@ impl Members {
         metrics: ManagerMetrics,
     ) -> Self {
         let began = Instant::now();
-        let membership = Membership::new(snapshot, remote, timing, time(began));
+        let membership = MembershipState::new(snapshot, remote, timing, time(began));
         let published = watch::Sender::new(membership.published().clone());
         let members = Self {
             shared: Arc::new(MembersShared {
@@ -150,7 +150,7 @@ impl Members {
     }
 
     /// Reads the members under their lock: `read` must be quick.
-    pub fn look<T>(&self, read: impl FnOnce(&Membership) -> T) -> T {
+    pub fn look<T>(&self, read: impl FnOnce(&MembershipState) -> T) -> T {
         read(&self.read())
     }
 
@@ -165,7 +165,7 @@ impl Members {
     }
 
     /// Checks deadlines until the process drains.
-    pub async fn keep_time(self, shutdown: Shutdown) {
+    pub async fn keep_time(self, shutdown: ProcessShutdown) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -176,7 +176,7 @@ impl Members {
         }
     }
 
-    fn read(&self) -> MutexGuard<'_, Membership> {
+    fn read(&self) -> MutexGuard<'_, MembershipState> {
         self.shared.membership.lock()
     }
 
@@ -211,7 +211,7 @@ impl Members {
         actions
     }
 
-    fn measure(&self, membership: &Membership) {
+    fn measure(&self, membership: &MembershipState) {
         let metrics = &self.shared.metrics;
         metrics.version(membership.published().version);
         for role in ROLES {

@@ -98,7 +98,7 @@ pub struct RemoteMembers {
 
 /// The members and the configuration published to them.
 #[derive(Debug)]
-pub struct Membership {
+pub struct MembershipState {
     timing: Timing,
     members: BTreeMap<Role, BTreeMap<HostId, TrackedMember>>,
     published: Arc<Configuration>,
@@ -109,7 +109,7 @@ pub struct Membership {
     clusters: Arc<ClusterSet>,
     /// The next version must be above this.
     floor: u64,
-    start: Start,
+    start: MembershipStartPhase,
     ticked: Duration,
     others: RemoteView,
 }
@@ -144,7 +144,7 @@ struct TrackedMember {
 
 /// What this process knows about the versions that members hold.
 #[derive(Debug)]
-enum Start {
+enum MembershipStartPhase {
     /// Members may hold newer configurations than this process knows.
     Recent {
         ends: Duration,
@@ -157,7 +157,7 @@ enum Start {
     Over,
 }
 
-impl Membership {
+impl MembershipState {
     /// Starts from the stored members at `now`.
     pub fn new(snapshot: MembershipSnapshot, remote: bool, timing: Timing, now: EventTime) -> Self {
         let ends = now.up + timing.report;
@@ -177,7 +177,7 @@ impl Membership {
             trust: Arc::default(),
             clusters: Arc::default(),
             floor: snapshot.version,
-            start: Start::Recent {
+            start: MembershipStartPhase::Recent {
                 ends,
                 restored: snapshot.version,
                 published: BTreeSet::new(),
@@ -318,12 +318,12 @@ impl Membership {
             return vec![MembershipAction::Refuse(MembershipRefusal::Version(known))];
         }
         let foreign = match &self.start {
-            Start::Recent {
+            MembershipStartPhase::Recent {
                 restored,
                 published,
                 ..
             } => known > *restored && !published.contains(&known),
-            Start::Over => false,
+            MembershipStartPhase::Over => false,
         };
         self.floor = self.floor.max(known);
         if foreign {
@@ -334,7 +334,7 @@ impl Membership {
 
     /// Members that move from one manager to another are kept for [`Timing::report`] in between.
     fn update_remote(&mut self, now: EventTime, others: &RemoteMembers) -> Vec<MembershipAction> {
-        if let Start::Recent { restored, .. } = &mut self.start {
+        if let MembershipStartPhase::Recent { restored, .. } = &mut self.start {
             *restored = (*restored).max(others.version);
         }
         self.floor = self.floor.max(others.version);
@@ -403,8 +403,8 @@ impl Membership {
         if missed {
             actions.extend(self.changed(now));
         }
-        if matches!(self.start, Start::Recent { ends, .. } if ends <= now.up) {
-            self.start = Start::Over;
+        if matches!(self.start, MembershipStartPhase::Recent { ends, .. } if ends <= now.up) {
+            self.start = MembershipStartPhase::Over;
             actions.extend(self.publish_above_floor(now));
             actions.push(MembershipAction::Settled);
         }
@@ -420,7 +420,7 @@ impl Membership {
         if !paused {
             return Duration::ZERO;
         }
-        if let Start::Recent { ends, .. } = &mut self.start {
+        if let MembershipStartPhase::Recent { ends, .. } = &mut self.start {
             *ends += since;
         }
         since
@@ -440,7 +440,7 @@ impl Membership {
     /// Publishes the configuration again if a member holds a higher version, so that it accepts
     /// ours.
     fn publish_above_floor(&mut self, now: EventTime) -> Vec<MembershipAction> {
-        let recent = matches!(self.start, Start::Recent { .. });
+        let recent = matches!(self.start, MembershipStartPhase::Recent { .. });
         if recent || self.floor <= self.published.version {
             return Vec::new();
         }
@@ -451,7 +451,7 @@ impl Membership {
     fn publish(&mut self, now: EventTime, mut configuration: Configuration) -> MembershipAction {
         let clock = now.unix_ms.min(MAX_VERSION);
         configuration.version = clock.max(self.floor.saturating_add(1));
-        if let Start::Recent { published, .. } = &mut self.start
+        if let MembershipStartPhase::Recent { published, .. } = &mut self.start
             && published.len() < MAX_PUBLISHED
         {
             published.insert(configuration.version);

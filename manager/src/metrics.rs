@@ -1,7 +1,7 @@
 //! The manager's Prometheus metrics.
 
 use darner_proto::id::Role;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -10,7 +10,7 @@ use prometheus_client::metrics::gauge::Gauge;
 /// The manager's metrics. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct ManagerMetrics {
-    hosts: Family<RoleLabel, Gauge>,
+    hosts: Family<MemberRoleLabel, Gauge>,
     /// Open subscriptions to the configuration.
     pub(crate) watchers: Gauge,
     version: Gauge,
@@ -21,12 +21,12 @@ pub struct ManagerMetrics {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RoleLabel {
+struct MemberRoleLabel {
     role: String,
 }
 
 impl ManagerMetrics {
-    pub fn new(metrics: &Metrics) -> Self {
+    pub fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
             registry.register(
@@ -60,7 +60,7 @@ impl ManagerMetrics {
 
     pub(crate) fn hosts(&self, role: Role, count: usize) {
         let role = role.to_string();
-        let gauge = self.hosts.get_or_create_owned(&RoleLabel { role });
+        let gauge = self.hosts.get_or_create_owned(&MemberRoleLabel { role });
         gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 

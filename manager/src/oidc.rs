@@ -14,7 +14,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use darner_service::settings;
 use sha2::{Digest as _, Sha256};
 
-use crate::database::{Database, DatabaseError};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::random;
 use crate::users::credentials::NewSession;
 use crate::users::external::{self, ExternalUser, LoginOutcome, PendingLogin};
@@ -40,15 +40,15 @@ const ALL: &str = "*";
 
 /// The login with an identity provider. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Oidc {
+pub struct OidcLogin {
     shared: Arc<OidcShared>,
 }
 
 #[derive(Debug)]
 struct OidcShared {
-    settings: settings::Oidc,
+    settings: settings::OidcSettings,
     provider: Provider,
-    database: Database,
+    database: ManagerDatabase,
 }
 
 /// A started login.
@@ -96,12 +96,15 @@ pub enum OidcError {
     Database(#[from] DatabaseError),
 }
 
-impl Oidc {
+impl OidcLogin {
     /// Uses the provider in `settings`.
     ///
     /// # Errors
     /// The HTTP client cannot be created.
-    pub fn new(settings: settings::Oidc, database: Database) -> Result<Self, ProviderError> {
+    pub fn new(
+        settings: settings::OidcSettings,
+        database: ManagerDatabase,
+    ) -> Result<Self, ProviderError> {
         let (issuer, client_id) = (settings.issuer.clone(), settings.client_id.clone());
         let provider = Provider::new(issuer, client_id, settings.client_secret.clone())?;
         Ok(Self {

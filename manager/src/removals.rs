@@ -12,11 +12,11 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::removal::{MAX_REMOVALS, Removal};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 
 use crate::database::poll::poll_every;
-use crate::database::{Database, DatabaseError};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
 use crate::membership::{MemberKey, ROLES};
 use crate::users::now;
@@ -45,7 +45,7 @@ pub struct Removals {
 #[derive(Debug)]
 struct RemovalsShared {
     board: Mutex<RemovalBoard>,
-    database: Database,
+    database: ManagerDatabase,
     members: Members,
 }
 
@@ -137,7 +137,7 @@ impl RemovalBoard {
 
 impl Removals {
     /// No removals are known until [`Removals::run`] has read the database.
-    pub fn new(database: Database, members: Members) -> Self {
+    pub fn new(database: ManagerDatabase, members: Members) -> Self {
         Self {
             shared: Arc::new(RemovalsShared {
                 board: Mutex::default(),
@@ -207,7 +207,7 @@ impl Removals {
     }
 
     /// Polls the database until the process drains.
-    pub async fn run(self, shutdown: Shutdown) {
+    pub async fn run(self, shutdown: ProcessShutdown) {
         let trouble = "removals cannot be read; the known ones stay in use";
         let database = &self.shared.database;
         poll_every(database, POLL_INTERVAL, &shutdown, trouble, || self.look()).await;

@@ -15,9 +15,9 @@ use darner_proto::shortcoming;
 use darner_proto::wire;
 use darner_proto::wire::authority_server::AuthorityServer;
 use darner_proto::wire::manager_server::{Manager, ManagerServer};
-use darner_service::identity::{Caller, Callers, Identity, PeerRole};
+use darner_service::identity::{AcceptedCallers, PeerCaller, PeerRole, ProcessIdentity};
 use darner_service::listener::{AcceptPolicy, Listener};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use prometheus_client::metrics::gauge::Gauge;
@@ -26,8 +26,8 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 use crate::authority::{self, Authority};
-use crate::figures::Tallies;
-use crate::images::Images;
+use crate::figures::NodeCounterTracker;
+use crate::images::ImageCatalogHandle;
 use crate::jobs::Jobs;
 use crate::members::{ConfigurationWatch, Members};
 use crate::membership::{MAX_MIRRORS, MemberKey, MembershipRefusal};
@@ -65,30 +65,30 @@ const MEMBERS: &[PeerRole] = &[
 struct ManagerService {
     members: Members,
     jobs: Jobs,
-    tallies: Tallies,
-    images: Images,
+    tallies: NodeCounterTracker,
+    images: ImageCatalogHandle,
     removals: Removals,
     watchers: Arc<Semaphore>,
     metrics: ManagerMetrics,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 /// What the gRPC services work on.
 #[derive(Debug)]
 pub(crate) struct RpcParts {
-    pub(crate) identity: Identity,
+    pub(crate) identity: ProcessIdentity,
     /// The certificate authority; `None` in plain-text clusters.
     pub(crate) authority: Option<Authority>,
     pub(crate) members: Members,
     pub(crate) jobs: Jobs,
     pub(crate) removals: Removals,
-    pub(crate) tallies: Tallies,
-    pub(crate) images: Images,
+    pub(crate) tallies: NodeCounterTracker,
+    pub(crate) images: ImageCatalogHandle,
     pub(crate) metrics: ManagerMetrics,
 }
 
 /// Serves members until the process drains and running requests are done.
-pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Shutdown) {
+pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: ProcessShutdown) {
     let RpcParts {
         identity,
         authority,
@@ -121,7 +121,7 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Shutdow
     let service = ManagerServer::new(rpc).max_decoding_message_size(MAX_MESSAGE);
     let policy = AcceptPolicy {
         identity,
-        callers: Callers::Joining,
+        callers: AcceptedCallers::Joining,
         roles: MEMBERS,
     };
     let serving = Server::builder()
@@ -159,7 +159,7 @@ impl Manager for ManagerService {
         &self,
         request: Request<wire::RegisterRequest>,
     ) -> Result<Response<wire::RegisterReply>, Status> {
-        let caller = Caller::of(&request);
+        let caller = PeerCaller::of(&request);
         // Checked before anything in the request is read.
         caller.require(MEMBERS)?;
         let request = request.into_inner();
@@ -181,7 +181,7 @@ impl Manager for ManagerService {
         &self,
         request: Request<wire::KeepAliveRequest>,
     ) -> Result<Response<wire::KeepAliveReply>, Status> {
-        let caller = Caller::of(&request);
+        let caller = PeerCaller::of(&request);
         caller.require(MEMBERS)?;
         let request = request.into_inner();
         let key = key(&request.id, request.role())?;
@@ -219,7 +219,7 @@ impl Manager for ManagerService {
         &self,
         request: Request<wire::DeregisterRequest>,
     ) -> Result<Response<wire::DeregisterReply>, Status> {
-        let caller = Caller::of(&request);
+        let caller = PeerCaller::of(&request);
         caller.require(MEMBERS)?;
         let request = request.into_inner();
         let key = key(&request.id, request.role())?;
@@ -235,7 +235,7 @@ impl Manager for ManagerService {
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         // Requires a certificate: passwords are never sent in plain-text clusters.
-        let peer = Caller::of(&request).require(MEMBERS)?.cloned();
+        let peer = PeerCaller::of(&request).require(MEMBERS)?.cloned();
         let reads = peer.is_some_and(|peer| peer.role == PeerRole::Member(Role::Seed));
         let request = request.into_inner();
         check_protocol(request.protocol)?;
@@ -273,7 +273,7 @@ struct Watcher {
     /// Whether the subscriber reads upstream for others, by its certificate.
     reads: bool,
     first: bool,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
     _counted: CountedWatcher,
 }
 

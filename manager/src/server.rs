@@ -7,33 +7,33 @@ use std::sync::Arc;
 
 use darner_service::access::check_file;
 use darner_service::config::StartFault;
-use darner_service::health::{Health, Part};
-use darner_service::identity::{Identity, IdentityError, IdentityMetrics, PeerRole};
+use darner_service::health::{HealthPart, ProcessHealth};
+use darner_service::identity::{IdentityError, IdentityMetrics, PeerRole, ProcessIdentity};
 use darner_service::listener::Listener;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::secret::Secret;
 use darner_service::settings::{self, Settings};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::tls::{Tls, TlsError, TlsFiles};
 use crate::api::{Api, ApiParts};
 use crate::authority::seal::Seal;
-use crate::authority::{self, Authority, AuthorityError};
+use crate::authority::{self, Authority, ClusterAuthorityError};
 use crate::clusters::{ClusterError, Clusters};
 use crate::database::members::StoredMembers;
 use crate::database::members_writer::MembersWriter;
-use crate::database::{Database, DatabaseError, Location};
-use crate::figures::Tallies;
+use crate::database::{DatabaseError, DatabaseLocation, ManagerDatabase};
+use crate::figures::NodeCounterTracker;
 use crate::hooks::Hooks;
-use crate::images::Images;
+use crate::images::ImageCatalogHandle;
 use crate::jobs::Jobs;
 use crate::members::Members;
 use crate::membership::Timing;
 use crate::metrics::ManagerMetrics;
-use crate::oidc::{Oidc, ProviderError};
+use crate::oidc::{OidcLogin, ProviderError};
 use crate::removals::Removals;
-use crate::swarms::Swarms;
+use crate::swarms::SwarmsCache;
 use crate::users::credentials;
 use crate::users::password::{PasswordError, PasswordHasher};
 use crate::{api, rpc};
@@ -41,15 +41,15 @@ use crate::{api, rpc};
 #[cfg(test)]
 mod tests;
 
-/// A manager whose listeners are bound; [`Manager::serve`] starts it.
+/// A manager whose listeners are bound; [`ManagerInstance::serve`] starts it.
 #[derive(Debug)]
-pub struct Manager {
+pub struct ManagerInstance {
     members: Members,
-    identity: Identity,
+    identity: ProcessIdentity,
     authority: Option<Authority>,
     jobs: Jobs,
-    tallies: Tallies,
-    images: Images,
+    tallies: NodeCounterTracker,
+    images: ImageCatalogHandle,
     removals: Removals,
     served: Api,
     /// The secret in the setup link, which creates the first administrator; `None` once there is an
@@ -61,12 +61,12 @@ pub struct Manager {
     rpc: Listener,
     api: Listener,
     metrics: ManagerMetrics,
-    part: Part,
-    shutdown: Shutdown,
+    part: HealthPart,
+    shutdown: ProcessShutdown,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum ManagerStartError {
     /// The database cannot be used.
     #[error("the manager's database cannot be used")]
     Database(#[source] DatabaseError),
@@ -75,7 +75,7 @@ pub enum StartError {
     Clusters(#[source] ClusterError),
     /// The certificate authority cannot be opened.
     #[error("the cluster's certificate authority cannot be used")]
-    Authority(#[source] AuthorityError),
+    Authority(#[source] ClusterAuthorityError),
     /// The manager cannot get its own certificate.
     #[error("the manager has no identity")]
     Identity(#[source] IdentityError),
@@ -107,47 +107,55 @@ pub enum StartError {
     },
 }
 
-impl Manager {
+impl ManagerInstance {
     /// Opens the database and binds both listeners.
     ///
     /// # Errors
     /// Why it cannot start, and which setting to change.
     pub async fn bind(
         settings: &Settings,
-        metrics: &Metrics,
-        health: &Health,
+        metrics: &MetricsRegistry,
+        health: &ProcessHealth,
         identity: &IdentityMetrics,
-        shutdown: &Shutdown,
-    ) -> Result<Self, StartError> {
+        shutdown: &ProcessShutdown,
+    ) -> Result<Self, ManagerStartError> {
         let part = health.part("manager");
         let identity_metrics = identity;
         let metrics = ManagerMetrics::new(metrics);
         let manager = &settings.manager;
         let (rpc, api) = listen(manager).await?;
-        let location = Location::of(settings);
+        let location = DatabaseLocation::of(settings);
         let shared = location.is_shared();
-        let database = Database::open(location, metrics.database_errors.clone())
+        let database = ManagerDatabase::open(location, metrics.database_errors.clone())
             .await
-            .map_err(StartError::Database)?;
+            .map_err(ManagerStartError::Database)?;
         let (remembered, stored) = StoredMembers::read(&database)
             .await
-            .map_err(StartError::Database)?;
+            .map_err(ManagerStartError::Database)?;
         let members = Members::new(stored, shared, Timing::default(), metrics.clone());
         let (identity, authority) =
             authority::identity(&database, settings, identity_metrics, shutdown).await?;
         if let Some(authority) = &authority {
-            members.trust(authority.trust().await.map_err(StartError::Authority)?);
+            members.trust(
+                authority
+                    .trust()
+                    .await
+                    .map_err(ManagerStartError::Authority)?,
+            );
         }
         let invited = credentials::invite(&database).await;
-        let invitation = invited.map_err(StartError::Database)?;
+        let invitation = invited.map_err(ManagerStartError::Database)?;
         let seal = seal(manager)?;
         let clusters = Clusters::new(database.clone(), members.clone(), seal.clone());
-        clusters.reload().await.map_err(StartError::Clusters)?;
-        let passwords = PasswordHasher::new().map_err(StartError::PasswordHasher)?;
+        clusters
+            .reload()
+            .await
+            .map_err(ManagerStartError::Clusters)?;
+        let passwords = PasswordHasher::new().map_err(ManagerStartError::PasswordHasher)?;
         let jobs = Jobs::new(database.clone(), members.clone());
         let oidc = settings.oidc.clone();
-        let oidc = oidc.map(|oidc| Oidc::new(oidc, database.clone()));
-        let (tallies, images) = (Tallies::default(), Images::default());
+        let oidc = oidc.map(|oidc| OidcLogin::new(oidc, database.clone()));
+        let (tallies, images) = (NodeCounterTracker::default(), ImageCatalogHandle::default());
         let removals = Removals::new(database.clone(), members.clone());
         let parts = ApiParts {
             members: members.clone(),
@@ -157,11 +165,11 @@ impl Manager {
             tallies: tallies.clone(),
             images: images.clone(),
             removals: removals.clone(),
-            swarms: Swarms::new(members.clone(), identity.clone()),
+            swarms: SwarmsCache::new(members.clone(), identity.clone()),
             authority: authority.clone(),
             database: database.clone(),
             passwords,
-            oidc: oidc.transpose().map_err(StartError::Oidc)?,
+            oidc: oidc.transpose().map_err(ManagerStartError::Oidc)?,
         };
         let served = Api::new(parts, shutdown.clone());
         let tls = tls(manager)?;
@@ -276,35 +284,37 @@ impl Manager {
 }
 
 /// Binds the gRPC listener for members and the HTTP listener of the API.
-async fn listen(manager: &settings::Manager) -> Result<(Listener, Listener), StartError> {
+async fn listen(
+    manager: &settings::ManagerSettings,
+) -> Result<(Listener, Listener), ManagerStartError> {
     let listen = manager.listen;
     let rpc = Listener::bind(listen, rpc::MAX_CONNECTIONS);
     let rpc = rpc.await;
-    let rpc = rpc.map_err(|source| StartError::Listen { listen, source })?;
+    let rpc = rpc.map_err(|source| ManagerStartError::Listen { listen, source })?;
     let listen = manager.api_listen;
     let api = Listener::bind(listen, api::MAX_CONNECTIONS);
     let api = api.await;
-    let api = api.map_err(|source| StartError::Api { listen, source })?;
+    let api = api.map_err(|source| ManagerStartError::Api { listen, source })?;
     Ok((rpc, api))
 }
 
 /// The key that encrypts secrets in the database, if one is configured.
-fn seal(manager: &settings::Manager) -> Result<Option<Arc<Seal>>, StartError> {
+fn seal(manager: &settings::ManagerSettings) -> Result<Option<Arc<Seal>>, ManagerStartError> {
     let seal = manager.seal_key.as_ref().map(Seal::new).transpose();
-    let seal = seal.map_err(|error| StartError::Authority(error.into()))?;
+    let seal = seal.map_err(|error| ManagerStartError::Authority(error.into()))?;
     Ok(seal.map(Arc::new))
 }
 
-/// Checks the files and directories that [`Manager::bind`] needs, without the database's content.
+/// Checks the files and directories that [`ManagerInstance::bind`] needs, without the database's content.
 pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
     let (manager, identity) = (&settings.manager, &settings.identity);
-    let database = match Location::of(settings) {
-        Location::File(path) => StartFault::of("manager.database", check_file(&path)),
-        Location::Postgres(_) => None,
+    let database = match DatabaseLocation::of(settings) {
+        DatabaseLocation::File(path) => StartFault::of("manager.database", check_file(&path)),
+        DatabaseLocation::Postgres(_) => None,
     };
     // Without certificate files the manager issues its own certificate.
     let own = identity.files.as_ref().and_then(|_| {
-        let checked = Identity::check(settings, PeerRole::Manager);
+        let checked = ProcessIdentity::check(settings, PeerRole::Manager);
         StartFault::of("identity.certificate", checked)
     });
     let faults = [
@@ -317,9 +327,12 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
 }
 
 /// The API's certificate, if one is configured.
-fn tls(manager: &settings::Manager) -> Result<Option<Tls>, StartError> {
+fn tls(manager: &settings::ManagerSettings) -> Result<Option<Tls>, ManagerStartError> {
     let (certificate, key) = (&manager.api_certificate, &manager.api_key);
     let files = certificate.clone().zip(key.clone());
     let files = files.map(|(certificate, key)| TlsFiles { certificate, key });
-    files.map(Tls::open).transpose().map_err(StartError::Tls)
+    files
+        .map(Tls::open)
+        .transpose()
+        .map_err(ManagerStartError::Tls)
 }

@@ -9,7 +9,7 @@ use darner_proto::id::{Host, HostId, Role, TaskId};
 use darner_proto::swarms::{MAX_REPLY, Swarms as SchedulerReply};
 use darner_proto::wire;
 use darner_proto::wire::swarms_client::SwarmsClient;
-use darner_service::identity::{Identity, PeerRole, Protocol};
+use darner_service::identity::{PeerRole, ProcessIdentity, Protocol};
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -19,7 +19,7 @@ use crate::members::Members;
 
 pub mod view;
 
-use view::{SwarmsView, TaskSeen};
+use view::{RunningTaskDetails, SwarmsView};
 
 /// How long an answer is cached.
 const CACHE_TIME: Duration = Duration::from_millis(900);
@@ -34,14 +34,14 @@ const STALE: Duration = Duration::from_secs(30);
 
 /// The running downloads. Clones share the cache.
 #[derive(Debug, Clone)]
-pub struct Swarms {
+pub struct SwarmsCache {
     shared: Arc<SwarmsShared>,
 }
 
 #[derive(Debug)]
 struct SwarmsShared {
     members: Members,
-    identity: Identity,
+    identity: ProcessIdentity,
     state: Mutex<SwarmsState>,
 }
 
@@ -49,7 +49,7 @@ struct SwarmsShared {
 struct SwarmsState {
     clients: BTreeMap<HostId, SchedulerClient>,
     all: Option<(Instant, Arc<SwarmsView>)>,
-    tasks: BTreeMap<TaskId, (Instant, Arc<TaskSeen>)>,
+    tasks: BTreeMap<TaskId, (Instant, Arc<RunningTaskDetails>)>,
 }
 
 /// A cached client of one scheduler.
@@ -59,9 +59,9 @@ struct SchedulerClient {
     client: SwarmsClient<Channel>,
 }
 
-impl Swarms {
+impl SwarmsCache {
     /// Asks the schedulers among `members`.
-    pub fn new(members: Members, identity: Identity) -> Self {
+    pub fn new(members: Members, identity: ProcessIdentity) -> Self {
         Self {
             shared: Arc::new(SwarmsShared {
                 members,
@@ -92,7 +92,7 @@ impl Swarms {
     }
 
     /// One task with its participants.
-    pub async fn task(&self, id: &TaskId) -> Option<Arc<TaskSeen>> {
+    pub async fn task(&self, id: &TaskId) -> Option<Arc<RunningTaskDetails>> {
         let mut state = self.shared.state.lock().await;
         let before = state.tasks.remove(id);
         if let Some((at, seen)) = &before
@@ -105,7 +105,7 @@ impl Swarms {
         let (_, told) = self.ask(&mut state, id.to_wire()).await;
         let before = before.as_ref().filter(|(at, _)| at.elapsed() < STALE);
         let before = before.map(|(at, seen)| (at.elapsed(), &**seen));
-        let seen = Arc::new(TaskSeen::of(id, told, before)?);
+        let seen = Arc::new(RunningTaskDetails::of(id, told, before)?);
         state.tasks.retain(|_, (at, _)| at.elapsed() < STALE);
         if state.tasks.len() < MAX_WATCHED {
             state.tasks.insert(*id, (Instant::now(), seen.clone()));

@@ -17,9 +17,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darner_service::identity::local::Local;
-use darner_service::identity::{Caller, Callers, Identity, PeerRole, Protocol};
-use darner_service::shutdown::Shutdown;
+use darner_service::identity::local::LocalTlsServer;
+use darner_service::identity::{AcceptedCallers, PeerCaller, PeerRole, ProcessIdentity, Protocol};
+use darner_service::shutdown::ProcessShutdown;
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
@@ -34,9 +34,9 @@ use tokio::time::timeout;
 
 use metrics::ConnectionRefusal;
 pub(crate) use metrics::ListenMetrics;
-pub(crate) use sendfile::Outlet;
+pub(crate) use sendfile::BodyOutlet;
 use sendfile::PlainConnection;
-use timeouts::{Answering, ConnectionActivity, HEAD_TIMEOUT, HeldResource, TimedStream};
+use timeouts::{ConnectionActivity, HEAD_TIMEOUT, HeldResource, ResponseInProgress, TimedStream};
 
 /// If the process has no file descriptors left, one may become free soon.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -56,7 +56,7 @@ const LINGER: Duration = Duration::from_millis(500);
 
 /// The client's address; `None` for a connection within another.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Address(pub(crate) Option<IpAddr>);
+pub(crate) struct ClientAddress(pub(crate) Option<IpAddr>);
 
 /// Answers the requests of one listener.
 pub(crate) trait Front: Send + Sync + 'static {
@@ -74,12 +74,12 @@ pub(crate) trait Front: Send + Sync + 'static {
     const AHEAD: Option<u32> = None;
 
     /// This node's identity, if only members of the cluster may connect.
-    fn members(&self) -> Option<&Identity> {
+    fn members(&self) -> Option<&ProcessIdentity> {
         None
     }
 
     /// The certificate for other clients, if they may use TLS.
-    fn tls(&self) -> Option<&Local> {
+    fn tls(&self) -> Option<&LocalTlsServer> {
         None
     }
 
@@ -88,12 +88,12 @@ pub(crate) trait Front: Send + Sync + 'static {
         true
     }
 
-    /// Answers one request, which has [`Caller`] and [`Address`] as extensions. Content from files
+    /// Answers one request, which has [`PeerCaller`] and [`ClientAddress`] as extensions. Content from files
     /// goes to `outlet`. The front itself must limit the time for reading the request's body.
     fn answer(
         &self,
         request: Request<Incoming>,
-        outlet: Outlet,
+        outlet: BodyOutlet,
     ) -> impl Future<Output = Response<Self::Body>> + Send;
 }
 
@@ -102,7 +102,7 @@ pub(crate) async fn accept<F: Front>(
     listener: TcpListener,
     front: F,
     metrics: ListenMetrics,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 ) {
     let front = Arc::new(front);
     let places = Arc::new(Semaphore::new(F::MAX_CONNECTIONS));
@@ -156,11 +156,11 @@ async fn connection<F: Front>(
     front: Arc<F>,
     copies: copied::BufferPool,
     metrics: ListenMetrics,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 ) {
     let _connected = metrics.connection(F::NAME);
     let address = stream.peer_addr().ok();
-    let address = Address(address.map(|address| address.ip().to_canonical()));
+    let address = ClientAddress(address.map(|address| address.ip().to_canonical()));
     tune(&stream, address);
     if let Some(ahead) = F::AHEAD
         && let Err(error) = SockRef::from(&stream).set_tcp_notsent_lowat(ahead)
@@ -169,12 +169,18 @@ async fn connection<F: Front>(
     }
     if let Some(identity) = front.members().filter(|identity| identity.is_secure()) {
         let accepted = tokio::select! {
-            accepted = identity.accept(stream, Protocol::Http1, Callers::Known, PeerRole::NODES) => accepted,
+            accepted = identity.accept(stream, Protocol::Http1, AcceptedCallers::Known, PeerRole::NODES) => accepted,
             () = shutdown.draining() => return,
         };
         if let Ok(stream) = accepted {
             let client = (stream.caller(), address);
-            serve(stream, (Outlet::of_bytes(copies), client), front, shutdown).await;
+            serve(
+                stream,
+                (BodyOutlet::of_bytes(copies), client),
+                front,
+                shutdown,
+            )
+            .await;
         }
         return;
     }
@@ -192,7 +198,13 @@ async fn connection<F: Front>(
             match tls.accept(stream).await {
                 Ok(stream) => {
                     let client = (stream.caller(), address);
-                    serve(stream, (Outlet::of_bytes(copies), client), front, shutdown).await;
+                    serve(
+                        stream,
+                        (BodyOutlet::of_bytes(copies), client),
+                        front,
+                        shutdown,
+                    )
+                    .await;
                 }
                 Err(error) => {
                     metrics.refused(F::NAME, ConnectionRefusal::Tls);
@@ -211,7 +223,7 @@ async fn connection<F: Front>(
     }
     let stream = PlainConnection::new(stream);
     let outlet = stream.outlet();
-    let client = (Caller::Unproved, address);
+    let client = (PeerCaller::Unproved, address);
     serve(stream, (outlet, client), front, shutdown).await;
 }
 
@@ -219,18 +231,18 @@ async fn connection<F: Front>(
 pub(crate) async fn serve_within<F: Front>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     front: Arc<F>,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 ) {
-    let outlet = Outlet::of_bytes(copied::BufferPool::default());
-    let client = (Caller::Unproved, Address(None));
+    let outlet = BodyOutlet::of_bytes(copied::BufferPool::default());
+    let client = (PeerCaller::Unproved, ClientAddress(None));
     serve(stream, (outlet, client), front, shutdown).await;
 }
 
 async fn serve<F: Front>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    (outlet, (caller, address)): (Outlet, (Caller, Address)),
+    (outlet, (caller, address)): (BodyOutlet, (PeerCaller, ClientAddress)),
     front: Arc<F>,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 ) {
     let activity = ConnectionActivity::default();
     let stream = TokioIo::new(TimedStream::new(stream, activity.clone(), F::STALL_TIMEOUT));
@@ -277,7 +289,7 @@ async fn serve<F: Front>(
 
 /// Disables Nagle's algorithm, so that small responses are sent immediately. Between processes of
 /// one host, congestion control with pacing only costs time.
-fn tune(stream: &TcpStream, Address(client): Address) {
+fn tune(stream: &TcpStream, ClientAddress(client): ClientAddress) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot disable Nagle's algorithm on a connection");
     }
@@ -308,7 +320,7 @@ struct TrackedBody<B> {
     /// already holds the resource.
     _leaving: Option<HoldUntilSent>,
     body: Pin<Box<B>>,
-    _answering: Arc<Answering>,
+    _answering: Arc<ResponseInProgress>,
 }
 
 /// A response extension: a resource that is held until the whole response was passed to the
@@ -337,7 +349,9 @@ impl Drop for HoldUntilSent {
 
 /// A request extension: while it exists, the connection does not count as idle. For tunnels.
 #[derive(Debug, Clone)]
-pub(crate) struct KeptOpen(#[expect(dead_code, reason = "held, never looked at")] Arc<Answering>);
+pub(crate) struct KeptOpen(
+    #[expect(dead_code, reason = "held, never looked at")] Arc<ResponseInProgress>,
+);
 
 impl<B: http_body::Body<Data = Bytes>> http_body::Body for TrackedBody<B> {
     type Data = Bytes;

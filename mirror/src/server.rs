@@ -13,42 +13,42 @@ use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
 use darner_service::directory::orders::Orders;
 use darner_service::directory::{Directory, DirectoryError};
-use darner_service::gossip::Gossip;
-use darner_service::health::{Health, Part};
-use darner_service::identity::Identity;
-use darner_service::identity::local::{DIRECTORY, Local, LocalError};
+use darner_service::gossip::GossipHandle;
+use darner_service::health::{HealthPart, ProcessHealth};
+use darner_service::identity::ProcessIdentity;
+use darner_service::identity::local::{DIRECTORY, LocalError, LocalTlsServer};
 use darner_service::identity::signer::{SignerError, piece_signer};
 use darner_service::listener;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::content::access::NoRandom;
-use crate::content::blocked::Blocked;
+use crate::content::access::RandomKeyError;
+use crate::content::blocked::Blocklist;
 use crate::content::downloads::buffers::Buffers;
 use crate::content::downloads::metrics::TaskMetrics;
-use crate::content::downloads::{Parts, Tasks};
-use crate::content::holdings::Shelf;
+use crate::content::downloads::{DownloadDependencies, Downloads};
+use crate::content::holdings::HeldImagesReporter;
 use crate::content::names::Resolver;
 use crate::content::removal::Remover;
 use crate::content::repair::Repair;
 use crate::content::runtime::RuntimeContent;
-use crate::content::runtime::images::RuntimeImages;
-use crate::content::store::{Options, ScrubSchedule, Store, StoreError};
-use crate::control::preheat::Preheat;
+use crate::content::runtime::images::RuntimeImageList;
+use crate::content::store::{ContentStore, ScrubSchedule, StoreError, StoreOptions};
+use crate::control::preheat::Preheater;
 use crate::control::rules::AppliedRules;
 use crate::frontends::files::FileFront;
 use crate::frontends::models::ModelsListener;
 use crate::frontends::peers::hold_requests::MAX_HOLDS;
 use crate::frontends::peers::upload_queue::UploadQueue;
-use crate::frontends::peers::{Maps, Pieces, PiecesMetrics, Serving};
-use crate::frontends::proxy::{Proxy, ProxyError};
-use crate::frontends::registry::{self, Registry, RegistryError};
+use crate::frontends::peers::{PeerListener, PeerServerState, PieceMapRebuilds, PiecesMetrics};
+use crate::frontends::proxy::{ForwardProxyListener, ProxyError};
+use crate::frontends::registry::{self, RegistryError, RegistryListener};
 use crate::http_server::ListenMetrics;
 use crate::sources::bandwidth::Bandwidth;
-use crate::sources::swarm::{PeerError, Peers, Swarm};
+use crate::sources::swarm::{PeerError, Peers, SwarmHandle};
 use crate::sources::upstream::{UpstreamError, Upstreams};
 use private::PrivateServing;
 
@@ -61,31 +61,31 @@ use cluster::{announce, directory, gossip, host, inventory, report_state, schedu
 
 /// A mirror or seed that is bound to its addresses.
 #[derive(Debug)]
-pub struct Mirror {
-    registry: Registry,
-    proxy: Option<Proxy>,
+pub struct MirrorServer {
+    registry: RegistryListener,
+    proxy: Option<ForwardProxyListener>,
     models: Option<ModelsListener>,
-    pieces: Pieces,
+    pieces: PeerListener,
     pieces_address: SocketAddr,
-    tasks: Tasks,
+    tasks: Downloads,
     leases: mpsc::Receiver<(HostId, Lease)>,
-    store: Store,
+    store: ContentStore,
     private: Option<PrivateServing>,
-    swarm: Swarm,
-    preheat: Preheat,
+    swarm: SwarmHandle,
+    preheat: Preheater,
     rules: AppliedRules,
     repair: Repair,
     orders: Orders,
-    shelf: Shelf,
-    runtime: Option<(RuntimeContent, RuntimeImages)>,
+    shelf: HeldImagesReporter,
+    runtime: Option<(RuntimeContent, RuntimeImageList)>,
     remover: Remover,
     listening: ListenMetrics,
-    part: Part,
-    shutdown: Shutdown,
+    part: HealthPart,
+    shutdown: ProcessShutdown,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum MirrorStartError {
     #[error("cannot open the store in {path}")]
     Store {
         path: PathBuf,
@@ -95,7 +95,7 @@ pub enum StartError {
     #[error("cannot set up an upstream")]
     Upstream(#[source] UpstreamError),
     #[error("private content cannot be served")]
-    Access(#[source] NoRandom),
+    Access(#[source] RandomKeyError),
     #[error("the node cannot sign piece maps")]
     Identity(#[source] SignerError),
     #[error("cannot look up the cluster's members")]
@@ -127,15 +127,15 @@ pub enum StartError {
     BadAdvertise(#[source] Invalid),
 }
 
-impl Mirror {
+impl MirrorServer {
     /// Opens the store, binds all listeners and starts to connect to the schedulers.
     pub async fn bind(
         settings: &Settings,
-        metrics: &Metrics,
-        health: &Health,
-        identity: Identity,
-        shutdown: &Shutdown,
-    ) -> Result<Self, StartError> {
+        metrics: &MetricsRegistry,
+        health: &ProcessHealth,
+        identity: ProcessIdentity,
+        shutdown: &ProcessShutdown,
+    ) -> Result<Self, MirrorStartError> {
         let part = health.part("mirror");
         let store = open_store(settings, metrics).await?;
         let bandwidth = Bandwidth::new(&settings.limits, metrics);
@@ -149,9 +149,9 @@ impl Mirror {
         let gossip = gossip(settings, &me, &identity, metrics, shutdown);
         let schedulers = schedulers(&directory, gossip.as_ref());
         let rules = AppliedRules::begin(settings, &upstreams, &bandwidth, &directory);
-        let (swarm, leases) = Swarm::start(me, schedulers, held, &identity, shutdown);
+        let (swarm, leases) = SwarmHandle::start(me, schedulers, held, &identity, shutdown);
         let peers = Peers::new(&settings.node.id, &identity, shutdown)?;
-        let downloads = Parts {
+        let downloads = DownloadDependencies {
             store: store.clone(),
             upstreams: upstreams.clone(),
             swarm: swarm.clone(),
@@ -165,7 +165,7 @@ impl Mirror {
         };
         report_state((health, metrics), &store, &directory, &gossip, &swarm);
         let private = PrivateServing::open(settings, &identity, &downloads, metrics).await?;
-        let tasks = Tasks::new(downloads);
+        let tasks = Downloads::new(downloads);
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
         let repair = Repair::new(store.clone(), tasks.clone(), resolver.clone(), metrics);
         let preheat = preheat(&resolver, &tasks, private.as_ref(), rules.blocked());
@@ -185,7 +185,7 @@ impl Mirror {
             proxy: proxy(settings, &registry, &tasks).await?,
             models: models(settings, &registry, shutdown).await?,
             registry,
-            pieces: Pieces::new(listener, identity, serving, for_nodes),
+            pieces: PeerListener::new(listener, identity, serving, for_nodes),
             pieces_address,
             tasks,
             leases,
@@ -282,11 +282,11 @@ impl Mirror {
 
 fn preheat(
     resolver: &Resolver,
-    tasks: &Tasks,
+    tasks: &Downloads,
     private: Option<&PrivateServing>,
-    blocked: &Blocked,
-) -> Preheat {
-    Preheat {
+    blocked: &Blocklist,
+) -> Preheater {
+    Preheater {
         resolver: resolver.clone(),
         tasks: tasks.clone(),
         private: private.map(PrivateServing::for_clients),
@@ -296,35 +296,43 @@ fn preheat(
 }
 
 /// Reports the contents of both stores to the manager.
-fn shelf(store: &Store, private: Option<&PrivateServing>, directory: &Directory) -> Shelf {
+fn shelf(
+    store: &ContentStore,
+    private: Option<&PrivateServing>,
+    directory: &Directory,
+) -> HeldImagesReporter {
     let private = private.map(|private| private.store().clone());
-    Shelf::new(store.clone(), private, directory.holdings().clone())
+    HeldImagesReporter::new(store.clone(), private, directory.holdings().clone())
 }
 
 /// Follows the container runtime's content, if the settings name its directory.
 fn runtime(
     settings: &Settings,
-    store: &Store,
+    store: &ContentStore,
     private: Option<&PrivateServing>,
     resolver: Resolver,
-) -> Option<(RuntimeContent, RuntimeImages)> {
+) -> Option<(RuntimeContent, RuntimeImageList)> {
     let folder = settings.store.runtime_content.as_ref()?;
     let private = private.map(|private| private.store().clone());
-    let images = RuntimeImages::new(&settings.data_dir, folder, resolver);
+    let images = RuntimeImageList::new(&settings.data_dir, folder, resolver);
     Some((RuntimeContent::new(folder, store.clone(), private), images))
 }
 
 /// Removes content from both stores on the manager's orders.
-fn remover(store: &Store, private: Option<&PrivateServing>, directory: &Directory) -> Remover {
+fn remover(
+    store: &ContentStore,
+    private: Option<&PrivateServing>,
+    directory: &Directory,
+) -> Remover {
     let private = private.map(|private| private.store().clone());
     Remover::new(store.clone(), private, directory.orders().clone())
 }
 
 fn upstreams(
     settings: &Settings,
-    metrics: &Metrics,
-    shutdown: &Shutdown,
-) -> Result<Upstreams, StartError> {
+    metrics: &MetricsRegistry,
+    shutdown: &ProcessShutdown,
+) -> Result<Upstreams, MirrorStartError> {
     let mut patterns = settings.upstreams.iter().map(|upstream| &upstream.name);
     if !patterns.any(RegistryPattern::is_every) {
         tracing::info!(
@@ -333,35 +341,37 @@ fn upstreams(
     }
     let upstreams = Upstreams::new(&settings.upstreams, metrics, shutdown);
     let routed = upstreams.and_then(|all| all.routed(&settings.routes));
-    routed.map_err(StartError::Upstream)
+    routed.map_err(MirrorStartError::Upstream)
 }
 
 /// The certificate for programs on this machine, if they use TLS.
-fn local_tls(settings: &Settings) -> Result<Option<Local>, StartError> {
+fn local_tls(settings: &Settings) -> Result<Option<LocalTlsServer>, MirrorStartError> {
     let registry = &settings.registry;
-    let open = || Local::open(&settings.data_dir.join(DIRECTORY), registry.listen.ip());
+    let open = || LocalTlsServer::open(&settings.data_dir.join(DIRECTORY), registry.listen.ip());
     let local = registry.tls.then(open).transpose();
-    local.map_err(StartError::Tls)
+    local.map_err(MirrorStartError::Tls)
 }
 
-fn signer(settings: &Settings) -> Result<Arc<PieceSigner>, StartError> {
+fn signer(settings: &Settings) -> Result<Arc<PieceSigner>, MirrorStartError> {
     let signer = piece_signer(&settings.data_dir, settings.node.id.clone());
-    signer.map(Arc::new).map_err(StartError::Identity)
+    signer.map(Arc::new).map_err(MirrorStartError::Identity)
 }
 
 async fn listen_for_clients(
     settings: &Settings,
-    metrics: &Metrics,
-    shutdown: &Shutdown,
+    metrics: &MetricsRegistry,
+    shutdown: &ProcessShutdown,
     parts: registry::RegistryParts,
-) -> Result<Registry, StartError> {
-    let registry = Registry::bind(&settings.registry, metrics, shutdown, parts).await;
-    registry.map_err(StartError::Registry)
+) -> Result<RegistryListener, MirrorStartError> {
+    let registry = RegistryListener::bind(&settings.registry, metrics, shutdown, parts).await;
+    registry.map_err(MirrorStartError::Registry)
 }
 
-async fn listen_for_peers(settings: &Settings) -> Result<(TcpListener, SocketAddr), StartError> {
+async fn listen_for_peers(
+    settings: &Settings,
+) -> Result<(TcpListener, SocketAddr), MirrorStartError> {
     let listen = settings.pieces.listen;
-    let failed = |source| StartError::Pieces { listen, source };
+    let failed = |source| MirrorStartError::Pieces { listen, source };
     let listener = listener::bind(listen).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     Ok((listener, address))
@@ -370,44 +380,44 @@ async fn listen_for_peers(settings: &Settings) -> Result<(TcpListener, SocketAdd
 /// `None` unless it is configured.
 async fn proxy(
     settings: &Settings,
-    registry: &Registry,
-    tasks: &Tasks,
-) -> Result<Option<Proxy>, StartError> {
+    registry: &RegistryListener,
+    tasks: &Downloads,
+) -> Result<Option<ForwardProxyListener>, MirrorStartError> {
     let Some(listen) = settings.proxy.listen else {
         return Ok(None);
     };
-    let bound = Proxy::bind((listen, &settings.proxy), registry, tasks).await;
-    bound.map(Some).map_err(StartError::Proxy)
+    let bound = ForwardProxyListener::bind((listen, &settings.proxy), registry, tasks).await;
+    bound.map(Some).map_err(MirrorStartError::Proxy)
 }
 
 /// The listener for models; `None` unless it is configured.
 async fn models(
     settings: &Settings,
-    registry: &Registry,
-    shutdown: &Shutdown,
-) -> Result<Option<ModelsListener>, StartError> {
+    registry: &RegistryListener,
+    shutdown: &ProcessShutdown,
+) -> Result<Option<ModelsListener>, MirrorStartError> {
     let Some(listen) = settings.models.listen else {
         return Ok(None);
     };
     let bound = ModelsListener::bind(listen, registry, shutdown).await;
-    let bound = bound.map_err(|source| StartError::Models { listen, source });
+    let bound = bound.map_err(|source| MirrorStartError::Models { listen, source });
     bound.map(Some)
 }
 
 fn serving(
     settings: &Settings,
-    tasks: &Tasks,
-    (resolver, gossip): (Resolver, Option<Gossip>),
+    tasks: &Downloads,
+    (resolver, gossip): (Resolver, Option<GossipHandle>),
     metrics: PiecesMetrics,
-) -> Serving {
+) -> PeerServerState {
     let parts = tasks.parts();
-    Serving {
+    PeerServerState {
         store: parts.store.clone(),
         tasks: tasks.clone(),
         resolver,
         files: parts.upstreams.files().clone(),
         signer: parts.signer.clone(),
-        maps: Maps::default(),
+        maps: PieceMapRebuilds::default(),
         role: settings.mirror.role,
         upload_queue: UploadQueue::open(settings.pieces.upload_slots, &parts.shutdown),
         holds: Arc::new(Semaphore::new(MAX_HOLDS)),
@@ -418,14 +428,17 @@ fn serving(
     }
 }
 
-async fn open_store(settings: &Settings, metrics: &Metrics) -> Result<Store, StartError> {
+async fn open_store(
+    settings: &Settings,
+    metrics: &MetricsRegistry,
+) -> Result<ContentStore, MirrorStartError> {
     let path = settings.data_dir.join("store");
     let options = options(settings, path, settings.store.capacity);
     open_at(options, metrics.clone()).await
 }
 
-pub(crate) fn options(settings: &Settings, path: PathBuf, capacity: Option<u64>) -> Options {
-    let options = Options::new(path, capacity);
+pub(crate) fn options(settings: &Settings, path: PathBuf, capacity: Option<u64>) -> StoreOptions {
+    let options = StoreOptions::new(path, capacity);
     let every = settings.store.scrub_every;
     if every.is_zero() {
         return options;
@@ -436,11 +449,14 @@ pub(crate) fn options(settings: &Settings, path: PathBuf, capacity: Option<u64>)
     })
 }
 
-pub(crate) async fn open_at(options: Options, metrics: Metrics) -> Result<Store, StartError> {
+pub(crate) async fn open_at(
+    options: StoreOptions,
+    metrics: MetricsRegistry,
+) -> Result<ContentStore, MirrorStartError> {
     let path = options.path().to_owned();
-    let opened = tokio::task::spawn_blocking(move || Store::open(options, &metrics)).await;
+    let opened = tokio::task::spawn_blocking(move || ContentStore::open(options, &metrics)).await;
     match opened {
-        Ok(opened) => opened.map_err(|source| StartError::Store { path, source }),
+        Ok(opened) => opened.map_err(|source| MirrorStartError::Store { path, source }),
         Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
     }
 }

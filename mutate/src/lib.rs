@@ -67,7 +67,7 @@ fn change_each(good: &[&[u8]], mut parse: impl FnMut(&[u8])) {
         watched(input, &mut parse);
     }
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
-    let (until, mut input) = (End::of_run(), good[0].to_vec());
+    let (until, mut input) = (MutationLimit::of_run(), good[0].to_vec());
     let mut count = 0;
     while !until.is_reached(count) {
         if random.below(DEPTH) == 0 || input.len() > MAX_INPUT {
@@ -85,12 +85,12 @@ pub fn each_text(good: &[&str], mut parse: impl FnMut(&str)) {
     each(&good, |bytes| parse(&String::from_utf8_lossy(bytes)));
 }
 
-enum End {
+enum MutationLimit {
     Count(u64),
     Time(Instant),
 }
 
-impl End {
+impl MutationLimit {
     #[allow(
         clippy::disallowed_methods,
         reason = "the length of a test's run is no setting of a process"
@@ -113,15 +113,15 @@ impl End {
 
 /// Says what the input was when `parse` panics.
 fn watched(input: &[u8], parse: &mut impl FnMut(&[u8])) {
-    struct Witness<'a>(&'a [u8]);
-    impl Drop for Witness<'_> {
+    struct PrintInputOnPanic<'a>(&'a [u8]);
+    impl Drop for PrintInputOnPanic<'_> {
         fn drop(&mut self) {
             if std::thread::panicking() {
                 eprintln!("the input was \"{}\"", self.0.escape_ascii());
             }
         }
     }
-    let _witness = Witness(input);
+    let _witness = PrintInputOnPanic(input);
     parse(input);
 }
 

@@ -31,16 +31,16 @@ const KEY_PREFIX: &[u8] = b"darner file\0";
 
 /// Where content can be read from outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Supply {
+pub enum ContentOrigin {
     /// As a blob of this repository.
     Repository(Source),
     /// As a file. Nodes send this to each other but never to a scheduler, since a URL may be
     /// signed.
-    File(Arc<Located>),
+    File(Arc<FileLocation>),
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub struct Located {
+pub struct FileLocation {
     /// The URL as the client gave it, possibly with a signature.
     pub url: String,
     /// The wanted version; `None` only if the digest of the content is known.
@@ -95,13 +95,13 @@ pub fn shown(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or_default()
 }
 
-impl From<Source> for Supply {
+impl From<Source> for ContentOrigin {
     fn from(source: Source) -> Self {
         Self::Repository(source)
     }
 }
 
-impl Supply {
+impl ContentOrigin {
     pub fn repository(&self) -> Option<&Source> {
         match self {
             Self::Repository(source) => Some(source),
@@ -111,19 +111,19 @@ impl Supply {
 }
 
 /// Omits the query, which may contain a secret.
-impl fmt::Display for Located {
+impl fmt::Display for FileLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(shown(&self.url))
     }
 }
 
-impl fmt::Debug for Located {
+impl fmt::Debug for FileLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Located({self}, {:?})", self.validator)
     }
 }
 
-impl fmt::Display for Supply {
+impl fmt::Display for ContentOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Repository(source) => source.fmt(f),

@@ -26,12 +26,12 @@ pub struct Member {
     /// processes.
     pub generation: u64,
     /// `None` if only the id is meant.
-    pub place: Option<MemberPlace>,
+    pub place: Option<MemberDetails>,
 }
 
 /// A member's address, role and labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberPlace {
+pub struct MemberDetails {
     /// `host:port` of its pieces listener.
     pub address: String,
     /// The port of its scheduler on the same host.
@@ -41,7 +41,7 @@ pub struct MemberPlace {
     pub labels: BTreeMap<String, String>,
 }
 
-impl MemberPlace {
+impl MemberDetails {
     /// `host:port` of its scheduler.
     pub fn scheduler(&self) -> String {
         let host = self.address.rsplit_once(':').map(|(host, _)| host);
@@ -98,7 +98,7 @@ fn place(
     scheduler_port: u32,
     role: wire::Role,
     labels: std::collections::HashMap<String, String>,
-) -> Result<MemberPlace, Invalid> {
+) -> Result<MemberDetails, Invalid> {
     let labels = labels.into_iter().collect();
     if !labels_fit(&labels) {
         return Err(Invalid::new(
@@ -112,7 +112,7 @@ fn place(
     }
     let scheduler_port = u16::try_from(scheduler_port).ok().filter(|port| *port != 0);
     let scheduler_port = scheduler_port.ok_or_else(|| Invalid::new("scheduler port", "is none"))?;
-    Ok(MemberPlace {
+    Ok(MemberDetails {
         address: parse_address(address)?,
         scheduler_port,
         role,
@@ -138,7 +138,7 @@ mod tests {
         Member {
             id: "node-1".parse().expect("valid"),
             generation: 1_764_000_000_000,
-            place: Some(MemberPlace {
+            place: Some(MemberDetails {
                 address: "10.0.0.1:7421".to_owned(),
                 scheduler_port: 7422,
                 role: Role::Mirror,

@@ -48,7 +48,7 @@ pub struct ImageKey {
 pub struct HeldImage {
     pub key: ImageKey,
     pub names: Vec<HeldImageName>,
-    pub blobs: Share,
+    pub blobs: HeldBlobMask,
 }
 
 /// The names of an image in one repository.
@@ -74,7 +74,7 @@ pub struct TagName {
 /// Which of an image's blobs are held, one bit for each in the order of its facts; empty if all
 /// are.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Share(Box<[u8]>);
+pub struct HeldBlobMask(Box<[u8]>);
 
 /// The contents of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,7 +136,7 @@ impl HeldImage {
     }
 }
 
-impl Share {
+impl HeldBlobMask {
     pub fn of(held: impl IntoIterator<Item = bool>) -> Self {
         let mut bytes = Vec::new();
         let mut all = true;
@@ -269,7 +269,7 @@ impl TryFrom<wire::HeldImage> for HeldImage {
         Ok(Self {
             key: key.try_into()?,
             names: all(held.names, MAX_NAMES)?,
-            blobs: Share(held.blobs.to_vec().into()),
+            blobs: HeldBlobMask(held.blobs.to_vec().into()),
         })
     }
 }

@@ -121,15 +121,15 @@ pub const SILENT_AFTER: Duration = Duration::from_secs(6);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolveRequest {
     pub source: Source,
-    pub target: Target,
-    pub ask: Ask,
+    pub target: ResolveTarget,
+    pub ask: ResolveMode,
     /// How long the registry told the sender to back off.
     pub quiet: Duration,
 }
 
 /// How the receiver of a [`ResolveRequest`] finds the answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ask {
+pub enum ResolveMode {
     /// As an owner of the repository, which asks upstream if necessary.
     Owner,
     /// From its records, because upstream cannot be reached.
@@ -141,7 +141,7 @@ pub enum Ask {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Target {
+pub enum ResolveTarget {
     Manifest(Reference),
     /// A blob: asks for its size, and whether it belongs to the repository.
     Blob(Digest),
@@ -267,16 +267,18 @@ impl From<&ResolveRequest> for wire::ResolveRequest {
     fn from(request: &ResolveRequest) -> Self {
         use wire::resolve_request::Reference as Wire;
         let reference = match &request.target {
-            Target::Manifest(Reference::Tag(tag)) => Wire::Tag(tag.to_string()),
-            Target::Manifest(Reference::Digest(digest)) => Wire::Manifest(digest.to_wire().into()),
-            Target::Blob(digest) => Wire::Blob(digest.to_wire().into()),
+            ResolveTarget::Manifest(Reference::Tag(tag)) => Wire::Tag(tag.to_string()),
+            ResolveTarget::Manifest(Reference::Digest(digest)) => {
+                Wire::Manifest(digest.to_wire().into())
+            }
+            ResolveTarget::Blob(digest) => Wire::Blob(digest.to_wire().into()),
         };
         Self {
             repository: Some((&request.source).into()),
             reference: Some(reference),
-            held_only: request.ask != Ask::Owner,
-            removed: request.ask == Ask::Removed,
-            learn: request.ask == Ask::Learn,
+            held_only: request.ask != ResolveMode::Owner,
+            removed: request.ask == ResolveMode::Removed,
+            learn: request.ask == ResolveMode::Learn,
             quiet_ms: millis(request.quiet),
         }
     }
@@ -289,11 +291,11 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
         use wire::resolve_request::Reference as Wire;
         let missing = |what| Invalid::new(what, "is missing");
         let target = match request.reference.ok_or_else(|| missing("reference"))? {
-            Wire::Tag(tag) => Target::Manifest(Reference::Tag(tag.parse()?)),
+            Wire::Tag(tag) => ResolveTarget::Manifest(Reference::Tag(tag.parse()?)),
             Wire::Manifest(digest) => {
-                Target::Manifest(Reference::Digest(Digest::from_wire(&digest)?))
+                ResolveTarget::Manifest(Reference::Digest(Digest::from_wire(&digest)?))
             }
-            Wire::Blob(digest) => Target::Blob(Digest::from_wire(&digest)?),
+            Wire::Blob(digest) => ResolveTarget::Blob(Digest::from_wire(&digest)?),
         };
         Ok(Self {
             source: request
@@ -302,10 +304,10 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
                 .try_into()?,
             target,
             ask: match (request.held_only, request.removed, request.learn) {
-                (false, ..) => Ask::Owner,
-                (true, _, true) => Ask::Learn,
-                (true, true, false) => Ask::Removed,
-                (true, false, false) => Ask::Held,
+                (false, ..) => ResolveMode::Owner,
+                (true, _, true) => ResolveMode::Learn,
+                (true, true, false) => ResolveMode::Removed,
+                (true, false, false) => ResolveMode::Held,
             },
             quiet: quiet(request.quiet_ms),
         })

@@ -55,7 +55,7 @@ pub struct OrderId {
 
 /// The content that an order loads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Target {
+pub enum OrderTarget {
     /// Every blob of an image.
     Image {
         image: Image,
@@ -71,7 +71,7 @@ pub enum Target {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Order {
     pub id: OrderId,
-    pub target: Target,
+    pub target: OrderTarget,
     /// The host's limit in bytes per second for all orders of the job together; `None` for no
     /// limit.
     pub bytes_per_second: Option<NonZeroU64>,
@@ -94,7 +94,7 @@ pub struct OrderProgress {
     pub blobs: u32,
     pub total_blobs: u32,
     /// Blobs in transfer, at most [`MAX_COMING`].
-    pub coming: Vec<Coming>,
+    pub coming: Vec<BlobInTransfer>,
     /// The digest of the image's manifest; `None` until it is known, for files, and from nodes of
     /// earlier versions.
     pub manifest: Option<Digest>,
@@ -102,7 +102,7 @@ pub struct OrderProgress {
 
 /// A blob or file in transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Coming {
+pub struct BlobInTransfer {
     /// The key of its task.
     pub digest: Digest,
     /// Bytes held and verified.
@@ -168,7 +168,7 @@ impl fmt::Display for Image {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for OrderTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Image { image, .. } => image.fmt(f),
@@ -242,7 +242,7 @@ impl From<&Order> for wire::Order {
             ..Self::default()
         };
         match &order.target {
-            Target::Image {
+            OrderTarget::Image {
                 image,
                 platform,
                 tag,
@@ -252,7 +252,7 @@ impl From<&Order> for wire::Order {
                 let platform = platform.as_ref().map(ToString::to_string);
                 told.platform = platform.unwrap_or_default();
             }
-            Target::File(url) => url.url().as_str().clone_into(&mut told.url),
+            OrderTarget::File(url) => url.url().as_str().clone_into(&mut told.url),
         }
         told
     }
@@ -265,12 +265,12 @@ impl TryFrom<wire::Order> for Order {
         let platform = Some(order.platform).filter(|platform| !platform.is_empty());
         let tag = Some(order.tag).filter(|tag| !tag.is_empty());
         let target = match order.url.is_empty() {
-            true => Target::Image {
+            true => OrderTarget::Image {
                 image: order.image.parse()?,
                 platform: platform.map(|platform| platform.parse()).transpose()?,
                 tag: tag.map(|tag| tag.parse()).transpose()?,
             },
-            false => Target::File(order.url.parse()?),
+            false => OrderTarget::File(order.url.parse()?),
         };
         Ok(Self {
             id: order.id.try_into()?,
@@ -346,8 +346,8 @@ impl TryFrom<wire::OrderReport> for OrderReport {
     }
 }
 
-impl From<&Coming> for wire::Coming {
-    fn from(coming: &Coming) -> Self {
+impl From<&BlobInTransfer> for wire::Coming {
+    fn from(coming: &BlobInTransfer) -> Self {
         Self {
             digest: coming.digest.to_wire().into(),
             bytes: coming.bytes,
@@ -356,7 +356,7 @@ impl From<&Coming> for wire::Coming {
     }
 }
 
-impl TryFrom<wire::Coming> for Coming {
+impl TryFrom<wire::Coming> for BlobInTransfer {
     type Error = Invalid;
 
     fn try_from(coming: wire::Coming) -> Result<Self, Invalid> {
@@ -425,12 +425,12 @@ mod tests {
             image: 3,
             attempt: 2,
         };
-        let image = Target::Image {
+        let image = OrderTarget::Image {
             image: "r.test/a:b".parse().unwrap(),
             platform: Some("linux/arm64".parse().unwrap()),
             tag: Some("latest".parse().unwrap()),
         };
-        let file = Target::File("https://f.test/a?b=c".parse().unwrap());
+        let file = OrderTarget::File("https://f.test/a?b=c".parse().unwrap());
         for target in [image, file] {
             let order = Order {
                 id: id.clone(),
@@ -447,7 +447,7 @@ mod tests {
                 total_bytes: 2,
                 blobs: 0,
                 total_blobs: 1,
-                coming: vec![Coming {
+                coming: vec![BlobInTransfer {
                     digest: Digest::sha256(b"a"),
                     bytes: 3,
                     total_bytes: 4,

@@ -12,8 +12,8 @@ use darner_proto::invalid::Invalid;
 use darner_proto::manager::Configuration;
 use darner_proto::name::{Reference, RegistryName, RepositoryName, Source, Tag};
 use darner_proto::peer::{
-    Ask, Availability, PrivateReply, PrivateRequest, ResolveReply, ResolveRequest, Resolved,
-    Target, Waiting,
+    Availability, PrivateReply, PrivateRequest, ResolveMode, ResolveReply, ResolveRequest,
+    ResolveTarget, Resolved, Waiting,
 };
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::piece_set::PieceSet;
@@ -100,8 +100,8 @@ fn messages_of_peers() {
     let signer = PieceSigner::from_pkcs8("seed-1".parse().unwrap(), &signer).unwrap();
     let request = ResolveRequest {
         source: source().unwrap(),
-        target: Target::Blob(digest),
-        ask: Ask::Held,
+        target: ResolveTarget::Blob(digest),
+        ask: ResolveMode::Held,
         quiet: Duration::from_secs(1),
     };
     let found = ResolveReply::Found(Resolved {

@@ -15,15 +15,17 @@ use darner_proto::swarms::Swarms;
 use darner_proto::wire;
 use darner_proto::wire::scheduler_server::Scheduler as SchedulerRpc;
 use darner_proto::wire::swarms_server::Swarms as SwarmsRpc;
-use darner_service::identity::{Caller, PeerRole};
-use darner_service::shutdown::Shutdown;
+use darner_service::identity::{PeerCaller, PeerRole};
+use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::metrics::SchedulerMetrics;
-use crate::swarm::{Action, CloseReason, Event, IDLE_TICK, SessionId, Swarm, TICK, TURN};
+use crate::swarm::{
+    CloseReason, IDLE_TICK, SchedulerAction, SchedulerEvent, SchedulerState, SessionId, TICK, TURN,
+};
 
 /// Messages from nodes that the state has not processed yet; when it is full, the streams wait.
 const EVENTS: usize = 4096;
@@ -60,12 +62,16 @@ pub struct SchedulerService {
     incoming: mpsc::Sender<DriverInput>,
     next_session: Arc<AtomicU64>,
     metrics: SchedulerMetrics,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 impl SchedulerService {
     /// Starts the driver task for `swarm`.
-    pub(crate) fn start(swarm: Swarm, metrics: SchedulerMetrics, shutdown: &Shutdown) -> Self {
+    pub(crate) fn start(
+        swarm: SchedulerState,
+        metrics: SchedulerMetrics,
+        shutdown: &ProcessShutdown,
+    ) -> Self {
         let (incoming, received) = mpsc::channel(EVENTS);
         let driver = SchedulerDriver {
             swarm,
@@ -95,7 +101,7 @@ impl SchedulerRpc for SchedulerService {
         if self.shutdown.is_draining() {
             return Err(Status::unavailable("the scheduler is stopping"));
         }
-        let caller = Caller::of(&request);
+        let caller = PeerCaller::of(&request);
         caller.require(PeerRole::NODES)?;
         let mut messages = request.into_inner();
         let hello = tokio::time::timeout(HELLO_TIMEOUT, messages.message())
@@ -144,7 +150,7 @@ impl SwarmsRpc for SchedulerService {
         &self,
         request: Request<wire::SwarmsRequest>,
     ) -> Result<Response<wire::SwarmsReply>, Status> {
-        Caller::of(&request).require(PeerRole::MANAGER)?;
+        PeerCaller::of(&request).require(PeerRole::MANAGER)?;
         let task = request.into_inner().task;
         let task = match task.is_empty() {
             true => None,
@@ -196,7 +202,7 @@ async fn read(
 }
 
 struct SchedulerDriver {
-    swarm: Swarm,
+    swarm: SchedulerState,
     started: Instant,
     sessions: HashMap<SessionId, NodeStream>,
     metrics: SchedulerMetrics,
@@ -205,7 +211,7 @@ struct SchedulerDriver {
 }
 
 impl SchedulerDriver {
-    async fn run(mut self, mut incoming: mpsc::Receiver<DriverInput>, shutdown: Shutdown) {
+    async fn run(mut self, mut incoming: mpsc::Receiver<DriverInput>, shutdown: ProcessShutdown) {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         let mut slow = false;
@@ -220,14 +226,14 @@ impl SchedulerDriver {
                 _ = tick.tick() => {
                     self.metrics.census(self.swarm.census());
                     let lag = std::mem::take(&mut self.lag);
-                    self.apply(Event::Lagged(lag));
+                    self.apply(SchedulerEvent::Lagged(lag));
                     if is_idle {
                         slow = true;
                         tick.reset_after(IDLE_TICK);
                     }
-                    Event::Tick
+                    SchedulerEvent::Tick
                 }
-                () = tokio::time::sleep(TURN), if self.swarm.is_behind() => Event::Turn,
+                () = tokio::time::sleep(TURN), if self.swarm.is_behind() => SchedulerEvent::Turn,
                 received = incoming.recv() => match received {
                     Some(DriverInput::Opened(session, opened)) => {
                         self.sessions.insert(session, opened);
@@ -235,9 +241,9 @@ impl SchedulerDriver {
                     }
                     Some(DriverInput::Message(session, message, received)) => {
                         self.lag = self.lag.max(received.elapsed());
-                        Event::Message(session, message)
+                        SchedulerEvent::Message(session, message)
                     }
-                    Some(DriverInput::Closed(session)) => Event::Closed(session),
+                    Some(DriverInput::Closed(session)) => SchedulerEvent::Closed(session),
                     Some(DriverInput::Look(task, reply)) => {
                         let swarms = match task {
                             Some(task) => self.swarm.view_of(&task),
@@ -259,14 +265,19 @@ impl SchedulerDriver {
     }
 
     /// Applies an event, and the events that follow from carrying out its actions.
-    fn apply(&mut self, event: Event) {
+    fn apply(&mut self, event: SchedulerEvent) {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             match &event {
                 // Received before this side closed the session.
-                Event::Message(session, _) if !self.sessions.contains_key(session) => continue,
-                Event::Closed(session) => drop(self.sessions.remove(session)),
-                Event::Message(..) | Event::Lagged(_) | Event::Turn | Event::Tick => {}
+                SchedulerEvent::Message(session, _) if !self.sessions.contains_key(session) => {
+                    continue;
+                }
+                SchedulerEvent::Closed(session) => drop(self.sessions.remove(session)),
+                SchedulerEvent::Message(..)
+                | SchedulerEvent::Lagged(_)
+                | SchedulerEvent::Turn
+                | SchedulerEvent::Tick => {}
             }
             let decision_start = Instant::now();
             let actions = self.swarm.apply(self.started.elapsed(), event);
@@ -278,9 +289,9 @@ impl SchedulerDriver {
     }
 
     /// Carries out one action. Returns an event if the node cannot be reached.
-    fn execute(&mut self, action: Action) -> Option<Event> {
+    fn execute(&mut self, action: SchedulerAction) -> Option<SchedulerEvent> {
         match action {
-            Action::Send(session, message) => {
+            SchedulerAction::Send(session, message) => {
                 let way = self.sessions.get(&session)?;
                 let sent = way
                     .outgoing
@@ -292,9 +303,9 @@ impl SchedulerDriver {
                 self.metrics.closed("stuck");
                 let status = Status::resource_exhausted("the node does not read its messages");
                 self.close(session, status);
-                return Some(Event::Closed(session));
+                return Some(SchedulerEvent::Closed(session));
             }
-            Action::Close(session, reason) => {
+            SchedulerAction::Close(session, reason) => {
                 let (label, status) = explain(reason);
                 self.metrics.closed(label);
                 tracing::info!(
@@ -304,7 +315,7 @@ impl SchedulerDriver {
                 );
                 self.close(session, status);
             }
-            Action::Count(counted) => self.metrics.counted(counted),
+            SchedulerAction::Count(counted) => self.metrics.counted(counted),
         }
         None
     }
@@ -354,22 +365,22 @@ fn explain(reason: CloseReason) -> (&'static str, Status) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::swarm::Options;
+    use crate::swarm::SchedulerOptions;
     use darner_proto::id::{Host, Role};
-    use darner_service::metrics::Metrics;
+    use darner_service::metrics::MetricsRegistry;
 
     #[test]
     fn a_node_that_does_not_take_its_messages_is_disconnected_and_forgotten() {
-        let options = Options {
+        let options = SchedulerOptions {
             scheduler: "scheduler".parse().unwrap(),
             settle: Duration::ZERO,
             first_lease: 1,
         };
         let mut driver = SchedulerDriver {
-            swarm: Swarm::new(Duration::ZERO, options),
+            swarm: SchedulerState::new(Duration::ZERO, options),
             started: Instant::now(),
             sessions: HashMap::new(),
-            metrics: SchedulerMetrics::new(&Metrics::default()),
+            metrics: SchedulerMetrics::new(&MetricsRegistry::default()),
             lag: Duration::ZERO,
         };
         let session = SessionId(1);
@@ -389,7 +400,7 @@ mod tests {
             signing_key: None,
             upload_slots: 8,
         });
-        driver.apply(Event::Message(session, hello));
+        driver.apply(SchedulerEvent::Message(session, hello));
         assert!(stop.is_cancelled());
         assert_eq!(driver.swarm.census().mirrors, 0);
         assert!(matches!(queue.try_recv(), Ok(Ok(_))));

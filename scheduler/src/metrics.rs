@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use darner_proto::id::Role;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::swarm::{Census, Counted};
+use crate::swarm::{SchedulerMetricEvent, SchedulerTotals};
 
 /// Decisions take microseconds; one of a tenth of a second would hold up every node.
 const DECISION_SECONDS: [f64; 9] = [
@@ -20,7 +20,7 @@ const DECISION_SECONDS: [f64; 9] = [
 /// Clones share the counters.
 #[derive(Debug, Clone)]
 pub(crate) struct SchedulerMetrics {
-    hosts: Family<RoleLabel, Gauge>,
+    hosts: Family<NodeRoleLabel, Gauge>,
     tasks: Gauge,
     participants: Gauge,
     holdings: Gauge,
@@ -38,7 +38,7 @@ pub(crate) struct SchedulerMetrics {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RoleLabel {
+struct NodeRoleLabel {
     role: &'static str,
 }
 
@@ -58,7 +58,7 @@ struct ReasonLabel {
 }
 
 impl SchedulerMetrics {
-    pub(crate) fn new(metrics: &Metrics) -> Self {
+    pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
         let messages = Family::<DirectionLabel, Counter>::default();
         let message = |direction| messages.get_or_create_owned(&DirectionLabel { direction });
         let (received, sent) = (message("in"), message("out"));
@@ -81,7 +81,7 @@ impl SchedulerMetrics {
         new
     }
 
-    fn register(&self, metrics: &Metrics) {
+    fn register(&self, metrics: &MetricsRegistry) {
         metrics.register(|registry| {
             let mut gauge = |name: &str, help: &str, gauge: &Gauge| {
                 registry.register(name, help, gauge.clone());
@@ -144,7 +144,7 @@ impl SchedulerMetrics {
         });
     }
 
-    pub(crate) fn census(&self, census: Census) {
+    pub(crate) fn census(&self, census: SchedulerTotals) {
         let set = |gauge: &Gauge, count: usize| {
             gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
         };
@@ -153,23 +153,23 @@ impl SchedulerMetrics {
         set(&self.holdings, census.holdings);
         set(&self.leases_running, census.leases);
         for (role, count) in [("mirror", census.mirrors), ("seed", census.seeds)] {
-            set(&self.hosts.get_or_create(&RoleLabel { role }), count);
+            set(&self.hosts.get_or_create(&NodeRoleLabel { role }), count);
         }
     }
 
-    pub(crate) fn counted(&self, counted: Counted) {
+    pub(crate) fn counted(&self, counted: SchedulerMetricEvent) {
         let event = match counted {
-            Counted::LeaseGranted(Role::Seed) => "granted_seed",
-            Counted::LeaseGranted(Role::Mirror | Role::Scheduler) => "granted_mirror",
-            Counted::LeaseExpired => "expired",
-            Counted::LeaseReturned => "returned",
-            Counted::LeaseRevoked => "revoked",
-            Counted::LeaseDone => "done",
-            Counted::ParentsAssigned(count) => {
+            SchedulerMetricEvent::LeaseGranted(Role::Seed) => "granted_seed",
+            SchedulerMetricEvent::LeaseGranted(Role::Mirror | Role::Scheduler) => "granted_mirror",
+            SchedulerMetricEvent::LeaseExpired => "expired",
+            SchedulerMetricEvent::LeaseReturned => "returned",
+            SchedulerMetricEvent::LeaseRevoked => "revoked",
+            SchedulerMetricEvent::LeaseDone => "done",
+            SchedulerMetricEvent::ParentsAssigned(count) => {
                 self.parents_assigned.inc_by(u64::from(count));
                 return;
             }
-            Counted::Banned => {
+            SchedulerMetricEvent::Banned => {
                 self.bans.inc();
                 return;
             }

@@ -10,17 +10,17 @@ use darner_proto::invalid::Invalid;
 use darner_proto::wire::scheduler_server::SchedulerServer;
 use darner_proto::wire::swarms_server::SwarmsServer;
 use darner_service::directory::{Directory, DirectoryError};
-use darner_service::health::{Health, Part};
-use darner_service::identity::{Callers, Identity, PeerRole};
+use darner_service::health::{HealthPart, ProcessHealth};
+use darner_service::identity::{AcceptedCallers, PeerRole, ProcessIdentity};
 use darner_service::listener::{AcceptPolicy, Listener};
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use tonic::transport::Server;
 
 use crate::driver::SchedulerService;
 use crate::metrics::SchedulerMetrics;
-use crate::swarm::{Options, Swarm};
+use crate::swarm::{SchedulerOptions, SchedulerState};
 
 /// Each node has one connection, and a second one while it replaces the first.
 const MAX_CONNECTIONS: usize = 40_000;
@@ -43,17 +43,17 @@ const CALLERS: &[PeerRole] = &[
 
 /// A scheduler that is bound to its address.
 #[derive(Debug)]
-pub struct Scheduler {
+pub struct BoundScheduler {
     listener: Listener,
-    identity: Identity,
+    identity: ProcessIdentity,
     service: SchedulerService,
     directory: Option<Directory>,
-    part: Part,
-    shutdown: Shutdown,
+    part: HealthPart,
+    shutdown: ProcessShutdown,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum SchedulerStartError {
     #[error("the scheduler cannot be bound to {listen}; set [scheduler] listen to a free address")]
     Listen {
         listen: SocketAddr,
@@ -69,15 +69,15 @@ pub enum StartError {
     Directory(#[source] DirectoryError),
 }
 
-impl Scheduler {
+impl BoundScheduler {
     /// Binds the listener, and registers with the manager if there is one.
     pub async fn bind(
         settings: &Settings,
-        metrics: &Metrics,
-        health: &Health,
-        identity: Identity,
-        shutdown: &Shutdown,
-    ) -> Result<Self, StartError> {
+        metrics: &MetricsRegistry,
+        health: &ProcessHealth,
+        identity: ProcessIdentity,
+        shutdown: &ProcessShutdown,
+    ) -> Result<Self, SchedulerStartError> {
         let mut scheduler = Self::beside(settings, metrics, health, identity, shutdown).await?;
         let bound = scheduler.listener.address();
         scheduler.directory = directory(settings, bound, &scheduler.identity, shutdown)?;
@@ -92,23 +92,26 @@ impl Scheduler {
     /// find it through membership, so it does not register with a manager.
     pub async fn beside(
         settings: &Settings,
-        metrics: &Metrics,
-        health: &Health,
-        identity: Identity,
-        shutdown: &Shutdown,
-    ) -> Result<Self, StartError> {
+        metrics: &MetricsRegistry,
+        health: &ProcessHealth,
+        identity: ProcessIdentity,
+        shutdown: &ProcessShutdown,
+    ) -> Result<Self, SchedulerStartError> {
         let part = health.part("scheduler");
         let listen = settings.scheduler.listen;
         let listener = Listener::bind(listen, MAX_CONNECTIONS).await;
-        let listener = listener.map_err(|source| StartError::Listen { listen, source })?;
-        let options = Options {
+        let listener = listener.map_err(|source| SchedulerStartError::Listen { listen, source })?;
+        let options = SchedulerOptions {
             scheduler: settings.node.id.clone(),
             settle: settings.scheduler.settle,
             first_lease: unix_ms(),
         };
         let metrics = SchedulerMetrics::new(metrics);
-        let service =
-            SchedulerService::start(Swarm::new(Duration::ZERO, options), metrics, shutdown);
+        let service = SchedulerService::start(
+            SchedulerState::new(Duration::ZERO, options),
+            metrics,
+            shutdown,
+        );
         Ok(Self {
             listener,
             identity,
@@ -146,7 +149,7 @@ impl Scheduler {
         let address = listener.address();
         let policy = AcceptPolicy {
             identity,
-            callers: Callers::Known,
+            callers: AcceptedCallers::Known,
             roles: CALLERS,
         };
         let connections = listener.into_stream(policy, &shutdown);
@@ -168,27 +171,27 @@ impl Scheduler {
 fn directory(
     settings: &Settings,
     bound: SocketAddr,
-    identity: &Identity,
-    shutdown: &Shutdown,
-) -> Result<Option<Directory>, StartError> {
+    identity: &ProcessIdentity,
+    shutdown: &ProcessShutdown,
+) -> Result<Option<Directory>, SchedulerStartError> {
     let Some(manager) = &settings.manager.address else {
         return Ok(None);
     };
     let address = match &settings.scheduler.advertise {
         Some(advertise) => advertise.clone(),
-        None if bound.ip().is_unspecified() => return Err(StartError::Advertise(bound)),
+        None if bound.ip().is_unspecified() => return Err(SchedulerStartError::Advertise(bound)),
         None => bound.to_string(),
     };
     let host = Host {
         id: settings.node.id.clone(),
-        address: parse_address(address).map_err(StartError::BadAdvertise)?,
+        address: parse_address(address).map_err(SchedulerStartError::BadAdvertise)?,
         role: Role::Scheduler,
         labels: settings.node.labels.clone(),
         signing_key: None,
         upload_slots: 0,
     };
     let directory = Directory::managed(manager, host, &settings.data_dir, identity, shutdown);
-    let directory = directory.map_err(StartError::Directory)?;
+    let directory = directory.map_err(SchedulerStartError::Directory)?;
     // The manager shows only the version of a scheduler.
     directory.orders().count(|| {
         Some(Figures {

@@ -1,4 +1,4 @@
-//! The scheduler's decisions, as a pure state machine. [`Swarm::apply`] takes an event and returns actions; the driver
+//! The scheduler's decisions, as a pure state machine. [`SchedulerState::apply`] takes an event and returns actions; the driver
 //! does the I/O.
 //!
 //! ```text
@@ -41,19 +41,19 @@ use std::time::Duration;
 use darner_proto::id::{HostId, Role, TaskId};
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
 
-use hosts::{Attendant, Hosts};
-use inventory::Inventory;
+use hosts::{ConnectedNode, Hosts};
+use inventory::HolderIndex;
 use numbers::Digests;
 use reputation::Reputation;
-use search::Searches;
-use tasks::Task;
-use turns::Turns;
+use search::HolderSearches;
+use tasks::ScheduledTask;
+use turns::EvaluationSchedule;
 
 /// The interval between ticks, and so the resolution of all timers.
 pub const TICK: Duration = Duration::from_millis(100);
 /// The interval between ticks while only keep-alive timeouts can fire.
 pub const IDLE_TICK: Duration = Duration::from_millis(250);
-/// While [`Swarm::is_behind`], the driver sends [`Event::Turn`] after this long without another event.
+/// While [`SchedulerState::is_behind`], the driver sends [`SchedulerEvent::Turn`] after this long without another event.
 pub const TURN: Duration = Duration::from_millis(1);
 /// Further nodes are refused, which bounds all per-node state.
 const MAX_HOSTS: usize = 20_000;
@@ -71,7 +71,7 @@ pub struct SessionId(pub u64);
 
 /// An input of the state machine.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Event {
+pub enum SchedulerEvent {
     /// A message from a node. The first message of a session is its Hello.
     Message(SessionId, NodeMessage),
     /// The stream has ended.
@@ -86,12 +86,12 @@ pub enum Event {
 
 /// An output of the state machine, for the driver to carry out.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Action {
+pub enum SchedulerAction {
     Send(SessionId, SchedulerMessage),
     /// Close the session. Its state is already removed.
     Close(SessionId, CloseReason),
     /// Update a metric.
-    Count(Counted),
+    Count(SchedulerMetricEvent),
 }
 
 /// Why the scheduler closes a session.
@@ -113,7 +113,7 @@ pub enum CloseReason {
 
 /// An event that the metrics count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Counted {
+pub enum SchedulerMetricEvent {
     /// A lease was granted, or adopted, to a host of this role.
     LeaseGranted(Role),
     /// A lease timed out without progress.
@@ -132,7 +132,7 @@ pub enum Counted {
 
 /// Start-up parameters of the state machine.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct SchedulerOptions {
     /// This scheduler.
     pub scheduler: HostId,
     /// No lease is granted before this long after the start.
@@ -144,7 +144,7 @@ pub struct Options {
 
 /// Current totals, for the gauges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Census {
+pub struct SchedulerTotals {
     /// Live mirrors.
     pub mirrors: usize,
     /// Live seeds.
@@ -161,8 +161,8 @@ pub struct Census {
 
 /// The scheduler's state.
 #[derive(Debug)]
-pub struct Swarm {
-    options: Options,
+pub struct SchedulerState {
+    options: SchedulerOptions,
     /// The time of the current event; `settled` uses the same clock.
     now: Duration,
     settled: Duration,
@@ -170,19 +170,19 @@ pub struct Swarm {
     lag: Duration,
     hosts: Hosts,
     owners: Vec<SessionId>,
-    inventory: Inventory,
-    tasks: BTreeMap<TaskId, Task>,
+    inventory: HolderIndex,
+    tasks: BTreeMap<TaskId, ScheduledTask>,
     numbers: Digests,
-    searches: Searches,
+    searches: HolderSearches,
     reputation: Reputation,
-    turns: Turns,
+    turns: EvaluationSchedule,
     next_lease: u64,
-    out: Vec<Action>,
+    out: Vec<SchedulerAction>,
 }
 
-impl Swarm {
-    /// An empty swarm, at `now` on the clock that [`Swarm::apply`] is given.
-    pub fn new(now: Duration, options: Options) -> Self {
+impl SchedulerState {
+    /// An empty swarm, at `now` on the clock that [`SchedulerState::apply`] is given.
+    pub fn new(now: Duration, options: SchedulerOptions) -> Self {
         Self {
             now,
             settled: now + options.settle,
@@ -190,12 +190,12 @@ impl Swarm {
             lag: Duration::ZERO,
             hosts: Hosts::default(),
             owners: Vec::new(),
-            inventory: Inventory::default(),
+            inventory: HolderIndex::default(),
             tasks: BTreeMap::new(),
             numbers: Digests::default(),
-            searches: Searches::default(),
+            searches: HolderSearches::default(),
             reputation: Reputation::default(),
-            turns: Turns::default(),
+            turns: EvaluationSchedule::default(),
             next_lease: options.first_lease,
             options,
             out: Vec::new(),
@@ -203,16 +203,16 @@ impl Swarm {
     }
 
     /// Processes one event and returns the actions to carry out.
-    pub fn apply(&mut self, now: Duration, event: Event) -> Vec<Action> {
+    pub fn apply(&mut self, now: Duration, event: SchedulerEvent) -> Vec<SchedulerAction> {
         self.now = self.now.max(now);
-        let is_tick = event == Event::Tick;
+        let is_tick = event == SchedulerEvent::Tick;
         match event {
-            Event::Message(session, NodeMessage::Hello(host)) => self.hello(session, host),
-            Event::Message(session, message) => self.heard(session, message),
-            Event::Closed(session) => self.gone(session),
-            Event::Lagged(lag) => self.lag = self.lag.max(lag).min(MAX_LAG),
-            Event::Turn => {}
-            Event::Tick => self.tick(),
+            SchedulerEvent::Message(session, NodeMessage::Hello(host)) => self.hello(session, host),
+            SchedulerEvent::Message(session, message) => self.heard(session, message),
+            SchedulerEvent::Closed(session) => self.gone(session),
+            SchedulerEvent::Lagged(lag) => self.lag = self.lag.max(lag).min(MAX_LAG),
+            SchedulerEvent::Turn => {}
+            SchedulerEvent::Tick => self.tick(),
         }
         self.run_evaluations(is_tick);
         std::mem::take(&mut self.out)
@@ -228,9 +228,9 @@ impl Swarm {
         self.turns.is_behind()
     }
 
-    pub fn census(&self) -> Census {
+    pub fn census(&self) -> SchedulerTotals {
         let seeds = self.hosts.seed_count();
-        Census {
+        SchedulerTotals {
             seeds,
             mirrors: self.hosts.len() - seeds,
             tasks: self.tasks.len(),
@@ -263,7 +263,7 @@ impl Swarm {
         }
         let reputation = &self.reputation;
         let number = self.hosts.number(&host.id, |one| reputation.knows(one));
-        let attendant = Attendant::new(session, host, number, self.now);
+        let attendant = ConnectedNode::new(session, host, number, self.now);
         self.hosts.insert(attendant);
         let scheduler = self.options.scheduler.clone();
         self.send(session, SchedulerMessage::Welcome { scheduler });
@@ -337,7 +337,7 @@ impl Swarm {
 
     /// Ends a session from this side.
     fn close(&mut self, session: SessionId, reason: CloseReason) {
-        self.out.push(Action::Close(session, reason));
+        self.out.push(SchedulerAction::Close(session, reason));
         self.gone(session);
     }
 
@@ -383,12 +383,12 @@ impl Swarm {
 
     fn send(&mut self, session: SessionId, message: SchedulerMessage) {
         if self.hosts.get(session).is_some() {
-            self.out.push(Action::Send(session, message));
+            self.out.push(SchedulerAction::Send(session, message));
         }
     }
 
-    fn count(&mut self, counted: Counted) {
-        self.out.push(Action::Count(counted));
+    fn count(&mut self, counted: SchedulerMetricEvent) {
+        self.out.push(SchedulerAction::Count(counted));
     }
 }
 

@@ -12,7 +12,7 @@ use darner_proto::id::{Host, Role, SigningKey};
 use darner_proto::name::Source;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, NodeMessage};
-use darner_scheduler::swarm::{Event, Options, SessionId, Swarm};
+use darner_scheduler::swarm::{SchedulerEvent, SchedulerOptions, SchedulerState, SessionId};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 #[global_allocator]
@@ -34,19 +34,19 @@ const PER_DOWNLOAD: usize = 300;
 const PER_CONTENT: usize = 2000;
 
 struct Fleet {
-    swarm: Swarm,
+    swarm: SchedulerState,
     now: Duration,
 }
 
 impl Fleet {
     /// A scheduler past its settle time, with all hosts connected.
     fn new() -> Self {
-        let options = Options {
+        let options = SchedulerOptions {
             scheduler: "scheduler".parse().expect("valid"),
             settle: Duration::from_secs(1),
             first_lease: 1,
         };
-        let swarm = Swarm::new(Duration::ZERO, options);
+        let swarm = SchedulerState::new(Duration::ZERO, options);
         let now = Duration::from_secs(2);
         let mut fleet = Self { swarm, now };
         for host in 0..HOSTS {
@@ -57,7 +57,7 @@ impl Fleet {
 
     /// Drops the responses, as if they were sent at once.
     fn say(&mut self, host: u64, message: NodeMessage) {
-        let told = Event::Message(SessionId(host), message);
+        let told = SchedulerEvent::Message(SessionId(host), message);
         drop(self.swarm.apply(self.now, told));
     }
 
@@ -81,7 +81,7 @@ impl Fleet {
         }
         while self.swarm.is_behind() {
             self.now += Duration::from_millis(1);
-            drop(self.swarm.apply(self.now, Event::Turn));
+            drop(self.swarm.apply(self.now, SchedulerEvent::Turn));
         }
     }
 }

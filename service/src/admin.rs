@@ -19,10 +19,10 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use tokio::task::JoinSet;
 
-use crate::health::Health;
-use crate::listener::{Connection, Listener};
-use crate::metrics::Metrics;
-use crate::settings::Admin as Settings;
+use crate::health::ProcessHealth;
+use crate::listener::{Listener, ListenerConnection};
+use crate::metrics::MetricsRegistry;
+use crate::settings::AdminSettings as Settings;
 
 /// More than probes and scrapers need, so that they get through while other clients hold idle
 /// connections.
@@ -32,15 +32,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The listener for health checks and metrics.
 #[derive(Debug)]
-pub struct Admin {
+pub struct AdminListener {
     listener: Listener,
-    pages: Pages,
+    pages: AdminPagesState,
 }
 
 #[derive(Debug, Clone)]
-struct Pages {
-    metrics: Metrics,
-    health: Health,
+struct AdminPagesState {
+    metrics: MetricsRegistry,
+    health: ProcessHealth,
 }
 
 /// The admin listener cannot be bound.
@@ -55,21 +55,21 @@ pub struct AdminError {
     pub source: io::Error,
 }
 
-impl Admin {
+impl AdminListener {
     /// Binds `[admin] listen`.
     ///
     /// # Errors
     /// The address cannot be bound.
     pub async fn bind(
         settings: &Settings,
-        metrics: &Metrics,
-        health: &Health,
+        metrics: &MetricsRegistry,
+        health: &ProcessHealth,
     ) -> Result<Self, AdminError> {
         let listen = settings.listen;
         let listener = Listener::bind(listen, MAX_CONNECTIONS).await;
         Ok(Self {
             listener: listener.map_err(|source| AdminError { listen, source })?,
-            pages: Pages {
+            pages: AdminPagesState {
                 metrics: metrics.clone(),
                 health: health.clone(),
             },
@@ -92,7 +92,7 @@ impl Admin {
     }
 }
 
-fn router(pages: Pages) -> Router {
+fn router(pages: AdminPagesState) -> Router {
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(ready))
@@ -100,7 +100,7 @@ fn router(pages: Pages) -> Router {
         .with_state(pages)
 }
 
-async fn answer(connection: Connection, router: Router) {
+async fn answer(connection: ListenerConnection, router: Router) {
     let connection = http1::Builder::new()
         .keep_alive(false)
         // The whole connection has a timeout.
@@ -115,7 +115,7 @@ async fn answer(connection: Connection, router: Router) {
 
 /// 200 if every part of the process is ready, else 503. The body always lists the parts that are not
 /// ready or degraded.
-async fn ready(State(pages): State<Pages>) -> Response {
+async fn ready(State(pages): State<AdminPagesState>) -> Response {
     let waiting_for = pages.health.waiting_for();
     let (status, ready) = match waiting_for.is_empty() {
         true => (StatusCode::OK, true),
@@ -135,9 +135,9 @@ async fn ready(State(pages): State<Pages>) -> Response {
     (status, [(CACHE_CONTROL, "no-store")], Json(body)).into_response()
 }
 
-async fn metrics(State(pages): State<Pages>) -> Response {
+async fn metrics(State(pages): State<AdminPagesState>) -> Response {
     match pages.metrics.encode() {
-        Ok(text) => ([(CONTENT_TYPE, Metrics::CONTENT_TYPE)], text).into_response(),
+        Ok(text) => ([(CONTENT_TYPE, MetricsRegistry::CONTENT_TYPE)], text).into_response(),
         Err(error) => {
             tracing::error!(%error, "the metrics cannot be written");
             StatusCode::INTERNAL_SERVER_ERROR.into_response()
@@ -161,18 +161,18 @@ mod tests {
         answer
     }
 
-    async fn bind(health: &Health) -> Admin {
+    async fn bind(health: &ProcessHealth) -> AdminListener {
         let settings = Settings {
             listen: "127.0.0.1:0".parse().unwrap(),
         };
-        Admin::bind(&settings, &Metrics::default(), health)
+        AdminListener::bind(&settings, &MetricsRegistry::default(), health)
             .await
             .unwrap()
     }
 
     #[tokio::test]
     async fn pages_report_liveness_readiness_and_metrics() {
-        let health = Health::default();
+        let health = ProcessHealth::default();
         let part = health.part("mirror");
         let admin = bind(&health).await;
         let address = admin.address();
@@ -204,7 +204,7 @@ mod tests {
 
     #[tokio::test]
     async fn idle_connections_do_not_block_new_clients() {
-        let admin = bind(&Health::default()).await;
+        let admin = bind(&ProcessHealth::default()).await;
         let address = admin.address();
         let asked = async {
             let mut silent = Vec::new();
@@ -223,13 +223,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_taken_address_is_named_with_the_setting_to_change() {
-        let taken = bind(&Health::default()).await;
+        let taken = bind(&ProcessHealth::default()).await;
         let settings = Settings {
             listen: taken.address(),
         };
-        let error = Admin::bind(&settings, &Metrics::default(), &Health::default())
-            .await
-            .unwrap_err();
+        let error = AdminListener::bind(
+            &settings,
+            &MetricsRegistry::default(),
+            &ProcessHealth::default(),
+        )
+        .await
+        .unwrap_err();
         let text = error.to_string();
         assert!(
             text.contains("[admin] listen") && text.contains("127.0.0.1:"),

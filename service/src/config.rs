@@ -23,13 +23,13 @@ mod tests;
 mod upstreams;
 mod value;
 
-pub use fault::{ConfigError, Fault, Origin, StartFault};
+pub use fault::{ConfigError, SettingFault, SettingOrigin, StartFault};
 pub use listeners::listeners;
 pub use upstreams::{HUB, KNOWN, default_connections, is_given, known_url};
 
 /// The command that the settings are for; some defaults and rules depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Command {
+pub enum ProcessCommand {
     /// `darner manager`
     Manager,
     /// `darner scheduler`
@@ -130,7 +130,7 @@ impl Sources {
 ///
 /// # Errors
 /// All faults, together.
-pub fn load(command: Command, sources: &Sources) -> Result<Settings, ConfigError> {
+pub fn load(command: ProcessCommand, sources: &Sources) -> Result<Settings, ConfigError> {
     check(command, sources, |_| Vec::new())
 }
 
@@ -139,11 +139,11 @@ pub fn load(command: Command, sources: &Sources) -> Result<Settings, ConfigError
 /// # Errors
 /// All faults, together.
 pub fn check(
-    command: Command,
+    command: ProcessCommand,
     sources: &Sources,
     start: impl FnOnce(&Settings) -> Vec<StartFault>,
 ) -> Result<Settings, ConfigError> {
-    let reading = read::Reading::new(sources.directory("HOME"));
+    let reading = read::SettingsReader::new(sources.directory("HOME"));
     let table = layers::read(sources, &reading);
     // If a source does not parse, settings that seem to be missing may be in the unread part.
     let complete = reading.is_clean();

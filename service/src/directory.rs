@@ -30,9 +30,9 @@ use darner_proto::rules::Rules;
 use tokio::sync::watch;
 use url::Url;
 
-use crate::identity::Identity;
+use crate::identity::ProcessIdentity;
 use crate::settings::Settings;
-use crate::shutdown::Shutdown;
+use crate::shutdown::ProcessShutdown;
 
 pub mod holdings;
 mod manager_problem;
@@ -42,7 +42,7 @@ mod stored_configuration;
 #[cfg(test)]
 mod tests;
 
-use holdings::Holdings;
+use holdings::ReportedHoldings;
 use manager_problem::ManagerProblem;
 use orders::Orders;
 use session::ManagerLinks;
@@ -53,7 +53,7 @@ const FIRST_CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The schedulers and seeds of the cluster, and the settings that the manager distributes.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Membership {
+pub struct ClusterView {
     /// The version of the configuration; 0 if there is none yet, and in a fixed list.
     pub version: u64,
     /// The schedulers, by id.
@@ -106,11 +106,11 @@ pub enum DirectoryError {
 /// them exists.
 #[derive(Debug, Clone)]
 pub struct Directory {
-    published: Arc<watch::Sender<Arc<Membership>>>,
+    published: Arc<watch::Sender<Arc<ClusterView>>>,
     links: ManagerLinks,
     /// Waits for the first configuration from the manager, if the one from disk is missing or
     /// incomplete.
-    incomplete: Option<watch::Receiver<Arc<Membership>>>,
+    incomplete: Option<watch::Receiver<Arc<ClusterView>>>,
 }
 
 impl Directory {
@@ -121,7 +121,7 @@ impl Directory {
         let mut schedulers: Vec<_> = scheduler_urls.iter().map(|url| fixed_entry(url)).collect();
         schedulers.sort_by(|left, right| left.id.cmp(&right.id));
         schedulers.dedup_by(|left, right| left.id == right.id);
-        Self::publishing(Membership {
+        Self::publishing(ClusterView {
             version: 0,
             schedulers,
             seeds: Vec::new(),
@@ -142,8 +142,8 @@ impl Directory {
         url: &str,
         host: Host,
         data_dir: &Path,
-        identity: &Identity,
-        shutdown: &Shutdown,
+        identity: &ProcessIdentity,
+        shutdown: &ProcessShutdown,
     ) -> Result<Self, DirectoryError> {
         let endpoint = manager_endpoint(url, identity.scheme())?;
         let (stored, known) = StoredConfiguration::open(data_dir, host.role, url)?;
@@ -187,7 +187,7 @@ impl Directory {
     }
 
     /// The current membership, and every change of it.
-    pub fn watch(&self) -> watch::Receiver<Arc<Membership>> {
+    pub fn watch(&self) -> watch::Receiver<Arc<ClusterView>> {
         self.published.subscribe()
     }
 
@@ -223,11 +223,11 @@ impl Directory {
     }
 
     /// The images of this host, as reported to the manager.
-    pub fn holdings(&self) -> &Holdings {
+    pub fn holdings(&self) -> &ReportedHoldings {
         &self.links.holdings
     }
 
-    fn publishing(membership: Membership) -> Self {
+    fn publishing(membership: ClusterView) -> Self {
         Self {
             links: ManagerLinks::default(),
             published: Arc::new(watch::Sender::new(Arc::new(membership))),
@@ -250,12 +250,12 @@ fn successor(current: &Configuration, mut new: Configuration, read: bool) -> Opt
     Some(new)
 }
 
-fn membership(configuration: &Configuration, scheme: &str) -> Membership {
+fn membership(configuration: &Configuration, scheme: &str) -> ClusterView {
     let entry = |host: &Host| SchedulerEntry {
         id: host.id.clone(),
         url: format!("{scheme}://{}", host.address),
     };
-    Membership {
+    ClusterView {
         version: configuration.version,
         schedulers: configuration.schedulers.iter().map(entry).collect(),
         seeds: configuration.seeds.clone(),

@@ -3,20 +3,20 @@
 //!
 //! [`members`] is the protocol, SWIM, without any I/O. [`client`] sends its packets over mutual TLS to
 //! the pieces listeners of other members, and [`join`] finds the first members. This file drives them.
-//! The owner of the pieces listener passes the packets that it receives to [`Gossip::receive`].
+//! The owner of the pieces listener passes the packets that it receives to [`GossipHandle::receive`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use darner_proto::gossip::{Member, MemberPlace};
+use darner_proto::gossip::{Member, MemberDetails};
 use darner_proto::id::HostId;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::identity::{Caller, Identity};
-use crate::shutdown::Shutdown;
+use crate::identity::{PeerCaller, ProcessIdentity};
+use crate::shutdown::ProcessShutdown;
 
 mod client;
 mod endpoint_slices;
@@ -41,7 +41,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// This process as a member. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Gossip {
+pub struct GossipHandle {
     inputs: mpsc::Sender<GossipInput>,
     keepers: watch::Receiver<Vec<Arc<Member>>>,
     problem: Arc<Mutex<Option<String>>>,
@@ -68,20 +68,20 @@ pub struct GossipOptions {
     /// The node id of this process.
     pub id: HostId,
     /// The address of its pieces listener, and its role.
-    pub place: MemberPlace,
+    pub place: MemberDetails,
     /// `host:port` of pieces listeners to join through; a name may have many addresses.
     pub join: Vec<String>,
     /// A Kubernetes service of which all members are endpoints.
     pub service: Option<KubernetesService>,
 }
 
-impl Gossip {
+impl GossipHandle {
     /// Joins the other members, and leaves them when the process drains.
     pub fn start(
         options: GossipOptions,
-        identity: &Identity,
+        identity: &ProcessIdentity,
         metrics: GossipMetrics,
-        shutdown: &Shutdown,
+        shutdown: &ProcessShutdown,
     ) -> Self {
         let (inputs, incoming) = mpsc::channel(MAX_INPUTS);
         let epoch = unix_ms();
@@ -131,7 +131,7 @@ impl Gossip {
     }
 
     /// Handles a packet of `from` and returns the packets for it; `None` when overloaded.
-    pub async fn receive(&self, from: &Caller, packet: Bytes) -> Option<Bytes> {
+    pub async fn receive(&self, from: &PeerCaller, packet: Bytes) -> Option<Bytes> {
         let (answer, answered) = oneshot::channel();
         let input = GossipInput::Request(client::authenticated(from), packet, answer);
         self.inputs.try_send(input).ok()?;
@@ -188,7 +188,7 @@ struct GossipDriver {
     published: watch::Sender<Vec<Arc<Member>>>,
     inputs: mpsc::Sender<GossipInput>,
     metrics: GossipMetrics,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 impl GossipDriver {

@@ -1,7 +1,7 @@
 //! Readiness: the process is ready if every registered part is.
 //!
 //! A *degraded* part works, but lacks something that an operator should fix. The process stays ready, so that clients
-//! are not sent elsewhere. Parts report this themselves, or a check finds it on demand ([`Health::add_check`]).
+//! are not sent elsewhere. Parts report this themselves, or a check finds it on demand ([`ProcessHealth::add_check`]).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -17,7 +17,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
 use crate::kubernetes::NodeEvents;
-use crate::metrics::Metrics;
+use crate::metrics::MetricsRegistry;
 
 /// Interval at which metrics and events of degraded parts are updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ enum PartState {
 
 /// Clones share the parts.
 #[derive(Debug, Clone, Default)]
-pub struct Health {
+pub struct ProcessHealth {
     parts: Arc<watch::Sender<PartStates>>,
     checks: Arc<Mutex<Vec<HealthCheck>>>,
 }
@@ -51,15 +51,15 @@ struct PartLabel {
 
 /// A handle with which one part reports its state.
 #[derive(Debug, Clone)]
-pub struct Part {
+pub struct HealthPart {
     name: &'static str,
-    health: Health,
+    health: ProcessHealth,
 }
 
-impl Health {
+impl ProcessHealth {
     /// Registers a part that is not ready yet.
-    pub fn part(&self, name: &'static str) -> Part {
-        let part = Part {
+    pub fn part(&self, name: &'static str) -> HealthPart {
+        let part = HealthPart {
             name,
             health: self.clone(),
         };
@@ -123,7 +123,11 @@ impl Health {
     }
 
     /// Reports degraded parts as a metric, and in Kubernetes as events of the node.
-    pub async fn report(&self, metrics: &Metrics, mut events: Option<NodeEvents>) -> Infallible {
+    pub async fn report(
+        &self,
+        metrics: &MetricsRegistry,
+        mut events: Option<NodeEvents>,
+    ) -> Infallible {
         let degraded: Family<PartLabel, Gauge> = Family::default();
         metrics.register(|registry| {
             registry.register(
@@ -188,7 +192,7 @@ impl PartState {
     }
 }
 
-impl Part {
+impl HealthPart {
     /// The part works and lacks nothing.
     pub fn ready(&self) {
         self.set(PartState::Ready);
@@ -217,7 +221,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_process_is_ready_when_every_part_is() {
-        let health = Health::default();
+        let health = ProcessHealth::default();
         let (one, other) = (health.part("one"), health.part("other"));
         one.ready();
         other.not_ready("no scheduler");

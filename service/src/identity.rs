@@ -1,11 +1,11 @@
 //! Mutual TLS between the processes of a cluster: TLS 1.3 only, a certificate on both sides, and a role
 //! and node id that are read from the certificate.
 //!
-//! An [`Identity`] belongs to one role of a process. Its certificate comes from the manager ([`join`],
+//! An [`ProcessIdentity`] belongs to one role of a process. Its certificate comes from the manager ([`join`],
 //! then [`issued`] renews it), from files that another program renews ([`files`]), or from this process
 //! itself, signed with a key that all members share ([`cluster_key`]). It is replaced while connections
 //! stay open. The manager says which authorities are trusted and which hosts are revoked
-//! ([`Identity::update_trust`]); with certificate files, the `ca` file names the authorities.
+//! ([`ProcessIdentity::update_trust`]); with certificate files, the `ca` file names the authorities.
 //! Connections of a revoked peer are closed at once.
 //!
 //! Only `[identity] insecure` turns TLS off. With an unusable key or certificate the process does not
@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::settings::Settings;
-use crate::shutdown::Shutdown;
+use crate::shutdown::ProcessShutdown;
 
 mod caller;
 mod cluster_key;
@@ -53,11 +53,11 @@ pub use connector::{ConnectError, Connector};
 pub use join::JoinError;
 pub(crate) use join::certificate_of;
 pub(crate) use join::is_refusal;
-pub use material::{Material, MaterialError, request};
+pub use material::{KeyMaterial, MaterialError, request};
 pub use metrics::{IdentityMetrics, PeerRefusal};
 pub use peer::{Peer, PeerRole};
-pub use stream::{Caller, Stream};
-pub use tls::{Callers, Protocol};
+pub use stream::{PeerCaller, PeerStream};
+pub use tls::{AcceptedCallers, Protocol};
 
 use cluster_key::ClusterKey;
 use connections::{ConnectionEntry, OpenConnections};
@@ -70,7 +70,7 @@ const SWEEP: Duration = Duration::from_secs(5);
 
 /// One role's identity. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Identity {
+pub struct ProcessIdentity {
     /// `None` in plain text.
     inner: Option<Arc<TlsIdentity>>,
 }
@@ -92,7 +92,7 @@ struct TlsIdentity {
 /// The key, certificate and trust in use, and the TLS configurations made from them.
 #[derive(Debug)]
 struct ActiveCredentials {
-    material: Material,
+    material: KeyMaterial,
     trust: Trust,
     grpc: Arc<ServerConfig>,
     joining: Arc<ServerConfig>,
@@ -142,7 +142,7 @@ pub enum IdentityError {
     None,
 }
 
-impl Identity {
+impl ProcessIdentity {
     /// Plain text: peers are not authenticated.
     pub fn insecure(metrics: &IdentityMetrics) -> Self {
         metrics.insecure();
@@ -158,7 +158,7 @@ impl Identity {
         settings: &Settings,
         role: impl Into<PeerRole>,
         metrics: &IdentityMetrics,
-        shutdown: &Shutdown,
+        shutdown: &ProcessShutdown,
     ) -> Result<Self, IdentityError> {
         let role = role.into();
         if settings.identity.insecure {
@@ -174,11 +174,11 @@ impl Identity {
         join::open(settings, role, metrics, shutdown).await
     }
 
-    /// Checks that [`Identity::open`] would find what it needs on this machine, without contacting the
+    /// Checks that [`ProcessIdentity::open`] would find what it needs on this machine, without contacting the
     /// manager or changing anything.
     ///
     /// # Errors
-    /// The error that [`Identity::open`] would fail with.
+    /// The error that [`ProcessIdentity::open`] would fail with.
     pub fn check(settings: &Settings, role: impl Into<PeerRole>) -> Result<(), IdentityError> {
         let (identity, role) = (&settings.identity, role.into());
         if identity.insecure || identity.has_cluster_key() {
@@ -194,7 +194,7 @@ impl Identity {
     }
 
     fn new(
-        material: Material,
+        material: KeyMaterial,
         trust: Trust,
         authorities_from_file: bool,
         metrics: &IdentityMetrics,
@@ -281,11 +281,11 @@ impl Identity {
         &self,
         tcp: TcpStream,
         protocol: Protocol,
-        callers: Callers,
+        callers: AcceptedCallers,
         roles: &[PeerRole],
-    ) -> Result<Stream, PeerRefusal> {
+    ) -> Result<PeerStream, PeerRefusal> {
         let Some(inner) = &self.inner else {
-            return Ok(Stream::Plain(tcp));
+            return Ok(PeerStream::Plain(tcp));
         };
         let from = tcp.peer_addr().ok();
         let accepted = inner.accept(tcp, protocol, callers, roles).await;
@@ -296,7 +296,7 @@ impl Identity {
     }
 
     /// Closes connections whose certificates expire or are revoked, until the process drains.
-    async fn close_untrusted(&self, shutdown: &Shutdown) {
+    async fn close_untrusted(&self, shutdown: &ProcessShutdown) {
         let Some(inner) = &self.inner else { return };
         let mut ticks = tokio::time::interval(SWEEP);
         loop {
@@ -310,7 +310,7 @@ impl Identity {
 
 impl ActiveCredentials {
     fn new(
-        material: Material,
+        material: KeyMaterial,
         trust: Trust,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, MaterialError> {
@@ -320,9 +320,9 @@ impl ActiveCredentials {
         let server = |protocol, callers| tls::server(key, &roots, protocol, callers, provider);
         let client = |protocol| tls::client(key, &roots, protocol, provider);
         Ok(Self {
-            grpc: server(Protocol::Grpc, Callers::Known)?,
-            joining: server(Protocol::Grpc, Callers::Joining)?,
-            http1: server(Protocol::Http1, Callers::Known)?,
+            grpc: server(Protocol::Grpc, AcceptedCallers::Known)?,
+            joining: server(Protocol::Grpc, AcceptedCallers::Joining)?,
+            http1: server(Protocol::Http1, AcceptedCallers::Known)?,
             client_grpc: client(Protocol::Grpc)?,
             client_http1: client(Protocol::Http1)?,
             material,
@@ -338,7 +338,7 @@ impl TlsIdentity {
 
     /// Switches to another certificate or trust; on an error the previous ones stay in use. Returns how
     /// many connections were closed.
-    fn replace(&self, material: Material, trust: Trust) -> Result<usize, MaterialError> {
+    fn replace(&self, material: KeyMaterial, trust: Trust) -> Result<usize, MaterialError> {
         let current = Arc::new(ActiveCredentials::new(material, trust, &self.provider)?);
         self.metrics.holds(&current.material.peer);
         *self.current.write() = current;
@@ -356,13 +356,13 @@ impl TlsIdentity {
         &self,
         tcp: TcpStream,
         protocol: Protocol,
-        callers: Callers,
+        callers: AcceptedCallers,
         roles: &[PeerRole],
-    ) -> Result<Stream, PeerRefusal> {
+    ) -> Result<PeerStream, PeerRefusal> {
         let current = self.current();
         let config = match (protocol, callers) {
-            (Protocol::Grpc, Callers::Known) => &current.grpc,
-            (Protocol::Grpc, Callers::Joining) => &current.joining,
+            (Protocol::Grpc, AcceptedCallers::Known) => &current.grpc,
+            (Protocol::Grpc, AcceptedCallers::Joining) => &current.joining,
             (Protocol::Http1, _) => &current.http1,
         };
         let handshake = TlsAcceptor::from(config.clone()).accept(ReadAhead::new(tcp));
@@ -377,17 +377,17 @@ impl TlsIdentity {
         let certificate = certificate.and_then(|chain| chain.first()).cloned();
         let Some(certificate) = certificate else {
             return match callers {
-                Callers::Joining => Ok(Stream::secured(tls.into(), None, None)),
-                Callers::Known => Err(PeerRefusal::Handshake),
+                AcceptedCallers::Joining => Ok(PeerStream::secured(tls.into(), None, None)),
+                AcceptedCallers::Known => Err(PeerRefusal::Handshake),
             };
         };
         match self.authorize(&certificate, roles) {
-            Ok((peer, entry)) => Ok(Stream::secured(tls.into(), Some(peer), Some(entry))),
+            Ok((peer, entry)) => Ok(PeerStream::secured(tls.into(), Some(peer), Some(entry))),
             // On a listener that also serves joining hosts, a revoked peer may join again, and gets an
             // error that says why other requests are refused.
-            Err(PeerRefusal::Revoked) if callers == Callers::Joining => {
+            Err(PeerRefusal::Revoked) if callers == AcceptedCallers::Joining => {
                 self.metrics.refused(PeerRefusal::Revoked);
-                Ok(Stream::secured(tls.into(), None, None))
+                Ok(PeerStream::secured(tls.into(), None, None))
             }
             Err(refused) => Err(refused),
         }

@@ -36,7 +36,7 @@ pub struct KubernetesApi {
 
 /// A request to the API.
 #[derive(Debug)]
-pub(crate) struct Request<'a> {
+pub(crate) struct KubernetesRequest<'a> {
     pub(crate) method: Method,
     /// The segments of the path.
     pub(crate) path: &'a [&'a str],
@@ -96,7 +96,7 @@ impl KubernetesError {
 
 impl KubernetesApi {
     /// The API server and account that `settings` name.
-    pub fn of(settings: &settings::Gossip) -> Self {
+    pub fn of(settings: &settings::GossipSettings) -> Self {
         Self {
             url: settings.kubernetes_api.clone(),
             account: settings.kubernetes_account.clone(),
@@ -113,7 +113,10 @@ impl KubernetesApi {
     }
 
     /// Sends a request, and returns the body of a successful response.
-    pub(crate) async fn ask(&self, request: Request<'_>) -> Result<Vec<u8>, KubernetesError> {
+    pub(crate) async fn ask(
+        &self,
+        request: KubernetesRequest<'_>,
+    ) -> Result<Vec<u8>, KubernetesError> {
         // The token is renewed in place, so it is read each time.
         let token = self.read("token")?;
         let authority = pem::tidy(&self.read("ca.crt")?);

@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
-use crate::identity::{Callers, Identity, PeerRole, Protocol, Stream};
-use crate::shutdown::Shutdown;
+use crate::identity::{AcceptedCallers, PeerRole, PeerStream, ProcessIdentity, Protocol};
+use crate::shutdown::ProcessShutdown;
 pub use slots::client_network;
 use slots::{ConnectionSlot, ConnectionSlots};
 
@@ -37,7 +37,7 @@ pub struct Listener {
 
 /// A connection in its slot. Reads and writes fail once the slot was given to another connection.
 #[derive(Debug)]
-pub struct Connection<S = TcpStream> {
+pub struct ListenerConnection<S = TcpStream> {
     io: S,
     slot: ConnectionSlot,
 }
@@ -46,9 +46,9 @@ pub struct Connection<S = TcpStream> {
 #[derive(Debug, Clone)]
 pub struct AcceptPolicy {
     /// The identity of the server.
-    pub identity: Identity,
+    pub identity: ProcessIdentity,
     /// Whether clients need a certificate.
-    pub callers: Callers,
+    pub callers: AcceptedCallers,
     /// The roles that are accepted.
     pub roles: &'static [PeerRole],
 }
@@ -115,7 +115,7 @@ impl Listener {
     /// Accepts the next connection, and returns the address of the client. If all slots belong to
     /// members of the cluster, further connections are closed at once, so that their clients try
     /// another server.
-    pub async fn next(&self) -> (Connection, SocketAddr) {
+    pub async fn next(&self) -> (ListenerConnection, SocketAddr) {
         loop {
             let accepted = tokio::select! {
                 accepted = self.tcp.accept() => accepted,
@@ -129,7 +129,7 @@ impl Listener {
                     // A socket on `[::]` reports IPv4 clients with IPv6-mapped addresses.
                     let from = SocketAddr::new(from.ip().to_canonical(), from.port());
                     if let Some(slot) = self.slots.take(from.ip()) {
-                        return (Connection::new(tcp, slot), from);
+                        return (ListenerConnection::new(tcp, slot), from);
                     }
                     tracing::warn!(address = %self.address, "connection refused: all connections are in use by members of the cluster");
                 }
@@ -146,8 +146,8 @@ impl Listener {
     pub fn into_stream(
         self,
         policy: AcceptPolicy,
-        shutdown: &Shutdown,
-    ) -> ReceiverStream<io::Result<Connection<Stream>>> {
+        shutdown: &ProcessShutdown,
+    ) -> ReceiverStream<io::Result<ListenerConnection<PeerStream>>> {
         let (accepted, taken) = mpsc::channel(ACCEPTED);
         let ending = shutdown.clone();
         shutdown.spawn(async move {
@@ -163,8 +163,8 @@ impl Listener {
     async fn accept_for(
         &self,
         policy: &AcceptPolicy,
-        server: mpsc::Sender<io::Result<Connection<Stream>>>,
-        shutdown: &Shutdown,
+        server: mpsc::Sender<io::Result<ListenerConnection<PeerStream>>>,
+        shutdown: &ProcessShutdown,
     ) {
         loop {
             let (connection, _) = self.next().await;
@@ -182,7 +182,7 @@ impl Listener {
     }
 }
 
-impl Connection {
+impl ListenerConnection {
     fn new(io: TcpStream, slot: ConnectionSlot) -> Self {
         if let Err(error) = io.set_nodelay(true) {
             tracing::debug!(%error, "small messages may be late on a connection");
@@ -191,7 +191,7 @@ impl Connection {
     }
 
     /// Does the handshake; `None` if `policy` does not allow the peer.
-    async fn authorize(self, policy: &AcceptPolicy) -> Option<Connection<Stream>> {
+    async fn authorize(self, policy: &AcceptPolicy) -> Option<ListenerConnection<PeerStream>> {
         let Self { io, mut slot } = self;
         let accepted = policy
             .identity
@@ -201,11 +201,11 @@ impl Connection {
             () = slot.replaced() => return None,
         };
         slot.set_caller(&io.caller());
-        Some(Connection { io, slot })
+        Some(ListenerConnection { io, slot })
     }
 }
 
-impl<S> Connection<S> {
+impl<S> ListenerConnection<S> {
     /// Returns `done` if it is ready; otherwise waits, and fails if the slot is given to another
     /// connection.
     fn unless_replaced<T>(
@@ -233,10 +233,10 @@ impl<S> Connection<S> {
 }
 
 impl axum::serve::Listener for Listener {
-    type Io = Connection;
+    type Io = ListenerConnection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
+    async fn accept(&mut self) -> (ListenerConnection, SocketAddr) {
         self.next().await
     }
 
@@ -245,7 +245,7 @@ impl axum::serve::Listener for Listener {
     }
 }
 
-impl<S: Connected> Connected for Connection<S> {
+impl<S: Connected> Connected for ListenerConnection<S> {
     type ConnectInfo = S::ConnectInfo;
 
     fn connect_info(&self) -> S::ConnectInfo {
@@ -253,7 +253,7 @@ impl<S: Connected> Connected for Connection<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ListenerConnection<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -264,7 +264,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ListenerConnection<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -307,9 +307,9 @@ mod tests {
         Listener::bind(anywhere, 1).await.unwrap()
     }
 
-    fn policy(callers: Callers) -> AcceptPolicy {
+    fn policy(callers: AcceptedCallers) -> AcceptPolicy {
         AcceptPolicy {
-            identity: Identity::insecure(&crate::identity::IdentityMetrics::default()),
+            identity: ProcessIdentity::insecure(&crate::identity::IdentityMetrics::default()),
             callers,
             roles: &[],
         }
@@ -357,7 +357,7 @@ mod tests {
         let listener = bind().await;
         let _first = TcpStream::connect(listener.address()).await.unwrap();
         let (held, _) = listener.next().await;
-        let held = held.authorize(&policy(Callers::Known)).await;
+        let held = held.authorize(&policy(AcceptedCallers::Known)).await;
         let mut second = TcpStream::connect(listener.address()).await.unwrap();
         let mut rest = Vec::new();
         tokio::select! {
@@ -372,10 +372,10 @@ mod tests {
 
     #[tokio::test]
     async fn nothing_listens_while_the_process_drains() {
-        let shutdown = Shutdown::default();
+        let shutdown = ProcessShutdown::default();
         let listener = bind().await;
         let address = listener.address();
-        let stream = listener.into_stream(policy(Callers::Known), &shutdown);
+        let stream = listener.into_stream(policy(AcceptedCallers::Known), &shutdown);
         assert!(shutdown.finish(Duration::from_secs(10)).await);
         TcpStream::connect(address).await.unwrap_err();
         drop(stream);

@@ -16,7 +16,7 @@ pub mod samples;
 
 /// Clones share the metrics. Their names begin with `darner_`.
 #[derive(Debug, Clone)]
-pub struct Metrics {
+pub struct MetricsRegistry {
     registry: Arc<Mutex<Registry>>,
     /// Standard metrics of a process, under the names that all Prometheus clients use.
     process: Arc<Mutex<Registry>>,
@@ -28,7 +28,7 @@ struct BuildLabels {
     revision: &'static str,
 }
 
-impl Default for Metrics {
+impl Default for MetricsRegistry {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("darner");
         let build: Family<BuildLabels, Gauge> = Family::default();
@@ -56,12 +56,12 @@ const THIS_BUILD: BuildLabels = BuildLabels {
     },
 };
 
-impl Metrics {
+impl MetricsRegistry {
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
         add(&mut self.registry.lock())
     }
 
-    /// All metrics in the format of [`Metrics::CONTENT_TYPE`].
+    /// All metrics in the format of [`MetricsRegistry::CONTENT_TYPE`].
     ///
     /// # Errors
     /// A metric cannot be encoded.

@@ -26,48 +26,48 @@ pub struct Settings {
     /// role, else `darner` in `$XDG_STATE_HOME` or `~/.local/state`.
     pub data_dir: PathBuf,
     /// This process among others.
-    pub node: Node,
+    pub node: NodeSettings,
     /// The mirror role.
-    pub mirror: Mirror,
+    pub mirror: MirrorSettings,
     /// The front end for container runtimes.
-    pub registry: Registry,
+    pub registry: RegistrySettings,
     /// Registries that content comes from, configured ones first, then those known by default.
-    pub upstreams: Vec<Upstream>,
+    pub upstreams: Vec<UpstreamSettings>,
     /// What happens to requests for files at certain URLs.
-    pub routes: Vec<Route>,
+    pub routes: Vec<RouteSettings>,
     /// The forward proxy.
-    pub proxy: Proxy,
+    pub proxy: ProxySettings,
     /// Models for programs of other machines.
-    pub models: Models,
+    pub models: ModelsSettings,
     /// The listener other peers fetch pieces from.
-    pub pieces: Pieces,
+    pub pieces: PiecesSettings,
     /// The scheduler role, and where schedulers are.
-    pub scheduler: Scheduler,
+    pub scheduler: SchedulerSettings,
     /// The manager role, and where the manager is.
-    pub manager: Manager,
+    pub manager: ManagerSettings,
     /// Login with OpenID Connect, if it is set up.
-    pub oidc: Option<Oidc>,
+    pub oidc: Option<OidcSettings>,
     /// Membership without servers.
-    pub gossip: Gossip,
+    pub gossip: GossipSettings,
     /// The container runtimes that pull through this mirror.
-    pub runtimes: Runtimes,
+    pub runtimes: RuntimesSettings,
     /// The content store.
-    pub store: Store,
+    pub store: StoreSettings,
     /// How much of the network the mirror may take.
-    pub limits: Limits,
+    pub limits: LimitsSettings,
     /// Health and metrics.
-    pub admin: Admin,
+    pub admin: AdminSettings,
     /// How processes authenticate each other.
-    pub identity: Identity,
+    pub identity: IdentitySettings,
     /// How the process ends.
-    pub shutdown: Shutdown,
+    pub shutdown: ShutdownSettings,
     /// What is logged.
-    pub log: Log,
+    pub log: LogSettings,
 }
 
 /// `[node]`
 #[derive(Debug, Clone)]
-pub struct Node {
+pub struct NodeSettings {
     /// Name of this node, unique in the cluster. Default: the host's name.
     pub id: HostId,
     /// Where the node is, such as `{ zone = "a", rack = "b" }`. Nodes prefer parents nearby.
@@ -76,7 +76,7 @@ pub struct Node {
 
 /// `[mirror]`
 #[derive(Debug, Clone)]
-pub struct Mirror {
+pub struct MirrorSettings {
     /// `mirror` or `seed`. Seeds read upstream for the other nodes. Default: `"mirror"`; in `darner up`
     /// `"seed"`.
     pub role: Role,
@@ -89,7 +89,7 @@ pub struct Mirror {
 
 /// `[registry]`
 #[derive(Debug, Clone)]
-pub struct Registry {
+pub struct RegistrySettings {
     /// Address at which container runtimes reach the mirror. Default: `"127.0.0.1:7420"`.
     pub listen: SocketAddr,
     /// Registry for requests that do not name one. Default: `"docker.io"`.
@@ -111,7 +111,7 @@ pub struct Registry {
 
 /// `[[upstream]]`: a registry. Those that are built in need no entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Upstream {
+pub struct UpstreamSettings {
     /// Name of the registry as clients write it, such as `docker.io`. `*` stands for one label, at the
     /// beginning for one or more: `*.dkr.ecr.us-east-1.amazonaws.com`. At least two labels follow the last
     /// `*`. The entry then applies to each matching registry without a more specific entry, at `https://` and
@@ -178,7 +178,7 @@ pub struct Credentials {
 
 /// `[[route]]`: what happens to requests for files at certain URLs. The first route that matches applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Route {
+pub struct RouteSettings {
     /// Host as written in the URL: `files.example.com`, `*.example.com` for the hosts below it, an IP
     /// address, or `*`. With `:port` this port, else 80 and 443.
     pub host: RouteHost,
@@ -219,7 +219,7 @@ pub enum RouteTo {
 
 /// `[proxy]`
 #[derive(Debug, Clone)]
-pub struct Proxy {
+pub struct ProxySettings {
     /// Address of the forward proxy for programs of this machine, such as `127.0.0.1:7425`. Only a loopback
     /// address.
     pub listen: Option<SocketAddr>,
@@ -241,7 +241,7 @@ pub struct ProxyAuthority {
 /// `[models]`: models and datasets of the Hugging Face Hub. Programs of the mirror's own host read them at
 /// `[registry] listen`, below `/hf`.
 #[derive(Debug, Clone, Default)]
-pub struct Models {
+pub struct ModelsSettings {
     /// Address at which pods and other hosts read them too, below `/hf`, such as `0.0.0.0:7426`. Nothing else is
     /// served there. It uses plain HTTP, and clients send their tokens for the hub.
     pub listen: Option<SocketAddr>,
@@ -249,7 +249,7 @@ pub struct Models {
 
 /// `[pieces]`
 #[derive(Debug, Clone)]
-pub struct Pieces {
+pub struct PiecesSettings {
     /// Address at which other nodes fetch pieces. Default: `"[::]:7421"`; in `darner up` `"127.0.0.1:7421"`.
     pub listen: SocketAddr,
     /// `host:port` at which other nodes reach `listen`. Required if `listen` is a wildcard address. Default:
@@ -261,7 +261,7 @@ pub struct Pieces {
 
 /// `[scheduler]`
 #[derive(Debug, Clone)]
-pub struct Scheduler {
+pub struct SchedulerSettings {
     /// Address at which nodes reach the scheduler. Default: `"[::]:7422"`; in `darner up` `"127.0.0.1:7422"`.
     pub listen: SocketAddr,
     /// `host:port` at which nodes reach `listen`. Required if `listen` is a wildcard address and there is a
@@ -276,7 +276,7 @@ pub struct Scheduler {
 
 /// `[manager]`
 #[derive(Debug, Clone)]
-pub struct Manager {
+pub struct ManagerSettings {
     /// Address at which nodes and schedulers reach the manager (gRPC). Default: `"[::]:7423"`; in `darner up`
     /// `"127.0.0.1:7423"`.
     pub listen: SocketAddr,
@@ -316,7 +316,7 @@ pub struct Manager {
 /// `[oidc]`: users log in to the console with OpenID Connect. At each login a user gets the highest role for
 /// which one of their groups is listed; users without a listed group are refused.
 #[derive(Debug, Clone)]
-pub struct Oidc {
+pub struct OidcSettings {
     /// The provider, exactly as in `iss` of its tokens.
     pub issuer: String,
     /// Client id of this manager at the provider.
@@ -344,7 +344,7 @@ pub struct Oidc {
 /// `[gossip]`: mirrors find each other and act as schedulers, instead of schedulers or while none can be
 /// reached.
 #[derive(Debug, Clone, Default)]
-pub struct Gossip {
+pub struct GossipSettings {
     /// Whether this mirror takes part. It then listens at `[scheduler] listen` too. Default: `false`.
     pub enabled: bool,
     /// `host:port` of the pieces listeners of some mirrors, to begin with. A name may have many addresses, as
@@ -365,7 +365,7 @@ pub struct Gossip {
 /// `[runtimes]`: the container runtimes that pull through this mirror. One that does not is named, with what to
 /// do, in the log, at `/readyz`, in `darner status`, on the console, and in Kubernetes in an event of the node.
 #[derive(Debug, Clone, Default)]
-pub struct Runtimes {
+pub struct RuntimesSettings {
     /// For a mirror in a pod: the directory where the node's `/etc/containerd` is mounted at the same path, such
     /// as `/host` for `/host/etc/containerd`. The mirror then checks that the node's runtime pulls through it.
     /// A service account with the rights to get `nodes` and create `events` helps. Default: none; only what
@@ -375,7 +375,7 @@ pub struct Runtimes {
 
 /// `[store]`
 #[derive(Debug, Clone)]
-pub struct Store {
+pub struct StoreSettings {
     /// Disk space for public content. Default: half of the free space, where content of the store counts as
     /// free; at most 100 GiB.
     pub capacity: Option<u64>,
@@ -394,7 +394,7 @@ pub struct Store {
 
 /// `[limits]`: bytes per second, such as `"50 MB"`, or in bits, such as `"400 Mbit/s"`.
 #[derive(Debug, Clone, Default)]
-pub struct Limits {
+pub struct LimitsSettings {
     /// Pieces sent to other nodes. Default: no limit.
     pub upload: Option<u64>,
     /// Everything received, from other nodes and from registries. Default: no limit.
@@ -405,7 +405,7 @@ pub struct Limits {
 
 /// `[admin]`
 #[derive(Debug, Clone)]
-pub struct Admin {
+pub struct AdminSettings {
     /// Address of health checks and metrics. Default: at 127.0.0.1, port 7430 for a mirror, 7431 for a
     /// scheduler, 7432 for a manager.
     pub listen: SocketAddr,
@@ -413,7 +413,7 @@ pub struct Admin {
 
 /// `[identity]`: how processes authenticate each other.
 #[derive(Debug, Clone)]
-pub struct Identity {
+pub struct IdentitySettings {
     /// Processes talk in plain text and do not authenticate each other, instead of using mutual TLS. Only for
     /// networks that you trust. Default: `false`.
     pub insecure: bool,
@@ -433,7 +433,7 @@ pub struct Identity {
     pub files: Option<IdentityFiles>,
 }
 
-impl Identity {
+impl IdentitySettings {
     /// Whether this process is a member by a key that all members share.
     pub fn has_cluster_key(&self) -> bool {
         self.cluster_key.is_some() || self.cluster_key_secret.is_some()
@@ -454,7 +454,7 @@ pub struct IdentityFiles {
 
 /// `[shutdown]`
 #[derive(Debug, Clone)]
-pub struct Shutdown {
+pub struct ShutdownSettings {
     /// How long requests in progress may go on after the process was asked to stop. Default: `"30s"`, as long
     /// as Kubernetes gives a container.
     pub grace: Duration,
@@ -462,7 +462,7 @@ pub struct Shutdown {
 
 /// `[log]`
 #[derive(Debug, Clone)]
-pub struct Log {
+pub struct LogSettings {
     /// What is logged, such as `info` or `info,darner_mirror=debug`; also read from `DARNER_LOG`. With
     /// `info,access=debug` a mirror logs every request. Default: `"info"`.
     pub filter: String,
@@ -488,7 +488,7 @@ pub(crate) fn is_public_registry(name: &RegistryPattern) -> bool {
     name.as_str() == "docker.io"
 }
 
-impl Upstream {
+impl UpstreamSettings {
     /// A registry with nothing set but where it is and how many connections it is sent.
     pub fn new(name: RegistryPattern, url: impl Into<String>, max_connections: usize) -> Self {
         Self {
@@ -526,7 +526,7 @@ impl Upstream {
     }
 }
 
-impl Default for Shutdown {
+impl Default for ShutdownSettings {
     fn default() -> Self {
         Self {
             grace: Duration::from_secs(30),
@@ -534,7 +534,7 @@ impl Default for Shutdown {
     }
 }
 
-impl Default for Log {
+impl Default for LogSettings {
     fn default() -> Self {
         Self {
             filter: "info".to_owned(),

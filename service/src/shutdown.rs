@@ -2,7 +2,7 @@
 //!
 //! A process stops in this order: it is no longer ready; it accepts no new connections; it withdraws
 //! what it announced; running requests may finish within the grace period; the rest is cancelled.
-//! [`Shutdown`] signals the two phases (`draining`, `cancelled`) and tracks all tasks, so that none
+//! [`ProcessShutdown`] signals the two phases (`draining`, `cancelled`) and tracks all tasks, so that none
 //! outlives the process part that started it.
 
 use std::future::Future;
@@ -13,14 +13,14 @@ use tokio_util::task::TaskTracker;
 
 /// Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub struct Shutdown {
+pub struct ProcessShutdown {
     draining: CancellationToken,
     cancelled: CancellationToken,
     tracker: TaskTracker,
 }
 
-impl Shutdown {
-    /// Runs `task` as part of the process. The task should end soon after [`Shutdown::draining`],
+impl ProcessShutdown {
+    /// Runs `task` as part of the process. The task should end soon after [`ProcessShutdown::draining`],
     /// or after it finished what it serves.
     #[allow(clippy::disallowed_methods, reason = "the one place that spawns")]
     pub fn spawn<F>(&self, task: F) -> tokio::task::JoinHandle<F::Output>

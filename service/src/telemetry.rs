@@ -16,7 +16,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use tracing_subscriber::{Layer, Registry};
 
-use crate::settings::{Log, LogFormat};
+use crate::settings::{LogFormat, LogSettings};
 
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
@@ -63,7 +63,7 @@ pub fn with_causes(error: &dyn Error) -> String {
 ///
 /// # Errors
 /// The filter is not valid, or logging was started before.
-pub fn start(log: &Log) -> Result<(), TelemetryError> {
+pub fn start(log: &LogSettings) -> Result<(), TelemetryError> {
     start_to(log, io::IsTerminal::is_terminal(&io::stderr()), io::stderr)
 }
 
@@ -71,7 +71,7 @@ pub fn start(log: &Log) -> Result<(), TelemetryError> {
 ///
 /// # Errors
 /// As [`start`].
-pub fn start_to<W>(log: &Log, terminal: bool, writer: W) -> Result<(), TelemetryError>
+pub fn start_to<W>(log: &LogSettings, terminal: bool, writer: W) -> Result<(), TelemetryError>
 where
     W: for<'writer> MakeWriter<'writer> + Send + Sync + 'static,
 {
@@ -139,9 +139,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Written(Arc<Mutex<Vec<u8>>>);
+    struct CapturedLogOutput(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Written {
+    impl io::Write for CapturedLogOutput {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -153,7 +153,7 @@ mod tests {
     }
 
     fn logged(format: LogFormat, terminal: bool, log: impl FnOnce()) -> String {
-        let written = Written::default();
+        let written = CapturedLogOutput::default();
         let make = {
             let written = written.clone();
             move || written.clone()

@@ -8,7 +8,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use darner_service::config::{Command, Flag, KNOWN, Machine, Sources, load};
+use darner_service::config::{Flag, KNOWN, Machine, ProcessCommand, Sources, load};
 
 const SETTINGS: &str = include_str!("../src/settings.rs");
 const PAGE: &str = "../docs/reference/settings.md";
@@ -246,7 +246,7 @@ fn faults_of(path: &str) -> String {
         machine: machine(),
         ..Sources::default()
     };
-    match load(Command::Up, &sources) {
+    match load(ProcessCommand::Up, &sources) {
         Ok(_) => String::new(),
         Err(error) => error.to_string(),
     }
@@ -294,7 +294,9 @@ fn every_key_of_a_list_is_read(title: &str) {
         file: Some(file),
         ..Sources::default()
     };
-    let faults = load(Command::Up, &sources).expect_err("dates").to_string();
+    let faults = load(ProcessCommand::Up, &sources)
+        .expect_err("dates")
+        .to_string();
     assert!(!faults.contains(UNKNOWN), "{faults}");
 }
 
@@ -308,7 +310,7 @@ fn manager_with(text: &str) -> String {
         machine: machine(),
         ..Sources::default()
     };
-    let settings = load(Command::Manager, &sources);
+    let settings = load(ProcessCommand::Manager, &sources);
     format!(
         "{:#?}",
         settings.unwrap_or_else(|error| panic!("{text}{error}"))

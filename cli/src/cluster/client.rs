@@ -21,7 +21,7 @@ const MAX_PAGES: usize = 10_000;
 
 /// What `darner login` stores.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct LoginFile {
     /// `http://host:port`
     pub(super) manager: String,
     /// The account.
@@ -32,7 +32,7 @@ pub(super) struct Kept {
     pub(super) token: String,
 }
 
-pub(super) struct Client {
+pub(super) struct ManagerApiClient {
     http: reqwest::Client,
     manager: String,
     token: Option<String>,
@@ -126,7 +126,7 @@ impl ClientError {
     }
 }
 
-impl Client {
+impl ManagerApiClient {
     /// A client without a token.
     pub(super) fn anonymous(manager: &str) -> Result<Self, ClientError> {
         let http = reqwest::Client::builder()
@@ -143,7 +143,7 @@ impl Client {
 
     /// A client with the token of the login file.
     pub(super) fn logged_in(file: Option<&Path>) -> Result<Self, ClientError> {
-        let kept = Kept::read(&login_file(file)?)?;
+        let kept = LoginFile::read(&login_file(file)?)?;
         let mut client = Self::anonymous(&kept.manager)?;
         client.token = Some(kept.token);
         Ok(client)
@@ -222,7 +222,7 @@ impl Client {
     }
 }
 
-impl Kept {
+impl LoginFile {
     fn read(path: &Path) -> Result<Self, ClientError> {
         let absent = |source| ClientError::NotLoggedIn {
             path: path.to_owned(),

@@ -9,28 +9,28 @@ use reqwest::header::HeaderValue;
 use reqwest::{Method, StatusCode, header};
 use serde_json::{Value, json};
 
-use super::client::{Client, ClientError};
+use super::client::{ClientError, ManagerApiClient};
 use super::people::{print, segment};
 use super::rules;
 use super::table::{self, string};
 use super::triggers::remove;
-use super::{Common, Output};
+use super::{ClusterFlags, Output};
 
 const CLUSTERS: &str = "/api/v1/clusters";
 
 /// Clusters of one manager.
 #[derive(Debug, Args)]
-pub(crate) struct Cluster {
+pub(crate) struct ClustersCommand {
     #[command(subcommand)]
-    what: OfClusters,
+    what: ClusterSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum OfClusters {
+enum ClusterSubcommand {
     /// List all clusters; hosts that match no other are in `default`
     List {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
     },
     /// Create a cluster, or replace the rule for its hosts
     ///
@@ -38,7 +38,7 @@ enum OfClusters {
     /// labels. `*` matches anything.
     Set {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Name of the cluster
         name: String,
         /// Hosts with an address in this network, such as 10.1.0.0/16
@@ -55,21 +55,21 @@ enum OfClusters {
         position: u32,
     },
     Show(rules::Show),
-    Limit(rules::Limit),
+    Limit(rules::ClusterLimitArgs),
     Block(rules::Block),
-    Registry(rules::Registry),
+    Registry(rules::ClusterRegistryArgs),
     /// Remove a cluster; its hosts move to the next one that they match. `default` stays, without settings
     Remove {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         name: String,
     },
 }
 
-impl Cluster {
+impl ClustersCommand {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         match self.what {
-            OfClusters::List { common } => {
+            ClusterSubcommand::List { common } => {
                 let client = common.client()?;
                 let clusters = client.list(CLUSTERS).await?;
                 print(&common, COLUMNS, clusters);
@@ -81,7 +81,7 @@ impl Cluster {
                     ));
                 }
             }
-            OfClusters::Set {
+            ClusterSubcommand::Set {
                 common,
                 name,
                 networks,
@@ -102,17 +102,17 @@ impl Cluster {
                     Output::Table => table::print(COLUMNS, &[set]),
                 }
             }
-            OfClusters::Show(show) => return show.run().await,
-            OfClusters::Limit(limit) => return limit.run().await,
-            OfClusters::Block(block) => return block.run().await,
-            OfClusters::Registry(registry) => return registry.run().await,
-            OfClusters::Remove { common, name } => remove(&common, CLUSTERS, &name).await?,
+            ClusterSubcommand::Show(show) => return show.run().await,
+            ClusterSubcommand::Limit(limit) => return limit.run().await,
+            ClusterSubcommand::Block(block) => return block.run().await,
+            ClusterSubcommand::Registry(registry) => return registry.run().await,
+            ClusterSubcommand::Remove { common, name } => remove(&common, CLUSTERS, &name).await?,
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
-const COLUMNS: &[table::Column] = &[
+const COLUMNS: &[table::CliTableColumn] = &[
     ("NAME", |item| string(item, "name")),
     ("POSITION", |item| item["position"].to_string()),
     ("NETWORKS", |item| {
@@ -128,7 +128,7 @@ pub(super) fn path(name: &str) -> Result<String, ClientError> {
 
 /// Creates the cluster, or changes it as [`edit`] does.
 async fn set(
-    client: &Client,
+    client: &ManagerApiClient,
     name: &str,
     change: impl FnOnce(&mut Value),
 ) -> Result<Value, ClientError> {
@@ -145,7 +145,7 @@ async fn set(
 
 /// Reads, changes and writes back a cluster. Fails if it was modified in between.
 pub(super) async fn edit(
-    client: &Client,
+    client: &ManagerApiClient,
     name: &str,
     change: impl FnOnce(&mut Value),
 ) -> Result<Value, ClientError> {
@@ -159,9 +159,12 @@ pub(super) async fn edit(
 }
 
 /// A cluster as the API returns it, and its `ETag`.
-type Found = (Value, Option<HeaderValue>);
+type VersionedClusterJson = (Value, Option<HeaderValue>);
 
-async fn found(client: &Client, name: &str) -> Result<Option<Found>, ClientError> {
+async fn found(
+    client: &ManagerApiClient,
+    name: &str,
+) -> Result<Option<VersionedClusterJson>, ClientError> {
     let request = client.request(Method::GET, &path(name)?);
     let shown = match client.send(request).await {
         Ok(shown) => shown,
@@ -176,9 +179,9 @@ async fn found(client: &Client, name: &str) -> Result<Option<Found>, ClientError
 }
 
 async fn put(
-    client: &Client,
+    client: &ManagerApiClient,
     name: &str,
-    (found, version): Found,
+    (found, version): VersionedClusterJson,
     change: impl FnOnce(&mut Value),
 ) -> Result<Value, ClientError> {
     let parts = ["position", "members", "rules"];

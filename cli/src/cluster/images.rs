@@ -9,19 +9,19 @@ use clap::{Args, Subcommand};
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
 
-use super::client::{Client, ClientError};
+use super::client::{ClientError, ManagerApiClient};
 use super::people::print;
-use super::table::{self, Column, string};
-use super::{Common, Output};
+use super::table::{self, CliTableColumn, string};
+use super::{ClusterFlags, Output};
 
 /// List the images on nodes, and remove them
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub(crate) struct Images {
+pub(crate) struct ImagesCommand {
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<ImagesSubcommand>,
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
     /// Only images whose registry/repository:tag contains this; or a name with a digest, NAME@DIGEST
     #[arg(value_name = "NAME")]
     name: Option<String>,
@@ -34,11 +34,11 @@ pub(crate) struct Images {
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum ImagesSubcommand {
     /// List the layers of an image, each with the number of nodes that hold it
     Show {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Digest of the manifest or index; its first digits are enough for a manifest
         digest: String,
     },
@@ -47,7 +47,7 @@ enum What {
     /// Each node removes the manifest and the layers that no other image needs, at once or when it returns.
     Rm {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Digest of the manifest, or of an index for the images of all its platforms
         digest: String,
         /// Wait until all nodes of the cluster have removed it
@@ -57,22 +57,22 @@ enum What {
     /// List the removals of the last week, with the nodes that are not done
     Removals {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
     },
     /// List the nodes that hold an image or a part of it
     Nodes {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Digest of the manifest or index; its first digits are enough for a manifest
         digest: String,
     },
 }
 
-impl Images {
+impl ImagesCommand {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         match self.what {
-            Some(What::Show { common, digest }) => show(&common, &digest).await?,
-            Some(What::Rm {
+            Some(ImagesSubcommand::Show { common, digest }) => show(&common, &digest).await?,
+            Some(ImagesSubcommand::Rm {
                 common,
                 digest,
                 wait,
@@ -81,11 +81,11 @@ impl Images {
                 let path = image(&client, &digest).await?;
                 remove(&common, &path, wait).await?;
             }
-            Some(What::Removals { common }) => {
+            Some(ImagesSubcommand::Removals { common }) => {
                 let removals = common.client()?.list("/api/v1/removals").await?;
                 print(&common, REMOVALS, removals);
             }
-            Some(What::Nodes { common, digest }) => {
+            Some(ImagesSubcommand::Nodes { common, digest }) => {
                 let client = common.client()?;
                 let path = format!("{}/nodes", image(&client, &digest).await?);
                 let nodes = client.list(&path).await?;
@@ -110,7 +110,7 @@ impl Images {
     }
 }
 
-const IMAGES: &[Column] = &[
+const IMAGES: &[CliTableColumn] = &[
     ("IMAGE", |image| {
         let repository = string(image, "repository");
         let name = match joined(&image["tags"]) {
@@ -130,7 +130,7 @@ const IMAGES: &[Column] = &[
     ("DIGEST", |image| string(image, "digest")),
 ];
 
-const NODES: &[Column] = &[
+const NODES: &[CliTableColumn] = &[
     ("NODE", |node| string(node, "node")),
     ("SEED", |node| string(node, "seed")),
     ("COMPLETE", |node| string(node, "complete")),
@@ -142,14 +142,14 @@ const NODES: &[Column] = &[
     }),
 ];
 
-const BLOBS: &[Column] = &[
+const BLOBS: &[CliTableColumn] = &[
     ("DIGEST", |blob| string(blob, "digest")),
     ("SIZE", |blob| bytes(&blob["size_bytes"])),
     ("NODES", |blob| string(blob, "nodes")),
     ("CONFIG", |blob| string(blob, "config")),
 ];
 
-const REMOVALS: &[Column] = &[
+const REMOVALS: &[CliTableColumn] = &[
     ("REMOVAL", |removal| string(removal, "number")),
     ("DONE", |removal| {
         format!("{}/{}", removal["done"], removal["nodes"])
@@ -166,7 +166,11 @@ const WHOLE: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Removes what is at `path` of the API from every node.
-pub(super) async fn remove(common: &Common, path: &str, wait: bool) -> Result<(), ClientError> {
+pub(super) async fn remove(
+    common: &ClusterFlags,
+    path: &str,
+    wait: bool,
+) -> Result<(), ClientError> {
     let client = common.client()?;
     let mut removal = client.json(client.request(Method::DELETE, path)).await?;
     let path = format!("/api/v1/removals/{}", removal["number"]);
@@ -181,7 +185,7 @@ pub(super) async fn remove(common: &Common, path: &str, wait: bool) -> Result<()
     Ok(())
 }
 
-async fn show(common: &Common, digest: &str) -> Result<(), ClientError> {
+async fn show(common: &ClusterFlags, digest: &str) -> Result<(), ClientError> {
     let client = common.client()?;
     let path = image(&client, digest).await?;
     let image = client.json(client.request(Method::GET, &path)).await?;
@@ -196,13 +200,13 @@ async fn show(common: &Common, digest: &str) -> Result<(), ClientError> {
 }
 
 /// The API path of an image, by its digest or by the prefix that tables show.
-async fn image(client: &Client, digest: &str) -> Result<String, ClientError> {
+async fn image(client: &ManagerApiClient, digest: &str) -> Result<String, ClientError> {
     whole(client, IMAGES_PATH, "digest", digest).await
 }
 
 /// The path of the item of the list at `path` whose `key` is a digest that begins with `given`.
 pub(super) async fn whole(
-    client: &Client,
+    client: &ManagerApiClient,
     path: &str,
     key: &str,
     given: &str,

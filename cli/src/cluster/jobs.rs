@@ -7,24 +7,24 @@ use darner_proto::hub::{REGISTRY, Revision};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::client::{Client, ClientError};
+use super::client::{ClientError, ManagerApiClient};
 use super::people::{print, segment};
 use super::table::{self, string};
 use super::triggers;
 use super::waiting::wait;
-use super::{Common, Output};
+use super::{ClusterFlags, Output};
 
 /// Load images and files onto nodes before clients pull them
 #[derive(Debug, Args)]
-pub(crate) struct Preheat {
+pub(crate) struct PreheatArgs {
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
     /// Images by their full names such as docker.io/library/debian:12, files by URLs such as
     /// https://files.example.com/model.bin, and models such as hf://team/model@revision
     #[arg(required = true, value_name = "IMAGE|URL")]
     names: Vec<String>,
     #[command(flatten)]
-    how: How,
+    how: JobTargetArgs,
     /// Wait until the job has ended; exit status 1 unless all of it is done
     #[arg(long)]
     wait: bool,
@@ -41,7 +41,7 @@ pub(crate) struct Preheat {
 
 /// The target nodes and the limits of a job.
 #[derive(Debug, Args)]
-pub(super) struct How {
+pub(super) struct JobTargetArgs {
     /// One platform of the images, os/architecture[/variant] [default: each node's own]
     #[arg(long)]
     platform: Option<String>,
@@ -56,7 +56,7 @@ pub(super) struct How {
     rate: Option<bytesize::ByteSize>,
 }
 
-impl How {
+impl JobTargetArgs {
     /// The request body for a job that preheats these images and files.
     pub(super) fn job_body(&self, names: &[String]) -> Value {
         let names = names.iter().map(|name| image_of(name));
@@ -89,14 +89,14 @@ fn image_of(name: &str) -> String {
 
 /// Show, cancel and retry preheat jobs
 #[derive(Debug, Args)]
-pub(crate) struct OfJobs {
+pub(crate) struct JobsCommand {
     #[command(subcommand)]
-    what: What,
+    what: JobSubcommand,
 }
 
 /// The state of a job.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Phase {
+enum JobPhaseArg {
     /// Not ended
     Running,
     /// All images are on all nodes
@@ -108,14 +108,14 @@ enum Phase {
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum JobSubcommand {
     /// List the jobs, latest first
     List {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Only jobs in this state
         #[arg(long, value_enum)]
-        phase: Option<Phase>,
+        phase: Option<JobPhaseArg>,
         /// Only jobs of this account, also those created with its tokens
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
@@ -123,30 +123,30 @@ enum What {
     /// Show the progress of a job on each node
     Show {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         id: String,
     },
     /// Wait until a job has ended; exit status 1 unless all of it is done
     Wait {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         id: String,
     },
     /// Cancel a job; nodes keep what they have
     Cancel {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         id: String,
     },
     /// Retry what failed or was cancelled
     Retry {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         id: String,
     },
 }
 
-impl Phase {
+impl JobPhaseArg {
     fn as_str(self) -> &'static str {
         match self {
             Self::Running => "running",
@@ -157,7 +157,7 @@ impl Phase {
     }
 }
 
-impl Preheat {
+impl PreheatArgs {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         let client = self.common.client()?;
         let body = self.how.job_body(&self.names);
@@ -185,16 +185,16 @@ impl Preheat {
     }
 }
 
-impl OfJobs {
+impl JobsCommand {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         match self.what {
-            What::List { common, phase, by } => {
+            JobSubcommand::List { common, phase, by } => {
                 let phase = phase.map(|phase| ("phase", phase.as_str()));
                 let by = by.as_deref().map(|by| ("by", by));
                 let wanted: Vec<_> = phase.into_iter().chain(by).collect();
                 let client = common.client()?;
                 let jobs = client.list_of("/api/v1/jobs", &wanted).await?;
-                let columns: &[table::Column] = &[
+                let columns: &[table::CliTableColumn] = &[
                     ("JOB", |job| string(job, "id")),
                     ("STATE", |job| string(job, "phase")),
                     ("TO", |job| string(job, "to")),
@@ -203,33 +203,33 @@ impl OfJobs {
                 ];
                 print(&common, columns, jobs);
             }
-            What::Show { common, id } => {
+            JobSubcommand::Show { common, id } => {
                 let job = get(&common.client()?, &id).await?;
                 show(&common, &job);
             }
-            What::Wait { common, id } => {
+            JobSubcommand::Wait { common, id } => {
                 let client = common.client()?;
                 return wait(&common, &client, &id).await;
             }
-            What::Cancel { common, id } => change(&common, &id, "cancel").await?,
-            What::Retry { common, id } => change(&common, &id, "retry").await?,
+            JobSubcommand::Cancel { common, id } => change(&common, &id, "cancel").await?,
+            JobSubcommand::Retry { common, id } => change(&common, &id, "retry").await?,
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
-pub(super) async fn get(client: &Client, id: &str) -> Result<Value, ClientError> {
+pub(super) async fn get(client: &ManagerApiClient, id: &str) -> Result<Value, ClientError> {
     client.get(&format!("/api/v1/jobs/{}", segment(id)?)).await
 }
 
-async fn change(common: &Common, id: &str, verb: &str) -> Result<(), ClientError> {
+async fn change(common: &ClusterFlags, id: &str, verb: &str) -> Result<(), ClientError> {
     let client = common.client()?;
     let path = format!("/api/v1/jobs/{}/{verb}", segment(id)?);
     client.send(client.request(Method::POST, &path)).await?;
     Ok(())
 }
 
-pub(super) fn show(common: &Common, job: &Value) {
+pub(super) fn show(common: &ClusterFlags, job: &Value) {
     if let Output::Json = common.output {
         return table::print_json(job);
     }
@@ -242,7 +242,7 @@ pub(super) fn show(common: &Common, job: &Value) {
         item["digest"] = at.map_or(Value::Null, |at| job["digests"][at].clone());
         item
     });
-    let columns: &[table::Column] = &[
+    let columns: &[table::CliTableColumn] = &[
         ("NODE", |item| string(item, "node")),
         ("STATE", |item| string(item, "state")),
         ("BYTES", |item| {

@@ -12,7 +12,7 @@ use darner_service::secret::Secret;
 use reqwest::{Method, Url, header};
 use serde_json::{Value, json};
 
-use super::client::{Client, ClientError, Kept, login_file};
+use super::client::{ClientError, LoginFile, ManagerApiClient, login_file};
 use super::terminal::TerminalMode;
 
 /// The API of a manager on this machine.
@@ -22,7 +22,7 @@ const LIFE_SECONDS: u64 = 30 * 24 * 3600;
 
 /// Log in to the manager; its password is read from standard input
 #[derive(Debug, Args)]
-pub(crate) struct Login {
+pub(crate) struct LoginArgs {
     /// The manager's API, as URL or HOST:PORT [default: http://127.0.0.1:7424, or that of the link]
     manager: Option<String>,
     /// The account; with --setup, the one to create
@@ -36,7 +36,7 @@ pub(crate) struct Login {
     login_file: Option<PathBuf>,
 }
 
-impl Login {
+impl LoginArgs {
     /// Logs in.
     pub(crate) async fn run(self) -> ExitCode {
         super::exit_code(self.log_in().await)
@@ -48,7 +48,7 @@ impl Login {
         let manager = self.manager.as_deref().or(of_link).unwrap_or(MANAGER);
         let manager = &with_scheme(manager);
         let path = login_file(self.login_file.as_deref())?;
-        let client = Client::anonymous(manager)?;
+        let client = ManagerApiClient::anonymous(manager)?;
         let password = password()?;
         let (at, body) = match link {
             Some((_, token)) => (
@@ -63,7 +63,7 @@ impl Login {
         let response = client
             .send(client.request(Method::POST, at).json(&body))
             .await?;
-        let session = Session::of(response).await?;
+        let session = CliLoginSession::of(response).await?;
         let kept = session.token(&client, manager, &self.user).await?;
         kept.write(&path)?;
         crate::run::say(format_args!(
@@ -76,13 +76,13 @@ impl Login {
 }
 
 /// A short-lived session, used only to create a token.
-struct Session {
+struct CliLoginSession {
     cookie: String,
     csrf: String,
     role: String,
 }
 
-impl Session {
+impl CliLoginSession {
     async fn of(response: reqwest::Response) -> Result<Self, ClientError> {
         let cookie = response.headers().get(header::SET_COOKIE);
         let cookie = cookie.and_then(|set| set.to_str().ok()?.split(';').next());
@@ -96,7 +96,12 @@ impl Session {
         })
     }
 
-    async fn token(self, client: &Client, manager: &str, user: &str) -> Result<Kept, ClientError> {
+    async fn token(
+        self,
+        client: &ManagerApiClient,
+        manager: &str,
+        user: &str,
+    ) -> Result<LoginFile, ClientError> {
         let host = Machine::here().host_name.unwrap_or_default();
         let body = json!({
             "label": format!("darner login on {host}"),
@@ -113,7 +118,7 @@ impl Session {
         // The token replaces the session.
         let _ = client.send(with(Method::DELETE, "/api/v1/session")).await;
         let text = |key: &str| made[key].as_str().unwrap_or_default().to_owned();
-        Ok(Kept {
+        Ok(LoginFile {
             manager: manager.to_owned(),
             user: user.to_owned(),
             id: text("id"),

@@ -8,14 +8,14 @@ use clap::{Args, Subcommand, ValueEnum};
 use reqwest::{Method, header};
 use serde_json::{Value, json};
 
-use super::client::{Client, ClientError};
+use super::client::{ClientError, ManagerApiClient};
 use super::login::password;
 use super::table::{self, string};
-use super::{Common, Output};
+use super::{ClusterFlags, Output};
 
 /// The role of an account.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Role {
+enum AccountRoleArg {
     Viewer,
     Operator,
     Admin,
@@ -23,14 +23,14 @@ enum Role {
 
 /// Manage tokens for programs, and tokens for joining the cluster
 #[derive(Debug, Args)]
-pub(crate) struct Token {
+pub(crate) struct TokenCommand {
     #[command(subcommand)]
-    what: OfTokens,
+    what: TokenSubcommand,
 }
 
 /// The role of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Becomes {
+pub(super) enum MemberRoleArg {
     /// A mirror
     Mirror,
     /// A mirror that reads from registries for the others
@@ -40,14 +40,14 @@ pub(super) enum Becomes {
 }
 
 #[derive(Debug, Subcommand)]
-enum OfJoin {
+enum JoinTokenSubcommand {
     /// Create a join token, and print it; it is not shown again
     Create {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Role of the processes that join with it
         #[arg(long)]
-        role: Becomes,
+        role: MemberRoleArg,
         /// How many processes may join with it
         #[arg(long, value_name = "COUNT", default_value_t = 1)]
         uses: u32,
@@ -58,31 +58,31 @@ enum OfJoin {
     /// List the join tokens that have not expired, without their secrets
     List {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
     },
     /// Revoke a join token; processes that have joined stay
     Revoke {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Id, as `darner token join list` shows it
         id: String,
     },
 }
 
 #[derive(Debug, Subcommand)]
-enum OfTokens {
+enum TokenSubcommand {
     /// Manage the tokens that processes join the cluster with
     #[command(subcommand)]
-    Join(OfJoin),
+    Join(JoinTokenSubcommand),
     /// List your tokens; for an administrator, those of all accounts
     List {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
     },
     /// Revoke a token; programs that use it are refused at once
     Revoke {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Id, as `darner token list` shows it
         id: String,
     },
@@ -92,49 +92,49 @@ enum OfTokens {
 #[derive(Debug, Args)]
 pub(crate) struct User {
     #[command(subcommand)]
-    what: OfUsers,
+    what: UserSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum OfUsers {
+enum UserSubcommand {
     /// List the accounts
     List {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Only accounts with this role
         #[arg(long, value_enum)]
-        role: Option<Role>,
+        role: Option<AccountRoleArg>,
     },
     /// Create an account; its password is read from standard input
     Create {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         name: String,
         #[arg(long, value_enum, default_value = "viewer")]
-        role: Role,
+        role: AccountRoleArg,
     },
     /// Change the role of an account; its sessions end
     Role {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         name: String,
         #[arg(value_enum)]
-        role: Role,
+        role: AccountRoleArg,
     },
     /// Change your own password; the current and the new one are two lines of standard input
     Password {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
     },
     /// Remove an account, with its tokens and sessions
     Remove {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         name: String,
     },
 }
 
-impl Role {
+impl AccountRoleArg {
     fn as_str(self) -> &'static str {
         match self {
             Self::Viewer => "viewer",
@@ -144,7 +144,7 @@ impl Role {
     }
 }
 
-impl Becomes {
+impl MemberRoleArg {
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Mirror => "mirror",
@@ -154,7 +154,7 @@ impl Becomes {
     }
 }
 
-impl OfJoin {
+impl JoinTokenSubcommand {
     async fn run(self) -> Result<(), ClientError> {
         const PATH: &str = "/api/v1/join-tokens";
         match self {
@@ -178,7 +178,7 @@ impl OfJoin {
             }
             Self::List { common } => {
                 let tokens = common.client()?.list(PATH).await?;
-                let columns: &[table::Column] = &[
+                let columns: &[table::CliTableColumn] = &[
                     ("ID", |item| string(item, "id")),
                     ("ROLE", |item| string(item, "role")),
                     ("USED", |item| format!("{}/{}", item["used"], uses(item))),
@@ -202,13 +202,13 @@ fn uses(item: &Value) -> String {
         .map_or("any".to_owned(), |uses| uses.to_string())
 }
 
-impl Token {
+impl TokenCommand {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         match self.what {
-            OfTokens::Join(join) => join.run().await?,
-            OfTokens::List { common } => {
+            TokenSubcommand::Join(join) => join.run().await?,
+            TokenSubcommand::List { common } => {
                 let tokens = common.client()?.list("/api/v1/tokens").await?;
-                let columns: &[table::Column] = &[
+                let columns: &[table::CliTableColumn] = &[
                     ("ID", |item| string(item, "id")),
                     ("USER", |item| string(item, "user")),
                     ("ROLE", |item| string(item, "role")),
@@ -216,7 +216,7 @@ impl Token {
                 ];
                 print(&common, columns, tokens);
             }
-            OfTokens::Revoke { common, id } => {
+            TokenSubcommand::Revoke { common, id } => {
                 let client = common.client()?;
                 let path = format!("/api/v1/tokens/{}", segment(&id)?);
                 client.send(client.request(Method::DELETE, &path)).await?;
@@ -229,17 +229,17 @@ impl Token {
 impl User {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         match self.what {
-            OfUsers::List { common, role } => {
+            UserSubcommand::List { common, role } => {
                 let wanted: Vec<_> = role.iter().map(|role| ("role", role.as_str())).collect();
                 let client = common.client()?;
                 let users = client.list_of("/api/v1/users", &wanted).await?;
-                let columns: &[table::Column] = &[
+                let columns: &[table::CliTableColumn] = &[
                     ("NAME", |item| string(item, "name")),
                     ("ROLE", |item| string(item, "role")),
                 ];
                 print(&common, columns, users);
             }
-            OfUsers::Create { common, name, role } => {
+            UserSubcommand::Create { common, name, role } => {
                 let client = common.client()?;
                 let mut password = String::new();
                 let read = io::stdin().lock().read_line(&mut password);
@@ -249,10 +249,10 @@ impl User {
                 let request = client.request(Method::POST, "/api/v1/users").json(&body);
                 client.send(request).await?;
             }
-            OfUsers::Role { common, name, role } => {
+            UserSubcommand::Role { common, name, role } => {
                 change_role(&common.client()?, &name, role).await?;
             }
-            OfUsers::Password { common } => {
+            UserSubcommand::Password { common } => {
                 let client = common.client()?;
                 crate::run::say(format_args!(
                     "First the current password, then the new one."
@@ -262,7 +262,7 @@ impl User {
                 let request = client.request(Method::PUT, "/api/v1/me/password");
                 client.send(request.json(&body)).await?;
             }
-            OfUsers::Remove { common, name } => {
+            UserSubcommand::Remove { common, name } => {
                 let client = common.client()?;
                 let path = format!("/api/v1/users/{}", segment(&name)?);
                 client.send(client.request(Method::DELETE, &path)).await?;
@@ -272,7 +272,11 @@ impl User {
     }
 }
 
-async fn change_role(client: &Client, name: &str, role: Role) -> Result<(), ClientError> {
+async fn change_role(
+    client: &ManagerApiClient,
+    name: &str,
+    role: AccountRoleArg,
+) -> Result<(), ClientError> {
     let path = format!("/api/v1/users/{}", segment(name)?);
     let shown = client.send(client.request(Method::GET, &path)).await?;
     let version = shown.headers().get(header::ETAG).cloned();
@@ -286,7 +290,7 @@ async fn change_role(client: &Client, name: &str, role: Role) -> Result<(), Clie
     Ok(())
 }
 
-pub(super) fn print(common: &Common, columns: &[table::Column], items: Vec<Value>) {
+pub(super) fn print(common: &ClusterFlags, columns: &[table::CliTableColumn], items: Vec<Value>) {
     match common.output {
         _ if common.quiet => table::print_ids(&items),
         Output::Json => table::print_json(&Value::Array(items)),

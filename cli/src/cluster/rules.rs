@@ -11,22 +11,22 @@ use super::client::ClientError;
 use super::clusters::edit;
 use super::login::password;
 use super::table::{self, string};
-use super::{Common, Output};
+use super::{ClusterFlags, Output};
 
 /// Show the settings for the nodes of a cluster
 #[derive(Debug, Args)]
 pub(super) struct Show {
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
     /// The cluster; `default` has the hosts that match no other
     name: String,
 }
 
 /// Limit the bytes per second of each node, such as 50MiB; a limit that is not given stays as it is
 #[derive(Debug, Args)]
-pub(super) struct Limit {
+pub(super) struct ClusterLimitArgs {
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
     /// The cluster
     name: String,
     /// Sent to other nodes
@@ -44,7 +44,7 @@ pub(super) struct Limit {
 #[derive(Debug, Args)]
 pub(super) struct Block {
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
     /// The cluster
     name: String,
     /// Digests, or registry/repository, in which * matches anything
@@ -57,9 +57,9 @@ pub(super) struct Block {
 
 /// Show the settings of a registry; with options, replace all of them
 #[derive(Debug, Args)]
-pub(super) struct Registry {
+pub(super) struct ClusterRegistryArgs {
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
     /// The cluster
     name: String,
     /// Name of the registry, as in the names of images
@@ -114,7 +114,7 @@ impl Show {
     }
 }
 
-impl Limit {
+impl ClusterLimitArgs {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         let rates = [
             ("upload", self.upload),
@@ -158,7 +158,7 @@ impl Block {
     }
 }
 
-impl Registry {
+impl ClusterRegistryArgs {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         let rule = match (self.remove, self.rule()?) {
             (true, _) => None,
@@ -226,7 +226,7 @@ impl Registry {
     }
 }
 
-fn print(common: &Common, cluster: &Value) {
+fn print(common: &ClusterFlags, cluster: &Value) {
     if common.output == Output::Json {
         table::print_json(cluster);
         return;
@@ -257,7 +257,7 @@ fn print(common: &Common, cluster: &Value) {
     }
 }
 
-const COLUMNS: &[table::Column] = &[
+const COLUMNS: &[table::CliTableColumn] = &[
     ("REGISTRY", |item| string(item, "registry")),
     ("URL", |item| string(item, "url")),
     ("MIRRORS", |item| table::words(&item["mirrors"])),

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::client::ClientError;
 use super::clusters::label;
-use super::people::{Becomes, print};
-use super::table::{self, Column, string};
-use super::{Common, Output};
+use super::people::{MemberRoleArg, print};
+use super::table::{self, CliTableColumn, string};
+use super::{ClusterFlags, Output};
 
 const UNHEALTHY: u8 = 3;
 
@@ -18,17 +18,17 @@ const UNHEALTHY: u8 = 3;
 #[derive(Debug, Args)]
 pub(crate) struct Status {
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
 }
 
 /// List the mirrors, seeds and schedulers
 #[derive(Debug, Args)]
 pub(crate) struct Nodes {
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
     /// Only members of this role
     #[arg(long, value_enum)]
-    role: Option<Becomes>,
+    role: Option<MemberRoleArg>,
     /// Only members of this cluster
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
@@ -69,7 +69,7 @@ impl Status {
     }
 }
 
-const STATUS: &[Column] = &[
+const STATUS: &[CliTableColumn] = &[
     ("HEALTH", |item| string(item, "health")),
     ("NODES UP", |item| {
         format!("{}/{}", item["nodes_up"], item["nodes"])
@@ -118,19 +118,22 @@ impl Nodes {
             .filter_map(|(name, value)| Some((name, value.as_deref()?)));
         let wanted: Vec<_> = given.collect();
         let mut found = Vec::new();
-        if self.role != Some(Becomes::Scheduler) {
+        if self.role != Some(MemberRoleArg::Scheduler) {
             let role = self.role.map(|role| ("role", role.as_str()));
             let wanted: Vec<_> = wanted.iter().copied().chain(role).collect();
             found.extend(client.list_of("/api/v1/nodes", &wanted).await?);
         }
-        if self.role.is_none_or(|role| role == Becomes::Scheduler) {
+        if self
+            .role
+            .is_none_or(|role| role == MemberRoleArg::Scheduler)
+        {
             found.extend(client.list_of("/api/v1/schedulers", &wanted).await?);
         }
         Ok(found)
     }
 }
 
-const NODES: &[Column] = &[
+const NODES: &[CliTableColumn] = &[
     ("ID", |item| string(item, "id")),
     ("ROLE", |item| string(item, "role")),
     ("CLUSTER", |item| string(item, "cluster")),

@@ -7,7 +7,7 @@ use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 
 /// A column: its title, and where its value is in an item.
-pub(super) type Column = (&'static str, fn(&Value) -> String);
+pub(super) type CliTableColumn = (&'static str, fn(&Value) -> String);
 
 /// Between two columns.
 const GAP: usize = 2;
@@ -17,7 +17,7 @@ const MIN_WIDTH: usize = 8;
 const SHORT: usize = 12;
 
 /// Writes `items` to standard output. A closed pipe is not an error.
-pub(super) fn print(columns: &[Column], items: &[Value]) {
+pub(super) fn print(columns: &[CliTableColumn], items: &[Value]) {
     let text = text(columns, items, terminal_width());
     let _ = io::stdout().lock().write_all(text.as_bytes());
 }
@@ -77,7 +77,7 @@ fn since_words(seconds: u64) -> String {
     }
 }
 
-fn text(columns: &[Column], items: &[Value], terminal: Option<usize>) -> String {
+fn text(columns: &[CliTableColumn], items: &[Value], terminal: Option<usize>) -> String {
     let head = columns.iter().map(|(title, _)| (*title).to_owned());
     let mut rows: Vec<Vec<String>> = vec![head.collect()];
     rows.extend(items.iter().map(|item| {
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_what_is_in_them() {
-        let columns: [Column; 2] = [
+        let columns: [CliTableColumn; 2] = [
             ("ID", |item| string(item, "id")),
             ("ROLE", |item| string(item, "role")),
         ];
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_table_fits_the_terminal_and_is_whole_elsewhere() {
-        let columns: [Column; 3] = [
+        let columns: [CliTableColumn; 3] = [
             ("IMAGE", |item| string(item, "name")),
             ("NODES", |item| string(item, "nodes")),
             ("DIGEST", |item| string(item, "digest")),

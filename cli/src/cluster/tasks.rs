@@ -8,25 +8,25 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::Value;
 
-use super::client::{Client, ClientError};
+use super::client::{ClientError, ManagerApiClient};
 use super::images::{remove, whole};
 use super::people::print;
-use super::table::{self, Column, string};
+use super::table::{self, CliTableColumn, string};
 use super::terminal::TerminalMode;
-use super::{Common, Output};
+use super::{ClusterFlags, Output};
 use crate::run::say;
 
 /// List the running downloads
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub(crate) struct Tasks {
+pub(crate) struct TasksCommand {
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<TasksSubcommand>,
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
     /// Only this kind of content
     #[arg(long, value_enum)]
-    kind: Option<Kind>,
+    kind: Option<TaskKindArg>,
     /// Only content of this registry
     #[arg(long, value_name = "NAME")]
     registry: Option<String>,
@@ -37,7 +37,7 @@ pub(crate) struct Tasks {
 
 /// The kind of content.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Kind {
+enum TaskKindArg {
     /// A layer of an image
     Layer,
     /// A file
@@ -45,11 +45,11 @@ enum Kind {
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum TasksSubcommand {
     /// Show the nodes of a download, with their progress and where they download from
     Show {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Digest of a layer or key of a file; the first digits are enough
         id: String,
     },
@@ -58,7 +58,7 @@ enum What {
     /// Running downloads finish. The next pull reads the content from its registry again.
     Rm {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Digest of a layer or key of a file; for content that is not being downloaded, in full
         id: String,
         /// Wait until all nodes of the cluster have removed it
@@ -69,9 +69,9 @@ enum What {
 
 /// Show the running downloads, and keep updating
 #[derive(Debug, Args)]
-pub(crate) struct Top {
+pub(crate) struct TopArgs {
     #[command(flatten)]
-    common: Common,
+    common: ClusterFlags,
     /// Seconds between updates
     #[arg(long, default_value = "1", value_parser = clap::value_parser!(u64).range(1..))]
     every: u64,
@@ -82,7 +82,7 @@ pub(crate) struct Top {
 
 const TASKS_PATH: &str = "/api/v1/tasks";
 
-const TASKS: &[Column] = &[
+const TASKS: &[CliTableColumn] = &[
     ("TASK", |task| string(task, "id")),
     ("SIZE", |task| bytes(&task["size_bytes"])),
     ("NODES", |task| string(task, "nodes")),
@@ -93,7 +93,7 @@ const TASKS: &[Column] = &[
     ("OF", |task| joined(&task["sources"])),
 ];
 
-const NODES: &[Column] = &[
+const NODES: &[CliTableColumn] = &[
     ("NODE", |node| string(node, "node")),
     ("SEED", |node| string(node, "seed")),
     ("DONE", |node| percent(&node["progress"])),
@@ -108,10 +108,10 @@ const NODES: &[Column] = &[
     ("FROM", |node| joined(&node["parents"])),
 ];
 
-impl Tasks {
+impl TasksCommand {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         match self.what {
-            Some(What::Show { common, id }) => {
+            Some(TasksSubcommand::Show { common, id }) => {
                 let client = common.client()?;
                 let path = whole(&client, TASKS_PATH, "id", &id).await?;
                 let task = client.get(&path).await?;
@@ -123,15 +123,15 @@ impl Tasks {
                     }
                 }
             }
-            Some(What::Rm { common, id, wait }) => {
+            Some(TasksSubcommand::Rm { common, id, wait }) => {
                 let client = common.client()?;
                 let path = whole(&client, TASKS_PATH, "id", &id).await?;
                 remove(&common, &path, wait).await?;
             }
             None => {
                 let kind = self.kind.map(|kind| match kind {
-                    Kind::Layer => "layer",
-                    Kind::File => "file",
+                    TaskKindArg::Layer => "layer",
+                    TaskKindArg::File => "file",
                 });
                 let fields = [
                     ("kind", kind),
@@ -152,7 +152,7 @@ impl Tasks {
     }
 }
 
-impl Top {
+impl TopArgs {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         let client = self.common.client()?;
         let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
@@ -180,7 +180,7 @@ impl Top {
     }
 
     /// Prints an update: on a terminal in place of the one before.
-    async fn look(&self, client: &Client) -> Result<(), ClientError> {
+    async fn look(&self, client: &ManagerApiClient) -> Result<(), ClientError> {
         let (overview, tasks) = tokio::join!(
             client.get("/api/v1/overview"),
             client.get("/api/v1/tasks?limit=30"),

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -25,12 +25,12 @@ impl TerminalMode {
     /// Also installs signal handlers that restore the terminal before the process exits.
     fn without(modes: LocalModes) -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
-        let signals = Signals::new()?;
+        let signals = TerminalSignals::new()?;
         let mut changed = before.clone();
         changed.local_modes.remove(modes);
         tcsetattr(io::stdin(), OptionalActions::Now, &changed)?;
         let mode = Self(before);
-        Shutdown::default().spawn(signals.end(Self(mode.0.clone())));
+        ProcessShutdown::default().spawn(signals.end(Self(mode.0.clone())));
         Ok(mode)
     }
 }
@@ -43,14 +43,14 @@ impl Drop for TerminalMode {
 }
 
 /// The signals that a terminal or a parent process sends to end the process.
-struct Signals {
+struct TerminalSignals {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
     quit: Signal,
 }
 
-impl Signals {
+impl TerminalSignals {
     fn new() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,

@@ -7,32 +7,32 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::client::ClientError;
-use super::jobs::{How, names};
+use super::jobs::{JobTargetArgs, names};
 use super::people::{print, segment};
 use super::table::{self, string};
-use super::{Common, Output};
+use super::{ClusterFlags, Output};
 
 const SCHEDULES: &str = "/api/v1/schedules";
 const WEBHOOKS: &str = "/api/v1/webhooks";
 
 /// Start preheat jobs at times of the day
 #[derive(Debug, Args)]
-pub(crate) struct Schedule {
+pub(crate) struct ScheduleCommand {
     #[command(subcommand)]
-    what: OfSchedules,
+    what: ScheduleSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum OfSchedules {
+enum ScheduleSubcommand {
     /// List the schedules, each with its last job
     List {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
     },
     /// Create a schedule
     Create {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Name of the schedule
         name: String,
         /// Minute, hour, day of the month, month and day of the week, in UTC
@@ -42,12 +42,12 @@ enum OfSchedules {
         #[arg(required = true, value_name = "IMAGE|URL")]
         names: Vec<String>,
         #[command(flatten)]
-        how: How,
+        how: JobTargetArgs,
     },
     /// Remove a schedule; the jobs that it has started stay
     Remove {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         name: String,
     },
 }
@@ -56,12 +56,12 @@ enum OfSchedules {
 #[derive(Debug, Args)]
 pub(crate) struct Webhook {
     #[command(subcommand)]
-    what: OfWebhooks,
+    what: WebhookSubcommand,
 }
 
 /// The kind of registry.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Kind {
+enum WebhookKindArg {
     /// A webhook of a Harbor project
     Harbor,
     /// Notifications of a distribution registry
@@ -71,21 +71,21 @@ enum Kind {
 }
 
 #[derive(Debug, Subcommand)]
-enum OfWebhooks {
+enum WebhookSubcommand {
     /// List the webhooks, without their secrets
     List {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
     },
     /// Create a webhook, and print its path and secret; the secret is not shown again
     Create {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         /// Name of the webhook
         name: String,
         /// Kind of registry
         #[arg(long)]
-        kind: Kind,
+        kind: WebhookKindArg,
         /// The registry, by the name that nodes use
         #[arg(long)]
         registry: String,
@@ -93,17 +93,17 @@ enum OfWebhooks {
         #[arg(required = true, value_name = "REPOSITORY")]
         repositories: Vec<String>,
         #[command(flatten)]
-        how: How,
+        how: JobTargetArgs,
     },
     /// Remove a webhook; the jobs that it has started stay
     Remove {
         #[command(flatten)]
-        common: Common,
+        common: ClusterFlags,
         name: String,
     },
 }
 
-impl Kind {
+impl WebhookKindArg {
     fn as_str(self) -> &'static str {
         match self {
             Self::Harbor => "harbor",
@@ -113,12 +113,12 @@ impl Kind {
     }
 }
 
-impl Schedule {
+impl ScheduleCommand {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         match self.what {
-            OfSchedules::List { common } => {
+            ScheduleSubcommand::List { common } => {
                 let schedules = common.client()?.list(SCHEDULES).await?;
-                let columns: &[table::Column] = &[
+                let columns: &[table::CliTableColumn] = &[
                     ("NAME", |item| string(item, "name")),
                     ("CRON", |item| string(item, "cron")),
                     ("NEXT", |item| table::time(&item["next_ms"])),
@@ -129,7 +129,7 @@ impl Schedule {
                 ];
                 print(&common, columns, schedules);
             }
-            OfSchedules::Create {
+            ScheduleSubcommand::Create {
                 common,
                 name,
                 cron,
@@ -138,7 +138,9 @@ impl Schedule {
             } => {
                 create(&common, &name, &cron, how.job_body(&names)).await?;
             }
-            OfSchedules::Remove { common, name } => remove(&common, SCHEDULES, &name).await?,
+            ScheduleSubcommand::Remove { common, name } => {
+                remove(&common, SCHEDULES, &name).await?
+            }
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -146,7 +148,7 @@ impl Schedule {
 
 /// Creates a schedule that starts `job`.
 pub(super) async fn create(
-    common: &Common,
+    common: &ClusterFlags,
     name: &str,
     cron: &str,
     job: Value,
@@ -158,7 +160,7 @@ pub(super) async fn create(
     match common.output {
         Output::Json => table::print_json(&made),
         Output::Table => {
-            let columns: &[table::Column] = &[
+            let columns: &[table::CliTableColumn] = &[
                 ("NAME", |item| string(item, "name")),
                 ("NEXT", |item| table::time(&item["next_ms"])),
                 ("TROUBLE", |item| string(item, "trouble")),
@@ -172,9 +174,9 @@ pub(super) async fn create(
 impl Webhook {
     pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
         match self.what {
-            OfWebhooks::List { common } => {
+            WebhookSubcommand::List { common } => {
                 let hooks = common.client()?.list(WEBHOOKS).await?;
-                let columns: &[table::Column] = &[
+                let columns: &[table::CliTableColumn] = &[
                     ("NAME", |item| string(item, "name")),
                     ("KIND", |item| string(item, "kind")),
                     ("REGISTRY", |item| string(item, "registry")),
@@ -183,7 +185,7 @@ impl Webhook {
                 ];
                 print(&common, columns, hooks);
             }
-            OfWebhooks::Create {
+            WebhookSubcommand::Create {
                 common,
                 name,
                 kind,
@@ -201,7 +203,7 @@ impl Webhook {
                 match common.output {
                     Output::Json => table::print_json(&made),
                     Output::Table => {
-                        let columns: &[table::Column] = &[
+                        let columns: &[table::CliTableColumn] = &[
                             ("PATH", |item| string(item, "path")),
                             ("SECRET", |item| string(item, "secret")),
                         ];
@@ -209,13 +211,17 @@ impl Webhook {
                     }
                 }
             }
-            OfWebhooks::Remove { common, name } => remove(&common, WEBHOOKS, &name).await?,
+            WebhookSubcommand::Remove { common, name } => remove(&common, WEBHOOKS, &name).await?,
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
-pub(super) async fn remove(common: &Common, all: &str, name: &str) -> Result<(), ClientError> {
+pub(super) async fn remove(
+    common: &ClusterFlags,
+    all: &str,
+    name: &str,
+) -> Result<(), ClientError> {
     let client = common.client()?;
     let path = format!("{all}/{}", segment(name)?);
     client.send(client.request(Method::DELETE, &path)).await?;

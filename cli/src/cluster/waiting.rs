@@ -8,8 +8,8 @@ use bytesize::ByteSize;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use super::Common;
-use super::client::{Client, ClientError};
+use super::ClusterFlags;
+use super::client::{ClientError, ManagerApiClient};
 use super::jobs::{get, show};
 use crate::run::{INTERRUPTED, say};
 
@@ -23,8 +23,8 @@ const WHOLE: u64 = 1000;
 
 /// Waits until a job has ended, and shows it. An interrupt ends the waiting, not the job.
 pub(super) async fn wait(
-    common: &Common,
-    client: &Client,
+    common: &ClusterFlags,
+    client: &ManagerApiClient,
     id: &str,
 ) -> Result<ExitCode, ClientError> {
     say(format_args!(
@@ -51,7 +51,7 @@ pub(super) async fn wait(
 
 /// Polls the job until it has ended, also while the manager restarts.
 async fn ended(
-    client: &Client,
+    client: &ManagerApiClient,
     id: &str,
     progress: &mut JobProgress,
 ) -> Result<Value, ClientError> {

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use indicatif::{BinaryBytes, MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-use super::cluster::Node;
+use super::cluster::DemoNode;
 use super::counts::Fetched;
-use crate::pull::progress::{Event, Watch};
+use crate::pull::progress::{PullEvent, PullObserver};
 
 /// How often the bars update a node's bytes by source.
 const EVERY: Duration = Duration::from_millis(100);
 
 /// The bars of all nodes.
 #[derive(Debug)]
-pub(super) struct Bars {
+pub(super) struct DemoBars {
     all: MultiProgress,
     nodes: Vec<NodeBar>,
     /// Each node's counters at the start of the round.
@@ -25,21 +25,21 @@ pub(super) struct Bars {
 #[derive(Debug)]
 pub(super) struct NodeBar(ProgressBar);
 
-impl Bars {
+impl DemoBars {
     /// Bars up to `size` bytes; `visible` on a terminal only.
-    pub(super) fn new(nodes: &[Node], size: u64, visible: bool) -> anyhow::Result<Self> {
+    pub(super) fn new(nodes: &[DemoNode], size: u64, visible: bool) -> anyhow::Result<Self> {
         let target = match visible {
             true => ProgressDrawTarget::stderr(),
             false => ProgressDrawTarget::hidden(),
         };
         let all = MultiProgress::with_draw_target(target);
-        let bar = |node: &Node| {
+        let bar = |node: &DemoNode| {
             let bar = all.add(ProgressBar::new(size).with_style(style()));
             bar.set_prefix(node.name.clone());
             NodeBar(bar)
         };
         let bars = nodes.iter().map(bar).collect();
-        let before = nodes.iter().map(Node::fetched);
+        let before = nodes.iter().map(DemoNode::fetched);
         Ok(Self {
             nodes: bars,
             before: before.collect::<Result<_, _>>()?,
@@ -53,7 +53,7 @@ impl Bars {
     }
 
     /// Keeps updating each node's bytes by source.
-    pub(super) async fn follow(&self, nodes: &[Node]) -> anyhow::Result<Infallible> {
+    pub(super) async fn follow(&self, nodes: &[DemoNode]) -> anyhow::Result<Infallible> {
         let mut ticks = tokio::time::interval(EVERY);
         loop {
             ticks.tick().await;
@@ -70,14 +70,14 @@ impl Bars {
     }
 }
 
-impl Watch for NodeBar {
-    fn see(&self, event: Event<'_>) {
+impl PullObserver for NodeBar {
+    fn see(&self, event: PullEvent<'_>) {
         match event {
-            Event::Received { bytes, .. } => self.0.inc(bytes),
-            Event::Cut { blob, at, error } => {
+            PullEvent::Received { bytes, .. } => self.0.inc(bytes),
+            PullEvent::Cut { blob, at, error } => {
                 tracing::warn!(digest = %blob.digest, at, %error, "a client was cut off");
             }
-            Event::Done { .. } => self.0.finish(),
+            PullEvent::Done { .. } => self.0.finish(),
             _ => {}
         }
     }

@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use darner_manager::authority::Authority;
-use darner_manager::server::Manager;
-use darner_mirror::server::Mirror;
+use darner_manager::server::ManagerInstance;
+use darner_mirror::server::MirrorServer;
 use darner_proto::id::Role;
-use darner_scheduler::server::Scheduler;
-use darner_service::config::{self, Command, Flag, Sources};
-use darner_service::health::Health;
-use darner_service::identity::{Identity, IdentityMetrics};
-use darner_service::metrics::Metrics;
-use darner_service::settings::{Settings, Upstream};
-use darner_service::shutdown::Shutdown;
+use darner_scheduler::server::BoundScheduler;
+use darner_service::config::{self, Flag, ProcessCommand, Sources};
+use darner_service::health::ProcessHealth;
+use darner_service::identity::{IdentityMetrics, ProcessIdentity};
+use darner_service::metrics::MetricsRegistry;
+use darner_service::settings::{Settings, UpstreamSettings};
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::future::join_all;
 
 use super::counts::{Fetched, sum};
 use super::image;
-use super::link::Link;
+use super::link::DemoThrottledLink;
 
 /// Short, because no requests are running when the cluster stops.
 const GRACE: Duration = Duration::from_secs(2);
@@ -32,51 +32,55 @@ const ANY_PORT: SocketAddr =
 
 /// Everything that runs.
 #[derive(Debug, Default)]
-pub(super) struct Cluster {
-    parts: Vec<Part>,
-    seed: Option<Node>,
-    mirrors: Vec<Node>,
+pub(super) struct DemoCluster {
+    parts: Vec<DemoProcess>,
+    seed: Option<DemoNode>,
+    mirrors: Vec<DemoNode>,
 }
 
 /// What every process has.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Part {
-    pub(super) metrics: Metrics,
-    pub(super) health: Health,
-    pub(super) shutdown: Shutdown,
+pub(super) struct DemoProcess {
+    pub(super) metrics: MetricsRegistry,
+    pub(super) health: ProcessHealth,
+    pub(super) shutdown: ProcessShutdown,
 }
 
 /// A mirror or seed.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct DemoNode {
     pub(super) name: String,
     /// The address of its registry listener.
     pub(super) address: SocketAddr,
-    metrics: Metrics,
+    metrics: MetricsRegistry,
 }
 
-impl Cluster {
+impl DemoCluster {
     /// A new part; it is stopped with the others.
-    pub(super) fn add(&mut self) -> Part {
-        let part = Part::default();
+    pub(super) fn add(&mut self) -> DemoProcess {
+        let part = DemoProcess::default();
         self.parts.push(part.clone());
         part
     }
 
-    pub(super) fn seed(&self) -> anyhow::Result<&Node> {
+    pub(super) fn seed(&self) -> anyhow::Result<&DemoNode> {
         self.seed.as_ref().context("the seed has not been started")
     }
 
     /// The mirrors, in order.
-    pub(super) fn mirrors(&self) -> &[Node] {
+    pub(super) fn mirrors(&self) -> &[DemoNode] {
         &self.mirrors
     }
 
     /// Starts everything, in the order in which the parts need each other, and returns when the
     /// scheduler knows all nodes.
-    pub(super) async fn start(&mut self, mut base: Base<'_>, mirrors: u16) -> anyhow::Result<()> {
+    pub(super) async fn start(
+        &mut self,
+        mut base: DemoBaseSettings<'_>,
+        mirrors: u16,
+    ) -> anyhow::Result<()> {
         let (settings, part) = (base.settings("manager", Role::Mirror)?, self.add());
-        let manager = Manager::bind(
+        let manager = ManagerInstance::bind(
             &settings,
             &part.metrics,
             &part.health,
@@ -89,13 +93,13 @@ impl Cluster {
         base.authority = manager.authority().cloned();
         manager.serve();
         let (settings, scheduler) = (base.settings("scheduler", Role::Scheduler)?, self.add());
-        let Part {
+        let DemoProcess {
             metrics,
             health,
             shutdown,
         } = &scheduler;
         let identity = base.identity(&settings, Role::Scheduler, shutdown).await?;
-        Scheduler::bind(&settings, metrics, health, identity, shutdown)
+        BoundScheduler::bind(&settings, metrics, health, identity, shutdown)
             .await?
             .serve();
         // Start the seed first, so that mirrors learn of it at once.
@@ -114,12 +118,17 @@ impl Cluster {
         Ok(())
     }
 
-    async fn node(&mut self, base: &Base<'_>, name: &str, role: Role) -> anyhow::Result<Node> {
+    async fn node(
+        &mut self,
+        base: &DemoBaseSettings<'_>,
+        name: &str,
+        role: Role,
+    ) -> anyhow::Result<DemoNode> {
         let (mut settings, part) = (base.settings(name, role)?, self.add());
-        let link = Link::bind(base.link_rate).await?;
+        let link = DemoThrottledLink::bind(base.link_rate).await?;
         settings.pieces.advertise = Some(link.address().to_string());
         let identity = base.identity(&settings, role, &part.shutdown).await?;
-        let mirror = Mirror::bind(
+        let mirror = MirrorServer::bind(
             &settings,
             &part.metrics,
             &part.health,
@@ -130,7 +139,7 @@ impl Cluster {
         let address = address_of("registry", mirror.addresses())?;
         link.serve(address_of("pieces", mirror.addresses())?, &part.shutdown);
         mirror.serve();
-        Ok(Node {
+        Ok(DemoNode {
             name: name.to_owned(),
             address,
             metrics: part.metrics,
@@ -143,7 +152,7 @@ impl Cluster {
     }
 }
 
-impl Node {
+impl DemoNode {
     /// The bytes that the node has fetched so far, by source.
     pub(super) fn fetched(&self) -> anyhow::Result<Fetched> {
         let text = self.metrics.encode();
@@ -153,7 +162,7 @@ impl Node {
 
 /// What the parts have in common.
 #[derive(Debug)]
-pub(super) struct Base<'a> {
+pub(super) struct DemoBaseSettings<'a> {
     dir: &'a Path,
     upstream: SocketAddr,
     /// Bytes a second that a node sends to its peers; 0 is without limit.
@@ -163,10 +172,10 @@ pub(super) struct Base<'a> {
     authority: Option<Authority>,
 }
 
-impl Base<'_> {
+impl DemoBaseSettings<'_> {
     /// Parts with their data below `dir`.
-    pub(super) fn new(dir: &Path, upstream: SocketAddr, link_rate: u64) -> Base<'_> {
-        Base {
+    pub(super) fn new(dir: &Path, upstream: SocketAddr, link_rate: u64) -> DemoBaseSettings<'_> {
+        DemoBaseSettings {
             dir,
             upstream,
             link_rate,
@@ -188,13 +197,13 @@ impl Base<'_> {
             ],
             ..Sources::default()
         };
-        let mut settings = config::load(Command::Up, &sources)?;
+        let mut settings = config::load(ProcessCommand::Up, &sources)?;
         settings.mirror.role = role;
         let registry = name_of_registry()?;
         settings.registry.listen = ANY_PORT;
         settings.registry.default_upstream = registry.clone();
         let url = format!("http://{}", self.upstream);
-        settings.upstreams = vec![Upstream::new(registry.into(), url, 16)];
+        settings.upstreams = vec![UpstreamSettings::new(registry.into(), url, 16)];
         settings.pieces.listen = ANY_PORT;
         settings.scheduler.listen = ANY_PORT;
         settings.manager.listen = ANY_PORT;
@@ -208,17 +217,17 @@ impl Base<'_> {
         &self,
         settings: &Settings,
         role: Role,
-        shutdown: &Shutdown,
-    ) -> anyhow::Result<Identity> {
+        shutdown: &ProcessShutdown,
+    ) -> anyhow::Result<ProcessIdentity> {
         let authority = self.authority.as_ref();
         let authority = authority.context("the manager has not been started")?;
         let issuer = authority.issuer(role.into(), settings.node.id.clone());
-        Ok(Identity::issued(issuer, &IdentityMetrics::default(), shutdown).await?)
+        Ok(ProcessIdentity::issued(issuer, &IdentityMetrics::default(), shutdown).await?)
     }
 }
 
 fn name_of_registry() -> anyhow::Result<darner_proto::name::RegistryName> {
-    let image: crate::pull::Image = image::NAME.parse()?;
+    let image: crate::pull::PullImageName = image::NAME.parse()?;
     Ok(image.source.registry)
 }
 
@@ -230,7 +239,7 @@ fn address_of(what: &str, bound: Vec<(&'static str, SocketAddr)>) -> anyhow::Res
 }
 
 /// Waits until the scheduler has sessions with `count` nodes of a role.
-async fn wait_for_nodes(scheduler: &Metrics, role: &str, count: u64) -> anyhow::Result<()> {
+async fn wait_for_nodes(scheduler: &MetricsRegistry, role: &str, count: u64) -> anyhow::Result<()> {
     loop {
         let text = scheduler.encode().context("metrics cannot be read")?;
         if sum(&text, "darner_scheduler_hosts", ("role", role)) >= count {

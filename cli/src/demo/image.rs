@@ -24,17 +24,17 @@ const BLOCK: usize = 512;
 
 /// An image in memory. Clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Image(Arc<Inner>);
+pub(super) struct DemoImage(Arc<DemoImageData>);
 
 #[derive(Debug)]
-struct Inner {
+struct DemoImageData {
     manifest: Bytes,
     digest: Digest,
     /// The configuration and the layers.
     blobs: BTreeMap<String, (Digest, Bytes)>,
 }
 
-impl Image {
+impl DemoImage {
     /// Makes one of about `size` bytes. Takes a second or so for a GiB in a release build.
     pub(super) fn generate(size: u64) -> Self {
         let shares: u64 = LAYERS.iter().sum();
@@ -62,7 +62,7 @@ impl Image {
             "layers": layers.iter().map(of_layer).collect::<Vec<_>>(),
         }));
         let blobs = std::iter::once(config).chain(layers);
-        Self(Arc::new(Inner {
+        Self(Arc::new(DemoImageData {
             digest: Digest::sha256(&manifest),
             manifest,
             blobs: blobs.map(|blob| (blob.0.to_string(), blob)).collect(),
@@ -171,14 +171,14 @@ mod tests {
 
     #[test]
     fn the_same_size_gives_the_same_image() {
-        let (one, other) = (Image::generate(1 << 20), Image::generate(1 << 20));
+        let (one, other) = (DemoImage::generate(1 << 20), DemoImage::generate(1 << 20));
         assert_eq!(one.digest(), other.digest());
-        assert_ne!(one.digest(), Image::generate(2 << 20).digest());
+        assert_ne!(one.digest(), DemoImage::generate(2 << 20).digest());
     }
 
     #[test]
     fn every_descriptor_is_right() {
-        let image = Image::generate((1 << 20) + 3);
+        let image = DemoImage::generate((1 << 20) + 3);
         let manifest: serde_json::Value = serde_json::from_slice(image.manifest()).unwrap();
         let layers = manifest["layers"].as_array().unwrap();
         assert_eq!(layers.len(), image.layers());

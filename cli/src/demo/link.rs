@@ -5,12 +5,12 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 
-use super::pace::Pace;
+use super::pace::DemoRateLimiter;
 
 /// Bytes passed on at a time.
 const CHUNK: usize = 64 << 10;
@@ -21,20 +21,20 @@ const MAX_CONNECTIONS: usize = 256;
 
 /// Where peers reach a node.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct DemoThrottledLink {
     listener: TcpListener,
     address: SocketAddr,
-    pace: Arc<Pace>,
+    pace: Arc<DemoRateLimiter>,
 }
 
-impl Link {
+impl DemoThrottledLink {
     /// A link over which the node sends `rate` bytes a second.
     pub(super) async fn bind(rate: u64) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         Ok(Self {
             address: listener.local_addr()?,
             listener,
-            pace: Arc::new(Pace::new(rate)),
+            pace: Arc::new(DemoRateLimiter::new(rate)),
         })
     }
 
@@ -44,7 +44,7 @@ impl Link {
     }
 
     /// Passes connections on to the node's own listener until `shutdown` drains.
-    pub(super) fn serve(self, node: SocketAddr, shutdown: &Shutdown) {
+    pub(super) fn serve(self, node: SocketAddr, shutdown: &ProcessShutdown) {
         let ending = shutdown.clone();
         shutdown.spawn(async move {
             tokio::select! {
@@ -56,7 +56,7 @@ impl Link {
         });
     }
 
-    async fn accept(&self, node: SocketAddr, shutdown: &Shutdown) -> io::Result<()> {
+    async fn accept(&self, node: SocketAddr, shutdown: &ProcessShutdown) -> io::Result<()> {
         let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             let place = places.clone().acquire_owned().await;
@@ -77,7 +77,7 @@ impl Link {
     }
 }
 
-async fn pass(mut peer: TcpStream, node: SocketAddr, pace: &Pace) -> io::Result<()> {
+async fn pass(mut peer: TcpStream, node: SocketAddr, pace: &DemoRateLimiter) -> io::Result<()> {
     let socket = TcpSocket::new_v4()?;
     socket.set_recv_buffer_size(BUFFER)?;
     let mut node = socket.connect(node).await?;
@@ -112,8 +112,8 @@ mod tests {
     #[tokio::test]
     async fn what_a_node_sends_comes_whole_and_no_faster_than_its_link() {
         let node = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let shutdown = Shutdown::default();
-        let link = Link::bind(1_000_000).await.unwrap();
+        let shutdown = ProcessShutdown::default();
+        let link = DemoThrottledLink::bind(1_000_000).await.unwrap();
         let address = link.address();
         link.serve(node.local_addr().unwrap(), &shutdown);
         let sent: Vec<_> = (0..300_000_u32).map(|at| (at % 251) as u8).collect();

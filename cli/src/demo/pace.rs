@@ -10,14 +10,14 @@ const SLACK: Duration = Duration::from_millis(20);
 
 /// A rate limiter shared by all senders.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct DemoRateLimiter {
     /// Bytes a second; 0 is without limit.
     rate: u64,
     /// When all admitted bytes will have been sent.
     free: Mutex<Instant>,
 }
 
-impl Pace {
+impl DemoRateLimiter {
     /// `rate` bytes a second; 0 is without limit.
     pub(super) fn new(rate: u64) -> Self {
         Self {
@@ -48,7 +48,7 @@ mod tests {
 
     #[tokio::test]
     async fn senders_share_one_rate() {
-        let pace = Pace::new(1000);
+        let pace = DemoRateLimiter::new(1000);
         let start = Instant::now() + SLACK;
         *pace.free.lock() = start;
         let ends: Vec<_> = (0..4).map(|_| pace.admit(500, start)).collect();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use indicatif::BinaryBytes;
 
 use super::counts::Fetched;
-use super::upstream::Sent;
+use super::upstream::DemoUpstreamCounts;
 
 /// The headings, and how wide their columns are.
 const COLUMNS: [(&str, usize); 6] = [
@@ -33,17 +33,17 @@ pub(super) struct NodeRow {
 
 /// Pulls on all nodes at once.
 #[derive(Debug)]
-pub(super) struct Round {
+pub(super) struct DemoRound {
     pub(super) nodes: Vec<NodeRow>,
     /// Bytes that the seed fetched. It has no clients.
     pub(super) seed: Fetched,
     pub(super) image_bytes: u64,
     /// What the upstream registry counted.
-    pub(super) upstream: Sent,
+    pub(super) upstream: DemoUpstreamCounts,
     pub(super) took: Duration,
 }
 
-impl Round {
+impl DemoRound {
     /// Upstream bytes over image bytes.
     pub(super) fn ratio(&self) -> f64 {
         self.upstream.blob_bytes as f64 / self.image_bytes as f64
@@ -64,7 +64,7 @@ impl Round {
             store += node.store;
         }
         text += &row("together", all, store, self.took);
-        let Sent {
+        let DemoUpstreamCounts {
             blob_bytes,
             blob_requests,
             manifest_requests,
@@ -136,7 +136,7 @@ fn line(name: &str, cells: &[String; COLUMNS.len()]) -> String {
 mod tests {
     use super::*;
 
-    fn round() -> Round {
+    fn round() -> DemoRound {
         let node = |number: u64| NodeRow {
             name: format!("node-{number}"),
             fetched: Fetched {
@@ -147,14 +147,14 @@ mod tests {
             store: 0,
             took: Duration::from_millis(1500),
         };
-        Round {
+        DemoRound {
             nodes: vec![node(1), node(2)],
             seed: Fetched {
                 upstream: 4 << 20,
                 ..Fetched::default()
             },
             image_bytes: 4 << 20,
-            upstream: Sent {
+            upstream: DemoUpstreamCounts {
                 blob_bytes: 4 << 20,
                 blob_requests: 5,
                 manifest_requests: 2,

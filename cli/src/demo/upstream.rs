@@ -14,26 +14,26 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::stream::{self, Stream};
 use oci_distribution::manifest::OCI_IMAGE_MEDIA_TYPE;
 use tokio::net::TcpListener;
 
-use super::image::{Image, REPOSITORY, TAG};
-use super::pace::Pace;
+use super::image::{DemoImage, REPOSITORY, TAG};
+use super::pace::DemoRateLimiter;
 
 /// Bytes sent at a time; small enough for the rate to be even.
 const CHUNK: usize = 64 << 10;
 /// The registry, serving.
 #[derive(Debug)]
-pub(super) struct Upstream {
+pub(super) struct DemoUpstream {
     address: SocketAddr,
-    registry: Arc<Registry>,
+    registry: Arc<DemoRegistryState>,
 }
 
 /// What has left the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Sent {
+pub(super) struct DemoUpstreamCounts {
     /// Bodies of blobs.
     pub(super) blob_bytes: u64,
     /// GETs of blobs.
@@ -43,22 +43,26 @@ pub(super) struct Sent {
 }
 
 #[derive(Debug)]
-struct Registry {
-    image: Image,
-    pace: Pace,
+struct DemoRegistryState {
+    image: DemoImage,
+    pace: DemoRateLimiter,
     blob_bytes: AtomicU64,
     blob_requests: AtomicU64,
     manifest_requests: AtomicU64,
 }
 
-impl Upstream {
+impl DemoUpstream {
     /// Serves `image` on a port of its own until `shutdown` drains.
-    pub(super) async fn start(image: Image, rate: u64, shutdown: &Shutdown) -> io::Result<Self> {
+    pub(super) async fn start(
+        image: DemoImage,
+        rate: u64,
+        shutdown: &ProcessShutdown,
+    ) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let registry = Arc::new(Registry {
+        let registry = Arc::new(DemoRegistryState {
             image,
-            pace: Pace::new(rate),
+            pace: DemoRateLimiter::new(rate),
             blob_bytes: AtomicU64::new(0),
             blob_requests: AtomicU64::new(0),
             manifest_requests: AtomicU64::new(0),
@@ -90,8 +94,8 @@ impl Upstream {
     }
 
     /// What it has sent so far.
-    pub(super) fn sent(&self) -> Sent {
-        Sent {
+    pub(super) fn sent(&self) -> DemoUpstreamCounts {
+        DemoUpstreamCounts {
             blob_bytes: self.registry.blob_bytes.load(Ordering::Relaxed),
             blob_requests: self.registry.blob_requests.load(Ordering::Relaxed),
             manifest_requests: self.registry.manifest_requests.load(Ordering::Relaxed),
@@ -99,7 +103,7 @@ impl Upstream {
     }
 }
 
-impl Sub for Sent {
+impl Sub for DemoUpstreamCounts {
     type Output = Self;
 
     fn sub(self, before: Self) -> Self {
@@ -112,7 +116,7 @@ impl Sub for Sent {
 }
 
 async fn manifest(
-    State(registry): State<Arc<Registry>>,
+    State(registry): State<Arc<DemoRegistryState>>,
     Path(reference): Path<String>,
 ) -> Response {
     registry.manifest_requests.fetch_add(1, Ordering::Relaxed);
@@ -128,7 +132,7 @@ async fn manifest(
 }
 
 async fn blob(
-    State(registry): State<Arc<Registry>>,
+    State(registry): State<Arc<DemoRegistryState>>,
     Path(digest): Path<String>,
     method: Method,
     headers: HeaderMap,
@@ -173,7 +177,10 @@ async fn blob(
 }
 
 /// The bytes, no faster than the registry's pace, counted as they go.
-fn paced(registry: Arc<Registry>, bytes: Bytes) -> impl Stream<Item = Result<Bytes, Infallible>> {
+fn paced(
+    registry: Arc<DemoRegistryState>,
+    bytes: Bytes,
+) -> impl Stream<Item = Result<Bytes, Infallible>> {
     stream::unfold((registry, bytes), async |(registry, mut left)| {
         if left.is_empty() {
             return None;
@@ -230,9 +237,11 @@ mod tests {
 
     #[tokio::test]
     async fn sent_bytes_are_counted() {
-        let image = Image::generate(1 << 20);
-        let shutdown = Shutdown::default();
-        let upstream = Upstream::start(image.clone(), 0, &shutdown).await.unwrap();
+        let image = DemoImage::generate(1 << 20);
+        let shutdown = ProcessShutdown::default();
+        let upstream = DemoUpstream::start(image.clone(), 0, &shutdown)
+            .await
+            .unwrap();
         let base = format!("http://{}/v2/{REPOSITORY}", upstream.address());
         let manifest = reqwest::get(format!("{base}/manifests/{TAG}"))
             .await
@@ -249,7 +258,7 @@ mod tests {
             assert_eq!(part.bytes().await.unwrap(), bytes.slice(5..));
         }
         let blobs = image.blobs().count() as u64;
-        let expected = Sent {
+        let expected = DemoUpstreamCounts {
             blob_bytes: image.size() - 5 * blobs,
             blob_requests: blobs,
             manifest_requests: 1,

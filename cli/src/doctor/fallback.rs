@@ -8,19 +8,19 @@ use toml::{Table, Value};
 use super::finding::Finding;
 use super::runtimes::address;
 use crate::setup::{
-    DAEMON, FoundRuntime, HOSTS_FILE, HostView, Runtime, containerd, containers, docker, k3s,
+    DAEMON, FoundRuntime, HOSTS_FILE, HostView, RuntimeFamily, containerd, containers, docker, k3s,
 };
 
 /// Checks an installed runtime.
 pub(super) fn look(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Vec<Finding> {
     let mirror = address(mirror);
     let seen = match found.runtime {
-        Runtime::Containerd => host_files(view, found, mirror),
-        Runtime::Docker => docker(view, found, mirror),
-        Runtime::Containers => tables(view, mirror),
-        Runtime::K3s => registries_yaml(view, mirror),
+        RuntimeFamily::Containerd => host_files(view, found, mirror),
+        RuntimeFamily::Docker => docker(view, found, mirror),
+        RuntimeFamily::Containers => tables(view, mirror),
+        RuntimeFamily::K3s => registries_yaml(view, mirror),
     };
-    let Seen { named, broken, how } = seen;
+    let FallbackCheck { named, broken, how } = seen;
     if named == 0 || !broken.is_empty() {
         return broken;
     }
@@ -29,7 +29,7 @@ pub(super) fn look(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Ve
 
 /// The result for one runtime.
 #[derive(Debug, Default)]
-struct Seen {
+struct FallbackCheck {
     /// How many settings name the mirror.
     named: usize,
     broken: Vec<Finding>,
@@ -38,10 +38,10 @@ struct Seen {
 }
 
 /// Checks containerd's host files that name the mirror, including those written by hand.
-fn host_files(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Seen {
-    let mut seen = Seen {
+fn host_files(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> FallbackCheck {
+    let mut seen = FallbackCheck {
         how: "without the mirror it goes on to the registry itself, request by request",
-        ..Seen::default()
+        ..FallbackCheck::default()
     };
     let version = found
         .programs
@@ -103,14 +103,14 @@ fn trap(table: &Table, mirror: &str) -> (bool, Option<(&'static str, &'static st
 }
 
 /// Docker always falls back to Docker Hub.
-fn docker(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Seen {
+fn docker(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> FallbackCheck {
     let texts = [view.host.text(DAEMON), docker::hub_hosts(view.host)];
     let named = texts.iter().flatten().filter(|text| text.contains(mirror));
-    let mut seen = Seen {
+    let mut seen = FallbackCheck {
         named: named.count(),
         how: "without the mirror it goes on to the registry itself; what it had of an image from the \
               mirror it may fetch again",
-        ..Seen::default()
+        ..FallbackCheck::default()
     };
     if docker::trusts_any_hub(view.host, found.version()) {
         let found = "has a mirror whose certificate Docker does not check, and there is no host file for Docker \
@@ -124,11 +124,11 @@ fn docker(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Seen {
 }
 
 /// Checks the `registries.conf` tables (Podman, CRI-O) that name the mirror.
-fn tables(view: HostView<'_>, mirror: &str) -> Seen {
-    let mut seen = Seen {
+fn tables(view: HostView<'_>, mirror: &str) -> FallbackCheck {
+    let mut seen = FallbackCheck {
         how: "without the mirror they go on to the registry itself; a pull that the mirror breaks \
               off in the middle fails, and has to be repeated",
-        ..Seen::default()
+        ..FallbackCheck::default()
     };
     for path in containers::files(view) {
         let text = view.host.text(&path).unwrap_or_default();
@@ -180,10 +180,10 @@ fn tables(view: HostView<'_>, mirror: &str) -> Seen {
 }
 
 /// k3s and RKE2 fall back to the registry, unless that is disabled.
-fn registries_yaml(view: HostView<'_>, mirror: &str) -> Seen {
-    let mut seen = Seen {
+fn registries_yaml(view: HostView<'_>, mirror: &str) -> FallbackCheck {
+    let mut seen = FallbackCheck {
         how: "without the mirror it goes on to the registry itself",
-        ..Seen::default()
+        ..FallbackCheck::default()
     };
     for directory in k3s::DIRECTORIES.map(Path::new) {
         let path = directory.join(k3s::FILE);

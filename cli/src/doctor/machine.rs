@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
-use darner_service::config::{Command, listeners};
+use darner_service::config::{ProcessCommand, listeners};
 use darner_service::listener::try_bind;
 use darner_service::settings::Settings;
 
@@ -20,7 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
 /// Every port that a process of `command` listens on.
-pub(super) fn ports(command: Command, settings: &Settings, is_up: bool) -> Vec<Finding> {
+pub(super) fn ports(command: ProcessCommand, settings: &Settings, is_up: bool) -> Vec<Finding> {
     let ports = listeners(command, settings).into_iter();
     // Port 0 means any free port, so it needs no check.
     let fixed = ports.filter(|(_, address)| address.port() != 0);

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::finding::Finding;
 use super::runtimes::address;
-use crate::setup::{DAEMON, HostRoot, Runtime};
+use crate::setup::{DAEMON, HostRoot, RuntimeFamily};
 
 /// systemd's unit directories, lowest precedence first.
 const UNITS: [&str; 4] = [
@@ -28,12 +28,12 @@ struct Environment {
 }
 
 /// Checks whether a runtime's daemons would reach the URLs in `mirrors` through a proxy.
-pub(super) fn look(host: &HostRoot, runtime: Runtime, mirrors: &[&str]) -> Vec<Finding> {
+pub(super) fn look(host: &HostRoot, runtime: RuntimeFamily, mirrors: &[&str]) -> Vec<Finding> {
     let daemons: &[(&str, &str)] = match runtime {
-        Runtime::Containerd => &[("containerd", "containerd.service")],
-        Runtime::Docker => &[("dockerd", "docker.service")],
-        Runtime::Containers => &[("crio", "crio.service")],
-        Runtime::K3s => &[
+        RuntimeFamily::Containerd => &[("containerd", "containerd.service")],
+        RuntimeFamily::Docker => &[("dockerd", "docker.service")],
+        RuntimeFamily::Containers => &[("crio", "crio.service")],
+        RuntimeFamily::K3s => &[
             ("k3s", "k3s.service"),
             ("k3s", "k3s-agent.service"),
             ("rke2", "rke2-server.service"),
@@ -42,7 +42,7 @@ pub(super) fn look(host: &HostRoot, runtime: Runtime, mirrors: &[&str]) -> Vec<F
     };
     let environments = daemons.iter().flat_map(|(process, unit)| {
         let mut environment = of_process(host, process).unwrap_or_else(|| of_unit(host, unit));
-        if runtime == Runtime::Docker {
+        if runtime == RuntimeFamily::Docker {
             environment.of_docker(host);
         }
         let proxied = VARIABLES[..2]
@@ -95,7 +95,7 @@ impl Environment {
         }
     }
 
-    fn finding(&self, runtime: Runtime, mirrors: &[&str]) -> Finding {
+    fn finding(&self, runtime: RuntimeFamily, mirrors: &[&str]) -> Finding {
         let subject = runtime.to_string();
         let through = mirrors.iter().find_map(|mirror| {
             let variable = self.proxies(mirror)?;

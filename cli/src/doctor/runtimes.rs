@@ -12,8 +12,8 @@ use darner_service::telemetry::with_causes;
 use super::finding::Finding;
 use super::{fallback, proxies};
 use crate::setup::{
-    Effect, FoundRuntime, HostRoot, HostView, JOURNAL, JournalDirectory, JournalEntry,
-    ProgramVersion, Runtime, SetupJournal, SetupOptions, containerd, digest, watch,
+    FoundRuntime, HostRoot, HostView, JOURNAL, JournalDirectory, JournalEntry, ProgramVersion,
+    ReloadMethod, RuntimeFamily, SetupJournal, SetupOptions, containerd, digest, watch,
 };
 
 /// What to do about a runtime that `darner setup` refuses.
@@ -59,7 +59,7 @@ pub(super) fn look(host: &HostRoot, mirror: &str) -> Vec<Finding> {
         records: &records,
         journal: &journal,
     };
-    for runtime in Runtime::ALL {
+    for runtime in RuntimeFamily::ALL {
         findings.extend(one(view, runtime, mirror));
     }
     if !findings.iter().any(|finding| finding.check == "runtime") {
@@ -74,7 +74,7 @@ pub(super) fn look(host: &HostRoot, mirror: &str) -> Vec<Finding> {
     findings
 }
 
-fn one(view: HostView<'_>, runtime: Runtime, mirror: &str) -> Vec<Finding> {
+fn one(view: HostView<'_>, runtime: RuntimeFamily, mirror: &str) -> Vec<Finding> {
     let options = SetupOptions {
         mirror: mirror.to_owned(),
         registries: Vec::new(),
@@ -120,18 +120,21 @@ fn one(view: HostView<'_>, runtime: Runtime, mirror: &str) -> Vec<Finding> {
 /// Settings because of which the runtime does not read what was written for it, or does not start.
 fn unread(
     view: HostView<'_>,
-    runtime: Runtime,
+    runtime: RuntimeFamily,
     version: Option<&ProgramVersion>,
 ) -> Option<Finding> {
     let fault = match runtime {
-        Runtime::Containerd => containerd::fault(view, version),
-        Runtime::Docker | Runtime::Containers | Runtime::K3s => None,
+        RuntimeFamily::Containerd => containerd::fault(view, version),
+        RuntimeFamily::Docker | RuntimeFamily::Containers | RuntimeFamily::K3s => None,
     };
     let (found, fix) = fault?;
     Some(Finding::failure("runtime", runtime.to_string(), found).fix(fix))
 }
 
-fn of(journal: &SetupJournal, runtime: Runtime) -> impl Iterator<Item = (&PathBuf, &JournalEntry)> {
+fn of(
+    journal: &SetupJournal,
+    runtime: RuntimeFamily,
+) -> impl Iterator<Item = (&PathBuf, &JournalEntry)> {
     let files = journal.files.iter();
     files.filter(move |(_, entry)| entry.runtime == runtime.name())
 }
@@ -180,7 +183,7 @@ fn check_manual_setup(
 }
 
 /// Whether a runtime has all that `options` ask for.
-fn names(view: HostView<'_>, runtime: Runtime, options: &SetupOptions) -> bool {
+fn names(view: HostView<'_>, runtime: RuntimeFamily, options: &SetupOptions) -> bool {
     let Ok(Some(found)) = runtime.find(view, options) else {
         return false;
     };
@@ -232,7 +235,7 @@ fn check_written_files(
 }
 
 /// Warns of mirrors on another machine: when it is off, connections time out instead of being refused.
-fn check_remote_mirrors(mirrors: &BTreeSet<&str>, runtime: &Runtime) -> Option<Finding> {
+fn check_remote_mirrors(mirrors: &BTreeSet<&str>, runtime: &RuntimeFamily) -> Option<Finding> {
     let near = |url: &&&str| {
         let address = address(url).replace("localhost", "127.0.0.1");
         let address = address.parse::<SocketAddr>();
@@ -250,7 +253,7 @@ fn check_remote_mirrors(mirrors: &BTreeSet<&str>, runtime: &Runtime) -> Option<F
 
 /// Warns if the runtime has not been restarted since its file was written.
 fn stale(host: &HostRoot, path: &Path, entry: &JournalEntry, subject: &str) -> Option<Finding> {
-    let Effect::Restart(how) = Effect::of(path) else {
+    let ReloadMethod::Restart(how) = ReloadMethod::of(path) else {
         return None;
     };
     let name = &entry.runtime;

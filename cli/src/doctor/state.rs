@@ -15,7 +15,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The admin listener's `/readyz` response, by component.
 #[derive(Debug, Default, Deserialize)]
-struct State {
+struct ReadyzResponse {
     waiting_for: BTreeMap<String, String>,
     degraded: BTreeMap<String, String>,
 }
@@ -32,7 +32,7 @@ pub(super) async fn look(settings: &Settings) -> Vec<Finding> {
     }
 }
 
-async fn ask(url: &str) -> reqwest::Result<State> {
+async fn ask(url: &str) -> reqwest::Result<ReadyzResponse> {
     let client = reqwest::Client::builder()
         .no_proxy()
         .timeout(REQUEST_TIMEOUT);
@@ -41,7 +41,7 @@ async fn ask(url: &str) -> reqwest::Result<State> {
     answer.json().await.map_err(reqwest::Error::without_url)
 }
 
-fn findings(state: State) -> Vec<Finding> {
+fn findings(state: ReadyzResponse) -> Vec<Finding> {
     let waiting = state.waiting_for.into_iter();
     let waiting = waiting.map(|(part, why)| Finding::failure("state", part, why));
     let degraded = state.degraded.into_iter();
@@ -92,6 +92,6 @@ mod tests {
             ("schedulers", Level::Failure),
         ];
         assert_eq!(levels, expected);
-        assert_eq!(findings(State::default())[0].level, Level::Ok);
+        assert_eq!(findings(ReadyzResponse::default())[0].level, Level::Ok);
     }
 }

@@ -9,9 +9,9 @@ use darner_mirror::sources::upstream::{
 };
 use darner_proto::name::{Reference, RegistryName, RepositoryName};
 use darner_service::config::{HUB, KNOWN};
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::{self, Settings};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use futures_util::future::join_all;
 use reqwest::header::DATE;
@@ -19,7 +19,7 @@ use reqwest::{StatusCode, Url};
 use tokio::time::timeout;
 
 use super::finding::{Finding, Level};
-use crate::pull::Image;
+use crate::pull::PullImageName;
 
 /// Longer than clients of the mirror are kept waiting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,9 +34,10 @@ const FEW: u64 = 20;
 const PROBE: (&str, &str) = ("library/hello-world", "latest");
 
 /// Checks all registries concurrently. Built-in ones may be unreachable without harm.
-pub(super) async fn look(settings: &Settings, images: &[Image]) -> Vec<Finding> {
-    let metrics = Metrics::default();
-    let upstreams = match Upstreams::new(&settings.upstreams, &metrics, &Shutdown::default()) {
+pub(super) async fn look(settings: &Settings, images: &[PullImageName]) -> Vec<Finding> {
+    let metrics = MetricsRegistry::default();
+    let upstreams = match Upstreams::new(&settings.upstreams, &metrics, &ProcessShutdown::default())
+    {
         Ok(upstreams) => upstreams,
         Err(error) => {
             return vec![
@@ -86,11 +87,12 @@ pub(super) fn known(registry: &RegistryName) -> String {
 
 /// The registries named in the settings, or by an image that matches a pattern in the settings.
 fn named(
-    upstreams: &[settings::Upstream],
-    images: &[Image],
-) -> BTreeMap<RegistryName, settings::Upstream> {
+    upstreams: &[settings::UpstreamSettings],
+    images: &[PullImageName],
+) -> BTreeMap<RegistryName, settings::UpstreamSettings> {
     // Most clusters need no models: the hub is checked only if its settings were changed.
-    let is_set = |given: &&settings::Upstream| (given.name.as_str(), given.url.as_str()) != HUB;
+    let is_set =
+        |given: &&settings::UpstreamSettings| (given.name.as_str(), given.url.as_str()) != HUB;
     let listed = upstreams.iter().filter(is_set);
     let listed = listed.filter_map(|given| given.name.one());
     let names = listed.chain(images.iter().map(|image| image.source.registry.clone()));
@@ -106,19 +108,23 @@ fn named(
 }
 
 /// Whether it is a built-in registry with its default URL and no credentials.
-fn is_built_in(given: &settings::Upstream) -> bool {
+fn is_built_in(given: &settings::UpstreamSettings) -> bool {
     let (name, url) = (given.name.as_str(), given.url.as_str());
     KNOWN.contains(&(name, url)) && !has_credentials(given)
 }
 
-fn has_credentials(upstream: &settings::Upstream) -> bool {
+fn has_credentials(upstream: &settings::UpstreamSettings) -> bool {
     upstream.credentials.is_some()
         || upstream.credentials_file.is_some()
         || upstream.credential_helper.is_some()
 }
 
 /// Checks one registry: the given images, or else whether it responds at all.
-async fn ask(given: &settings::Upstream, upstream: &Upstream, images: &[Image]) -> Vec<Finding> {
+async fn ask(
+    given: &settings::UpstreamSettings,
+    upstream: &Upstream,
+    images: &[PullImageName],
+) -> Vec<Finding> {
     let of_it = images
         .iter()
         .filter(|image| image.source.registry == *upstream.name());
@@ -151,9 +157,13 @@ async fn ask(given: &settings::Upstream, upstream: &Upstream, images: &[Image]) 
 }
 
 /// `None` on timeout.
-type Answer = Option<Result<(), UpstreamError>>;
+type UpstreamProbeResult = Option<Result<(), UpstreamError>>;
 
-async fn head(upstream: &Upstream, repository: &RepositoryName, reference: &Reference) -> Answer {
+async fn head(
+    upstream: &Upstream,
+    repository: &RepositoryName,
+    reference: &Reference,
+) -> UpstreamProbeResult {
     let head = upstream.head_manifest(repository, reference, Access::Configured);
     let answer = timeout(REQUEST_TIMEOUT, head).await.ok()?;
     Some(answer.map(drop))
@@ -161,7 +171,7 @@ async fn head(upstream: &Upstream, repository: &RepositoryName, reference: &Refe
 
 /// The error, if the configured credentials do not work. Reading a public image would not reveal it.
 async fn refused(
-    given: &settings::Upstream,
+    given: &settings::UpstreamSettings,
     upstream: &Upstream,
     repository: &RepositoryName,
 ) -> Option<UpstreamError> {
@@ -170,7 +180,11 @@ async fn refused(
     timeout(REQUEST_TIMEOUT, credential).await.ok()?.err()
 }
 
-fn about_credentials(given: &settings::Upstream, image: &Image, error: &UpstreamError) -> Finding {
+fn about_credentials(
+    given: &settings::UpstreamSettings,
+    image: &PullImageName,
+    error: &UpstreamError,
+) -> Finding {
     let found = format!(
         "has {image} without credentials, but {}",
         with_causes(error)
@@ -180,11 +194,15 @@ fn about_credentials(given: &settings::Upstream, image: &Image, error: &Upstream
     )
 }
 
-fn subject(given: &settings::Upstream) -> String {
+fn subject(given: &settings::UpstreamSettings) -> String {
     format!("{} ({})", given.name, given.url)
 }
 
-fn about_image(given: &settings::Upstream, image: &Image, answer: Answer) -> Finding {
+fn about_image(
+    given: &settings::UpstreamSettings,
+    image: &PullImageName,
+    answer: UpstreamProbeResult,
+) -> Finding {
     let subject = subject(given);
     let Some(answer) = answer else {
         return unreachable(Finding::failure("upstream", subject, timeout_message()));
@@ -215,7 +233,7 @@ fn about_image(given: &settings::Upstream, image: &Image, answer: Answer) -> Fin
     }
 }
 
-fn about_registry(given: &settings::Upstream, answer: Answer) -> Finding {
+fn about_registry(given: &settings::UpstreamSettings, answer: UpstreamProbeResult) -> Finding {
     let subject = subject(given);
     let found = match answer {
         None => timeout_message(),
@@ -240,7 +258,7 @@ fn about_registry(given: &settings::Upstream, answer: Answer) -> Finding {
 }
 
 /// A built-in registry may be unused, so a problem with it is only a warning.
-fn unusable(given: &settings::Upstream, found: String) -> Finding {
+fn unusable(given: &settings::UpstreamSettings, found: String) -> Finding {
     match is_built_in(given) {
         true => Finding::warning("upstream", subject(given), found),
         false => Finding::failure("upstream", subject(given), found),
@@ -248,7 +266,11 @@ fn unusable(given: &settings::Upstream, found: String) -> Finding {
 }
 
 /// Checks the status of `/v2/`, which the specification requires to be 200 or 401.
-fn about_ping(given: &settings::Upstream, api: &Url, status: StatusCode) -> Option<Finding> {
+fn about_ping(
+    given: &settings::UpstreamSettings,
+    api: &Url,
+    status: StatusCode,
+) -> Option<Finding> {
     let subject = subject(given);
     let found = format!("answers {status} at {api}, where registries say 200 or 401");
     let finding = match status {
@@ -281,7 +303,10 @@ const UNREACHABLE: &str = "check its url, DNS, the firewall, HTTPS_PROXY and NO_
      certificate of its own, and client_cert_file if it asks for one";
 
 /// Reports images whose registry is not configured.
-fn unconfigured(upstreams: &[settings::Upstream], images: &[Image]) -> Vec<Finding> {
+fn unconfigured(
+    upstreams: &[settings::UpstreamSettings],
+    images: &[PullImageName],
+) -> Vec<Finding> {
     let is_there = |name: &RegistryName| upstreams.iter().any(|given| given.name.covers(name));
     let strange = images
         .iter()
@@ -375,7 +400,7 @@ mod tests {
     #[test]
     fn a_ping_status_other_than_200_or_401_is_reported() {
         let name = "reg.example".parse().unwrap();
-        let given = settings::Upstream::new(name, "http://reg.example:5000", 1);
+        let given = settings::UpstreamSettings::new(name, "http://reg.example:5000", 1);
         let api = Url::parse("http://reg.example:5000/v2/").unwrap();
         let level = |status| about_ping(&given, &api, status).map(|finding| finding.level);
         assert_eq!(level(StatusCode::OK), None);
@@ -383,7 +408,7 @@ mod tests {
         assert_eq!(level(StatusCode::FORBIDDEN), Some(Level::Warning));
         assert_eq!(level(StatusCode::NOT_FOUND), Some(Level::Failure));
         let (name, url) = KNOWN[0];
-        let known = settings::Upstream::new(name.parse().unwrap(), url, 1);
+        let known = settings::UpstreamSettings::new(name.parse().unwrap(), url, 1);
         let level = about_ping(&known, &api, StatusCode::NOT_FOUND).map(|finding| finding.level);
         assert_eq!(level, Some(Level::Warning));
     }
@@ -391,7 +416,7 @@ mod tests {
     #[test]
     fn a_pattern_is_checked_for_the_registries_of_given_images() {
         let covering = "*.r.example".parse().unwrap();
-        let upstreams = [settings::Upstream::new(covering, "https://*", 1)];
+        let upstreams = [settings::UpstreamSettings::new(covering, "https://*", 1)];
         let images = ["a.r.example/b:c", "other.example/b:c"].map(|image| image.parse().unwrap());
         let named = named(&upstreams, &images);
         let urls: Vec<_> = named.values().map(|given| given.url.as_str()).collect();
@@ -423,16 +448,16 @@ mod tests {
     async fn about(answer: String) -> Finding {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let shutdown = Shutdown::default();
+        let shutdown = ProcessShutdown::default();
         shutdown.spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let _ = stream.read(&mut [0; 4096]).await;
                 let _ = stream.write_all(answer.as_bytes()).await;
             }
         });
-        let given = settings::Upstream::new("r.example".parse().unwrap(), url, 1);
+        let given = settings::UpstreamSettings::new("r.example".parse().unwrap(), url, 1);
         let settings = std::slice::from_ref(&given);
-        let upstreams = Upstreams::new(settings, &Metrics::default(), &shutdown).unwrap();
+        let upstreams = Upstreams::new(settings, &MetricsRegistry::default(), &shutdown).unwrap();
         let upstream = upstreams.get(&"r.example".parse().unwrap()).unwrap();
         let images = ["r.example/a:v1".parse().unwrap()];
         ask(&given, &upstream, &images).await.remove(0)

@@ -17,7 +17,7 @@ const TEMPORARY_SUFFIXES: [&[u8]; 2] = [b".darner-part", b".darner-from"];
 
 /// A directory entry, with its path relative to the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(super) enum ListingEntry {
     Directory(Url, PathBuf),
     File(Url, PathBuf),
     /// A name that is not a valid local file name.
@@ -25,7 +25,7 @@ pub(super) enum Entry {
 }
 
 /// The entries below `page` that `html` links to, deduplicated, in the page's order.
-pub(super) fn entries(page: &Url, html: &str) -> Vec<Entry> {
+pub(super) fn entries(page: &Url, html: &str) -> Vec<ListingEntry> {
     let mut entries = Vec::new();
     let Ok(page) = page.join(".") else {
         return entries;
@@ -43,7 +43,7 @@ pub(super) fn entries(page: &Url, html: &str) -> Vec<Entry> {
     entries
 }
 
-fn entry(page: &Url, mut url: Url) -> Option<Entry> {
+fn entry(page: &Url, mut url: Url) -> Option<ListingEntry> {
     url.set_fragment(None);
     let own = url.origin() == page.origin() && url.username().is_empty();
     // With a query it is the same page in another order.
@@ -60,11 +60,11 @@ fn entry(page: &Url, mut url: Url) -> Option<Entry> {
         return None;
     }
     let Some(path) = names.split('/').map(name).collect() else {
-        return Some(Entry::Odd(names.to_owned()));
+        return Some(ListingEntry::Odd(names.to_owned()));
     };
     Some(match is_directory {
-        true => Entry::Directory(url, path),
-        false => Entry::File(url, path),
+        true => ListingEntry::Directory(url, path),
+        false => ListingEntry::File(url, path),
     })
 }
 
@@ -229,9 +229,9 @@ mod tests {
     fn found(html: &str) -> Vec<String> {
         let found = entries(&url("http://h.test/pub/x/"), html);
         let told = found.into_iter().filter_map(|entry| match entry {
-            Entry::Directory(url, _) => Some(url.path().to_owned()),
-            Entry::File(_, path) => Some(path.display().to_string()),
-            Entry::Odd(_) => None,
+            ListingEntry::Directory(url, _) => Some(url.path().to_owned()),
+            ListingEntry::File(_, path) => Some(path.display().to_string()),
+            ListingEntry::Odd(_) => None,
         });
         told.collect()
     }
@@ -286,8 +286,8 @@ mod tests {
         assert_eq!(
             entries(&page, html),
             [
-                Entry::File(url("http://h.test/x/caf%E9"), latin),
-                Entry::Odd("a%2f..".to_owned())
+                ListingEntry::File(url("http://h.test/x/caf%E9"), latin),
+                ListingEntry::Odd("a%2f..".to_owned())
             ]
         );
     }
@@ -299,7 +299,7 @@ mod tests {
             let html = format!("{html}{}", tags.collect::<String>());
             let start = url("http://h.test/pub/x/");
             for entry in entries(&start, &html) {
-                let (Entry::Directory(url, path) | Entry::File(url, path)) = entry else {
+                let (ListingEntry::Directory(url, path) | ListingEntry::File(url, path)) = entry else {
                     continue;
                 };
                 prop_assert!(url.as_str().starts_with(start.as_str()));

@@ -1,6 +1,6 @@
 //! Downloads all files of a model or dataset of the Hugging Face Hub, through the mirror or from the hub itself.
 //!
-//! Files are named by their hub URLs; [`Client`] maps these to the mirror's `/hf` path. The token is read from where
+//! Files are named by their hub URLs; [`GetClient`] maps these to the mirror's `/hf` path. The token is read from where
 //! the hub's own tools keep it.
 
 use std::ffi::OsString;
@@ -14,21 +14,21 @@ use reqwest::header::{AUTHORIZATION, HeaderValue};
 use serde_json::Value;
 
 use super::listing::is_name;
-use super::source::{Client, Part, Place};
-use super::tree::{self, Listed};
-use super::{Args, GetError, What};
+use super::source::{GetClient, GetConditions, GetSource};
+use super::tree::{self, ListedTreeFile};
+use super::{GetArgs, GetError, GetTarget};
 
 /// Enough for a list of a hundred thousand files.
 const MAX_LIST: usize = 64 << 20;
 const MAX_PAGES: usize = 1000;
 
 /// Downloads every file of a revision.
-pub(super) async fn get(args: &mut Args, revision: &Revision) -> Result<(), GetError> {
+pub(super) async fn get(args: &mut GetArgs, revision: &Revision) -> Result<(), GetError> {
     let is_given = args.headers.iter().any(|(name, _)| name == AUTHORIZATION);
     if let Some(token) = token().filter(|_| !is_given) {
         args.headers.push((AUTHORIZATION, token));
     }
-    let client = Client::new(args, None)?;
+    let client = GetClient::new(args, None)?;
     let missing = || GetError::NoFilesOf(Box::new(revision.clone()));
     let (info, _) = json(&client, url(&revision.api("revision"))?).await?;
     // All files of one commit, whatever happens to the branch meanwhile.
@@ -51,7 +51,7 @@ pub(super) async fn get(args: &mut Args, revision: &Revision) -> Result<(), GetE
     }
 }
 
-fn file(commit: &Revision, entry: &Value) -> Result<Listed, GetError> {
+fn file(commit: &Revision, entry: &Value) -> Result<ListedTreeFile, GetError> {
     let path = entry["path"].as_str().unwrap_or_default();
     let is_plain = path.split('/').all(|name| is_name(name.as_bytes()));
     if !is_plain {
@@ -59,7 +59,7 @@ fn file(commit: &Revision, entry: &Value) -> Result<Listed, GetError> {
     }
     let hash = entry["lfs"]["oid"].as_str();
     let digest = hash.and_then(|hash| Digest::from_hex("sha256", hash).ok());
-    Ok(Listed {
+    Ok(ListedTreeFile {
         url: url(&commit.file(path))?,
         path: path.into(),
         digest,
@@ -72,9 +72,9 @@ fn url(rest: &str) -> Result<Url, GetError> {
 }
 
 /// A response of the hub's API, and the URL of the next page.
-async fn json(client: &Client, url: Url) -> Result<(Value, Option<Url>), GetError> {
-    let what = What::Url(Box::new(url));
-    let mut place = Place::Mirror;
+async fn json(client: &GetClient, url: Url) -> Result<(Value, Option<Url>), GetError> {
+    let what = GetTarget::Url(Box::new(url));
+    let mut place = GetSource::Mirror;
     loop {
         match read(client, place, &what).await {
             Err(error) => match client.after(place, &what, &error) {
@@ -87,11 +87,11 @@ async fn json(client: &Client, url: Url) -> Result<(Value, Option<Url>), GetErro
 }
 
 async fn read(
-    client: &Client,
-    place: Place,
-    what: &What,
+    client: &GetClient,
+    place: GetSource,
+    what: &GetTarget,
 ) -> Result<(Value, Option<Url>), GetError> {
-    let mut body = client.open(place, what, Part::default()).await?;
+    let mut body = client.open(place, what, GetConditions::default()).await?;
     let next = body.next_page();
     let mut text = Vec::new();
     while let Some(chunk) = body.chunk().await? {

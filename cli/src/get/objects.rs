@@ -16,7 +16,7 @@ mod storage;
 use reqwest::Url;
 
 use super::GetError;
-use super::listing::Entry;
+use super::listing::ListingEntry;
 
 /// The URL schemes of object storages.
 pub(super) const SCHEMES: [&str; 3] = ["s3", "gs", "az"];
@@ -52,7 +52,7 @@ impl Objects {
     }
 
     /// What a directory has.
-    pub(super) async fn list(&self, directory: &Url) -> Result<Vec<Entry>, GetError> {
+    pub(super) async fn list(&self, directory: &Url) -> Result<Vec<ListingEntry>, GetError> {
         #[cfg(feature = "object-storage")]
         return storage::Storage::of(directory, &self.profile)?
             .list(directory)

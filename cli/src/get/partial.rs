@@ -19,7 +19,7 @@ use std::time::SystemTime;
 use darner_proto::digest::{Digest, Hasher};
 use tempfile::TempDir;
 
-use super::{GetError, What};
+use super::{GetError, GetTarget};
 
 /// No file system takes longer names.
 const MAX_NAME: usize = 255;
@@ -32,9 +32,9 @@ const OTHER_STDOUTS: [&str; 3] = ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"]
 
 /// The bytes of a file so far.
 #[derive(Debug)]
-pub(super) struct Partial {
+pub(super) struct PartialGetFile {
     output: PathBuf,
-    beside: Option<Beside>,
+    beside: Option<PartialFilePaths>,
     /// Holds the partial file if it cannot be created beside the output.
     _scratch: Option<TempDir>,
     /// The digest of the requested URL or digest.
@@ -48,7 +48,7 @@ pub(super) struct Partial {
 
 /// The paths of the partial file and its metadata. Both are removed on drop unless `keep` is set.
 #[derive(Debug)]
-struct Beside {
+struct PartialFilePaths {
     path: PathBuf,
     /// The metadata file.
     from: PathBuf,
@@ -57,14 +57,14 @@ struct Beside {
 }
 
 /// What an output is.
-enum Place {
+enum GetOutputKind {
     /// A regular file, or none yet.
     File(PathBuf),
     /// Anything else that can be written to.
     Stream(File),
 }
 
-impl Beside {
+impl PartialFilePaths {
     fn of(output: &Path, name: &OsStr) -> Self {
         let hidden = |end: &str| {
             let mut hidden = OsString::from(".");
@@ -83,7 +83,7 @@ impl Beside {
     }
 }
 
-impl Drop for Beside {
+impl Drop for PartialFilePaths {
     fn drop(&mut self) {
         if !self.keep {
             let _ = std::fs::remove_file(&self.from);
@@ -99,15 +99,17 @@ pub(super) fn is_stdout(output: &Path) -> bool {
 }
 
 /// Where `output` leads.
-fn place(output: &Path) -> io::Result<Place> {
+fn place(output: &Path) -> io::Result<GetOutputKind> {
     if is_stdout(output) {
         let stdout = io::stdout().as_fd().try_clone_to_owned()?;
-        return Ok(Place::Stream(stdout.into()));
+        return Ok(GetOutputKind::Stream(stdout.into()));
     }
     let mut path = output.to_owned();
     for _ in 0..MAX_LINKS {
         let found = match std::fs::symlink_metadata(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Place::File(path)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(GetOutputKind::File(path));
+            }
             found => found?.file_type(),
         };
         // Links in /proc, such as /dev/fd/3, refer to open files and must not be resolved.
@@ -117,9 +119,11 @@ fn place(output: &Path) -> io::Result<Place> {
             let target = std::fs::read_link(&path)?;
             path = path.parent().unwrap_or(Path::new("/")).join(target);
         } else if found.is_file() || found.is_dir() {
-            return Ok(Place::File(path));
+            return Ok(GetOutputKind::File(path));
         } else {
-            return Ok(Place::Stream(File::options().write(true).open(path)?));
+            return Ok(GetOutputKind::Stream(
+                File::options().write(true).open(path)?,
+            ));
         }
     }
     Err(io::Error::other("too many levels of symbolic links"))
@@ -152,16 +156,16 @@ fn overwrite(path: &Path, output: &Path, modified: Option<SystemTime>) -> io::Re
     std::fs::remove_file(path)
 }
 
-impl Partial {
+impl PartialGetFile {
     /// Resumes an earlier run's download of the same file, or starts a new one.
     pub(super) async fn open(
         output: &Path,
-        what: &What,
+        what: &GetTarget,
         expected: Option<Digest>,
     ) -> Result<Self, GetError> {
         let asked = match what {
-            What::Url(url) | What::Object(url) => Digest::sha256(url.as_str().as_bytes()),
-            What::Digest(digest) => Digest::sha256(digest.to_string().as_bytes()),
+            GetTarget::Url(url) | GetTarget::Object(url) => Digest::sha256(url.as_str().as_bytes()),
+            GetTarget::Digest(digest) => Digest::sha256(digest.to_string().as_bytes()),
         };
         let hasher = expected.unwrap_or(Digest::Sha256([0; 32])).hasher();
         let output = output.to_owned();
@@ -184,11 +188,11 @@ impl Partial {
             return Err(GetError::NoFile(output));
         }
         let output = match place(&output).map_err(GetError::file(&output, "opened"))? {
-            Place::File(output) => output,
-            Place::Stream(file) => return Ok(new(output, None, file)),
+            GetOutputKind::File(output) => output,
+            GetOutputKind::Stream(file) => return Ok(new(output, None, file)),
         };
         let name = output.file_name().filter(|_| !output.is_dir());
-        let Some(mut beside) = name.map(|name| Beside::of(&output, name)) else {
+        let Some(mut beside) = name.map(|name| PartialFilePaths::of(&output, name)) else {
             return Err(GetError::NoFile(output));
         };
         let mut options = File::options();
@@ -201,7 +205,7 @@ impl Partial {
         {
             let made = tempfile::tempdir();
             let made = made.map_err(GetError::file(&std::env::temp_dir(), "written to"))?;
-            beside = Beside::of(&made.path().join("file"), OsStr::new("file"));
+            beside = PartialFilePaths::of(&made.path().join("file"), OsStr::new("file"));
             opened = options.open(&beside.path);
             scratch = Some(made);
         }
@@ -374,7 +378,7 @@ impl Partial {
             beside.keep = false;
             return Err(GetError::WrongBytes { expected, found });
         }
-        let Beside { path, from, .. } = &*beside;
+        let PartialFilePaths { path, from, .. } = &*beside;
         if let Some(modified) = modified {
             let dated = self.file.set_modified(modified);
             dated.map_err(GetError::file(path, "given its date"))?;

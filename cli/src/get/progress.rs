@@ -14,13 +14,13 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 
 /// How far a file is.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct FileProgress {
     bar: Option<ProgressBar>,
-    state: Mutex<State>,
+    state: Mutex<FileProgressState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct FileProgressState {
     began: Instant,
     told: Instant,
     at: u64,
@@ -30,7 +30,7 @@ struct State {
     many: Option<(usize, usize)>,
 }
 
-impl Progress {
+impl FileProgress {
     pub(crate) fn new(terminal: bool) -> Self {
         Self::of(terminal, style(FILE), None)
     }
@@ -44,7 +44,7 @@ impl Progress {
         let now = Instant::now();
         Self {
             bar: terminal.then(|| ProgressBar::no_length().with_style(style)),
-            state: Mutex::new(State {
+            state: Mutex::new(FileProgressState {
                 began: now,
                 told: now,
                 at: 0,
@@ -138,12 +138,12 @@ impl Progress {
         say(format_args!("{line}, done"));
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut FileProgressState) -> T) -> T {
         change(&mut self.state.lock())
     }
 }
 
-impl State {
+impl FileProgressState {
     fn line(&self) -> String {
         let seconds = self.began.elapsed().as_secs_f64().max(0.001);
         // Sums far below 2^53.

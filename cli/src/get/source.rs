@@ -14,9 +14,9 @@ use reqwest::header::{
 use reqwest::{Response, StatusCode, Url, redirect};
 use tokio::time::timeout;
 
-use super::listing::Entry;
+use super::listing::ListingEntry;
 use super::objects::Objects;
-use super::{Args, GetError, What};
+use super::{GetArgs, GetError, GetTarget};
 use crate::run::say;
 
 /// A mirror is on this host; a file's server may be far.
@@ -36,7 +36,7 @@ const MAX_DETAIL: usize = 300;
 
 /// Where a file is requested from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum GetSource {
     /// At the mirror.
     Mirror,
     /// At the origin server.
@@ -45,9 +45,9 @@ pub(super) enum Place {
 
 /// Asks for files.
 #[derive(Debug)]
-pub(super) struct Client {
-    near: Side,
-    far: Side,
+pub(super) struct GetClient {
+    near: GetEndpoint,
+    far: GetEndpoint,
     via: Url,
     headers: HeaderMap,
     expected: Option<Digest>,
@@ -57,13 +57,13 @@ pub(super) struct Client {
 
 /// The HTTP client for the mirror or for the origin server.
 #[derive(Debug)]
-struct Side {
+struct GetEndpoint {
     http: reqwest::Client,
     /// Whether the server has responded since the client last gave up on it.
     met: AtomicBool,
 }
 
-impl Side {
+impl GetEndpoint {
     fn new(builder: reqwest::ClientBuilder) -> Result<Self, GetError> {
         Ok(Self {
             http: builder.build().map_err(GetError::Client)?,
@@ -74,7 +74,7 @@ impl Side {
 
 /// The range and the condition of a request.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Part<'a> {
+pub(super) struct GetConditions<'a> {
     /// The offset to resume at, and the `If-Range` tag.
     pub(super) from: Option<(u64, &'a str)>,
     /// `If-Modified-Since`.
@@ -83,7 +83,7 @@ pub(super) struct Part<'a> {
 
 /// The bytes of a file from `at` on, as they come.
 #[derive(Debug)]
-pub(super) struct Body {
+pub(super) struct GetResponse {
     response: Response,
     /// The URL after redirects; `None` for a file requested by digest.
     pub(super) url: Option<Url>,
@@ -100,8 +100,8 @@ pub(super) struct Body {
     pub(super) is_page: bool,
 }
 
-impl Client {
-    pub(super) fn new(args: &Args, expected: Option<Digest>) -> Result<Self, GetError> {
+impl GetClient {
+    pub(super) fn new(args: &GetArgs, expected: Option<Digest>) -> Result<Self, GetError> {
         let builder = || {
             reqwest::Client::builder()
                 .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
@@ -113,8 +113,8 @@ impl Client {
         let near = builder().redirect(redirect::Policy::none()).no_proxy();
         let far = builder().redirect(redirect::Policy::limited(MAX_REDIRECTS));
         Ok(Self {
-            near: Side::new(near)?,
-            far: Side::new(far)?,
+            near: GetEndpoint::new(near)?,
+            far: GetEndpoint::new(far)?,
             via: (*args.via).clone(),
             headers: args.headers.iter().cloned().collect(),
             expected,
@@ -123,15 +123,15 @@ impl Client {
         })
     }
 
-    fn side(&self, place: Place) -> &Side {
+    fn side(&self, place: GetSource) -> &GetEndpoint {
         match place {
-            Place::Mirror => &self.near,
-            Place::Server => &self.far,
+            GetSource::Mirror => &self.near,
+            GetSource::Server => &self.far,
         }
     }
 
     /// How many consecutive retries without progress are allowed after `error`.
-    pub(super) fn max_retries(&self, place: Place, what: &What, error: &GetError) -> u32 {
+    pub(super) fn max_retries(&self, place: GetSource, what: &GetTarget, error: &GetError) -> u32 {
         let last = self.next(place, what).is_none();
         match error {
             // A server that has never responded is unlikely to be restarting.
@@ -146,20 +146,25 @@ impl Client {
     }
 
     /// The fallback, if any, once the retries for `error` are used up.
-    pub(super) fn after(&self, place: Place, what: &What, error: &GetError) -> Option<Place> {
+    pub(super) fn after(
+        &self,
+        place: GetSource,
+        what: &GetTarget,
+        error: &GetError,
+    ) -> Option<GetSource> {
         if error.is_unreachable() {
             self.side(place).met.store(false, Ordering::Relaxed);
         }
         self.next(place, what).filter(|_| error.is_request_error())
     }
 
-    fn next(&self, place: Place, what: &What) -> Option<Place> {
-        let has_server = !matches!(what, What::Digest(_)) && !self.only_mirror;
-        (place == Place::Mirror && has_server).then_some(Place::Server)
+    fn next(&self, place: GetSource, what: &GetTarget) -> Option<GetSource> {
+        let has_server = !matches!(what, GetTarget::Digest(_)) && !self.only_mirror;
+        (place == GetSource::Mirror && has_server).then_some(GetSource::Server)
     }
 
     /// What a directory of a storage has.
-    pub(super) async fn objects_in(&self, directory: &Url) -> Result<Vec<Entry>, GetError> {
+    pub(super) async fn objects_in(&self, directory: &Url) -> Result<Vec<ListingEntry>, GetError> {
         self.objects.list(directory).await
     }
 
@@ -167,21 +172,21 @@ impl Client {
     /// digest instead.
     pub(super) async fn open(
         &self,
-        place: Place,
-        what: &What,
-        part: Part<'_>,
-    ) -> Result<Body, GetError> {
+        place: GetSource,
+        what: &GetTarget,
+        part: GetConditions<'_>,
+    ) -> Result<GetResponse, GetError> {
         let opened = self.ask(place, what, part).await;
         let (Err(error @ GetError::Status { .. }), Some(digest)) = (&opened, self.expected) else {
             return opened;
         };
-        if place != Place::Mirror || matches!(what, What::Digest(_)) {
+        if place != GetSource::Mirror || matches!(what, GetTarget::Digest(_)) {
             return opened;
         }
         let tag = format!("\"{digest}\"");
         let from = part.from.map(|(at, _)| (at, tag.as_str()));
-        let part = Part { from, ..part };
-        match self.ask(place, &What::Digest(digest), part).await {
+        let part = GetConditions { from, ..part };
+        match self.ask(place, &GetTarget::Digest(digest), part).await {
             Ok(held) => {
                 say(format_args!("{error}; the cluster holds it by its digest"));
                 Ok(held)
@@ -190,11 +195,16 @@ impl Client {
         }
     }
 
-    async fn ask(&self, place: Place, what: &What, part: Part<'_>) -> Result<Body, GetError> {
+    async fn ask(
+        &self,
+        place: GetSource,
+        what: &GetTarget,
+        part: GetConditions<'_>,
+    ) -> Result<GetResponse, GetError> {
         let signed;
         let what = match what {
-            What::Object(url) => {
-                signed = What::Url(Box::new(self.objects.signed(url).await?));
+            GetTarget::Object(url) => {
+                signed = GetTarget::Url(Box::new(self.objects.signed(url).await?));
                 &signed
             }
             what => what,
@@ -215,8 +225,8 @@ impl Client {
                     .header(IF_RANGE, tag);
             }
             let sent = match place {
-                Place::Mirror => self.send_to_mirror(request).await,
-                Place::Server => request.send().await,
+                GetSource::Mirror => self.send_to_mirror(request).await,
+                GetSource::Server => request.send().await,
             };
             let response = sent.map_err(|source| GetError::Unreachable {
                 whom: whom.clone(),
@@ -224,14 +234,17 @@ impl Client {
             })?;
             self.side(place).met.store(true, Ordering::Relaxed);
             // The mirror passes on redirects for files that it does not share.
-            if let Some(next) = redirected(&asked, &response).filter(|_| place == Place::Mirror) {
+            if let Some(next) = redirected(&asked, &response).filter(|_| place == GetSource::Mirror)
+            {
                 asked = next;
                 continue;
             }
             let url = match (&asked, place) {
-                (What::Digest(_), _) => None,
-                (_, Place::Server) => Some(response.url().clone()),
-                (What::Url(url) | What::Object(url), Place::Mirror) => Some((**url).clone()),
+                (GetTarget::Digest(_), _) => None,
+                (_, GetSource::Server) => Some(response.url().clone()),
+                (GetTarget::Url(url) | GetTarget::Object(url), GetSource::Mirror) => {
+                    Some((**url).clone())
+                }
             };
             return opened(response, (whom, url), part).await;
         }
@@ -255,26 +268,26 @@ impl Client {
         }
     }
 
-    fn request(&self, place: Place, what: &What) -> (reqwest::RequestBuilder, String) {
+    fn request(&self, place: GetSource, what: &GetTarget) -> (reqwest::RequestBuilder, String) {
         let mirror = format!("the mirror at {}", shown(&self.via));
         match (place, what) {
-            (Place::Server, What::Url(url)) => {
+            (GetSource::Server, GetTarget::Url(url)) => {
                 let host = url.host_str().unwrap_or_default();
                 (
                     self.far.http.get((**url).clone()),
                     format!("the host {host}"),
                 )
             }
-            (_, What::Digest(digest)) => {
+            (_, GetTarget::Digest(digest)) => {
                 let url = path(&self.via, &format!("file/{digest}"));
                 (self.near.http.get(url), mirror)
             }
-            (_, What::Url(url)) if is_of_hub(url) => {
+            (_, GetTarget::Url(url)) if is_of_hub(url) => {
                 let mut here = path(&self.via, &format!("hf{}", url.path()));
                 here.set_query(url.query());
                 (self.near.http.get(here), mirror)
             }
-            (_, What::Url(url) | What::Object(url)) => {
+            (_, GetTarget::Url(url) | GetTarget::Object(url)) => {
                 let mut request = self.near.http.get(path(&self.via, "file"));
                 // A URL is ASCII once it is parsed.
                 if let Ok(mut value) = HeaderValue::from_str(url.as_str()) {
@@ -297,16 +310,16 @@ fn is_of_hub(url: &Url) -> bool {
 }
 
 /// Credentials are for the host that they were given for.
-fn has_same_host(first: &What, now: &What) -> bool {
+fn has_same_host(first: &GetTarget, now: &GetTarget) -> bool {
     match (first, now) {
-        (What::Url(first), What::Url(now)) => first.origin() == now.origin(),
+        (GetTarget::Url(first), GetTarget::Url(now)) => first.origin() == now.origin(),
         _ => true,
     }
 }
 
 /// The target of a redirect.
-fn redirected(what: &What, response: &Response) -> Option<What> {
-    let What::Url(url) = what else {
+fn redirected(what: &GetTarget, response: &Response) -> Option<GetTarget> {
+    let GetTarget::Url(url) = what else {
         return None;
     };
     let redirects = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
@@ -315,7 +328,7 @@ fn redirected(what: &What, response: &Response) -> Option<What> {
     let own = location.strip_prefix("/hf").filter(|_| is_of_hub(url));
     let next = url.join(own.unwrap_or(location)).ok()?;
     let is_safe = url.scheme() == "http" || next.scheme() == "https";
-    (redirects && is_safe).then(|| What::Url(Box::new(next)))
+    (redirects && is_safe).then(|| GetTarget::Url(Box::new(next)))
 }
 
 /// A path of a mirror.
@@ -334,8 +347,8 @@ pub(crate) fn shown(via: &Url) -> &str {
 async fn opened(
     response: Response,
     (whom, url): (String, Option<Url>),
-    part: Part<'_>,
-) -> Result<Body, GetError> {
+    part: GetConditions<'_>,
+) -> Result<GetResponse, GetError> {
     let status = response.status();
     let headers = response.headers().clone();
     let length = text(&headers, &CONTENT_LENGTH).and_then(|length| length.parse().ok());
@@ -359,7 +372,7 @@ async fn opened(
         }
         _ => return Err(refused(response, whom).await),
     };
-    Ok(Body {
+    Ok(GetResponse {
         at,
         size,
         tag: tag(&headers),
@@ -372,7 +385,7 @@ async fn opened(
     })
 }
 
-impl Body {
+impl GetResponse {
     /// Whether it is at the URL of a directory.
     pub(super) fn is_of_directory(&self) -> bool {
         let url = self.url.as_ref();

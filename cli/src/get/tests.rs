@@ -10,12 +10,12 @@ use super::*;
 fn files_are_called_by_url_or_digest() {
     assert!(matches!(
         "https://a.example/b?c=d".parse(),
-        Ok(What::Url(_))
+        Ok(GetTarget::Url(_))
     ));
     let digest = Digest::sha256(b"x");
     assert!(matches!(
         digest.to_string().parse(),
-        Ok(What::Digest(found)) if found == digest
+        Ok(GetTarget::Digest(found)) if found == digest
     ));
     for text in [
         "",
@@ -25,13 +25,13 @@ fn files_are_called_by_url_or_digest() {
         "file:///etc/passwd",
         "/etc/passwd",
     ] {
-        assert!(text.parse::<What>().is_err(), "{text}");
+        assert!(text.parse::<GetTarget>().is_err(), "{text}");
     }
 }
 
 #[test]
 fn a_signed_url_is_shown_without_its_signature() {
-    let what: What = "https://a.example/b?Signature=secret#x".parse().unwrap();
+    let what: GetTarget = "https://a.example/b?Signature=secret#x".parse().unwrap();
     assert_eq!(what.to_string(), "https://a.example/b");
 }
 
@@ -52,15 +52,15 @@ fn headers_are_parsed() {
 async fn a_partial_download_is_resumed() {
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("file");
-    let what: What = "https://a.example/b".parse().unwrap();
-    let mut partial = Partial::open(&output, &what, None).await.unwrap();
+    let what: GetTarget = "https://a.example/b".parse().unwrap();
+    let mut partial = PartialGetFile::open(&output, &what, None).await.unwrap();
     assert_eq!((partial.len(), partial.tag()), (0, None));
     partial.restart(Some("\"v1\"")).await.unwrap();
     partial.write(&"hel".into()).await.unwrap();
-    let busy = Partial::open(&output, &what, None).await;
+    let busy = PartialGetFile::open(&output, &what, None).await;
     assert!(matches!(busy, Err(GetError::InUse(_))));
     drop(partial);
-    let mut partial = Partial::open(&output, &what, None).await.unwrap();
+    let mut partial = PartialGetFile::open(&output, &what, None).await.unwrap();
     assert_eq!((partial.len(), partial.tag()), (3, Some("\"v1\"")));
     partial.write(&"lo".into()).await.unwrap();
     let found = partial.finish(None, None).await.unwrap();
@@ -73,13 +73,13 @@ async fn a_partial_download_is_resumed() {
 async fn a_partial_download_of_another_file_is_not_resumed() {
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("file");
-    let what: What = "https://a.example/b".parse().unwrap();
-    let mut partial = Partial::open(&output, &what, None).await.unwrap();
+    let what: GetTarget = "https://a.example/b".parse().unwrap();
+    let mut partial = PartialGetFile::open(&output, &what, None).await.unwrap();
     partial.restart(Some("\"v1\"")).await.unwrap();
     partial.write(&"hello".into()).await.unwrap();
     drop(partial);
-    let other: What = "https://a.example/c".parse().unwrap();
-    let partial = Partial::open(&output, &other, None).await.unwrap();
+    let other: GetTarget = "https://a.example/c".parse().unwrap();
+    let partial = PartialGetFile::open(&output, &other, None).await.unwrap();
     assert_eq!((partial.len(), partial.tag()), (0, None));
 }
 
@@ -88,9 +88,11 @@ async fn wrong_bytes_are_not_kept() {
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("file");
     std::fs::write(&output, "before").unwrap();
-    let what: What = "https://a.example/b".parse().unwrap();
+    let what: GetTarget = "https://a.example/b".parse().unwrap();
     let expected = Some(Digest::sha256(b"right"));
-    let mut partial = Partial::open(&output, &what, expected).await.unwrap();
+    let mut partial = PartialGetFile::open(&output, &what, expected)
+        .await
+        .unwrap();
     partial.restart(None).await.unwrap();
     partial.write(&"wrong".into()).await.unwrap();
     let error = partial.finish(expected, None).await.unwrap_err();
@@ -104,7 +106,7 @@ async fn a_server_that_was_never_there_is_not_waited_for() {
     #[derive(clap::Parser)]
     struct Given {
         #[command(flatten)]
-        args: Args,
+        args: GetArgs,
     }
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("file").display().to_string();
@@ -130,8 +132,8 @@ async fn links_stay_and_lead_to_the_file() {
     );
     std::fs::write(&file, "before").unwrap();
     std::os::unix::fs::symlink("v1", &link).unwrap();
-    let what: What = "https://a.example/b".parse().unwrap();
-    let mut partial = Partial::open(&link, &what, None).await.unwrap();
+    let what: GetTarget = "https://a.example/b".parse().unwrap();
+    let mut partial = PartialGetFile::open(&link, &what, None).await.unwrap();
     partial.restart(None).await.unwrap();
     partial.write(&"after".into()).await.unwrap();
     partial.finish(None, None).await.unwrap();
@@ -143,12 +145,12 @@ async fn links_stay_and_lead_to_the_file() {
 async fn a_file_that_is_replaced_keeps_its_permissions() {
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("file");
-    let what: What = "https://a.example/b".parse().unwrap();
+    let what: GetTarget = "https://a.example/b".parse().unwrap();
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
     for kept in [0o600, 0o755, 0o444] {
         std::fs::write(&output, "before").unwrap();
         std::fs::set_permissions(&output, Permissions::from_mode(kept)).unwrap();
-        let mut partial = Partial::open(&output, &what, None).await.unwrap();
+        let mut partial = PartialGetFile::open(&output, &what, None).await.unwrap();
         let beside = directory.path().join(".file.darner-part");
         assert_eq!(mode(&beside), kept | 0o600);
         partial.restart(None).await.unwrap();
@@ -162,11 +164,11 @@ async fn a_file_that_is_replaced_keeps_its_permissions() {
 
 #[tokio::test]
 async fn what_is_open_already_is_written_to() {
-    let what: What = "https://a.example/b".parse().unwrap();
+    let what: GetTarget = "https://a.example/b".parse().unwrap();
     let (reader, writer) = std::io::pipe().unwrap();
     // As shells name the pipe of `-o >(sha256sum)`.
     let output = format!("/dev/fd/{}", writer.as_raw_fd());
-    let mut partial = Partial::open(Path::new(&output), &what, None)
+    let mut partial = PartialGetFile::open(Path::new(&output), &what, None)
         .await
         .unwrap();
     partial.restart(None).await.unwrap();
@@ -179,9 +181,9 @@ async fn what_is_open_already_is_written_to() {
 #[tokio::test]
 async fn a_directory_is_refused_before_anything_comes() {
     let directory = tempfile::tempdir().unwrap();
-    let what: What = "https://a.example/b".parse().unwrap();
+    let what: GetTarget = "https://a.example/b".parse().unwrap();
     for output in [directory.path().to_owned(), directory.path().join("new/")] {
-        let opened = Partial::open(&output, &what, None).await;
+        let opened = PartialGetFile::open(&output, &what, None).await;
         assert!(matches!(opened, Err(GetError::NoFile(_))));
     }
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
@@ -189,9 +191,9 @@ async fn a_directory_is_refused_before_anything_comes() {
 
 #[tokio::test]
 async fn devices_stay_and_are_written_once() {
-    let what: What = "https://a.example/b".parse().unwrap();
+    let what: GetTarget = "https://a.example/b".parse().unwrap();
     let null = Path::new("/dev/null");
-    let mut partial = Partial::open(null, &what, None).await.unwrap();
+    let mut partial = PartialGetFile::open(null, &what, None).await.unwrap();
     partial.restart(None).await.unwrap();
     partial.write(&"x".into()).await.unwrap();
     let again = partial.restart(None).await.unwrap_err();
@@ -207,16 +209,16 @@ async fn devices_stay_and_are_written_once() {
 async fn long_names_have_a_place_too_and_nothing_useless_is_left() {
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("n".repeat(255));
-    let what: What = "https://a.example/b".parse().unwrap();
+    let what: GetTarget = "https://a.example/b".parse().unwrap();
     let left = || std::fs::read_dir(directory.path()).unwrap().count();
     for (tag, expected) in [(None, 0), (Some("\"v1\""), 2)] {
-        let mut partial = Partial::open(&output, &what, None).await.unwrap();
+        let mut partial = PartialGetFile::open(&output, &what, None).await.unwrap();
         partial.restart(tag).await.unwrap();
         partial.write(&"x".into()).await.unwrap();
         drop(partial);
         assert_eq!(left(), expected);
     }
-    let partial = Partial::open(&output, &what, None).await.unwrap();
+    let partial = PartialGetFile::open(&output, &what, None).await.unwrap();
     partial.finish(None, None).await.unwrap();
     assert_eq!(
         (left(), std::fs::read(&output).unwrap()),

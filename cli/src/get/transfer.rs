@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep};
 
-use super::partial::Partial;
-use super::progress::Progress;
-use super::source::{Body, Client, Part, Place};
-use super::{GetError, Wanted, What};
+use super::partial::PartialGetFile;
+use super::progress::FileProgress;
+use super::source::{GetClient, GetConditions, GetResponse, GetSource};
+use super::{GetError, GetRequest, GetTarget};
 use crate::run::say;
 
 /// The delay before the first retry; it doubles each time.
@@ -20,7 +20,7 @@ const MIRROR_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How a transfer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum GetOutcome {
     /// All of the file is in the partial.
     Whole {
         /// `Last-Modified`.
@@ -31,35 +31,35 @@ pub(super) enum Ended {
 }
 
 /// A file on its way.
-pub(super) struct Transfer<'a> {
-    client: &'a Client,
-    what: &'a What,
+pub(super) struct GetTransfer<'a> {
+    client: &'a GetClient,
+    what: &'a GetTarget,
     /// Where it is asked for.
-    place: Place,
+    place: GetSource,
     /// While the mirror is down: when it was last tried.
     away: Option<Instant>,
     /// The modification time of the existing output.
     since: Option<SystemTime>,
     /// Whether an HTML page is accepted.
     may_be_page: bool,
-    partial: &'a mut Partial,
-    progress: &'a Progress,
+    partial: &'a mut PartialGetFile,
+    progress: &'a FileProgress,
 }
 
-impl<'a> Transfer<'a> {
+impl<'a> GetTransfer<'a> {
     /// The download is skipped if the file has not changed `since`.
     pub(super) fn new(
-        client: &'a Client,
-        wanted: &Wanted<'a>,
+        client: &'a GetClient,
+        wanted: &GetRequest<'a>,
         since: Option<SystemTime>,
-        partial: &'a mut Partial,
-        progress: &'a Progress,
+        partial: &'a mut PartialGetFile,
+        progress: &'a FileProgress,
     ) -> Self {
         Self {
             client,
             what: wanted.what,
             may_be_page: wanted.may_be_page,
-            place: Place::Mirror,
+            place: GetSource::Mirror,
             away: None,
             since,
             partial,
@@ -68,7 +68,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Brings the partial to the file's size.
-    pub(super) async fn complete(mut self) -> Result<Ended, GetError> {
+    pub(super) async fn complete(mut self) -> Result<GetOutcome, GetError> {
         let mut failures = 0;
         loop {
             let before = self.partial.len();
@@ -100,12 +100,12 @@ impl<'a> Transfer<'a> {
     }
 
     /// One request, from where the partial ends.
-    async fn attempt(&mut self) -> Result<Ended, GetError> {
+    async fn attempt(&mut self) -> Result<GetOutcome, GetError> {
         let since = self.since;
         let mut body = self.open(self.place, since).await?;
         if body.is_unchanged() {
             if body.modified == since {
-                return Ok(Ended::Unchanged);
+                return Ok(GetOutcome::Unchanged);
             }
             // The server's file is older than the local one, so they differ.
             self.since = None;
@@ -129,22 +129,26 @@ impl<'a> Transfer<'a> {
         }
         match body.size {
             Some(size) if self.partial.len() != size => Err(GetError::Cut { source: None }),
-            _ => Ok(Ended::Whole {
+            _ => Ok(GetOutcome::Whole {
                 modified: body.modified,
             }),
         }
     }
 
     /// Requests the bytes that the partial file lacks.
-    async fn open(&self, place: Place, since: Option<SystemTime>) -> Result<Body, GetError> {
+    async fn open(
+        &self,
+        place: GetSource,
+        since: Option<SystemTime>,
+    ) -> Result<GetResponse, GetError> {
         let held = self.partial.len();
         let from = self.partial.tag().filter(|_| held > 0);
         let from = from.map(|tag| (held, tag));
-        let part = Part { from, since };
+        let part = GetConditions { from, since };
         self.client.open(place, self.what, part).await
     }
 
-    fn opened(&mut self, body: &Body) {
+    fn opened(&mut self, body: &GetResponse) {
         if body.at > 0 {
             self.partial.join();
         }
@@ -153,13 +157,13 @@ impl<'a> Transfer<'a> {
     }
 
     /// Requests the rest from the mirror, if it was down and is back.
-    async fn back(&mut self) -> Option<Body> {
+    async fn back(&mut self) -> Option<GetResponse> {
         self.away
             .filter(|asked| asked.elapsed() >= MIRROR_RETRY_INTERVAL)?;
-        let rest = self.open(Place::Mirror, None).await;
+        let rest = self.open(GetSource::Mirror, None).await;
         self.away = Some(Instant::now());
         let rest = rest.ok().filter(|rest| rest.at == self.partial.len())?;
-        (self.place, self.away) = (Place::Mirror, None);
+        (self.place, self.away) = (GetSource::Mirror, None);
         Some(rest)
     }
 }

@@ -12,11 +12,11 @@ use darner_proto::digest::Digest;
 use futures_util::{StreamExt as _, stream};
 use reqwest::Url;
 
-use super::listing::{Entry, entries};
+use super::listing::{ListingEntry, entries};
 use super::objects::SCHEMES;
-use super::progress::Progress;
-use super::source::{Client, Part, Place};
-use super::{Args, GetError, Wanted, What, blocking, file};
+use super::progress::FileProgress;
+use super::source::{GetClient, GetConditions, GetSource};
+use super::{GetArgs, GetError, GetRequest, GetTarget, blocking, file};
 use crate::made::MadePaths;
 use crate::run::{say, show};
 
@@ -29,7 +29,7 @@ const PAGES: [&str; 3] = ["html", "htm", "xhtml"];
 
 /// A file or directory below the start URL, with its path relative to the output.
 #[derive(Debug, Clone)]
-struct Found {
+struct TreeEntry {
     url: Url,
     path: PathBuf,
     /// How many directories deep.
@@ -42,7 +42,7 @@ struct Found {
 
 /// A file from an API's list, which may include a digest.
 #[derive(Debug)]
-pub(super) struct Listed {
+pub(super) struct ListedTreeFile {
     pub(super) url: Url,
     /// Below the output.
     pub(super) path: PathBuf,
@@ -52,8 +52,8 @@ pub(super) struct Listed {
 
 /// The state of a recursive download.
 struct Tree<'a> {
-    args: &'a Args,
-    client: &'a Client,
+    args: &'a GetArgs,
+    client: &'a GetClient,
     seen: BTreeSet<Url>,
     came: usize,
     missed: usize,
@@ -61,13 +61,13 @@ struct Tree<'a> {
 }
 
 /// Downloads everything below `start`.
-pub(super) async fn get(args: &Args, start: &Url) -> Result<(), GetError> {
+pub(super) async fn get(args: &GetArgs, start: &Url) -> Result<(), GetError> {
     let mut start = start.clone();
     if !start.path().ends_with('/') {
         let path = format!("{}/", start.path());
         start.set_path(&path);
     }
-    let client = Client::new(args, None)?;
+    let client = GetClient::new(args, None)?;
     let mut tree = Tree {
         args,
         client: &client,
@@ -76,7 +76,7 @@ pub(super) async fn get(args: &Args, start: &Url) -> Result<(), GetError> {
         missed: 0,
         last: None,
     };
-    let first = Found {
+    let first = TreeEntry {
         url: start,
         path: PathBuf::new(),
         depth: 0,
@@ -96,9 +96,9 @@ pub(super) async fn get(args: &Args, start: &Url) -> Result<(), GetError> {
 }
 
 pub(super) async fn bring(
-    args: &Args,
-    client: &Client,
-    files: Vec<Listed>,
+    args: &GetArgs,
+    client: &GetClient,
+    files: Vec<ListedTreeFile>,
 ) -> Result<(), GetError> {
     let mut tree = Tree {
         args,
@@ -108,7 +108,7 @@ pub(super) async fn bring(
         missed: 0,
         last: None,
     };
-    let files = files.into_iter().map(|file| Found {
+    let files = files.into_iter().map(|file| TreeEntry {
         url: file.url,
         path: file.path,
         depth: 0,
@@ -143,7 +143,7 @@ impl Tree<'_> {
     }
 
     /// All files in these and in the directories below.
-    async fn below(&mut self, found: Vec<Found>) -> Result<Vec<Found>, GetError> {
+    async fn below(&mut self, found: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, GetError> {
         let (mut files, mut due) = (Vec::new(), VecDeque::from(found));
         while let Some(found) = due.pop_front() {
             let is_directory = found.url.path().ends_with('/');
@@ -157,7 +157,7 @@ impl Tree<'_> {
                 let mut url = found.url;
                 let path = url.path().trim_end_matches('/').to_owned();
                 url.set_path(&path);
-                files.push(Found { url, ..found });
+                files.push(TreeEntry { url, ..found });
                 continue;
             }
             match listed {
@@ -174,7 +174,7 @@ impl Tree<'_> {
     }
 
     /// What is in a directory and was not seen before.
-    async fn list(&mut self, directory: &Found) -> Result<Vec<Found>, GetError> {
+    async fn list(&mut self, directory: &TreeEntry) -> Result<Vec<TreeEntry>, GetError> {
         let listed = match SCHEMES.contains(&directory.url.scheme()) {
             true => self.client.objects_in(&directory.url).await?,
             false => {
@@ -185,15 +185,15 @@ impl Tree<'_> {
         let mut found = Vec::new();
         for entry in listed {
             let (url, path) = match entry {
-                Entry::Directory(_, _) if directory.depth >= self.args.depth => continue,
-                Entry::Directory(url, path) | Entry::File(url, path) => (url, path),
-                Entry::Odd(name) => {
+                ListingEntry::Directory(_, _) if directory.depth >= self.args.depth => continue,
+                ListingEntry::Directory(url, path) | ListingEntry::File(url, path) => (url, path),
+                ListingEntry::Odd(name) => {
                     self.miss(&directory.path.join(name), GetError::Name);
                     continue;
                 }
             };
             if self.seen.insert(url.clone()) {
-                found.push(Found {
+                found.push(TreeEntry {
                     url,
                     path: directory.path.join(path),
                     depth: directory.depth + 1,
@@ -210,8 +210,8 @@ impl Tree<'_> {
     }
 
     /// Downloads files, and returns those that turn out to be directories.
-    async fn bring(&mut self, files: Vec<Found>) -> Result<Vec<Found>, GetError> {
-        let progress = Progress::of_many(io::stderr().is_terminal(), files.len());
+    async fn bring(&mut self, files: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, GetError> {
+        let progress = FileProgress::of_many(io::stderr().is_terminal(), files.len());
         let (args, client) = (self.args, self.client);
         // Directories without a file in the end are not kept.
         let made = Arc::new(MadePaths::default());
@@ -244,17 +244,17 @@ impl Tree<'_> {
 
 /// Creates a file's directory and downloads the file.
 async fn one(
-    client: &Client,
-    found: &Found,
+    client: &GetClient,
+    found: &TreeEntry,
     below: &Path,
-    (made, progress): (&Arc<MadePaths>, &Progress),
+    (made, progress): (&Arc<MadePaths>, &FileProgress),
 ) -> Result<Digest, GetError> {
     let output = &below.join(&found.path);
     let is_object = SCHEMES.contains(&found.url.scheme());
     let url = Box::new(found.url.clone());
     let what = match is_object {
-        true => What::Object(url),
-        false => What::Url(url),
+        true => GetTarget::Object(url),
+        false => GetTarget::Url(url),
     };
     let directory = output.parent().map(Path::to_owned).unwrap_or_default();
     let made = made.clone();
@@ -266,7 +266,7 @@ async fn one(
     let is_page = output
         .extension()
         .is_some_and(|end| PAGES.iter().any(|page| end.eq_ignore_ascii_case(page)));
-    let wanted = Wanted {
+    let wanted = GetRequest {
         what: &what,
         output,
         expected: found.expected,
@@ -279,9 +279,9 @@ async fn one(
 }
 
 /// Fetches a directory's listing and its final URL, through the mirror or else from the origin server.
-async fn text(client: &Client, page: &Url) -> Result<(Url, String), GetError> {
-    let what = What::Url(Box::new(page.clone()));
-    let mut place = Place::Mirror;
+async fn text(client: &GetClient, page: &Url) -> Result<(Url, String), GetError> {
+    let what = GetTarget::Url(Box::new(page.clone()));
+    let mut place = GetSource::Mirror;
     loop {
         match read(client, place, &what).await {
             Err(error) => match client.after(place, &what, &error) {
@@ -293,8 +293,12 @@ async fn text(client: &Client, page: &Url) -> Result<(Url, String), GetError> {
     }
 }
 
-async fn read(client: &Client, place: Place, what: &What) -> Result<(Url, String), GetError> {
-    let mut body = client.open(place, what, Part::default()).await?;
+async fn read(
+    client: &GetClient,
+    place: GetSource,
+    what: &GetTarget,
+) -> Result<(Url, String), GetError> {
+    let mut body = client.open(place, what, GetConditions::default()).await?;
     let url = body.url.take().filter(|_| body.is_page);
     let url = url.ok_or(GetError::NoListing)?;
     let mut page = Vec::new();

@@ -6,24 +6,24 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Subcommand, ValueEnum};
-use darner_manager::authority::{Authority, Revoked};
-use darner_manager::database::{Database, Location};
+use darner_manager::authority::{Authority, RevokeOutcome};
+use darner_manager::database::{DatabaseLocation, ManagerDatabase};
 use darner_proto::id::{HostId, Role};
-use darner_service::config::Command;
+use darner_service::config::ProcessCommand;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::run::{self, Args};
+use crate::run::{self, RoleArgs};
 
 /// The actor in the audit log. No account is involved: access to the manager's data is enough.
 const BY: &str = "darner manager";
 
 /// What to do with join tokens.
 #[derive(Debug, Subcommand)]
-pub(super) enum Token {
+pub(super) enum ManagerTokenSubcommand {
     /// Create a join token and print it; it is shown only once
     Create {
         #[command(flatten)]
-        settings: Args,
+        settings: RoleArgs,
         /// Role of the processes that join with it
         #[arg(long)]
         role: JoinRole,
@@ -37,12 +37,12 @@ pub(super) enum Token {
     /// List the valid tokens, without their secrets
     List {
         #[command(flatten)]
-        settings: Args,
+        settings: RoleArgs,
     },
     /// Remove a token; processes that joined with it stay
     Remove {
         #[command(flatten)]
-        settings: Args,
+        settings: RoleArgs,
         /// Its number in the list
         #[arg(value_name = "NUMBER")]
         number: String,
@@ -53,7 +53,7 @@ pub(super) enum Token {
 #[derive(Debug, clap::Args)]
 pub(super) struct Revoke {
     #[command(flatten)]
-    settings: Args,
+    settings: RoleArgs,
     /// The node's id
     #[arg(value_name = "NODE")]
     node: HostId,
@@ -66,7 +66,7 @@ pub(super) struct Revoke {
 #[derive(Debug, clap::Args)]
 pub(super) struct Rotate {
     #[command(flatten)]
-    settings: Args,
+    settings: RoleArgs,
 }
 
 /// A role that is joined in.
@@ -90,9 +90,9 @@ impl From<JoinRole> for Role {
     }
 }
 
-pub(super) async fn token(token: Token) -> ExitCode {
+pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
     match token {
-        Token::Create {
+        ManagerTokenSubcommand::Create {
             settings,
             role,
             uses,
@@ -105,8 +105,8 @@ pub(super) async fn token(token: Token) -> ExitCode {
             };
             with(settings, create).await
         }
-        Token::List { settings } => with(settings, list).await,
-        Token::Remove { settings, number } => {
+        ManagerTokenSubcommand::List { settings } => with(settings, list).await,
+        ManagerTokenSubcommand::Remove { settings, number } => {
             let remove =
                 async |authority: Authority| match authority.remove_token(&number, BY).await? {
                     true => Ok(()),
@@ -131,7 +131,7 @@ pub(super) async fn revoke(revoke: Revoke) -> ExitCode {
         say(&format!(
             "{node}: its certificates are revoked; every process refuses them within a minute"
         ));
-        if revoked == Revoked::Unlisted {
+        if revoked == RevokeOutcome::Unlisted {
             run::say(format_args!(
                 "warning: no process of the id {node} is known here; see with `darner nodes` whether that is how it is written"
             ));
@@ -167,8 +167,8 @@ async fn list(authority: Authority) -> anyhow::Result<()> {
 }
 
 /// Runs `act` with the certificate authority of the manager that `args` configure.
-async fn with(args: Args, act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>) -> ExitCode {
-    let settings = match run::settings(Command::Manager, args) {
+async fn with(args: RoleArgs, act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>) -> ExitCode {
+    let settings = match run::settings(ProcessCommand::Manager, args) {
         Ok(settings) => settings,
         Err(ended) => return ended,
     };
@@ -177,7 +177,8 @@ async fn with(args: Args, act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>
             !settings.identity.insecure,
             "this manager talks in plain text ([identity] insecure = true): there are no certificates"
         );
-        let database = Database::open(Location::of(&settings), Counter::default()).await?;
+        let database =
+            ManagerDatabase::open(DatabaseLocation::of(&settings), Counter::default()).await?;
         let acted = match Authority::open(database.clone(), &settings).await {
             Ok(authority) => act(authority).await,
             Err(error) => Err(error.into()),

@@ -5,10 +5,10 @@ use std::time::Duration;
 use darner_proto::digest::Hasher;
 
 use super::PullError;
-use super::client::{Client, blob_name, cut};
-use super::layout::{Finished, Layout, Partial};
-use super::manifests::Blob;
-use super::progress::{Event, Watch};
+use super::client::{PullClient, blob_name, cut};
+use super::layout::{Finished, Layout, PartialLayoutBlob};
+use super::manifests::PullBlob;
+use super::progress::{PullEvent, PullObserver};
 
 /// Consecutive retries without progress. With the backoff, the mirror may be down for six seconds.
 const MAX_RETRIES: u32 = 5;
@@ -17,18 +17,18 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Stores `blob` in the layout, and returns the bytes fetched for it.
 pub(super) async fn fetch(
-    client: &Client,
+    client: &PullClient,
     layout: &Layout,
-    blob: &Blob,
-    watch: &impl Watch,
+    blob: &PullBlob,
+    watch: &impl PullObserver,
 ) -> Result<u64, PullError> {
     if layout.holds(&blob.digest, blob.size).await? {
-        watch.see(Event::Kept { blob });
+        watch.see(PullEvent::Kept { blob });
         return Ok(0);
     }
     let partial = layout.begin(&blob.digest, blob.size).await?;
     let left = partial.len();
-    let mut transfer = Transfer {
+    let mut transfer = PullBlobTransfer {
         client,
         blob,
         watch,
@@ -38,7 +38,7 @@ pub(super) async fn fetch(
     transfer.complete().await?;
     let found = match transfer.partial.finish().await? {
         Finished::Held => {
-            watch.see(Event::Finished { blob });
+            watch.see(PullEvent::Finished { blob });
             return Ok(transfer.brought);
         }
         Finished::Wrong(found) => found,
@@ -52,7 +52,7 @@ pub(super) async fn fetch(
     transfer.complete().await?;
     match transfer.partial.finish().await? {
         Finished::Held => {
-            watch.see(Event::Finished { blob });
+            watch.see(PullEvent::Finished { blob });
             Ok(transfer.brought)
         }
         Finished::Wrong(found) => Err(PullError::WrongBytes { what, found }),
@@ -61,15 +61,15 @@ pub(super) async fn fetch(
 
 /// Verifies `blob` without storing it, and returns the bytes fetched.
 pub(super) async fn check(
-    client: &Client,
-    blob: &Blob,
-    watch: &impl Watch,
+    client: &PullClient,
+    blob: &PullBlob,
+    watch: &impl PullObserver,
 ) -> Result<u64, PullError> {
-    let mut transfer = Transfer {
+    let mut transfer = PullBlobTransfer {
         client,
         blob,
         watch,
-        partial: Read {
+        partial: HashOnlySink {
             hasher: blob.digest.hasher(),
             len: 0,
         },
@@ -81,7 +81,7 @@ pub(super) async fn check(
         let what = blob_name(&blob.digest);
         return Err(PullError::WrongBytes { what, found });
     }
-    watch.see(Event::Finished { blob });
+    watch.see(PullEvent::Finished { blob });
     Ok(transfer.brought)
 }
 
@@ -94,7 +94,7 @@ trait Sink {
     async fn write(&mut self, bytes: &[u8]) -> Result<(), PullError>;
 }
 
-impl Sink for Partial {
+impl Sink for PartialLayoutBlob {
     fn len(&self) -> u64 {
         self.len()
     }
@@ -105,12 +105,12 @@ impl Sink for Partial {
 }
 
 /// A sink that hashes and discards.
-struct Read {
+struct HashOnlySink {
     hasher: Hasher,
     len: u64,
 }
 
-impl Sink for Read {
+impl Sink for HashOnlySink {
     fn len(&self) -> u64 {
         self.len
     }
@@ -122,16 +122,16 @@ impl Sink for Read {
     }
 }
 
-struct Transfer<'a, W, S> {
-    client: &'a Client,
-    blob: &'a Blob,
+struct PullBlobTransfer<'a, W, S> {
+    client: &'a PullClient,
+    blob: &'a PullBlob,
     watch: &'a W,
     partial: S,
     /// Bytes received, including duplicates.
     brought: u64,
 }
 
-impl<W: Watch, S: Sink> Transfer<'_, W, S> {
+impl<W: PullObserver, S: Sink> PullBlobTransfer<'_, W, S> {
     /// Brings the partial to the blob's size.
     async fn complete(&mut self) -> Result<(), PullError> {
         let mut failures = 0;
@@ -148,7 +148,7 @@ impl<W: Watch, S: Sink> Transfer<'_, W, S> {
                 return Err(error);
             }
             let blob = self.blob;
-            self.watch.see(Event::Cut {
+            self.watch.see(PullEvent::Cut {
                 blob,
                 at: self.partial.len(),
                 error: &error,
@@ -160,11 +160,11 @@ impl<W: Watch, S: Sink> Transfer<'_, W, S> {
 
     /// One request, from where the partial ends.
     async fn attempt(&mut self) -> Result<(), PullError> {
-        let Blob { digest, size } = self.blob;
+        let PullBlob { digest, size } = self.blob;
         let what = blob_name(digest);
         let held = self.partial.len();
         let mut body = self.client.blob(digest, held, *size).await?;
-        self.watch.see(Event::Opened {
+        self.watch.see(PullEvent::Opened {
             blob: self.blob,
             at: held,
             source: body.source.as_deref(),
@@ -192,7 +192,7 @@ impl<W: Watch, S: Sink> Transfer<'_, W, S> {
             // No larger than the chunk.
             let fresh = chunk.split_off(skipped as usize);
             self.partial.write(&fresh).await?;
-            self.watch.see(Event::Received {
+            self.watch.see(PullEvent::Received {
                 blob: self.blob,
                 bytes: fresh.len() as u64,
             });

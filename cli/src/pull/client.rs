@@ -32,7 +32,7 @@ pub(crate) const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json
 
 /// A client for one repository on a mirror.
 #[derive(Debug)]
-pub(super) struct Client {
+pub(super) struct PullClient {
     http: reqwest::Client,
     /// `…/v2/<repository>`, with `ns` as its query.
     base: Url,
@@ -43,7 +43,7 @@ pub(super) struct Client {
 
 /// A manifest or index whose bytes are those of its digest.
 #[derive(Debug, Clone)]
-pub(super) struct Manifest {
+pub(super) struct PullManifestResponse {
     pub(super) digest: Digest,
     pub(super) media_type: String,
     pub(super) bytes: Bytes,
@@ -51,7 +51,7 @@ pub(super) struct Manifest {
 
 /// The bytes of a blob from `at` on, as they come.
 #[derive(Debug)]
-pub(super) struct Body {
+pub(super) struct PullBlobResponse {
     pub(super) response: Response,
     /// Where in the blob the first byte belongs: where it was asked for, or the beginning.
     pub(super) at: u64,
@@ -75,7 +75,7 @@ pub(crate) fn parse_mirror(text: &str) -> Result<Box<Url>, String> {
     Ok(Box::new(url))
 }
 
-impl Client {
+impl PullClient {
     /// To ask the mirror at `via` about `source`. `ca`: the only authority to trust, PEM.
     pub(super) fn new(via: &Url, ca: Option<&str>, source: &Source) -> Result<Self, PullError> {
         let mut builder = reqwest::Client::builder();
@@ -106,7 +106,10 @@ impl Client {
     }
 
     /// A manifest by tag or digest.
-    pub(super) async fn manifest(&self, reference: &Reference) -> Result<Manifest, PullError> {
+    pub(super) async fn manifest(
+        &self,
+        reference: &Reference,
+    ) -> Result<PullManifestResponse, PullError> {
         let what = self.manifest_name(reference);
         let request = self
             .http
@@ -127,7 +130,7 @@ impl Client {
         }
         let media_type = text(&headers, CONTENT_TYPE.as_str()).unwrap_or_default();
         let media_type = media_type.split(';').next().unwrap_or_default().trim();
-        Ok(Manifest {
+        Ok(PullManifestResponse {
             digest,
             media_type: media_type.to_owned(),
             bytes,
@@ -141,7 +144,7 @@ impl Client {
         digest: &Digest,
         at: u64,
         size: u64,
-    ) -> Result<Body, PullError> {
+    ) -> Result<PullBlobResponse, PullError> {
         let what = blob_name(digest);
         let mut request = self
             .http
@@ -164,7 +167,7 @@ impl Client {
                 found: at.saturating_add(length),
             });
         }
-        Ok(Body {
+        Ok(PullBlobResponse {
             source: text(headers, "x-darner-source").map(str::to_owned),
             response,
             at,
@@ -297,7 +300,7 @@ mod tests {
                 "https://m.example/pre/v2/a/b/blobs/x?ns=localhost%3A5000",
             ),
         ] {
-            let client = Client::new(&parse_mirror(via).unwrap(), None, &source).unwrap();
+            let client = PullClient::new(&parse_mirror(via).unwrap(), None, &source).unwrap();
             assert_eq!(client.url("blobs", &"x").as_str(), expected);
         }
     }

@@ -8,7 +8,7 @@ use darner_proto::name::{Reference, Source, Tag};
 
 /// An image to be pulled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Image {
+pub(crate) struct PullImageName {
     /// The repository it is in.
     pub(crate) source: Source,
     /// The digest if one was given, since a tag can move; otherwise the tag.
@@ -28,7 +28,7 @@ pub(crate) enum ImageError {
     Part(#[from] Invalid),
 }
 
-impl Image {
+impl PullImageName {
     /// What a layout calls it: the tag, else the digest.
     pub(crate) fn short_name(&self) -> String {
         match &self.beside {
@@ -38,7 +38,7 @@ impl Image {
     }
 }
 
-impl FromStr for Image {
+impl FromStr for PullImageName {
     type Err = ImageError;
 
     /// Short names are Docker Hub's, and no tag is `latest`, as everywhere.
@@ -61,7 +61,7 @@ impl FromStr for Image {
     }
 }
 
-impl fmt::Display for Image {
+impl fmt::Display for PullImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.source.fmt(f)?;
         if let Some(tag) = &self.beside {
@@ -99,11 +99,11 @@ mod tests {
             ),
         ];
         for (text, whole, short) in cases {
-            let image: Image = text.parse().unwrap();
+            let image: PullImageName = text.parse().unwrap();
             assert_eq!(image.to_string(), whole);
             assert_eq!(image.short_name(), short);
         }
-        let both: Image = format!("n:1@{DIGEST}").parse().unwrap();
+        let both: PullImageName = format!("n:1@{DIGEST}").parse().unwrap();
         assert_eq!(both.reference, Reference::Digest(DIGEST.parse().unwrap()));
     }
 
@@ -119,7 +119,7 @@ mod tests {
             "https://x/y",
             short,
         ] {
-            assert!(text.parse::<Image>().is_err(), "{text:?}");
+            assert!(text.parse::<PullImageName>().is_err(), "{text:?}");
         }
     }
 }

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
 use super::PullError;
-use super::image::Image;
-use super::manifests::Top;
+use super::image::PullImageName;
+use super::manifests::RootDescriptor;
 use crate::made::MadePaths;
 
 /// The version of the layout that this is, by the image specification.
@@ -41,7 +41,7 @@ pub(super) struct Layout {
 
 /// A blob on its way into the layout.
 #[derive(Debug)]
-pub(super) struct Partial {
+pub(super) struct PartialLayoutBlob {
     file: tokio::fs::File,
     path: PathBuf,
     target: PathBuf,
@@ -118,7 +118,11 @@ impl Layout {
     }
 
     /// Starts a blob, or resumes what an earlier pull has left of it.
-    pub(super) async fn begin(&self, digest: &Digest, size: u64) -> Result<Partial, PullError> {
+    pub(super) async fn begin(
+        &self,
+        digest: &Digest,
+        size: u64,
+    ) -> Result<PartialLayoutBlob, PullError> {
         let (path, target, digest) = (self.partial(digest), self.blob(digest), *digest);
         let made = self.made.clone();
         blocking(move || {
@@ -144,7 +148,7 @@ impl Layout {
             let mut hasher = digest.hasher();
             // Where reading ends, writing goes on.
             let len = hash(&mut file, &mut hasher).map_err(failed)?;
-            Ok(Partial {
+            Ok(PartialLayoutBlob {
                 file: file.into(),
                 path,
                 target,
@@ -157,7 +161,11 @@ impl Layout {
     }
 
     /// Adds the image to `index.json`, replacing any entry of the same name.
-    pub(super) async fn name(&self, top: &Top, image: &Image) -> Result<(), PullError> {
+    pub(super) async fn name(
+        &self,
+        top: &RootDescriptor,
+        image: &PullImageName,
+    ) -> Result<(), PullError> {
         let path = self.root.join(INDEX_FILE);
         let partial = self.root.join(PARTIAL_DIR).join(INDEX_FILE);
         let entry = entry(top, image);
@@ -192,7 +200,7 @@ impl Layout {
     }
 }
 
-impl Partial {
+impl PartialLayoutBlob {
     /// Bytes that are there.
     pub(super) fn len(&self) -> u64 {
         self.len
@@ -308,7 +316,7 @@ fn manifests(index: &mut Value) -> Option<&mut Vec<Value>> {
 }
 
 /// The descriptor of `top`, named.
-fn entry(top: &Top, image: &Image) -> Value {
+fn entry(top: &RootDescriptor, image: &PullImageName) -> Value {
     let mut entry = json!({
         "mediaType": top.media_type,
         "digest": top.digest.to_string(),

@@ -15,11 +15,11 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::blob;
-use super::client::{Client, MAX_MANIFEST, Manifest};
+use super::client::{MAX_MANIFEST, PullClient, PullManifestResponse};
 use super::layout::Layout;
-use super::platform::{self, Platform};
-use super::progress::{Event, Watch};
-use super::{Choice, PullError, Request};
+use super::platform::{self, PullPlatform};
+use super::progress::{PullEvent, PullObserver};
+use super::{ImagePullRequest, PlatformChoice, PullError};
 
 /// Indexes may be nested, but no real image nests deeper.
 const MAX_DEPTH: usize = 4;
@@ -32,14 +32,14 @@ const MAX_CONFIG: u64 = 8 << 20;
 
 /// A blob of the image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Blob {
+pub(crate) struct PullBlob {
     pub(crate) digest: Digest,
     pub(crate) size: u64,
 }
 
 /// What `index.json` is to name.
 #[derive(Debug)]
-pub(super) struct Top {
+pub(super) struct RootDescriptor {
     pub(super) digest: Digest,
     pub(super) media_type: String,
     pub(super) size: u64,
@@ -49,10 +49,10 @@ pub(super) struct Top {
 
 /// An image whose manifests are in the layout.
 #[derive(Debug)]
-pub(super) struct Content {
-    pub(super) top: Top,
+pub(super) struct PullImageContent {
+    pub(super) top: RootDescriptor,
     /// Each once, in the order of the manifests: the configuration, then the layers.
-    pub(super) blobs: Vec<Blob>,
+    pub(super) blobs: Vec<PullBlob>,
 }
 
 /// A manifest, understood.
@@ -63,12 +63,12 @@ enum Parsed {
 
 /// Fetches the image's manifests into `layout`.
 pub(super) async fn fetch(
-    client: &Client,
+    client: &PullClient,
     layout: &Layout,
-    request: &Request<'_>,
-    watch: &impl Watch,
-) -> Result<Content, PullError> {
-    let gathering = Gathering {
+    request: &ImagePullRequest<'_>,
+    watch: &impl PullObserver,
+) -> Result<PullImageContent, PullError> {
+    let gathering = PullManifestFetcher {
         client,
         layout,
         watch,
@@ -76,29 +76,33 @@ pub(super) async fn fetch(
     let image = request.image;
     let top = gathering.manifest(&image.reference, None).await?;
     match &request.choice {
-        Choice::All => gathering.all(image, top).await,
-        Choice::Only(wanted) => gathering.one(image, top, wanted, true).await,
-        Choice::Host => gathering.one(image, top, &Platform::host(), false).await,
+        PlatformChoice::All => gathering.all(image, top).await,
+        PlatformChoice::Only(wanted) => gathering.one(image, top, wanted, true).await,
+        PlatformChoice::Host => {
+            gathering
+                .one(image, top, &PullPlatform::host(), false)
+                .await
+        }
     }
 }
 
-struct Gathering<'a, W> {
-    client: &'a Client,
+struct PullManifestFetcher<'a, W> {
+    client: &'a PullClient,
     layout: &'a Layout,
     watch: &'a W,
 }
 
-impl<W: Watch> Gathering<'_, W> {
+impl<W: PullObserver> PullManifestFetcher<'_, W> {
     /// From the layout if it is there, else through the mirror and into the layout.
     async fn manifest(
         &self,
         reference: &Reference,
         media_type: Option<&str>,
-    ) -> Result<Manifest, PullError> {
+    ) -> Result<PullManifestResponse, PullError> {
         if let Reference::Digest(digest) = reference
             && let Some(bytes) = self.layout.read(digest, MAX_MANIFEST as u64).await
         {
-            return Ok(Manifest {
+            return Ok(PullManifestResponse {
                 digest: *digest,
                 media_type: media_type.unwrap_or_default().to_owned(),
                 bytes: bytes.into(),
@@ -112,11 +116,11 @@ impl<W: Watch> Gathering<'_, W> {
     /// The image for `wanted`. With `strict`, an image without an index must match the platform too.
     async fn one(
         &self,
-        image: &super::Image,
-        mut manifest: Manifest,
-        wanted: &Platform,
+        image: &super::PullImageName,
+        mut manifest: PullManifestResponse,
+        wanted: &PullPlatform,
         strict: bool,
-    ) -> Result<Content, PullError> {
+    ) -> Result<PullImageContent, PullError> {
         let (mut depth, mut platform) = (1, None);
         let (mut search, mut offered) = (Pending::default(), Vec::new());
         loop {
@@ -124,18 +128,19 @@ impl<W: Watch> Gathering<'_, W> {
             let index = match parse(&what, &manifest.bytes)? {
                 Parsed::Index(index) => index,
                 Parsed::Image(parsed) => {
-                    let mut blobs = Blobs::default();
+                    let mut blobs = PullBlobSet::default();
                     self.add_image(&what, &parsed, &mut blobs)?;
                     if strict && platform.is_none() {
                         self.check_platform(image, blobs.in_order.first(), wanted)
                             .await?;
                     }
-                    let top = Top::of(&manifest, image_type(&parsed, &manifest), platform);
-                    self.watch.see(Event::Resolved {
+                    let top =
+                        RootDescriptor::of(&manifest, image_type(&parsed, &manifest), platform);
+                    self.watch.see(PullEvent::Resolved {
                         image,
                         digest: &top.digest,
                     });
-                    return Ok(Content {
+                    return Ok(PullImageContent {
                         top,
                         blobs: blobs.in_order,
                     });
@@ -154,17 +159,21 @@ impl<W: Watch> Gathering<'_, W> {
     }
 
     /// The index with everything it names, or a single image. Only one manifest is in memory at a time.
-    async fn all(&self, image: &super::Image, top: Manifest) -> Result<Content, PullError> {
-        let mut all = Everything::default();
+    async fn all(
+        &self,
+        image: &super::PullImageName,
+        top: PullManifestResponse,
+    ) -> Result<PullImageContent, PullError> {
+        let mut all = IndexTraversal::default();
         let media_type = self.take(image, &top, 1, &mut all)?;
         while let Some(named) = all.pending.named.pop() {
             let manifest = self.child(&named.by, &named.entry).await?;
             self.take(image, &manifest, named.depth, &mut all)?;
         }
-        let top = Top::of(&top, media_type, None);
+        let top = RootDescriptor::of(&top, media_type, None);
         let digest = &top.digest;
-        self.watch.see(Event::Resolved { image, digest });
-        Ok(Content {
+        self.watch.see(PullEvent::Resolved { image, digest });
+        Ok(PullImageContent {
             top,
             blobs: all.blobs.in_order,
         })
@@ -173,10 +182,10 @@ impl<W: Watch> Gathering<'_, W> {
     /// Adds what a manifest names, and gives its media type.
     fn take(
         &self,
-        image: &super::Image,
-        manifest: &Manifest,
+        image: &super::PullImageName,
+        manifest: &PullManifestResponse,
         depth: usize,
-        all: &mut Everything,
+        all: &mut IndexTraversal,
     ) -> Result<String, PullError> {
         let what = self.name(manifest);
         let index = match parse(&what, &manifest.bytes)? {
@@ -191,12 +200,16 @@ impl<W: Watch> Gathering<'_, W> {
         Ok(media_type)
     }
 
-    fn name(&self, manifest: &Manifest) -> String {
+    fn name(&self, manifest: &PullManifestResponse) -> String {
         let reference = Reference::Digest(manifest.digest);
         self.client.manifest_name(&reference)
     }
 
-    async fn child(&self, what: &str, entry: &ImageIndexEntry) -> Result<Manifest, PullError> {
+    async fn child(
+        &self,
+        what: &str,
+        entry: &ImageIndexEntry,
+    ) -> Result<PullManifestResponse, PullError> {
         let blob = blob_of(what, &entry.digest, entry.size)?;
         let reference = Reference::Digest(blob.digest);
         let manifest = self.manifest(&reference, Some(&entry.media_type)).await?;
@@ -215,13 +228,13 @@ impl<W: Watch> Gathering<'_, W> {
         &self,
         what: &str,
         manifest: &OciImageManifest,
-        blobs: &mut Blobs,
+        blobs: &mut PullBlobSet,
     ) -> Result<(), PullError> {
         for descriptor in std::iter::once(&manifest.config).chain(&manifest.layers) {
             let blob = blob_of(what, &descriptor.digest, descriptor.size)?;
             if is_foreign(descriptor) {
                 // Not in the registry, by its licence; skopeo and others leave it out too.
-                self.watch.see(Event::Foreign { blob: &blob });
+                self.watch.see(PullEvent::Foreign { blob: &blob });
             } else {
                 blobs.add(what, blob)?;
             }
@@ -232,9 +245,9 @@ impl<W: Watch> Gathering<'_, W> {
     /// Checks the platform stated in the image's configuration.
     async fn check_platform(
         &self,
-        image: &super::Image,
-        config: Option<&Blob>,
-        wanted: &Platform,
+        image: &super::PullImageName,
+        config: Option<&PullBlob>,
+        wanted: &PullPlatform,
     ) -> Result<(), PullError> {
         let Some(config) = config.filter(|config| config.size <= MAX_CONFIG) else {
             return Ok(());
@@ -249,7 +262,7 @@ impl<W: Watch> Gathering<'_, W> {
         else {
             return Ok(());
         };
-        let offered = Platform::new(os, architecture, config["variant"].as_str());
+        let offered = PullPlatform::new(os, architecture, config["variant"].as_str());
         if offered.runs_on(wanted) {
             return Ok(());
         }
@@ -263,21 +276,21 @@ impl<W: Watch> Gathering<'_, W> {
 
 /// The blobs and manifests of an index found so far.
 #[derive(Default)]
-struct Everything {
-    blobs: Blobs,
+struct IndexTraversal {
+    blobs: PullBlobSet,
     pending: Pending,
 }
 
 /// A stack of manifests to visit.
 #[derive(Default)]
 struct Pending {
-    named: Vec<Named>,
+    named: Vec<PendingIndexEntry>,
     /// The total, including those already visited.
     count: usize,
 }
 
 /// A manifest to be looked at.
-struct Named {
+struct PendingIndexEntry {
     entry: ImageIndexEntry,
     /// The index that names it, for messages.
     by: String,
@@ -288,7 +301,7 @@ impl Pending {
     /// Adds the entries of the index `by`, which is at `depth`.
     fn add(
         &mut self,
-        image: &super::Image,
+        image: &super::PullImageName,
         by: &str,
         entries: Vec<ImageIndexEntry>,
         depth: usize,
@@ -303,7 +316,7 @@ impl Pending {
                 why: format!("it and the other indexes name more than {MAX_MANIFESTS} manifests"),
             });
         }
-        let named = entries.into_iter().rev().map(|entry| Named {
+        let named = entries.into_iter().rev().map(|entry| PendingIndexEntry {
             entry,
             by: by.to_owned(),
             depth: depth + 1,
@@ -315,13 +328,13 @@ impl Pending {
 
 /// Blobs, each once.
 #[derive(Default)]
-struct Blobs {
-    in_order: Vec<Blob>,
+struct PullBlobSet {
+    in_order: Vec<PullBlob>,
     sizes: BTreeMap<String, u64>,
 }
 
-impl Blobs {
-    fn add(&mut self, what: &str, blob: Blob) -> Result<(), PullError> {
+impl PullBlobSet {
+    fn add(&mut self, what: &str, blob: PullBlob) -> Result<(), PullError> {
         let nonsense = |why| PullError::Nonsense {
             what: what.to_owned(),
             why,
@@ -341,8 +354,8 @@ impl Blobs {
     }
 }
 
-impl Top {
-    fn of(manifest: &Manifest, media_type: String, platform: Option<Value>) -> Self {
+impl RootDescriptor {
+    fn of(manifest: &PullManifestResponse, media_type: String, platform: Option<Value>) -> Self {
         Self {
             digest: manifest.digest,
             media_type,
@@ -365,7 +378,7 @@ fn image(bytes: &Bytes) -> Result<Box<OciImageManifest>, serde_json::Error> {
 /// (CVE-2021-41190).
 fn parse(what: &str, bytes: &Bytes) -> Result<Parsed, PullError> {
     #[derive(Deserialize)]
-    struct Shape {
+    struct ManifestFieldProbe {
         manifests: Option<IgnoredAny>,
         config: Option<IgnoredAny>,
         layers: Option<IgnoredAny>,
@@ -375,7 +388,7 @@ fn parse(what: &str, bytes: &Bytes) -> Result<Parsed, PullError> {
         why,
     };
     let bad = |error: serde_json::Error| nonsense(error.to_string());
-    let shape: Shape = serde_json::from_slice(bytes).map_err(bad)?;
+    let shape: ManifestFieldProbe = serde_json::from_slice(bytes).map_err(bad)?;
     let is_image = shape.config.is_some() || shape.layers.is_some();
     match (shape.manifests.is_some(), is_image) {
         (true, false) => serde_json::from_slice(bytes)
@@ -390,7 +403,7 @@ fn parse(what: &str, bytes: &Bytes) -> Result<Parsed, PullError> {
     }
 }
 
-fn image_type(parsed: &OciImageManifest, manifest: &Manifest) -> String {
+fn image_type(parsed: &OciImageManifest, manifest: &PullManifestResponse) -> String {
     let stated = parsed
         .media_type
         .clone()
@@ -401,7 +414,7 @@ fn image_type(parsed: &OciImageManifest, manifest: &Manifest) -> String {
     })
 }
 
-fn index_type(parsed: &OciImageIndex, manifest: &Manifest) -> String {
+fn index_type(parsed: &OciImageIndex, manifest: &PullManifestResponse) -> String {
     let stated = parsed
         .media_type
         .clone()
@@ -416,12 +429,12 @@ fn index_type(parsed: &OciImageIndex, manifest: &Manifest) -> String {
 /// platforms are added to `offered`.
 fn for_platform(
     index: OciImageIndex,
-    wanted: &Platform,
+    wanted: &PullPlatform,
     offered: &mut Vec<String>,
 ) -> Vec<ImageIndexEntry> {
     let platforms = index.manifests.iter().filter_map(|entry| {
         let platform = entry.platform.as_ref()?;
-        Some((Platform::from(platform), entry))
+        Some((PullPlatform::from(platform), entry))
     });
     if let Some(best) = platform::choose(wanted, platforms.clone()) {
         return vec![best.clone()];
@@ -436,7 +449,7 @@ fn for_platform(
     index.manifests.into_iter().filter(is_index).collect()
 }
 
-fn not_for(image: &super::Image, wanted: &Platform, offered: &[String]) -> PullError {
+fn not_for(image: &super::PullImageName, wanted: &PullPlatform, offered: &[String]) -> PullError {
     let what = image.to_string();
     match offered.is_empty() {
         true => PullError::Nonsense {
@@ -451,12 +464,12 @@ fn not_for(image: &super::Image, wanted: &Platform, offered: &[String]) -> PullE
     }
 }
 
-fn blob_of(what: &str, digest: &str, size: i64) -> Result<Blob, PullError> {
+fn blob_of(what: &str, digest: &str, size: i64) -> Result<PullBlob, PullError> {
     let nonsense = |why: String| PullError::Nonsense {
         what: what.to_owned(),
         why,
     };
-    Ok(Blob {
+    Ok(PullBlob {
         digest: digest
             .parse()
             .map_err(|error| nonsense(format!("{error}")))?,
@@ -469,7 +482,7 @@ fn is_foreign(descriptor: &OciDescriptor) -> bool {
     kind.contains(".nondistributable.") || kind.contains("rootfs.foreign")
 }
 
-fn too_deep(image: &super::Image) -> PullError {
+fn too_deep(image: &super::PullImageName) -> PullError {
     PullError::Nonsense {
         what: image.to_string(),
         why: format!("its indexes are nested more than {MAX_DEPTH} deep"),

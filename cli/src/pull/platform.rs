@@ -8,14 +8,14 @@ use oci_distribution::manifest;
 
 /// An operating system and a processor, in Go's words as images use them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Platform {
+pub(crate) struct PullPlatform {
     os: String,
     architecture: String,
     /// Never empty; `None` is the architecture's common one.
     variant: Option<String>,
 }
 
-impl Platform {
+impl PullPlatform {
     /// What containers on this machine are: Linux on its processor.
     pub(crate) fn host() -> Self {
         let (architecture, variant) = match std::env::consts::ARCH {
@@ -81,8 +81,8 @@ impl Platform {
 
 /// The best match for `wanted`. On a tie the first wins, since indexes list their preference first.
 pub(crate) fn choose<'a, T>(
-    wanted: &Platform,
-    offered: impl IntoIterator<Item = (Platform, &'a T)>,
+    wanted: &PullPlatform,
+    offered: impl IntoIterator<Item = (PullPlatform, &'a T)>,
 ) -> Option<&'a T> {
     let mut best: Option<((u32, u32), &T)> = None;
     for (platform, item) in offered {
@@ -96,7 +96,7 @@ pub(crate) fn choose<'a, T>(
     best.map(|(_, item)| item)
 }
 
-impl From<&manifest::Platform> for Platform {
+impl From<&manifest::Platform> for PullPlatform {
     fn from(platform: &manifest::Platform) -> Self {
         Self::new(
             &platform.os.to_string(),
@@ -106,7 +106,7 @@ impl From<&manifest::Platform> for Platform {
     }
 }
 
-impl FromStr for Platform {
+impl FromStr for PullPlatform {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
@@ -140,7 +140,7 @@ impl FromStr for Platform {
     }
 }
 
-impl fmt::Display for Platform {
+impl fmt::Display for PullPlatform {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.os, self.architecture)?;
         match &self.variant {
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     fn chosen(wanted: &str, offered: &[&'static str]) -> Option<&'static str> {
-        let wanted: Platform = wanted.parse().unwrap();
+        let wanted: PullPlatform = wanted.parse().unwrap();
         let offered = offered.iter().map(|text| (text.parse().unwrap(), text));
         choose(&wanted, offered).copied()
     }
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn the_first_of_equals_is_chosen() {
         let (one, other) = (1, 2);
-        let wanted: Platform = "linux/amd64".parse().unwrap();
+        let wanted: PullPlatform = "linux/amd64".parse().unwrap();
         let offered = [(wanted.clone(), &one), (wanted.clone(), &other)];
         assert_eq!(choose(&wanted, offered), Some(&1));
     }
@@ -209,10 +209,10 @@ mod tests {
     #[test]
     fn what_is_no_platform_is_refused() {
         for text in ["", "linux", "linux/", "/amd64", "a/b/c/d", "linux/a b"] {
-            assert!(text.parse::<Platform>().is_err(), "{text:?}");
+            assert!(text.parse::<PullPlatform>().is_err(), "{text:?}");
         }
         assert_eq!(
-            "Linux/ARM/v7".parse::<Platform>().unwrap().to_string(),
+            "Linux/ARM/v7".parse::<PullPlatform>().unwrap().to_string(),
             "linux/arm/v7"
         );
     }

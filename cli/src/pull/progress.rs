@@ -8,8 +8,8 @@ use darner_proto::digest::Digest;
 use indicatif::{BinaryBytes, MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 
-use super::manifests::Blob;
-use super::{Image, PullError, Pulled};
+use super::manifests::PullBlob;
+use super::{PullError, PullImageName, Pulled};
 use crate::run::say;
 
 /// A blob that takes long has a line this often.
@@ -22,54 +22,54 @@ pub(crate) const FOREIGN: &str = "left out: a layer that its licence keeps out o
 
 /// Something that happened in a pull.
 #[derive(Debug)]
-pub(crate) enum Event<'a> {
+pub(crate) enum PullEvent<'a> {
     /// What the image is, for the platform asked for.
     Resolved {
-        image: &'a Image,
+        image: &'a PullImageName,
         digest: &'a Digest,
     },
     /// A non-distributable layer is skipped.
-    Foreign { blob: &'a Blob },
+    Foreign { blob: &'a PullBlob },
     /// The image's blobs are known.
-    Planned { blobs: &'a [Blob] },
+    Planned { blobs: &'a [PullBlob] },
     /// The layout has the blob.
-    Kept { blob: &'a Blob },
+    Kept { blob: &'a PullBlob },
     /// A response has started. `source` is where the mirror got its first byte.
     Opened {
-        blob: &'a Blob,
+        blob: &'a PullBlob,
         at: u64,
         source: Option<&'a str>,
     },
     /// New bytes of the blob are there.
-    Received { blob: &'a Blob, bytes: u64 },
+    Received { blob: &'a PullBlob, bytes: u64 },
     /// The download was interrupted and is retried.
     Cut {
-        blob: &'a Blob,
+        blob: &'a PullBlob,
         at: u64,
         error: &'a PullError,
     },
     /// The blob is in the layout, its digest right.
-    Finished { blob: &'a Blob },
+    Finished { blob: &'a PullBlob },
     /// The pull is complete.
     Done { pulled: &'a Pulled },
 }
 
 /// Receives the events of a pull.
-pub(crate) trait Watch {
-    fn see(&self, event: Event<'_>);
+pub(crate) trait PullObserver {
+    fn see(&self, event: PullEvent<'_>);
 }
 
 /// Ignores all events.
 #[derive(Debug)]
-pub(crate) struct Nobody;
+pub(crate) struct SilentPullObserver;
 
-impl Watch for Nobody {
-    fn see(&self, _: Event<'_>) {}
+impl PullObserver for SilentPullObserver {
+    fn see(&self, _: PullEvent<'_>) {}
 }
 
 /// For a terminal: a bar for each blob on its way, and one for the image. Nothing of them stays.
 #[derive(Debug)]
-pub(super) struct Bars {
+pub(super) struct PullBars {
     all: MultiProgress,
     image: ProgressBar,
     blobs: Mutex<BlobBars>,
@@ -86,13 +86,13 @@ struct BlobBars {
 /// For a file or a pipe.
 #[derive(Debug)]
 pub(super) struct Lines {
-    transfers: Mutex<HashMap<Digest, Transfer>>,
+    transfers: Mutex<HashMap<Digest, BlobLineProgress>>,
     began: Instant,
 }
 
 /// A blob on its way.
 #[derive(Debug)]
-struct Transfer {
+struct BlobLineProgress {
     began: Instant,
     /// When the last line was printed.
     last: Instant,
@@ -101,7 +101,7 @@ struct Transfer {
     source: Option<String>,
 }
 
-impl Bars {
+impl PullBars {
     pub(super) fn new() -> Self {
         Self::on(ProgressDrawTarget::stderr())
     }
@@ -123,7 +123,7 @@ impl Bars {
         let _ = self.all.println(line.to_string());
     }
 
-    fn plan(&self, planned: &[Blob]) {
+    fn plan(&self, planned: &[PullBlob]) {
         self.blobs.lock().planned = planned.len();
         self.image
             .set_length(planned.iter().map(|blob| blob.size).sum());
@@ -139,7 +139,7 @@ impl Bars {
         self.image.set_message(format!("{done} of {planned} blobs"));
     }
 
-    fn opened(&self, blob: &Blob, at: u64, source: Option<&str>) {
+    fn opened(&self, blob: &PullBlob, at: u64, source: Option<&str>) {
         let mut blobs = self.blobs.lock();
         let bar = blobs.running.entry(blob.digest).or_insert_with(|| {
             self.image.inc(at);
@@ -154,13 +154,13 @@ impl Bars {
         bar.set_message(from.unwrap_or_default());
     }
 
-    fn with(&self, blob: &Blob, change: impl FnOnce(&ProgressBar)) {
+    fn with(&self, blob: &PullBlob, change: impl FnOnce(&ProgressBar)) {
         if let Some(bar) = self.blobs.lock().running.get(&blob.digest) {
             change(bar);
         }
     }
 
-    fn finished(&self, blob: &Blob) {
+    fn finished(&self, blob: &PullBlob) {
         let bar = self.blobs.lock().running.remove(&blob.digest);
         if let Some(bar) = bar {
             bar.finish_and_clear();
@@ -176,32 +176,32 @@ impl Bars {
     }
 }
 
-impl Drop for Bars {
+impl Drop for PullBars {
     fn drop(&mut self) {
         self.clear();
     }
 }
 
-impl Watch for Bars {
-    fn see(&self, event: Event<'_>) {
+impl PullObserver for PullBars {
+    fn see(&self, event: PullEvent<'_>) {
         match event {
-            Event::Resolved { image, digest } => self.say(format_args!("{image} is {digest}")),
-            Event::Foreign { blob } => self.say(format_args!("{}", left_out(blob))),
-            Event::Planned { blobs } => self.plan(blobs),
-            Event::Kept { blob } => {
+            PullEvent::Resolved { image, digest } => self.say(format_args!("{image} is {digest}")),
+            PullEvent::Foreign { blob } => self.say(format_args!("{}", left_out(blob))),
+            PullEvent::Planned { blobs } => self.plan(blobs),
+            PullEvent::Kept { blob } => {
                 self.image.inc(blob.size);
                 self.count(1);
             }
-            Event::Opened { blob, at, source } => self.opened(blob, at, source),
-            Event::Received { blob, bytes } => {
+            PullEvent::Opened { blob, at, source } => self.opened(blob, at, source),
+            PullEvent::Received { blob, bytes } => {
                 self.image.inc(bytes);
                 self.with(blob, |bar| bar.inc(bytes));
             }
-            Event::Cut { blob, at, .. } => self.with(blob, |bar| {
+            PullEvent::Cut { blob, at, .. } => self.with(blob, |bar| {
                 bar.set_message(format!("cut at {}, asking again", BinaryBytes(at)));
             }),
-            Event::Finished { blob } => self.finished(blob),
-            Event::Done { pulled } => {
+            PullEvent::Finished { blob } => self.finished(blob),
+            PullEvent::Done { pulled } => {
                 self.clear();
                 self.say(format_args!("{}", done(pulled, self.began)));
             }
@@ -217,11 +217,11 @@ impl Lines {
         }
     }
 
-    fn opened(&self, blob: &Blob, at: u64, source: Option<&str>) {
+    fn opened(&self, blob: &PullBlob, at: u64, source: Option<&str>) {
         let now = Instant::now();
         let mut transfers = self.transfers.lock();
         // The first attempt's time and source are the blob's.
-        transfers.entry(blob.digest).or_insert(Transfer {
+        transfers.entry(blob.digest).or_insert(BlobLineProgress {
             began: now,
             last: now,
             at,
@@ -237,7 +237,7 @@ impl Lines {
         }
     }
 
-    fn received(&self, blob: &Blob, bytes: u64) {
+    fn received(&self, blob: &PullBlob, bytes: u64) {
         let mut transfers = self.transfers.lock();
         let Some(transfer) = transfers.get_mut(&blob.digest) else {
             return;
@@ -249,7 +249,7 @@ impl Lines {
         }
     }
 
-    fn finished(&self, blob: &Blob) {
+    fn finished(&self, blob: &PullBlob) {
         match self.transfers.lock().remove(&blob.digest) {
             Some(transfer) => say(format_args!("{}, done", transfer.line(blob))),
             // The partial file was already complete.
@@ -258,8 +258,8 @@ impl Lines {
     }
 }
 
-impl Transfer {
-    fn line(&self, blob: &Blob) -> String {
+impl BlobLineProgress {
+    fn line(&self, blob: &PullBlob) -> String {
         let name = short(&blob.digest);
         let (there, size) = (BinaryBytes(self.at + self.came), BinaryBytes(blob.size));
         let seconds = self.began.elapsed().as_secs_f64();
@@ -273,26 +273,26 @@ impl Transfer {
     }
 }
 
-impl Watch for Lines {
-    fn see(&self, event: Event<'_>) {
+impl PullObserver for Lines {
+    fn see(&self, event: PullEvent<'_>) {
         match event {
-            Event::Resolved { image, digest } => say(format_args!("{image} is {digest}")),
-            Event::Foreign { blob } => say(format_args!("{}", left_out(blob))),
-            Event::Planned { .. } => {}
-            Event::Kept { blob } => say(format_args!(
+            PullEvent::Resolved { image, digest } => say(format_args!("{image} is {digest}")),
+            PullEvent::Foreign { blob } => say(format_args!("{}", left_out(blob))),
+            PullEvent::Planned { .. } => {}
+            PullEvent::Kept { blob } => say(format_args!(
                 "{}  {} already there",
                 short(&blob.digest),
                 BinaryBytes(blob.size)
             )),
-            Event::Opened { blob, at, source } => self.opened(blob, at, source),
-            Event::Received { blob, bytes } => self.received(blob, bytes),
-            Event::Cut { blob, at, error } => say(format_args!(
+            PullEvent::Opened { blob, at, source } => self.opened(blob, at, source),
+            PullEvent::Received { blob, bytes } => self.received(blob, bytes),
+            PullEvent::Cut { blob, at, error } => say(format_args!(
                 "{}  cut at {}, asking again ({error})",
                 short(&blob.digest),
                 BinaryBytes(at)
             )),
-            Event::Finished { blob } => self.finished(blob),
-            Event::Done { pulled } => say(format_args!("{}", done(pulled, self.began))),
+            PullEvent::Finished { blob } => self.finished(blob),
+            PullEvent::Done { pulled } => say(format_args!("{}", done(pulled, self.began))),
         }
     }
 }
@@ -311,7 +311,7 @@ fn short(digest: &Digest) -> String {
     hex
 }
 
-fn left_out(blob: &Blob) -> String {
+fn left_out(blob: &PullBlob) -> String {
     let name = short(&blob.digest);
     format!("{name}  {FOREIGN}")
 }
@@ -400,21 +400,21 @@ mod tests {
 
     #[test]
     fn nothing_but_the_result_stays_on_a_terminal() {
-        let blob = |seed: u8| Blob {
+        let blob = |seed: u8| PullBlob {
             digest: Digest::sha256(&[seed]),
             size: 1 << 20,
         };
         let blobs = [blob(1), blob(2), blob(3)];
         let screen = Screen::default();
-        let bars = Bars::on(ProgressDrawTarget::term_like(Box::new(screen.clone())));
-        bars.see(Event::Planned { blobs: &blobs });
-        bars.see(Event::Kept { blob: &blobs[0] });
+        let bars = PullBars::on(ProgressDrawTarget::term_like(Box::new(screen.clone())));
+        bars.see(PullEvent::Planned { blobs: &blobs });
+        bars.see(PullEvent::Kept { blob: &blobs[0] });
         for blob in &blobs[1..] {
             let (at, source) = (0, Some("seed"));
-            bars.see(Event::Opened { blob, at, source });
+            bars.see(PullEvent::Opened { blob, at, source });
             let bytes = blob.size;
-            bars.see(Event::Received { blob, bytes });
-            bars.see(Event::Finished { blob });
+            bars.see(PullEvent::Received { blob, bytes });
+            bars.see(PullEvent::Finished { blob });
         }
         assert_eq!(bars.image.position(), 3 << 20);
         let pulled = Pulled {
@@ -422,15 +422,15 @@ mod tests {
             bytes: 3 << 20,
             fetched: 2 << 20,
         };
-        bars.see(Event::Done { pulled: &pulled });
+        bars.see(PullEvent::Done { pulled: &pulled });
         let text = screen.text();
         assert!(text.starts_with("2.00 MiB of 3.00 MiB fetched"), "{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
 
         // A pull that fails leaves no bar either.
         let screen = Screen::default();
-        let bars = Bars::on(ProgressDrawTarget::term_like(Box::new(screen.clone())));
-        bars.see(Event::Planned { blobs: &blobs });
+        let bars = PullBars::on(ProgressDrawTarget::term_like(Box::new(screen.clone())));
+        bars.see(PullEvent::Planned { blobs: &blobs });
         drop(bars);
         assert_eq!(screen.text(), "");
     }

@@ -35,8 +35,8 @@ fn index(output: &Path) -> Vec<Value> {
     index["manifests"].as_array().unwrap().clone()
 }
 
-fn platform(text: &str) -> Choice {
-    Choice::Only(text.parse().unwrap())
+fn platform(text: &str) -> PlatformChoice {
+    PlatformChoice::Only(text.parse().unwrap())
 }
 
 fn output() -> TempDir {
@@ -97,7 +97,10 @@ async fn an_index_is_resolved_and_the_image_laid_out() {
     );
 
     // All platforms into the same directory: what is there is not fetched again.
-    let all = registry.pull(":1", &output, Choice::All).await.unwrap();
+    let all = registry
+        .pull(":1", &output, PlatformChoice::All)
+        .await
+        .unwrap();
     assert_eq!(all.digest, digest(&top));
     assert!(all.fetched < 110_000 && all.bytes > 205_000, "{all:?}");
     assert_eq!(held(&output, &entries[0].1[1]).unwrap(), bytes(100_000, 2));
@@ -125,7 +128,10 @@ async fn a_pull_of_what_is_not_there_leaves_nothing() {
     let layer = registry.blob(bytes(3000, 1));
     registry.image(Some("1"), "arm64", std::slice::from_ref(&layer));
     let output = dir.path().join("new/layout");
-    for (name, choice) in [(":missing", Choice::Host), (":1", platform("linux/s390x"))] {
+    for (name, choice) in [
+        (":missing", PlatformChoice::Host),
+        (":1", platform("linux/s390x")),
+    ] {
         registry.pull(name, &output, choice).await.unwrap_err();
         assert!(!dir.path().join("new").exists(), "{name}");
     }
@@ -133,7 +139,7 @@ async fn a_pull_of_what_is_not_there_leaves_nothing() {
     let choice = platform("linux/arm64");
     registry.pull(":1", &output, choice).await.unwrap();
     registry
-        .pull(":missing", &output, Choice::Host)
+        .pull(":missing", &output, PlatformChoice::Host)
         .await
         .unwrap_err();
     assert_eq!(index(&output).len(), 1);
@@ -149,12 +155,21 @@ async fn a_second_pull_fetches_nothing_and_repairs_what_is_broken() {
         "amd64",
         &[layer.clone(), registry.blob(Bytes::new())],
     );
-    let first = registry.pull("", dir.path(), Choice::Host).await.unwrap();
-    let second = registry.pull("", dir.path(), Choice::Host).await.unwrap();
+    let first = registry
+        .pull("", dir.path(), PlatformChoice::Host)
+        .await
+        .unwrap();
+    let second = registry
+        .pull("", dir.path(), PlatformChoice::Host)
+        .await
+        .unwrap();
     assert_eq!((second.fetched, second.bytes), (0, first.bytes));
     let path = dir.path().join("blobs/sha256").join(digest(&layer).hex());
     fs::write(&path, bytes(3000, 2)).unwrap();
-    let third = registry.pull("", dir.path(), Choice::Host).await.unwrap();
+    let third = registry
+        .pull("", dir.path(), PlatformChoice::Host)
+        .await
+        .unwrap();
     assert_eq!(third.fetched, 3000);
     assert_eq!(fs::read(&path).unwrap(), bytes(3000, 1));
 }
@@ -171,7 +186,10 @@ async fn an_interrupted_blob_is_resumed() {
         Fault::Cut(150_000),
     ];
     registry.fault(&layer, &faults);
-    let pulled = registry.pull(":1", dir.path(), Choice::Host).await.unwrap();
+    let pulled = registry
+        .pull(":1", dir.path(), PlatformChoice::Host)
+        .await
+        .unwrap();
     assert_eq!(pulled.fetched, pulled.bytes, "nothing came twice");
     assert_eq!(held(dir.path(), &layer).unwrap(), bytes(300_000, 1));
     let ranges = registry.asked(&layer);
@@ -195,7 +213,10 @@ async fn a_mirror_without_ranges_serves_a_cut_blob_from_the_beginning() {
     let layer = registry.blob(bytes(300_000, 1));
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
     registry.fault(&layer, &[Fault::Cut(100_000), Fault::NoRange]);
-    let pulled = registry.pull(":1", dir.path(), Choice::Host).await.unwrap();
+    let pulled = registry
+        .pull(":1", dir.path(), PlatformChoice::Host)
+        .await
+        .unwrap();
     assert_eq!(pulled.fetched, pulled.bytes + 100_000);
     assert_eq!(held(dir.path(), &layer).unwrap(), bytes(300_000, 1));
 }
@@ -207,7 +228,7 @@ async fn what_a_failed_pull_leaves_is_used_by_the_next() {
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
     registry.fault(&layer, &[Fault::Cut(200_000), Fault::Status(404)]);
     let failed = registry
-        .pull(":1", dir.path(), Choice::Host)
+        .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
     assert!(matches!(failed, PullError::NotFound { .. }), "{failed}");
@@ -217,7 +238,10 @@ async fn what_a_failed_pull_leaves_is_used_by_the_next() {
     );
     assert_eq!(held(dir.path(), &layer), None);
     registry.asked(&layer);
-    registry.pull(":1", dir.path(), Choice::Host).await.unwrap();
+    registry
+        .pull(":1", dir.path(), PlatformChoice::Host)
+        .await
+        .unwrap();
     assert_eq!(
         registry.asked(&layer),
         ["?ns=registry.example%3A5000 bytes=200000-"]
@@ -236,7 +260,10 @@ async fn a_damaged_leftover_is_thrown_away() {
         fs::write(dir.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#).unwrap();
         let name = digest(&layer).to_string().replace(':', "-");
         fs::write(dir.join(".partial").join(name), bytes(length, 9)).unwrap();
-        registry.pull(":1", &dir, Choice::Host).await.unwrap();
+        registry
+            .pull(":1", &dir, PlatformChoice::Host)
+            .await
+            .unwrap();
         assert_eq!(held(&dir, &layer).unwrap(), bytes(300_000, 1));
     }
 }
@@ -248,7 +275,7 @@ async fn wrong_bytes_are_not_kept() {
     let image = registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
     registry.fault(&layer, &[Fault::Wrong]);
     let failed = registry
-        .pull(":1", dir.path(), Choice::Host)
+        .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
     assert!(matches!(failed, PullError::WrongBytes { .. }), "{failed}");
@@ -261,16 +288,19 @@ async fn wrong_bytes_are_not_kept() {
     );
     registry.fault(&layer, &[Fault::Short]);
     let failed = registry
-        .pull(":1", dir.path(), Choice::Host)
+        .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
     assert!(matches!(failed, PullError::WrongSize { .. }), "{failed}");
-    registry.pull(":1", dir.path(), Choice::Host).await.unwrap();
+    registry
+        .pull(":1", dir.path(), PlatformChoice::Host)
+        .await
+        .unwrap();
 
     registry.fault(&image, &[Fault::Wrong]);
     let name = format!("@{}", digest(&image));
     let failed = registry
-        .pull(&name, output().path(), Choice::Host)
+        .pull(&name, output().path(), PlatformChoice::Host)
         .await
         .unwrap_err();
     assert!(matches!(failed, PullError::WrongBytes { .. }), "{failed}");
@@ -289,7 +319,7 @@ async fn failures_have_their_exit_status_and_say_what_to_do() {
     ] {
         registry.fault(&image, &[Fault::Status(status)]);
         let failed = registry
-            .pull(&name, dir.path(), Choice::Host)
+            .pull(&name, dir.path(), PlatformChoice::Host)
             .await
             .unwrap_err();
         assert_eq!(failed.exit_status(), expected);
@@ -301,7 +331,7 @@ async fn failures_have_their_exit_status_and_say_what_to_do() {
     }
     assert!(registry.shutdown.finish(Duration::from_secs(5)).await);
     let failed = registry
-        .pull(":1", dir.path(), Choice::Host)
+        .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
     assert_eq!(failed.exit_status(), 4);
@@ -369,7 +399,7 @@ async fn a_layout_has_many_images_and_one_writer() {
         format!("@{}", digest(&image)),
     ] {
         registry
-            .pull(&name, dir.path(), Choice::Host)
+            .pull(&name, dir.path(), PlatformChoice::Host)
             .await
             .unwrap();
     }
@@ -392,12 +422,15 @@ async fn a_layout_has_many_images_and_one_writer() {
 
     let other = layout::Layout::open(dir.path()).await.unwrap();
     let failed = registry
-        .pull(":1", dir.path(), Choice::Host)
+        .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
     assert!(matches!(failed, PullError::InUse(_)), "{failed}");
     drop(other);
-    registry.pull(":1", dir.path(), Choice::Host).await.unwrap();
+    registry
+        .pull(":1", dir.path(), PlatformChoice::Host)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -406,7 +439,7 @@ async fn a_directory_with_other_things_in_it_is_left_alone() {
     registry.image(Some("1"), "amd64", &[]);
     fs::write(dir.path().join("thesis.txt"), "mine").unwrap();
     let failed = registry
-        .pull(":1", dir.path(), Choice::Host)
+        .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
     assert!(matches!(failed, PullError::NotLayout(_)), "{failed}");
@@ -417,7 +450,7 @@ async fn a_directory_with_other_things_in_it_is_left_alone() {
     )
     .unwrap();
     let failed = registry
-        .pull(":1", dir.path(), Choice::Host)
+        .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
     assert!(
@@ -463,7 +496,7 @@ async fn manifests_that_make_no_sense_are_refused() {
         ),
     ] {
         registry.manifest(Some("1"), MANIFEST, &document);
-        for choice in [platform("linux/amd64"), Choice::All] {
+        for choice in [platform("linux/amd64"), PlatformChoice::All] {
             let failed = registry.pull(":1", dir.path(), choice).await.unwrap_err();
             assert!(
                 failed.in_full().contains(expected),

@@ -14,7 +14,7 @@ const END: &str = "-----END CERTIFICATE-----";
 const MAX_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AuthorityError {
+pub(crate) enum MirrorAuthorityError {
     /// The mirror has not created one, or has another data directory.
     #[error(
         "nothing was changed: the mirror's authority {path} cannot be read; set `[registry] tls = true` in its settings and start it again, or name the file with --ca: it is registry-tls/authority.pem in the mirror's data directory"
@@ -29,7 +29,7 @@ pub(crate) enum AuthorityError {
 }
 
 /// Reads the certificates in the given file, or in that of a mirror that runs as a service.
-pub(crate) fn read(named: Option<&Path>, host: &HostRoot) -> Result<String, AuthorityError> {
+pub(crate) fn read(named: Option<&Path>, host: &HostRoot) -> Result<String, MirrorAuthorityError> {
     let path = match named {
         Some(path) => path.to_owned(),
         None => host.place(Path::new(PLACE)),
@@ -38,11 +38,11 @@ pub(crate) fn read(named: Option<&Path>, host: &HostRoot) -> Result<String, Auth
     let read =
         fs::File::open(&path).and_then(|file| file.take(MAX_BYTES).read_to_string(&mut text));
     if let Err(source) = read {
-        return Err(AuthorityError::Absent { path, source });
+        return Err(MirrorAuthorityError::Absent { path, source });
     }
     let certificates = certificates(&text);
     match certificates.is_empty() || reqwest_takes(&certificates).is_none() {
-        true => Err(AuthorityError::NoCertificate(path)),
+        true => Err(MirrorAuthorityError::NoCertificate(path)),
         false => Ok(certificates),
     }
 }
@@ -91,6 +91,9 @@ mod tests {
         let file = directory.path().join("ca.pem");
         fs::write(&file, "nothing").unwrap();
         let none = read(Some(&file), &host).unwrap_err();
-        assert!(matches!(none, AuthorityError::NoCertificate(_)), "{none}");
+        assert!(
+            matches!(none, MirrorAuthorityError::NoCertificate(_)),
+            "{none}"
+        );
     }
 }

@@ -24,13 +24,13 @@ const MAX_PAGE: u64 = 64 << 20;
 const MAX_DEPTH: u32 = 16;
 
 #[derive(Debug)]
-pub(super) struct Database {
+pub(super) struct BoltDatabase {
     file: File,
     page: u64,
 }
 
 #[derive(Debug)]
-pub(super) enum Bucket {
+pub(super) enum BoltBucket {
     /// Stored in its own pages; the id of the root page.
     Tree(u64),
     /// Stored inside the parent's value.
@@ -39,14 +39,14 @@ pub(super) enum Bucket {
 
 /// The value of a key.
 #[derive(Debug)]
-pub(super) enum Item {
+pub(super) enum BoltItem {
     Value(Vec<u8>),
-    Bucket(Bucket),
+    Bucket(BoltBucket),
 }
 
-impl Database {
+impl BoltDatabase {
     /// Opens a database and returns its root bucket.
-    pub(super) fn open(path: &Path) -> io::Result<(Self, Bucket)> {
+    pub(super) fn open(path: &Path) -> io::Result<(Self, BoltBucket)> {
         let file = File::open(path)?;
         // The newer of the two meta pages is used. The first one gives the page size, which locates the second.
         let first = meta(&file, 0);
@@ -57,29 +57,29 @@ impl Database {
             .max_by_key(|meta| meta.transaction);
         let newest = newest.ok_or_else(|| torn("no database of bbolt"))?;
         let page = newest.page;
-        Ok((Self { file, page }, Bucket::Tree(newest.root)))
+        Ok((Self { file, page }, BoltBucket::Tree(newest.root)))
     }
 
     /// The entries of a bucket, in key order.
-    pub(super) fn items(&self, bucket: &Bucket) -> io::Result<Vec<(Vec<u8>, Item)>> {
+    pub(super) fn items(&self, bucket: &BoltBucket) -> io::Result<Vec<(Vec<u8>, BoltItem)>> {
         let mut items = Vec::new();
         match bucket {
-            Bucket::Tree(root) => self.collect(*root, MAX_DEPTH, &mut items)?,
-            Bucket::Inline(page) => leaves(page, &mut items)?,
+            BoltBucket::Tree(root) => self.collect(*root, MAX_DEPTH, &mut items)?,
+            BoltBucket::Inline(page) => leaves(page, &mut items)?,
         }
         Ok(items)
     }
 
     /// The nested bucket with this name, if it exists.
-    pub(super) fn bucket(&self, of: &Bucket, name: &str) -> io::Result<Option<Bucket>> {
+    pub(super) fn bucket(&self, of: &BoltBucket, name: &str) -> io::Result<Option<BoltBucket>> {
         let mut items = self.items(of)?.into_iter();
         Ok(items.find_map(|(key, item)| match item {
-            Item::Bucket(bucket) if key == name.as_bytes() => Some(bucket),
+            BoltItem::Bucket(bucket) if key == name.as_bytes() => Some(bucket),
             _ => None,
         }))
     }
 
-    fn collect(&self, id: u64, depth: u32, items: &mut Vec<(Vec<u8>, Item)>) -> io::Result<()> {
+    fn collect(&self, id: u64, depth: u32, items: &mut Vec<(Vec<u8>, BoltItem)>) -> io::Result<()> {
         let page = self.page(id)?;
         match number_16(&page, 8)? {
             LEAF => leaves(&page, items),
@@ -111,7 +111,7 @@ impl Database {
 }
 
 /// Appends the entries of a leaf page to `items`.
-fn leaves(page: &[u8], items: &mut Vec<(Vec<u8>, Item)>) -> io::Result<()> {
+fn leaves(page: &[u8], items: &mut Vec<(Vec<u8>, BoltItem)>) -> io::Result<()> {
     for index in 0..usize::from(number_16(page, 10)?) {
         let at = HEADER + index * ELEMENT;
         let number = |offset| Ok::<_, io::Error>(number_32(page, at + offset)? as usize);
@@ -119,10 +119,10 @@ fn leaves(page: &[u8], items: &mut Vec<(Vec<u8>, Item)>) -> io::Result<()> {
         let value = key + number(8)?;
         let value = bytes(page, value, number(12)?)?;
         let item = match number_32(page, at)? & IS_BUCKET {
-            0 => Item::Value(value.to_vec()),
-            _ => Item::Bucket(match number_64(value, 0)? {
-                0 => Bucket::Inline(value.get(HEADER..).unwrap_or_default().to_vec()),
-                root => Bucket::Tree(root),
+            0 => BoltItem::Value(value.to_vec()),
+            _ => BoltItem::Bucket(match number_64(value, 0)? {
+                0 => BoltBucket::Inline(value.get(HEADER..).unwrap_or_default().to_vec()),
+                root => BoltBucket::Tree(root),
             }),
         };
         items.push((bytes(page, key, number(8)?)?.to_vec(), item));
@@ -130,20 +130,20 @@ fn leaves(page: &[u8], items: &mut Vec<(Vec<u8>, Item)>) -> io::Result<()> {
     Ok(())
 }
 
-struct Meta {
+struct BoltMeta {
     page: u64,
     root: u64,
     transaction: u64,
 }
 
 /// Reads the meta page at `at`; `None` if it is invalid.
-fn meta(file: &File, at: u64) -> Option<Meta> {
+fn meta(file: &File, at: u64) -> Option<BoltMeta> {
     let mut page = [0; HEADER + META + 8];
     file.read_exact_at(&mut page, at).ok()?;
     let meta = &page[HEADER..];
     let is_whole = number_64(meta, META).ok()? == checksum(&meta[..META]);
     let is_known = number_32(meta, 0).ok()? == MAGIC && number_32(meta, 4).ok()? == VERSION;
-    (is_whole && is_known).then_some(Meta {
+    (is_whole && is_known).then_some(BoltMeta {
         page: u64::from(number_32(meta, 8).ok()?),
         root: number_64(meta, 16).ok()?,
         transaction: number_64(meta, 48).ok()?,
@@ -189,15 +189,15 @@ pub(super) mod tests {
     use super::*;
 
     /// A leaf page with inline buckets.
-    fn leaf(id: u64, items: &[(&str, Node)]) -> Vec<u8> {
+    fn leaf(id: u64, items: &[(&str, BoltTestNode)]) -> Vec<u8> {
         let mut page = [&id.to_le_bytes()[..], &LEAF.to_le_bytes()].concat();
         page.extend(u16::try_from(items.len()).unwrap().to_le_bytes());
         page.extend([0; 4]);
         let mut content = Vec::new();
         for (index, (key, node)) in items.iter().enumerate() {
             let (is_bucket, value) = match node {
-                Node::Value(value) => (0, value.as_bytes().to_vec()),
-                Node::Bucket(items) => (1, [vec![0; 16], leaf(0, items)].concat()),
+                BoltTestNode::Value(value) => (0, value.as_bytes().to_vec()),
+                BoltTestNode::Bucket(items) => (1, [vec![0; 16], leaf(0, items)].concat()),
             };
             let place = (items.len() - index) * ELEMENT + content.len();
             for number in [is_bucket, place, key.len(), value.len()] {
@@ -209,13 +209,13 @@ pub(super) mod tests {
     }
 
     /// A value, or a bucket.
-    pub(in super::super) enum Node {
+    pub(in super::super) enum BoltTestNode {
         Value(&'static str),
-        Bucket(Vec<(&'static str, Node)>),
+        Bucket(Vec<(&'static str, BoltTestNode)>),
     }
 
     /// A database with one page of content.
-    pub(in super::super) fn database(items: &[(&str, Node)]) -> Vec<u8> {
+    pub(in super::super) fn database(items: &[(&str, BoltTestNode)]) -> Vec<u8> {
         const PAGE: usize = 4096;
         let mut file = Vec::new();
         for transaction in [1u64, 2] {
@@ -240,16 +240,20 @@ pub(super) mod tests {
         file
     }
 
-    fn everything(database: &Database, bucket: &Bucket, depth: u32) -> io::Result<Vec<String>> {
+    fn everything(
+        database: &BoltDatabase,
+        bucket: &BoltBucket,
+        depth: u32,
+    ) -> io::Result<Vec<String>> {
         let mut found = Vec::new();
         for (key, item) in database.items(bucket)? {
             let key = String::from_utf8_lossy(&key).into_owned();
             match item {
-                Item::Value(value) => {
+                BoltItem::Value(value) => {
                     found.push(format!("{key}={}", String::from_utf8_lossy(&value)));
                 }
-                Item::Bucket(_) if depth == 0 => {}
-                Item::Bucket(bucket) => {
+                BoltItem::Bucket(_) if depth == 0 => {}
+                BoltItem::Bucket(bucket) => {
                     let inner = everything(database, &bucket, depth - 1)?;
                     found.extend(inner.iter().map(|inner| format!("{key}/{inner}")));
                 }
@@ -260,13 +264,16 @@ pub(super) mod tests {
 
     #[test]
     fn reads_buckets_and_survives_corruption() {
-        let inner = Node::Bucket(vec![("b", Node::Value("2")), ("c", Node::Bucket(vec![]))]);
-        let bytes = database(&[("a", Node::Value("1")), ("d", inner)]);
+        let inner = BoltTestNode::Bucket(vec![
+            ("b", BoltTestNode::Value("2")),
+            ("c", BoltTestNode::Bucket(vec![])),
+        ]);
+        let bytes = database(&[("a", BoltTestNode::Value("1")), ("d", inner)]);
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("meta.db");
         let read = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
-            let (database, root) = Database::open(&path)?;
+            let (database, root) = BoltDatabase::open(&path)?;
             everything(&database, &root, 4)
         };
         assert_eq!(read(&bytes).unwrap(), ["a=1", "d/b=2"]);

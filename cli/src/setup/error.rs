@@ -1,9 +1,9 @@
 use std::io;
 
 use super::apply::ApplyError;
-use super::authority::AuthorityError;
+use super::authority::MirrorAuthorityError;
 use super::journal::JournalError;
-use super::prove::ProofError;
+use super::prove::MirrorProbeError;
 
 /// Why a run failed. All files are as before, unless the message says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -18,18 +18,18 @@ pub(crate) enum SetupError {
     #[error("nothing was changed: signal handlers cannot be installed")]
     Signals(#[source] io::Error),
     #[error(transparent)]
-    Authority(#[from] AuthorityError),
+    Authority(#[from] MirrorAuthorityError),
     /// The mirror failed the test.
     #[error("the changes were rolled back: {0}{advice}", advice = advice(.0))]
-    Proof(ProofError),
+    Proof(MirrorProbeError),
 }
 
-fn advice(error: &ProofError) -> &'static str {
+fn advice(error: &MirrorProbeError) -> &'static str {
     match error {
-        ProofError::Unreachable { .. } => {
+        MirrorProbeError::Unreachable { .. } => {
             "; start it, give another URL with --mirror, or skip the test with --no-proof"
         }
-        ProofError::Status { .. } => {
+        MirrorProbeError::Status { .. } => {
             "; give an image that the mirror can pull with --probe, or see the mirror's log"
         }
         _ => "",

@@ -10,7 +10,7 @@ use clap::Args;
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
 
-use super::bolt::{Bucket, Database, Item};
+use super::bolt::{BoltBucket, BoltDatabase, BoltItem};
 
 /// The prefix of labels whose name ends in a registry and whose value lists repositories of that registry.
 const SOURCE: &str = "containerd.io/distribution.source.";
@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// no containerd. A mirror with [store] runtime_content that finds the list as runtime-images in its data
 /// directory offers those images to other nodes, if they are public.
 #[derive(Debug, Args)]
-pub(crate) struct RuntimeImages {
+pub(crate) struct RuntimeImagesArgs {
     /// containerd's metadata
     #[arg(
         long,
@@ -41,7 +41,7 @@ pub(crate) struct RuntimeImages {
     pub(super) list: PathBuf,
 }
 
-impl RuntimeImages {
+impl RuntimeImagesArgs {
     /// The list: a line for each blob and repository.
     pub(super) fn read(&self) -> io::Result<String> {
         let mut tries = 1;
@@ -59,13 +59,13 @@ impl RuntimeImages {
 }
 
 fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
-    let (database, root) = Database::open(metadata)?;
+    let (database, root) = BoltDatabase::open(metadata)?;
     let mut lines = BTreeSet::new();
     let Some(version) = database.bucket(&root, "v1")? else {
         return Ok(lines);
     };
     for (_, item) in database.items(&version)? {
-        let Item::Bucket(namespace) = item else {
+        let BoltItem::Bucket(namespace) = item else {
             continue;
         };
         let content = database.bucket(&namespace, "content")?;
@@ -77,7 +77,7 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
             let digest = std::str::from_utf8(&name)
                 .ok()
                 .and_then(|name| name.parse().ok());
-            if let (Some(digest), Item::Bucket(blob)) = (digest, item) {
+            if let (Some(digest), BoltItem::Bucket(blob)) = (digest, item) {
                 lines.extend(lines_of(&database, &digest, &blob)?);
             }
         }
@@ -85,13 +85,19 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
     Ok(lines)
 }
 
-fn lines_of(database: &Database, digest: &Digest, blob: &Bucket) -> io::Result<Vec<String>> {
+fn lines_of(
+    database: &BoltDatabase,
+    digest: &Digest,
+    blob: &BoltBucket,
+) -> io::Result<Vec<String>> {
     let Some(labels) = database.bucket(blob, "labels")? else {
         return Ok(Vec::new());
     };
     let mut lines = Vec::new();
     for (key, item) in database.items(&labels)? {
-        let Item::Value(value) = item else { continue };
+        let BoltItem::Value(value) = item else {
+            continue;
+        };
         let (key, value) = (
             String::from_utf8_lossy(&key),
             String::from_utf8_lossy(&value),
@@ -113,7 +119,7 @@ fn lines_of(database: &Database, digest: &Digest, blob: &Bucket) -> io::Result<V
 
 #[cfg(test)]
 mod tests {
-    use super::super::bolt::tests::{Node, database};
+    use super::super::bolt::tests::{BoltTestNode, database};
     use super::*;
 
     #[test]
@@ -123,28 +129,38 @@ mod tests {
         let labels = vec![
             (
                 "containerd.io/distribution.source.docker.io",
-                Node::Value("library/a,team/b"),
+                BoltTestNode::Value("library/a,team/b"),
             ),
             (
                 "containerd.io/distribution.source.r.example:5000",
-                Node::Value("c"),
+                BoltTestNode::Value("c"),
             ),
-            ("containerd.io/gc.ref.content.0", Node::Value("x")),
+            ("containerd.io/gc.ref.content.0", BoltTestNode::Value("x")),
         ];
-        let blob = vec![("labels", Node::Bucket(labels)), ("size", Node::Value("1"))];
+        let blob = vec![
+            ("labels", BoltTestNode::Bucket(labels)),
+            ("size", BoltTestNode::Value("1")),
+        ];
         let blobs = vec![
-            (DIGEST, Node::Bucket(blob)),
-            ("other", Node::Bucket(vec![])),
+            (DIGEST, BoltTestNode::Bucket(blob)),
+            ("other", BoltTestNode::Bucket(vec![])),
         ];
-        let namespace = vec![("content", Node::Bucket(vec![("blob", Node::Bucket(blobs))]))];
+        let namespace = vec![(
+            "content",
+            BoltTestNode::Bucket(vec![("blob", BoltTestNode::Bucket(blobs))]),
+        )];
         let version = vec![
-            ("k8s.io", Node::Bucket(namespace)),
-            ("version", Node::Value("3")),
+            ("k8s.io", BoltTestNode::Bucket(namespace)),
+            ("version", BoltTestNode::Value("3")),
         ];
         let directory = tempfile::tempdir().unwrap();
         let metadata = directory.path().join("meta.db");
-        std::fs::write(&metadata, database(&[("v1", Node::Bucket(version))])).unwrap();
-        let images = RuntimeImages {
+        std::fs::write(
+            &metadata,
+            database(&[("v1", BoltTestNode::Bucket(version))]),
+        )
+        .unwrap();
+        let images = RuntimeImagesArgs {
             metadata,
             list: PathBuf::new(),
         };

@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::edit::hosts::{adopt, names, strip, table};
 use super::edit::{EditError, form};
 use super::host::FileState;
-use super::images::RuntimeImages;
+use super::images::RuntimeImagesArgs;
 use super::plan::OURS;
 use super::step::FileStep;
 use crate::run::{say, show};
@@ -37,7 +37,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) enum NodeCommand {
     HostsFile(HostsFile),
     DataDir(DataDir),
-    RuntimeImages(RuntimeImages),
+    RuntimeImages(RuntimeImagesArgs),
 }
 
 /// Write containerd's host file for every registry into a directory, and nothing else
@@ -81,17 +81,17 @@ pub(crate) struct DataDir {
     directory: PathBuf,
     /// Numeric ids of the user and group that the mirror runs as
     #[arg(long, value_name = "UID:GID", value_parser = owner)]
-    owner: Owner,
+    owner: DataDirOwner,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Owner {
+struct DataDirOwner {
     user: u32,
     group: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Done {
+enum HostsFileOutcome {
     Written,
     Unchanged,
     LeftAlone,
@@ -178,10 +178,10 @@ impl NodeCommand {
             }
         };
         let done = match done {
-            Done::Written => "written",
-            Done::Unchanged => "is up to date",
-            Done::LeftAlone => "was not written by darner, and was left as it is",
-            Done::Removed => "no longer names the mirror",
+            HostsFileOutcome::Written => "written",
+            HostsFileOutcome::Unchanged => "is up to date",
+            HostsFileOutcome::LeftAlone => "was not written by darner, and was left as it is",
+            HostsFileOutcome::Removed => "no longer names the mirror",
         };
         let more = more.map(|more| format!("\n{more}")).unwrap_or_default();
         Ok(format!("{}: {done}{more}", path.display()))
@@ -193,7 +193,7 @@ impl HostsFile {
         self.certs_dir.join(EVERY_REGISTRY).join(FILE)
     }
 
-    fn run(&self) -> Result<Done, NodeError> {
+    fn run(&self) -> Result<HostsFileOutcome, NodeError> {
         let path = self.path();
         let table = table(&self.mirror, None);
         let wanted = format!(
@@ -208,16 +208,16 @@ impl HostsFile {
             self.edit_others(with_mirror).map_err(failed)?;
         }
         match state(&path, &wanted).map_err(failed)? {
-            HostsFileState::AsWanted => Ok(Done::Unchanged),
-            HostsFileState::Foreign if self.names_mirror(&path) => Ok(Done::Unchanged),
+            HostsFileState::AsWanted => Ok(HostsFileOutcome::Unchanged),
+            HostsFileState::Foreign if self.names_mirror(&path) => Ok(HostsFileOutcome::Unchanged),
             HostsFileState::AbsentOrOurs => write(&path, &wanted).map_err(failed),
-            HostsFileState::Foreign if self.leave_foreign => Ok(Done::LeftAlone),
+            HostsFileState::Foreign if self.leave_foreign => Ok(HostsFileOutcome::LeftAlone),
             HostsFileState::Foreign => Err(NodeError::Foreign { path, table }),
         }
     }
 
     /// Removes the file if darner wrote it, and removes the mirror from other host files.
-    fn revert(&self) -> Result<Done, NodeError> {
+    fn revert(&self) -> Result<HostsFileOutcome, NodeError> {
         let path = self.path();
         let failed = |source| NodeError::File {
             path: path.clone(),
@@ -233,7 +233,7 @@ impl HostsFile {
                 step.perform().map_err(failed)?;
             }
         }
-        Ok(Done::Removed)
+        Ok(HostsFileOutcome::Removed)
     }
 
     /// Edits the host files that darner did not write. Files that cannot be edited are skipped, and
@@ -323,7 +323,7 @@ fn state(path: &Path, wanted: &str) -> io::Result<HostsFileState> {
 }
 
 /// Replaces the file atomically, since containerd may read it at any moment.
-fn write(path: &Path, text: &str) -> io::Result<Done> {
+fn write(path: &Path, text: &str) -> io::Result<HostsFileOutcome> {
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(directory)?;
     let partial = path.with_extension("toml.darner-new");
@@ -333,11 +333,11 @@ fn write(path: &Path, text: &str) -> io::Result<Done> {
     file.sync_all()?;
     fs::rename(&partial, path)?;
     File::open(directory)?.sync_all()?;
-    Ok(Done::Written)
+    Ok(HostsFileOutcome::Written)
 }
 
 impl DataDir {
-    fn run(&self) -> Result<Done, NodeError> {
+    fn run(&self) -> Result<HostsFileOutcome, NodeError> {
         let done = give(&self.directory, self.owner);
         done.map_err(|source| NodeError::File {
             path: self.directory.clone(),
@@ -346,17 +346,17 @@ impl DataDir {
     }
 }
 
-fn give(directory: &Path, owner: Owner) -> io::Result<Done> {
+fn give(directory: &Path, owner: DataDirOwner) -> io::Result<HostsFileOutcome> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(directory)?;
     let now = fs::metadata(directory)?;
     if (now.uid(), now.gid()) == (owner.user, owner.group) {
-        return Ok(Done::Unchanged);
+        return Ok(HostsFileOutcome::Unchanged);
     }
     std::os::unix::fs::chown(directory, Some(owner.user), Some(owner.group))?;
-    Ok(Done::Written)
+    Ok(HostsFileOutcome::Written)
 }
 
 /// Accepts `http://host:port`: containerd expects no path, and no TLS is needed on the loopback
@@ -368,9 +368,9 @@ pub(super) fn mirror_url(text: &str) -> Result<String, Invalid> {
     Ok(format!("http://{address}"))
 }
 
-fn owner(text: &str) -> Result<Owner, Invalid> {
+fn owner(text: &str) -> Result<DataDirOwner, Invalid> {
     let parsed = text.split_once(':').and_then(|(user, group)| {
-        Some(Owner {
+        Some(DataDirOwner {
             user: user.parse().ok()?,
             group: group.parse().ok()?,
         })

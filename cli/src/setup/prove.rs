@@ -7,8 +7,8 @@ use darner_service::telemetry::with_causes;
 use reqwest::header::{ACCEPT, HeaderMap, WWW_AUTHENTICATE};
 use reqwest::{Certificate, Client, Method, Response, StatusCode, Url};
 
-use super::runtimes::{FoundRuntime, Runtime, SetupOptions};
-use crate::pull::{self, Choice, Image, MANIFEST_TYPES, PullError, progress};
+use super::runtimes::{FoundRuntime, RuntimeFamily, SetupOptions};
+use crate::pull::{self, MANIFEST_TYPES, PlatformChoice, PullError, PullImageName, progress};
 use crate::run::temporary_directory;
 
 /// A mirror sends headers or an error within ten seconds.
@@ -36,7 +36,7 @@ impl<'a> MirrorEndpoint<'a> {
 
 /// The results of the test, for the user.
 #[derive(Debug, Default)]
-pub(crate) struct Proof {
+pub(crate) struct ProbeReport {
     pub(crate) shown: Vec<String>,
     /// Problems of single registries or runtimes.
     pub(crate) doubts: Vec<String>,
@@ -47,12 +47,12 @@ pub(crate) enum Probe {
     /// Only check that the mirror responds.
     Ping,
     /// Also pull an image.
-    Image(Box<Image>),
+    Image(Box<PullImageName>),
 }
 
 /// Why the test failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ProofError {
+pub(crate) enum MirrorProbeError {
     /// It refuses connections or did not respond in time.
     #[error("the mirror at {mirror} does not respond ({why})")]
     Unreachable { mirror: String, why: String },
@@ -86,7 +86,7 @@ pub(crate) enum ProofError {
     Here(String),
 }
 
-impl ProofError {
+impl MirrorProbeError {
     pub(crate) fn exit_status(&self) -> u8 {
         match self {
             Self::Unreachable { .. } => 4,
@@ -109,7 +109,7 @@ impl Probe {
 }
 
 /// The image that tests Docker Hub.
-pub(crate) fn image() -> Option<Image> {
+pub(crate) fn image() -> Option<PullImageName> {
     IMAGE.parse().ok()
 }
 
@@ -118,8 +118,8 @@ pub(crate) async fn prove(
     options: &SetupOptions,
     probe: Option<&Probe>,
     runtimes: &[FoundRuntime],
-) -> Result<Proof, ProofError> {
-    let mut proof = Proof::default();
+) -> Result<ProbeReport, MirrorProbeError> {
+    let mut proof = ProbeReport::default();
     let Some(probe) = probe else {
         return Ok(proof);
     };
@@ -152,7 +152,7 @@ pub(crate) async fn prove(
     Ok(proof)
 }
 
-fn unproved(runtime: Runtime, registry: &RegistryName) -> String {
+fn unproved(runtime: RuntimeFamily, registry: &RegistryName) -> String {
     format!(
         "{runtime} was not tested, since it does not use the mirror for {registry}; give an image \
          of another registry with --probe"
@@ -164,14 +164,14 @@ fn unproved(runtime: Runtime, registry: &RegistryName) -> String {
 pub(crate) async fn knows(
     mirror: MirrorEndpoint<'_>,
     registry: &RegistryName,
-) -> Result<bool, ProofError> {
+) -> Result<bool, MirrorProbeError> {
     let path = format!("{PING}any/blobs/none?ns={registry}");
     let answer = MirrorClient::new(mirror)?.send(Method::GET, &path).await?;
     Ok(answer.status() != StatusCode::NOT_FOUND)
 }
 
 /// Whether the mirror responds.
-pub(crate) async fn ping(mirror: MirrorEndpoint<'_>) -> Result<(), ProofError> {
+pub(crate) async fn ping(mirror: MirrorEndpoint<'_>) -> Result<(), MirrorProbeError> {
     let client = MirrorClient::new(mirror)?;
     let answer = client.send(Method::GET, PING).await?;
     // A mirror that clients can log in to demands a token from each.
@@ -184,10 +184,10 @@ pub(crate) async fn ping(mirror: MirrorEndpoint<'_>) -> Result<(), ProofError> {
     }
 }
 
-fn checked(status: StatusCode, who: &str, request: String) -> Result<(), ProofError> {
+fn checked(status: StatusCode, who: &str, request: String) -> Result<(), MirrorProbeError> {
     match status {
         StatusCode::OK => Ok(()),
-        status => Err(ProofError::Status {
+        status => Err(MirrorProbeError::Status {
             who: who.to_owned(),
             request,
             status,
@@ -198,9 +198,9 @@ fn checked(status: StatusCode, who: &str, request: String) -> Result<(), ProofEr
 /// Sends the first request of a pull as each runtime does, and checks that all get the same digest.
 pub(crate) async fn ask(
     mirror: MirrorEndpoint<'_>,
-    image: &Image,
-    runtimes: &[Runtime],
-) -> Result<Vec<String>, ProofError> {
+    image: &PullImageName,
+    runtimes: &[RuntimeFamily],
+) -> Result<Vec<String>, MirrorProbeError> {
     let client = MirrorClient::new(mirror)?;
     let mut shown = Vec::new();
     let mut expected: Option<String> = None;
@@ -215,7 +215,7 @@ pub(crate) async fn ask(
         let found = found.unwrap_or("of nothing").to_owned();
         let before = expected.replace(found.clone());
         if let Some(expected) = before.filter(|there| *there != found) {
-            return Err(ProofError::Digest {
+            return Err(MirrorProbeError::Digest {
                 request: path,
                 found,
                 expected,
@@ -227,46 +227,49 @@ pub(crate) async fn ask(
 }
 
 /// The first request of a pull; `None` if the runtime would not send it to the mirror.
-fn request(runtime: Runtime, image: &Image) -> Option<(Method, String)> {
+fn request(runtime: RuntimeFamily, image: &PullImageName) -> Option<(Method, String)> {
     let (registry, repository) = (&image.source.registry, &image.source.repository);
     let reference = &image.reference;
     match runtime {
-        Runtime::Containerd | Runtime::K3s => Some((
+        RuntimeFamily::Containerd | RuntimeFamily::K3s => Some((
             Method::HEAD,
             format!("/v2/{repository}/manifests/{reference}?ns={registry}"),
         )),
-        Runtime::Docker => (registry.as_str() == HUB).then(|| {
+        RuntimeFamily::Docker => (registry.as_str() == HUB).then(|| {
             let path = format!("/v2/{repository}/manifests/{reference}");
             (Method::HEAD, path)
         }),
-        Runtime::Containers => Some((
+        RuntimeFamily::Containers => Some((
             Method::GET,
             format!("/v2/{registry}/{repository}/manifests/{reference}"),
         )),
     }
 }
 
-async fn pull(mirror: MirrorEndpoint<'_>, image: &Image) -> Result<String, ProofError> {
-    let here = |why: String| ProofError::Here(why);
+async fn pull(
+    mirror: MirrorEndpoint<'_>,
+    image: &PullImageName,
+) -> Result<String, MirrorProbeError> {
+    let here = |why: String| MirrorProbeError::Here(why);
     let directory = temporary_directory().map_err(|error| here(error.to_string()))?;
     let via: Url = mirror
         .url
         .parse()
         .map_err(|_| here(mirror.url.to_owned()))?;
-    let request = pull::Request {
+    let request = pull::ImagePullRequest {
         image,
         via: &via,
         ca: mirror.ca,
         output: directory.path(),
-        choice: Choice::Host,
+        choice: PlatformChoice::Host,
     };
-    match pull::pull(&request, &progress::Nobody).await {
+    match pull::pull(&request, &progress::SilentPullObserver).await {
         Ok(pulled) => Ok(format!("{image} was pulled, {} bytes", pulled.bytes)),
-        Err(PullError::Unreachable { source, .. }) => Err(ProofError::Unreachable {
+        Err(PullError::Unreachable { source, .. }) => Err(MirrorProbeError::Unreachable {
             mirror: mirror.url.to_owned(),
             why: with_causes(&source),
         }),
-        Err(error) => Err(ProofError::Pull {
+        Err(error) => Err(MirrorProbeError::Pull {
             image: image.to_string(),
             status: error.exit_status(),
             why: error.in_full(),
@@ -280,8 +283,8 @@ struct MirrorClient<'a> {
 }
 
 impl<'a> MirrorClient<'a> {
-    fn new(mirror: MirrorEndpoint<'a>) -> Result<Self, ProofError> {
-        let here = |error: &dyn std::error::Error| ProofError::Here(with_causes(error));
+    fn new(mirror: MirrorEndpoint<'a>) -> Result<Self, MirrorProbeError> {
+        let here = |error: &dyn std::error::Error| MirrorProbeError::Here(with_causes(error));
         let mut builder = Client::builder().no_proxy().timeout(TIMEOUT);
         if let Some(ca) = mirror.ca {
             let ca = Certificate::from_pem_bundle(ca.as_bytes()).map_err(|error| here(&error))?;
@@ -292,14 +295,19 @@ impl<'a> MirrorClient<'a> {
         Ok(Self { http, mirror })
     }
 
-    async fn ask(&self, who: &str, method: Method, path: &str) -> Result<HeaderMap, ProofError> {
+    async fn ask(
+        &self,
+        who: &str,
+        method: Method,
+        path: &str,
+    ) -> Result<HeaderMap, MirrorProbeError> {
         let request = format!("{method} {path}");
         let answer = self.send(method, path).await?;
         checked(answer.status(), who, request)?;
         Ok(answer.headers().clone())
     }
 
-    async fn send(&self, method: Method, path: &str) -> Result<Response, ProofError> {
+    async fn send(&self, method: Method, path: &str) -> Result<Response, MirrorProbeError> {
         let url = format!("{}{path}", self.mirror);
         let sent = self
             .http
@@ -307,7 +315,7 @@ impl<'a> MirrorClient<'a> {
             .header(ACCEPT, MANIFEST_TYPES)
             .send()
             .await;
-        sent.map_err(|error| ProofError::Unreachable {
+        sent.map_err(|error| MirrorProbeError::Unreachable {
             mirror: self.mirror.to_owned(),
             why: with_causes(&error.without_url()),
         })

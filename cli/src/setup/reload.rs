@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::apply::{ApplyError, HostEditor};
 use super::host::HostRoot;
 use super::report::SetupReport;
-use super::runtimes::{Effect, docker};
+use super::runtimes::{ReloadMethod, docker};
 
 /// Daemons read their configuration within milliseconds of a reload.
 const READ_TIME: Duration = Duration::from_secs(5);
@@ -22,14 +22,14 @@ pub(super) fn reload(
     changed: impl Iterator<Item = PathBuf>,
     report: &mut SetupReport,
 ) -> Result<(), ApplyError> {
-    let effects: BTreeSet<_> = changed.map(|path| Effect::of(&path)).collect();
+    let effects: BTreeSet<_> = changed.map(|path| ReloadMethod::of(&path)).collect();
     for effect in effects {
         match effect {
-            Effect::AtOnce => {}
-            Effect::Restart(how) => report.needs(how),
-            Effect::Reload(docker::DAEMON) => docker(editor, report)?,
-            Effect::Reload(name) if hang_up(&editor.host, name) => report.reloads(name),
-            Effect::Reload(_) => {}
+            ReloadMethod::AtOnce => {}
+            ReloadMethod::Restart(how) => report.needs(how),
+            ReloadMethod::Reload(docker::DAEMON) => docker(editor, report)?,
+            ReloadMethod::Reload(name) if hang_up(&editor.host, name) => report.reloads(name),
+            ReloadMethod::Reload(_) => {}
         }
     }
     Ok(())

@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::host::FileState;
 use super::journal::RecordedChange;
 use super::plan::{FilePlan, PlanError, PlannedChange};
-use super::prove::Proof;
-use super::runtimes::{FoundRuntime, Runtime};
+use super::prove::ProbeReport;
+use super::runtimes::{FoundRuntime, RuntimeFamily};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -26,19 +26,19 @@ pub(crate) struct SetupReport {
     /// The runtimes that were set up.
     pub(crate) runtimes: Vec<FoundRuntime>,
     refused: Vec<RefusedRuntime>,
-    absent: Vec<Runtime>,
+    absent: Vec<RuntimeFamily>,
     changes: Vec<FileChange>,
     /// Files that were restored because an earlier run was interrupted.
     pub(crate) recovered: Vec<PathBuf>,
     reloaded: Vec<&'static str>,
     restarts: Vec<&'static str>,
-    proof: Proof,
+    proof: ProbeReport,
 }
 
 /// A runtime that was not set up, and whose files were left as they were.
 #[derive(Debug)]
 struct RefusedRuntime {
-    runtime: Runtime,
+    runtime: RuntimeFamily,
     reasons: Vec<String>,
 }
 
@@ -104,11 +104,11 @@ impl SetupReport {
         self.runtimes.push(found);
     }
 
-    pub(super) fn absent(&mut self, runtime: Runtime) {
+    pub(super) fn absent(&mut self, runtime: RuntimeFamily) {
         self.absent.push(runtime);
     }
 
-    pub(super) fn refused(&mut self, runtime: Runtime, faults: &[PlanError]) {
+    pub(super) fn refused(&mut self, runtime: RuntimeFamily, faults: &[PlanError]) {
         let reasons = faults.iter().map(|fault| with_causes(fault)).collect();
         self.refused.push(RefusedRuntime { runtime, reasons });
     }
@@ -120,7 +120,7 @@ impl SetupReport {
         self.changes.extend(plan.changes.iter().map(FileChange::of));
     }
 
-    pub(super) fn proved(&mut self, proof: Proof) {
+    pub(super) fn proved(&mut self, proof: ProbeReport) {
         self.proof = proof;
     }
 

@@ -28,7 +28,7 @@ pub(crate) enum RuntimeChoice {
 
 /// Runtimes that share configuration files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Runtime {
+pub(crate) enum RuntimeFamily {
     Containerd,
     Docker,
     /// Podman, Buildah, Skopeo and CRI-O.
@@ -54,7 +54,7 @@ pub(crate) struct SetupOptions {
 /// A runtime on the host, and how it can be set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FoundRuntime {
-    pub(crate) runtime: Runtime,
+    pub(crate) runtime: RuntimeFamily,
     /// With the versions that they report.
     pub(crate) programs: Vec<(String, Option<ProgramVersion>)>,
     pub(crate) targets: Vec<TargetFile>,
@@ -103,7 +103,7 @@ impl SetupOptions {
 
 /// How a runtime is made to read a changed file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Effect {
+pub(crate) enum ReloadMethod {
     /// Not needed: it reads the file at every pull.
     AtOnce,
     /// SIGHUP to the processes with this name.
@@ -114,23 +114,23 @@ pub(crate) enum Effect {
 
 impl RuntimeChoice {
     /// Without duplicates.
-    pub(crate) fn runtimes(choices: &[Self]) -> Vec<Runtime> {
-        let chosen = |runtime: &Runtime| choices.iter().any(|one| one.of().contains(runtime));
-        Runtime::ALL.into_iter().filter(chosen).collect()
+    pub(crate) fn runtimes(choices: &[Self]) -> Vec<RuntimeFamily> {
+        let chosen = |runtime: &RuntimeFamily| choices.iter().any(|one| one.of().contains(runtime));
+        RuntimeFamily::ALL.into_iter().filter(chosen).collect()
     }
 
-    fn of(self) -> &'static [Runtime] {
+    fn of(self) -> &'static [RuntimeFamily] {
         match self {
-            Self::Containerd => &[Runtime::Containerd],
-            Self::Docker => &[Runtime::Docker],
-            Self::Podman | Self::Crio => &[Runtime::Containers],
-            Self::K3s => &[Runtime::K3s],
-            Self::All => &Runtime::ALL,
+            Self::Containerd => &[RuntimeFamily::Containerd],
+            Self::Docker => &[RuntimeFamily::Docker],
+            Self::Podman | Self::Crio => &[RuntimeFamily::Containers],
+            Self::K3s => &[RuntimeFamily::K3s],
+            Self::All => &RuntimeFamily::ALL,
         }
     }
 }
 
-impl Runtime {
+impl RuntimeFamily {
     pub(crate) const ALL: [Self; 4] = [Self::Containerd, Self::Docker, Self::Containers, Self::K3s];
 
     /// The name in the journal and in JSON output.
@@ -205,8 +205,8 @@ impl FoundRuntime {
     /// Lets the runtime itself check the plan, where it can.
     pub(super) fn check(&self, view: HostView<'_>, plan: &FilePlan) -> Result<(), PlanError> {
         match self.runtime {
-            Runtime::Containerd => containerd::check(view, self, plan),
-            Runtime::Docker | Runtime::Containers | Runtime::K3s => Ok(()),
+            RuntimeFamily::Containerd => containerd::check(view, self, plan),
+            RuntimeFamily::Docker | RuntimeFamily::Containers | RuntimeFamily::K3s => Ok(()),
         }
     }
 
@@ -219,7 +219,7 @@ impl FoundRuntime {
     }
 }
 
-impl fmt::Display for Runtime {
+impl fmt::Display for RuntimeFamily {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Containerd => "containerd",
@@ -230,7 +230,7 @@ impl fmt::Display for Runtime {
     }
 }
 
-impl Effect {
+impl ReloadMethod {
     /// Depends only on the path, so that the changes of an interrupted run can be reverted in full.
     pub(crate) fn of(path: &Path) -> Self {
         if path.ends_with(CA_FILE) {

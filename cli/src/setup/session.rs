@@ -11,10 +11,10 @@ use super::error::SetupError;
 use super::host::HostRoot;
 use super::journal::JournalDirectory;
 use super::plan::{FilePlan, HostView};
-use super::prove::{self, Probe, ProofError};
+use super::prove::{self, MirrorProbeError, Probe};
 use super::reload;
 use super::report::{RunStatus, SetupReport};
-use super::runtimes::{Runtime, SetupOptions};
+use super::runtimes::{RuntimeFamily, SetupOptions};
 
 /// The directory of the journal.
 pub(crate) const JOURNAL: &str = "/var/lib/darner-setup";
@@ -42,7 +42,7 @@ impl SetupRun {
 
     pub(crate) async fn set_up(
         self,
-        runtimes: &[Runtime],
+        runtimes: &[RuntimeFamily],
         options: &SetupOptions,
         probe: Option<&Probe>,
     ) -> Result<SetupReport, SetupError> {
@@ -63,7 +63,7 @@ impl SetupRun {
         let mut editor = begin(editor, &plan)?;
         let proved = tokio::select! {
             proved = prove::prove(options, probe, &report.runtimes) => proved,
-            () = interrupt => Err(ProofError::Interrupted),
+            () = interrupt => Err(MirrorProbeError::Interrupted),
         };
         match proved {
             Ok(proof) => {
@@ -83,7 +83,7 @@ impl SetupRun {
     }
 
     /// Reverts the changes that were made for these runtimes.
-    pub(crate) fn tear_down(self, runtimes: &[Runtime]) -> Result<SetupReport, SetupError> {
+    pub(crate) fn tear_down(self, runtimes: &[RuntimeFamily]) -> Result<SetupReport, SetupError> {
         if self.dry_run {
             return self.look(|view, report| Ok(plan_teardown(view, runtimes, report)));
         }
@@ -153,7 +153,7 @@ fn interruption() -> Result<impl Future<Output = ()>, SetupError> {
 /// with the reasons.
 pub(super) fn plan_setup(
     view: HostView<'_>,
-    runtimes: &[Runtime],
+    runtimes: &[RuntimeFamily],
     options: &SetupOptions,
     report: &mut SetupReport,
 ) -> Result<FilePlan, SetupError> {
@@ -189,8 +189,8 @@ pub(super) fn plan_setup(
     Ok(plan)
 }
 
-fn absent(runtimes: &[Runtime]) -> SetupError {
-    let names: Vec<_> = runtimes.iter().map(Runtime::to_string).collect();
+fn absent(runtimes: &[RuntimeFamily]) -> SetupError {
+    let names: Vec<_> = runtimes.iter().map(RuntimeFamily::to_string).collect();
     let signs = runtimes.iter().flat_map(|runtime| {
         let (programs, paths) = runtime.signs();
         programs.iter().chain(paths).copied()
@@ -203,7 +203,7 @@ fn absent(runtimes: &[Runtime]) -> SetupError {
 /// the reasons.
 pub(super) fn plan_teardown(
     view: HostView<'_>,
-    runtimes: &[Runtime],
+    runtimes: &[RuntimeFamily],
     report: &mut SetupReport,
 ) -> FilePlan {
     let mut plan = FilePlan::default();

@@ -11,9 +11,9 @@ use tempfile::TempDir;
 use super::apply::{ApplyError, HostEditor};
 use super::error::SetupError;
 use super::host::HostRoot;
-use super::prove::ProofError;
+use super::prove::MirrorProbeError;
 use super::report::SetupReport;
-use super::runtimes::{Runtime, SetupOptions};
+use super::runtimes::{RuntimeFamily, SetupOptions};
 use super::session::{JOURNAL, SetupRun, plan_setup, plan_teardown};
 
 mod containerd;
@@ -88,12 +88,12 @@ impl Sandbox {
 
     async fn set_up(&self, options: &SetupOptions) -> Result<SetupReport, SetupError> {
         self.session(false)
-            .set_up(&Runtime::ALL, options, None)
+            .set_up(&RuntimeFamily::ALL, options, None)
             .await
     }
 
     fn tear_down(&self) -> Result<SetupReport, SetupError> {
-        self.session(false).tear_down(&Runtime::ALL)
+        self.session(false).tear_down(&RuntimeFamily::ALL)
     }
 }
 
@@ -155,7 +155,7 @@ async fn teardown_restores_every_host_byte_for_byte() {
             let before = sandbox.snapshot();
             let dry = sandbox
                 .session(true)
-                .set_up(&Runtime::ALL, &options, None)
+                .set_up(&RuntimeFamily::ALL, &options, None)
                 .await;
             assert_eq!(
                 sandbox.snapshot(),
@@ -324,7 +324,7 @@ async fn changes_no_longer_requested_are_reverted() {
     assert!(text.contains("7999") && !text.contains("7420"), "{text}");
     sandbox
         .session(false)
-        .tear_down(&[Runtime::Docker])
+        .tear_down(&[RuntimeFamily::Docker])
         .unwrap();
     assert!(!sandbox.read("/etc/docker/daemon.json").contains("7999"));
     assert!(
@@ -403,11 +403,14 @@ async fn unreachable_mirror_rolls_back_all_changes() {
     let probe = super::prove::Probe::Ping;
     let failed = sandbox
         .session(false)
-        .set_up(&Runtime::ALL, &options, Some(&probe))
+        .set_up(&RuntimeFamily::ALL, &options, Some(&probe))
         .await;
     let failed = failed.unwrap_err();
     assert!(
-        matches!(failed, SetupError::Proof(ProofError::Unreachable { .. })),
+        matches!(
+            failed,
+            SetupError::Proof(MirrorProbeError::Unreachable { .. })
+        ),
         "{failed}"
     );
     assert_eq!(failed.exit_status(), 4);

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_service::health::Health;
+use darner_service::health::ProcessHealth;
 use darner_service::kubernetes::{KubernetesApi, NodeStatus, node_status};
 use darner_service::settings::Settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -27,7 +27,7 @@ use super::plan::HostView;
 use super::prove;
 use super::runtimes::{CA_FILE, containerd, docker, k3s};
 use super::session::JOURNAL;
-use crate::pull::Image;
+use crate::pull::PullImageName;
 use crate::up::reachable;
 
 /// The interval of the checks. A result is reported once two checks agree, since files are replaced in several steps.
@@ -71,7 +71,7 @@ struct KubernetesNode {
 
 /// The problems that were found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Missing {
+struct WatchFindings {
     /// Why the runtime does not use the mirror.
     runtime: Option<String>,
     /// Registries of the node's images that the mirror is not configured for.
@@ -82,11 +82,11 @@ struct Missing {
 pub(crate) fn start(
     settings: &Settings,
     registry: SocketAddr,
-    health: &Health,
-    shutdown: &Shutdown,
+    health: &ProcessHealth,
+    shutdown: &ProcessShutdown,
 ) {
     let mut watch = RuntimeWatch::new(settings, registry);
-    let told: Arc<Mutex<Missing>> = Arc::default();
+    let told: Arc<Mutex<WatchFindings>> = Arc::default();
     let asked = told.clone();
     health.add_check("runtime", move || asked.lock().runtime.clone());
     let asked = told.clone();
@@ -119,7 +119,7 @@ impl RuntimeWatch {
         }
     }
 
-    async fn run(&mut self, told: &Mutex<Missing>) {
+    async fn run(&mut self, told: &Mutex<WatchFindings>) {
         let mut before = None;
         loop {
             if let WatchTarget::Pod(node) = &mut self.target
@@ -189,7 +189,7 @@ impl KubernetesNode {
 /// and what to do.
 async fn unmirrored(mirror: &str, images: &[String]) -> Option<String> {
     let registries = images.iter().filter_map(|name| {
-        let image: Image = name.parse().ok()?;
+        let image: PullImageName = name.parse().ok()?;
         Some(image.source.registry)
     });
     // Images that were built or loaded on the node.

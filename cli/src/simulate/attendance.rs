@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use darner_mirror::content::downloads::state::Event as TaskEvent;
-use darner_mirror::sources::swarm::sessions::{Input, Output};
+use darner_mirror::content::downloads::state::DownloadEvent as TaskEvent;
+use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput};
 use darner_proto::id::HostId;
 use darner_proto::invalid::Invalid;
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
-use darner_scheduler::swarm::{self, Options, SessionId, Swarm};
+use darner_scheduler::swarm::{self, SchedulerOptions, SchedulerState, SessionId};
 
 use super::queue::{Time, nanos};
-use super::world::{Event, Todo, World};
+use super::world::{SimEvent, SimPendingWork, World};
 
 /// The interval between a node's heartbeats.
 const HEARTBEAT: Time = 1_000_000_000;
@@ -26,8 +26,8 @@ pub(super) type SchedulerNumber = u16;
 
 /// The schedulers and their sessions.
 #[derive(Debug)]
-pub(super) struct Attendance {
-    schedulers: Vec<Scheduler>,
+pub(super) struct SimSchedulers {
+    schedulers: Vec<SimScheduler>,
     /// The host and scheduler of each live session.
     live: BTreeMap<SessionId, (u32, SchedulerNumber)>,
     /// How many sessions there were.
@@ -39,19 +39,19 @@ pub(super) struct Attendance {
 }
 
 #[derive(Debug)]
-struct Scheduler {
+struct SimScheduler {
     id: HostId,
     /// `None` while it is down.
-    swarm: Option<Swarm>,
+    swarm: Option<SchedulerState>,
     /// A `SchedulerTurn` event is already queued.
     turn_due: bool,
 }
 
-impl Attendance {
+impl SimSchedulers {
     /// Creates `count` schedulers, all down.
     pub(super) fn new(count: SchedulerNumber) -> Result<Self, Invalid> {
         let schedulers = (0..count).map(|number| {
-            Ok(Scheduler {
+            Ok(SimScheduler {
                 id: format!("scheduler-{number}").parse()?,
                 swarm: None,
                 turn_due: false,
@@ -95,12 +95,12 @@ impl World {
     /// Starts a scheduler with empty state.
     pub(super) fn scheduler_starts(&mut self, number: SchedulerNumber) {
         let now = self.queue.now;
-        let options = Options {
+        let options = SchedulerOptions {
             scheduler: self.attendance.id(number),
             settle: self.plan.settle,
             first_lease: now / MILLISECOND + 1,
         };
-        let swarm = Swarm::new(Duration::from_nanos(now), options);
+        let swarm = SchedulerState::new(Duration::from_nanos(now), options);
         self.attendance.schedulers[usize::from(number)].swarm = Some(swarm);
     }
 
@@ -112,8 +112,8 @@ impl World {
             let session = self.nodes[host as usize].sessions_with[usize::from(number)].take();
             if let Some(session) = session {
                 self.attendance.live.remove(&session);
-                let down = Input::Down(scheduler.clone());
-                self.todo.push_back(Todo::Input(host, down));
+                let down = SessionInput::Down(scheduler.clone());
+                self.todo.push_back(SimPendingWork::Input(host, down));
             }
         }
     }
@@ -132,12 +132,12 @@ impl World {
         let hello = NodeMessage::Hello(node.host.clone());
         let keys = node.stored.iter();
         let keys = keys.map(|content| self.contents[usize::from(*content)].task);
-        let up = Input::Up {
+        let up = SessionInput::Up {
             scheduler: self.attendance.id(number),
             keys: keys.collect(),
         };
         self.say(host, number, hello);
-        self.todo.push_back(Todo::Input(host, up));
+        self.todo.push_back(SimPendingWork::Input(host, up));
     }
 
     /// The host's sessions end, and the schedulers notice.
@@ -146,7 +146,7 @@ impl World {
             let session = self.nodes[host as usize].sessions_with[usize::from(number)].take();
             if let Some(session) = session {
                 self.attendance.live.remove(&session);
-                self.scheduler_event(number, swarm::Event::Closed(session));
+                self.scheduler_event(number, swarm::SchedulerEvent::Closed(session));
             }
         }
     }
@@ -164,7 +164,7 @@ impl World {
 
     fn say(&mut self, host: u32, number: SchedulerNumber, message: NodeMessage) {
         if let Some(session) = self.nodes[host as usize].sessions_with[usize::from(number)] {
-            let event = Event::ToScheduler(session, Box::new(message));
+            let event = SimEvent::ToScheduler(session, Box::new(message));
             self.queue.after(self.plan.latency.1, event);
         }
     }
@@ -172,23 +172,23 @@ impl World {
     pub(super) fn scheduler_receives(&mut self, session: SessionId, message: NodeMessage) {
         if let Some((_, number)) = self.attendance.live.get(&session).copied() {
             self.attendance.messages += 1;
-            self.scheduler_event(number, swarm::Event::Message(session, message));
+            self.scheduler_event(number, swarm::SchedulerEvent::Message(session, message));
         }
     }
 
     pub(super) fn scheduler_tick(&mut self, number: SchedulerNumber) {
-        self.scheduler_event(number, swarm::Event::Tick);
-        let tick = Event::SchedulerTick(number);
+        self.scheduler_event(number, swarm::SchedulerEvent::Tick);
+        let tick = SimEvent::SchedulerTick(number);
         self.queue.after(nanos(swarm::TICK), tick);
     }
 
     /// Lets the scheduler work off pending parent evaluations, as its driver does.
     pub(super) fn scheduler_turn(&mut self, number: SchedulerNumber) {
         self.attendance.schedulers[usize::from(number)].turn_due = false;
-        self.scheduler_event(number, swarm::Event::Turn);
+        self.scheduler_event(number, swarm::SchedulerEvent::Turn);
     }
 
-    fn scheduler_event(&mut self, number: SchedulerNumber, event: swarm::Event) {
+    fn scheduler_event(&mut self, number: SchedulerNumber, event: swarm::SchedulerEvent) {
         let scheduler = &mut self.attendance.schedulers[usize::from(number)];
         let Some(swarm) = &mut scheduler.swarm else {
             return;
@@ -198,18 +198,18 @@ impl World {
         self.attendance.spent += begun.elapsed();
         self.attendance.events += 1;
         if swarm.is_behind() && !std::mem::replace(&mut scheduler.turn_due, true) {
-            let turn = Event::SchedulerTurn(number);
+            let turn = SimEvent::SchedulerTurn(number);
             self.queue.after(nanos(swarm::TURN), turn);
         }
         for action in actions {
             match action {
-                swarm::Action::Send(session, message) => {
+                swarm::SchedulerAction::Send(session, message) => {
                     self.attendance.messages += 1;
-                    let event = Event::FromScheduler(session, Box::new(message));
+                    let event = SimEvent::FromScheduler(session, Box::new(message));
                     self.queue.after(self.plan.latency.1, event);
                 }
-                swarm::Action::Close(session, _) => self.closed(session),
-                swarm::Action::Count(_) => {}
+                swarm::SchedulerAction::Close(session, _) => self.closed(session),
+                swarm::SchedulerAction::Count(_) => {}
             }
         }
     }
@@ -223,9 +223,9 @@ impl World {
         if *open == Some(session) && !self.is_gone(host) {
             self.nodes[host as usize].sessions_with[usize::from(number)] = None;
             self.counts.sessions_closed += 1;
-            let down = Input::Down(self.attendance.id(number));
-            self.todo.push_back(Todo::Input(host, down));
-            self.queue.after(REDIAL, Event::Attend(host, number));
+            let down = SessionInput::Down(self.attendance.id(number));
+            self.todo.push_back(SimPendingWork::Input(host, down));
+            self.queue.after(REDIAL, SimEvent::Attend(host, number));
         }
     }
 
@@ -234,27 +234,27 @@ impl World {
             return;
         };
         if !self.is_gone(host) {
-            let received = Input::Received(self.attendance.id(number), message);
-            self.todo.push_back(Todo::Input(host, received));
+            let received = SessionInput::Received(self.attendance.id(number), message);
+            self.todo.push_back(SimPendingWork::Input(host, received));
         }
     }
 
     /// Carries out what a host's sessions decide.
-    pub(super) fn do_session(&mut self, host: u32, output: Output) {
+    pub(super) fn do_session(&mut self, host: u32, output: SessionOutput) {
         match output {
-            Output::Send(scheduler, message) => {
+            SessionOutput::Send(scheduler, message) => {
                 if let Some(number) = self.attendance.number_of(&scheduler) {
                     self.say(host, number, message);
                 }
             }
-            Output::Notify(task, event) => {
+            SessionOutput::Notify(task, event) => {
                 if let Some(content) = self.content_of(&task) {
                     self.note_signers(host, content, &event);
                     self.task_event(host, content, TaskEvent::Scheduler(event));
                 }
             }
-            Output::Begin(scheduler, lease) => self.take_lease(host, scheduler, lease),
-            Output::Check(scheduler, key) => {
+            SessionOutput::Begin(scheduler, lease) => self.take_lease(host, scheduler, lease),
+            SessionOutput::Check(scheduler, key) => {
                 let Some(number) = self.attendance.number_of(&scheduler) else {
                     return;
                 };
@@ -266,8 +266,10 @@ impl World {
                 self.say(host, number, holds);
             }
             // The model's hosts find each other and the schedulers by themselves.
-            Output::Connect(..) | Output::Disconnect(_) | Output::Owners(_) | Output::Found(..) => {
-            }
+            SessionOutput::Connect(..)
+            | SessionOutput::Disconnect(_)
+            | SessionOutput::Owners(_)
+            | SessionOutput::Found(..) => {}
         }
     }
 }

@@ -3,23 +3,23 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::Upstream;
-use darner_mirror::sources::swarm::sessions::{Input, Sessions};
+use darner_mirror::content::downloads::state::NodeUpstreamTotals;
+use darner_mirror::sources::swarm::sessions::{SessionInput, Sessions};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role, SigningKey};
 use darner_proto::name::Source;
 
-use super::attendance::Attendance;
-use super::count::Counts;
+use super::attendance::SimSchedulers;
+use super::count::SimCounters;
 use super::exchange::Exchanges;
-use super::fault::{Failing, Fault};
+use super::fault::{SimFault, SimFaultEvent};
 use super::network::Network;
-use super::node::{Content, ContentId, Gone, Holders, Nature, Node};
-use super::plan::Plan;
+use super::node::{ContentId, SimBehaviour, SimContent, SimDeparture, SimNode, SimPieceHolders};
+use super::plan::SimPlan;
 use super::queue::{Queue, Time, nanos};
 use super::uploader::Uploader;
-use super::world::{Event, World};
+use super::world::{SimEvent, World};
 
 /// Hosts connect to the scheduler within this time, seeds first.
 const ATTEND: Time = 500_000_000;
@@ -28,7 +28,7 @@ const BEFORE: Time = 500_000_000;
 
 impl World {
     /// The world, and when pulls begin.
-    pub(super) fn new(plan: Plan) -> Result<(Self, Time), darner_proto::invalid::Invalid> {
+    pub(super) fn new(plan: SimPlan) -> Result<(Self, Time), darner_proto::invalid::Invalid> {
         let begins = nanos(plan.settle) + 2 * ATTEND;
         let mut world = Self {
             queue: Queue::new(),
@@ -36,8 +36,8 @@ impl World {
             nodes: Vec::new(),
             contents: contents(&plan)?,
             exchanges: Exchanges::default(),
-            attendance: Attendance::new(plan.schedulers)?,
-            counts: Counts::default(),
+            attendance: SimSchedulers::new(plan.schedulers)?,
+            counts: SimCounters::default(),
             upstream_off: false,
             todo: VecDeque::new(),
             plan,
@@ -63,10 +63,10 @@ impl World {
             let wanted = (image * per_image..(image + 1) * per_image)
                 .filter(|_| role == Role::Mirror)
                 .filter_map(|content| ContentId::try_from(content).ok());
-            let mut node = Node {
+            let mut node = SimNode {
                 host: host(number, role, zone, self.plan.slots)?,
                 zone,
-                nature: Nature::Honest,
+                nature: SimBehaviour::Honest,
                 gone: None,
                 sessions: Sessions::default(),
                 sessions_with: vec![None; usize::from(self.plan.schedulers)],
@@ -75,14 +75,14 @@ impl World {
                 offers: BTreeMap::new(),
                 stored: Vec::new(),
                 uploader: Uploader::new(self.plan.slots),
-                upstream: Upstream::default(),
+                upstream: NodeUpstreamTotals::default(),
                 busy_until: 0,
                 wanted: wanted.collect(),
                 started: None,
                 finished: None,
                 failed: false,
             };
-            let schedulers = Input::Schedulers(self.attendance.view());
+            let schedulers = SessionInput::Schedulers(self.attendance.view());
             node.sessions.apply(schedulers);
             self.nodes.push(node);
             self.network.add(self.plan.up, self.plan.down);
@@ -95,32 +95,33 @@ impl World {
         let (seeds, peers) = (self.plan.seeds, self.plan.peers);
         for fault in self.plan.faults.clone() {
             match fault {
-                Fault::Die(share, from, to) | Fault::Leave(share, from, to) => {
+                SimFault::Die(share, from, to) | SimFault::Leave(share, from, to) => {
                     let how = match fault {
-                        Fault::Die(..) => Gone::Died,
-                        _ => Gone::Left,
+                        SimFault::Die(..) => SimDeparture::Died,
+                        _ => SimDeparture::Left,
                     };
                     for host in self.some_hosts(share) {
                         let span = nanos(to.saturating_sub(from)) + 1;
                         let at = begins + nanos(from) + self.plan.chance.below(span);
-                        self.queue.at(at, Event::Fault(Failing::Host(host, how)));
+                        self.queue
+                            .at(at, SimEvent::Fault(SimFaultEvent::Host(host, how)));
                     }
                 }
-                Fault::Slow(share, part) => {
+                SimFault::Slow(share, part) => {
                     let up = (self.plan.up as f64 * part) as u64;
                     for host in self.some_hosts(share) {
                         self.network.set_up(host, up);
                     }
                 }
-                Fault::Liars(share) => self.set_nature(share, Nature::Liar),
-                Fault::Boasters(share) => self.set_nature(share, Nature::Boaster),
-                Fault::Scheduler(at) => self.fault_at(begins, at, Failing::Scheduler),
-                Fault::Upstream(at) => self.fault_at(begins, at, Failing::Upstream),
-                Fault::Seed(at) => {
+                SimFault::Liars(share) => self.set_nature(share, SimBehaviour::Liar),
+                SimFault::Boasters(share) => self.set_nature(share, SimBehaviour::Boaster),
+                SimFault::Scheduler(at) => self.fault_at(begins, at, SimFaultEvent::Scheduler),
+                SimFault::Upstream(at) => self.fault_at(begins, at, SimFaultEvent::Upstream),
+                SimFault::Seed(at) => {
                     let seed = self.plan.chance.below(seeds.max(1) as u64);
                     let seed = u32::try_from(seed).unwrap_or(0);
                     if seeds > 0 {
-                        self.fault_at(begins, at, Failing::Host(seed, Gone::Died));
+                        self.fault_at(begins, at, SimFaultEvent::Host(seed, SimDeparture::Died));
                     }
                 }
             }
@@ -129,11 +130,11 @@ impl World {
         self.counts.unfinished = all.filter(|host| self.is_measured(*host)).count();
     }
 
-    fn fault_at(&mut self, begins: Time, at: Duration, failing: Failing) {
-        self.queue.at(begins + nanos(at), Event::Fault(failing));
+    fn fault_at(&mut self, begins: Time, at: Duration, failing: SimFaultEvent) {
+        self.queue.at(begins + nanos(at), SimEvent::Fault(failing));
     }
 
-    fn set_nature(&mut self, share: f64, nature: Nature) {
+    fn set_nature(&mut self, share: f64, nature: SimBehaviour) {
         for host in self.some_hosts(share) {
             self.nodes[host as usize].nature = nature;
         }
@@ -151,7 +152,7 @@ impl World {
     fn schedule(&mut self, begins: Time) {
         for number in self.attendance.numbers() {
             self.scheduler_starts(number);
-            self.queue.at(0, Event::SchedulerTick(number));
+            self.queue.at(0, SimEvent::SchedulerTick(number));
         }
         let seeds = self.plan.seeds;
         let join = nanos(self.plan.join);
@@ -171,12 +172,12 @@ impl World {
                 spread.max(asks.saturating_sub(BEFORE + ATTEND))
             };
             for scheduler in self.attendance.numbers() {
-                self.queue.at(attends, Event::Attend(host, scheduler));
+                self.queue.at(attends, SimEvent::Attend(host, scheduler));
             }
             let phase = self.plan.chance.below(Self::TICK);
-            self.queue.at(attends + phase, Event::Tick(host));
+            self.queue.at(attends + phase, SimEvent::Tick(host));
             if !seed {
-                self.queue.at(asks, Event::Begin(host));
+                self.queue.at(asks, SimEvent::Begin(host));
             }
         }
     }
@@ -200,13 +201,13 @@ fn host(
     })
 }
 
-fn contents(plan: &Plan) -> Result<Vec<Content>, darner_proto::invalid::Invalid> {
+fn contents(plan: &SimPlan) -> Result<Vec<SimContent>, darner_proto::invalid::Invalid> {
     let per_image = plan.layers.len() / plan.images;
     let sizes = plan.layers.iter().enumerate();
     sizes
         .map(|(number, size)| {
             let geometry = Geometry::of(*size);
-            Ok(Content {
+            Ok(SimContent {
                 task: Digest::sha256(format!("content {number}").as_bytes()),
                 geometry,
                 source: Source {
@@ -214,7 +215,7 @@ fn contents(plan: &Plan) -> Result<Vec<Content>, darner_proto::invalid::Invalid>
                     repository: format!("image-{}", number / per_image).parse()?,
                 },
                 statements: vec![None; geometry.pieces() as usize],
-                holders: Holders::new(geometry.pieces(), plan.seeds + plan.peers),
+                holders: SimPieceHolders::new(geometry.pieces(), plan.seeds + plan.peers),
                 inboxes: Vec::new(),
             })
         })

@@ -3,7 +3,7 @@
 use super::exchange::Exchange;
 
 #[derive(Debug, Default, Clone)]
-pub(super) struct Counts {
+pub(super) struct SimCounters {
     /// Hosts whose pull is measured and not over.
     pub(super) unfinished: usize,
     pub(super) from_upstream: u64,
@@ -26,7 +26,7 @@ pub(super) struct Counts {
     pub(super) seeds_lost: u64,
 }
 
-impl Counts {
+impl SimCounters {
     /// Counts the bytes received for an exchange.
     pub(super) fn bytes_arrived(&mut self, exchange: &Exchange, bytes: u64) {
         let from = match exchange.parent {

@@ -3,16 +3,18 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::{Action, Event as TaskEvent, Task};
-use darner_mirror::sources::swarm::sessions::{Input, TaskEvent as Heard};
+use darner_mirror::content::downloads::state::{
+    DownloadAction, DownloadEvent as TaskEvent, DownloadState,
+};
+use darner_mirror::sources::swarm::sessions::{SessionInput, TaskEvent as Heard};
 use darner_proto::id::{HostId, Role};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
 
 use super::exchange::Exchange;
-use super::node::{ContentId, Download, Nature, Offer};
+use super::node::{ContentId, Download, SimBehaviour, SimOffer};
 use super::queue::Time;
-use super::world::{Event, Todo, World};
+use super::world::{SimEvent, SimPendingWork, World};
 
 /// All of the model's clients share one reader id.
 const READER: u64 = 1;
@@ -73,7 +75,7 @@ impl World {
             }),
         };
         let sources = vec![source.into()];
-        let task = Task::new(Duration::ZERO, id, me, held.clone(), geometry, sources);
+        let task = DownloadState::new(Duration::ZERO, id, me, held.clone(), geometry, sources);
         let download = Download {
             task,
             began: self.queue.now,
@@ -89,16 +91,17 @@ impl World {
         self.share(host);
         let node = &mut self.nodes[host as usize];
         let source = node.host.role == Role::Seed;
-        node.offers.insert(content, Offer::new(held, source));
-        self.todo.push_back(Todo::Input(host, Input::Join(join)));
+        node.offers.insert(content, SimOffer::new(held, source));
+        self.todo
+            .push_back(SimPendingWork::Input(host, SessionInput::Join(join)));
         if let Some((scheduler, lease)) = lease {
-            let leased = Input::Received(scheduler, SchedulerMessage::Lease(lease));
-            self.todo.push_back(Todo::Input(host, leased));
+            let leased = SessionInput::Received(scheduler, SchedulerMessage::Lease(lease));
+            self.todo.push_back(SimPendingWork::Input(host, leased));
         }
         if let Some(download) = self.nodes[host as usize].downloads.get_mut(&content) {
             let actions = download.task.start(Duration::ZERO, clean).into_iter();
             self.todo
-                .extend(actions.map(|action| Todo::Task(host, content, action)));
+                .extend(actions.map(|action| SimPendingWork::Task(host, content, action)));
         }
     }
 
@@ -109,8 +112,8 @@ impl World {
         };
         let node = &self.nodes[host as usize];
         if node.stored.contains(&content) {
-            let held = Input::Held(vec![lease.task]);
-            self.todo.push_back(Todo::Input(host, held));
+            let held = SessionInput::Held(vec![lease.task]);
+            self.todo.push_back(SimPendingWork::Input(host, held));
         } else if node.downloads.contains_key(&content) {
             let leased = TaskEvent::Scheduler(Heard::Lease(lease));
             self.task_event(host, content, leased);
@@ -145,30 +148,31 @@ impl World {
             return;
         }
         self.heartbeat(host);
-        self.todo.push_back(Todo::Input(host, Input::Turn));
+        self.todo
+            .push_back(SimPendingWork::Input(host, SessionInput::Turn));
         self.tick_streams(host);
         self.tick_exchanges(host);
         let contents = self.nodes[host as usize].downloads.keys();
         for content in contents.copied().collect::<Vec<_>>() {
             self.task_event(host, content, TaskEvent::Tick);
         }
-        self.queue.after(Self::TICK, Event::Tick(host));
+        self.queue.after(Self::TICK, SimEvent::Tick(host));
     }
 
     /// Does what a task has decided.
-    pub(super) fn do_task(&mut self, host: u32, content: ContentId, action: Action) {
+    pub(super) fn do_task(&mut self, host: u32, content: ContentId, action: DownloadAction) {
         match action {
-            Action::Subscribe(parent) => {
+            DownloadAction::Subscribe(parent) => {
                 if let Some(parent) = self.number_of(&parent.id) {
                     self.follow(host, parent, content);
                 }
             }
-            Action::Unsubscribe(parent) => {
+            DownloadAction::Unsubscribe(parent) => {
                 if let Some(parent) = self.number_of(&parent) {
                     self.unfollow(host, parent, content);
                 }
             }
-            Action::Fetch {
+            DownloadAction::Fetch {
                 request,
                 parent,
                 want,
@@ -188,22 +192,22 @@ impl World {
                 };
                 let id = self.open_exchange(exchange);
                 let way = self.latency(host, parent);
-                self.queue.after(way, Event::Asked(id));
+                self.queue.after(way, SimEvent::Asked(id));
             }
-            Action::Read { read, pieces, .. } => {
+            DownloadAction::Read { read, pieces, .. } => {
                 let id = self.open_exchange(self.exchange(host, content, read, pieces));
                 let wait = self.plan.upstream_latency;
-                self.queue.after(wait, Event::ReadAnswered(id));
+                self.queue.after(wait, SimEvent::ReadAnswered(id));
             }
-            Action::CancelFetch(number) | Action::CancelRead(number) => {
+            DownloadAction::CancelFetch(number) | DownloadAction::CancelRead(number) => {
                 self.cancel(host, content, number);
             }
-            Action::Tell(input) => self.todo.push_back(Todo::Input(host, input)),
+            DownloadAction::Tell(input) => self.todo.push_back(SimPendingWork::Input(host, input)),
             // The model only counts doubts: a liar would not check its copy.
-            Action::Doubt(_) => self.counts.doubts += 1,
-            Action::Unvouch => self.counts.unvouched += 1,
-            Action::Complete => self.complete(host, content),
-            Action::Fail(_) => self.download_failed(host, content),
+            DownloadAction::Doubt(_) => self.counts.doubts += 1,
+            DownloadAction::Unvouch => self.counts.unvouched += 1,
+            DownloadAction::Complete => self.complete(host, content),
+            DownloadAction::Fail(_) => self.download_failed(host, content),
         }
     }
 
@@ -286,8 +290,8 @@ impl World {
         };
         if download.tainted {
             self.counts.mismatches += 1;
-            let failed = Input::Leave(task, Outcome::Failed);
-            self.todo.push_back(Todo::Input(host, failed));
+            let failed = SessionInput::Leave(task, Outcome::Failed);
+            self.todo.push_back(SimPendingWork::Input(host, failed));
             return self.begin_download(host, content, None, true);
         }
         self.share(host);
@@ -298,10 +302,10 @@ impl World {
         let last = before > 0 && node.wanted.is_empty();
         let asks = node.started.is_some() && !node.failed;
         for input in [
-            Input::Held(vec![task]),
-            Input::Leave(task, Outcome::Complete),
+            SessionInput::Held(vec![task]),
+            SessionInput::Leave(task, Outcome::Complete),
         ] {
-            self.todo.push_back(Todo::Input(host, input));
+            self.todo.push_back(SimPendingWork::Input(host, input));
         }
         if last {
             self.nodes[host as usize].finished = Some(self.queue.now);
@@ -320,11 +324,11 @@ impl World {
         let children = node.offers.remove(&content);
         for child in children.into_iter().flat_map(|offer| offer.children) {
             let failure = Some(darner_proto::scheduler::FailureKind::Slow);
-            let ended = Event::Ended(child.child, host, content, failure);
+            let ended = SimEvent::Ended(child.child, host, content, failure);
             self.queue.after(self.latency(host, child.child), ended);
         }
-        let failed = Input::Leave(task, Outcome::Failed);
-        self.todo.push_back(Todo::Input(host, failed));
+        let failed = SessionInput::Leave(task, Outcome::Failed);
+        self.todo.push_back(SimPendingWork::Input(host, failed));
         let node = &mut self.nodes[host as usize];
         if node.wanted.contains(&content) && !node.failed {
             node.failed = true;
@@ -342,6 +346,6 @@ impl World {
     /// Whether the host is one whose pull is measured.
     pub(super) fn is_measured(&self, host: u32) -> bool {
         let node = &self.nodes[host as usize];
-        node.nature == Nature::Honest && node.host.role == Role::Mirror
+        node.nature == SimBehaviour::Honest && node.host.role == Role::Mirror
     }
 }

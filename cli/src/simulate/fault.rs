@@ -8,9 +8,9 @@ use darner_proto::id::Role;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
 use super::attendance::SchedulerNumber;
-use super::node::Gone;
+use super::node::SimDeparture;
 use super::queue::Time;
-use super::world::{Event, World};
+use super::world::{SimEvent, World};
 
 /// A scheduler is back this long after it ended.
 const RESTART: Time = 1_000_000_000;
@@ -23,7 +23,7 @@ const READ_BREAKS: Time = 500_000_000;
 
 /// A fault, as given with `--fault`.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Fault {
+pub(crate) enum SimFault {
     /// A share of the hosts falls silent, each at a random moment of a time.
     Die(f64, Duration, Duration),
     /// A share ends its process.
@@ -44,15 +44,15 @@ pub(crate) enum Fault {
 
 /// Something breaks now.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Failing {
-    Host(u32, Gone),
+pub(super) enum SimFaultEvent {
+    Host(u32, SimDeparture),
     Scheduler,
     SchedulerBack,
     Upstream,
     ReadsBreak,
 }
 
-impl FromStr for Fault {
+impl FromStr for SimFault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -137,29 +137,29 @@ pub(super) fn parse_time(text: &str) -> Result<Duration, String> {
 }
 
 impl World {
-    pub(super) fn fail(&mut self, failing: Failing) {
+    pub(super) fn fail(&mut self, failing: SimFaultEvent) {
         match failing {
-            Failing::Host(host, how) => self.host_fails(host, how),
-            Failing::Scheduler => {
+            SimFaultEvent::Host(host, how) => self.host_fails(host, how),
+            SimFaultEvent::Scheduler => {
                 self.scheduler_stops(FIRST);
                 self.queue
-                    .after(RESTART, Event::Fault(Failing::SchedulerBack));
+                    .after(RESTART, SimEvent::Fault(SimFaultEvent::SchedulerBack));
             }
-            Failing::SchedulerBack => {
+            SimFaultEvent::SchedulerBack => {
                 self.scheduler_starts(FIRST);
                 for host in 0..self.upstream() {
                     let wait = self.plan.chance.below(REDIAL);
-                    self.queue.after(wait, Event::Attend(host, FIRST));
+                    self.queue.after(wait, SimEvent::Attend(host, FIRST));
                 }
             }
-            Failing::Upstream => {
+            SimFaultEvent::Upstream => {
                 self.upstream_off = true;
                 let upstream = self.upstream();
                 self.network.cut(upstream);
-                let breaks = Event::Fault(Failing::ReadsBreak);
+                let breaks = SimEvent::Fault(SimFaultEvent::ReadsBreak);
                 self.queue.after(READ_BREAKS, breaks);
             }
-            Failing::ReadsBreak => {
+            SimFaultEvent::ReadsBreak => {
                 for read in self.exchanges.reads() {
                     self.end_read(read, Err(ReturnReason::Unavailable));
                 }
@@ -167,7 +167,7 @@ impl World {
         }
     }
 
-    fn host_fails(&mut self, host: u32, how: Gone) {
+    fn host_fails(&mut self, host: u32, how: SimDeparture) {
         let node = &mut self.nodes[host as usize];
         if node.gone.is_some() {
             return;
@@ -184,7 +184,7 @@ impl World {
             self.close(*exchange);
         }
         self.network.cut(host);
-        if how == Gone::Left {
+        if how == SimDeparture::Left {
             self.connections_close(host);
         }
         if self.nodes[host as usize].host.role == Role::Seed {
@@ -201,7 +201,7 @@ impl World {
         for (content, offer) in offers {
             for child in offer.children {
                 let failure = Some(FailureKind::Unreachable);
-                let ended = Event::Ended(child.child, host, content, failure);
+                let ended = SimEvent::Ended(child.child, host, content, failure);
                 self.queue.after(self.latency(host, child.child), ended);
             }
         }
@@ -218,15 +218,18 @@ mod tests {
         let second = Duration::from_secs(1);
         assert_eq!(
             "die=20%@0s..10s".parse(),
-            Ok(Fault::Die(0.2, Duration::ZERO, second * 10))
+            Ok(SimFault::Die(0.2, Duration::ZERO, second * 10))
         );
         assert_eq!(
             "leave=5%@1s".parse(),
-            Ok(Fault::Leave(0.05, second, second))
+            Ok(SimFault::Leave(0.05, second, second))
         );
-        assert_eq!("slow=5%*0.25".parse(), Ok(Fault::Slow(0.05, 0.25)));
-        assert_eq!("liars=20%".parse(), Ok(Fault::Liars(0.2)));
-        assert_eq!("scheduler@500ms".parse(), Ok(Fault::Scheduler(second / 2)));
+        assert_eq!("slow=5%*0.25".parse(), Ok(SimFault::Slow(0.05, 0.25)));
+        assert_eq!("liars=20%".parse(), Ok(SimFault::Liars(0.2)));
+        assert_eq!(
+            "scheduler@500ms".parse(),
+            Ok(SimFault::Scheduler(second / 2))
+        );
         for bad in [
             "",
             "die",
@@ -238,7 +241,7 @@ mod tests {
             "seed@4",
             "flood=1%",
         ] {
-            assert!(bad.parse::<Fault>().is_err(), "{bad}");
+            assert!(bad.parse::<SimFault>().is_err(), "{bad}");
         }
     }
 }

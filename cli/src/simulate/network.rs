@@ -23,7 +23,7 @@ pub(super) struct TransferId {
 
 /// What happens on the links.
 #[derive(Debug)]
-pub(super) enum LinkEvent {
+pub(super) enum SimLinkEvent {
     /// An uplink has sent a chunk.
     Sent(u32),
     /// A chunk has reached the receiver's downlink.
@@ -34,7 +34,7 @@ pub(super) enum LinkEvent {
 
 /// Progress of a transfer.
 #[derive(Debug, PartialEq)]
-pub(super) enum Moved {
+pub(super) enum SimTransferProgress {
     /// The sender has sent the last byte.
     Sent(TransferId),
     /// The receiver has got this many more bytes.
@@ -43,7 +43,7 @@ pub(super) enum Moved {
 
 /// Some bytes on their way from one host to another, in order.
 #[derive(Debug)]
-struct Transfer {
+struct SimTransfer {
     generation: u32,
     from: u32,
     to: u32,
@@ -59,7 +59,7 @@ struct Transfer {
 }
 
 #[derive(Debug)]
-struct Link {
+struct SimLink {
     /// Bytes a second.
     up: u64,
     down: u64,
@@ -68,7 +68,7 @@ struct Link {
     down_free: Time,
 }
 
-impl Link {
+impl SimLink {
     fn chunk(&self) -> u64 {
         (self.up * CHUNK_TIME / 1_000_000_000).clamp(1, CHUNK)
     }
@@ -77,8 +77,8 @@ impl Link {
 /// All links and what is on them.
 #[derive(Debug, Default)]
 pub(super) struct Network {
-    links: Vec<Link>,
-    transfers: Vec<Transfer>,
+    links: Vec<SimLink>,
+    transfers: Vec<SimTransfer>,
     free: Vec<u32>,
     /// The latency between most hosts.
     near: Time,
@@ -95,7 +95,7 @@ impl Network {
 
     /// Adds a host with these rates in bytes a second.
     pub(super) fn add(&mut self, up: u64, down: u64) {
-        self.links.push(Link {
+        self.links.push(SimLink {
             up: up.max(1),
             down: down.max(1),
             turns: VecDeque::new(),
@@ -110,7 +110,7 @@ impl Network {
     }
 
     /// Begins to send `bytes`.
-    pub(super) fn send<E: From<LinkEvent>>(
+    pub(super) fn send<E: From<SimLinkEvent>>(
         &mut self,
         queue: &mut Queue<E>,
         (from, to): (u32, u32),
@@ -118,7 +118,7 @@ impl Network {
         latency: Time,
     ) -> TransferId {
         let chunk = self.links[from as usize].chunk();
-        let id = self.place(Transfer {
+        let id = self.place(SimTransfer {
             generation: 0,
             from,
             to,
@@ -150,24 +150,24 @@ impl Network {
     }
 
     /// Processes a link event, and returns the resulting progress of a transfer.
-    pub(super) fn apply<E: From<LinkEvent>>(
+    pub(super) fn apply<E: From<SimLinkEvent>>(
         &mut self,
         queue: &mut Queue<E>,
-        event: LinkEvent,
-    ) -> Option<Moved> {
+        event: SimLinkEvent,
+    ) -> Option<SimTransferProgress> {
         match event {
-            LinkEvent::Sent(host) => return self.sent(queue, host),
-            LinkEvent::Reached(id, bytes) => self.reached(queue, id, bytes, queue.now),
-            LinkEvent::Passed(id, bytes) => {
+            SimLinkEvent::Sent(host) => return self.sent(queue, host),
+            SimLinkEvent::Reached(id, bytes) => self.reached(queue, id, bytes, queue.now),
+            SimLinkEvent::Passed(id, bytes) => {
                 self.passed(queue, id)?;
-                return Some(Moved::BytesArrived(id, bytes));
+                return Some(SimTransferProgress::BytesArrived(id, bytes));
             }
         }
         None
     }
 
     /// A chunk is at the receiver's downlink from `at` on.
-    fn reached<E: From<LinkEvent>>(
+    fn reached<E: From<SimLinkEvent>>(
         &mut self,
         queue: &mut Queue<E>,
         id: TransferId,
@@ -183,7 +183,7 @@ impl Network {
         if let Some(transfer) = self.get_mut(id) {
             transfer.quiet = (0, passed);
         }
-        queue.at(passed, LinkEvent::Passed(id, quiet + bytes).into());
+        queue.at(passed, SimLinkEvent::Passed(id, quiet + bytes).into());
     }
 
     /// Like `reached`, but without an event, for a chunk that is not the last and does not hold up the next.
@@ -210,11 +210,15 @@ impl Network {
         self.get(id).map_or(0, |transfer| transfer.quiet.1)
     }
 
-    fn sent<E: From<LinkEvent>>(&mut self, queue: &mut Queue<E>, host: u32) -> Option<Moved> {
+    fn sent<E: From<SimLinkEvent>>(
+        &mut self,
+        queue: &mut Queue<E>,
+        host: u32,
+    ) -> Option<SimTransferProgress> {
         let (id, bytes) = self.links[host as usize].sending.take()?;
         let mut moved = None;
         if let Some(transfer) = self.get(id) {
-            moved = (transfer.left == 0).then_some(Moved::Sent(id));
+            moved = (transfer.left == 0).then_some(SimTransferProgress::Sent(id));
             let latency = transfer.latency;
             let quietly = transfer.short && transfer.left > 0;
             // Chunks with equal latency arrive in sending order, so the downlink's work can be computed now.
@@ -226,7 +230,7 @@ impl Network {
                     self.reached(queue, id, bytes, at);
                 }
             } else {
-                queue.after(latency, LinkEvent::Reached(id, bytes).into());
+                queue.after(latency, SimLinkEvent::Reached(id, bytes).into());
             }
             self.wait_for_turn(id);
         }
@@ -234,7 +238,11 @@ impl Network {
         moved
     }
 
-    fn passed<E: From<LinkEvent>>(&mut self, queue: &mut Queue<E>, id: TransferId) -> Option<()> {
+    fn passed<E: From<SimLinkEvent>>(
+        &mut self,
+        queue: &mut Queue<E>,
+        id: TransferId,
+    ) -> Option<()> {
         let transfer = self.get_mut(id)?;
         transfer.under_way -= 1;
         let from = transfer.from;
@@ -261,7 +269,7 @@ impl Network {
     }
 
     /// Sends one chunk of the next transfer in the uplink's queue.
-    fn next_chunk<E: From<LinkEvent>>(&mut self, queue: &mut Queue<E>, host: u32) {
+    fn next_chunk<E: From<SimLinkEvent>>(&mut self, queue: &mut Queue<E>, host: u32) {
         if self.links[host as usize].sending.is_some() {
             return;
         }
@@ -277,12 +285,12 @@ impl Network {
             let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
             let link = &mut self.links[host as usize];
             link.sending = Some((id, bytes));
-            queue.after(time_for(bytes, link.up), LinkEvent::Sent(host).into());
+            queue.after(time_for(bytes, link.up), SimLinkEvent::Sent(host).into());
             return;
         }
     }
 
-    fn place(&mut self, mut transfer: Transfer) -> TransferId {
+    fn place(&mut self, mut transfer: SimTransfer) -> TransferId {
         if let Some(place) = self.free.pop() {
             let generation = self.transfers[place as usize].generation;
             transfer.generation = generation;
@@ -297,12 +305,12 @@ impl Network {
         }
     }
 
-    fn get(&self, id: TransferId) -> Option<&Transfer> {
+    fn get(&self, id: TransferId) -> Option<&SimTransfer> {
         let transfer = self.transfers.get(id.place as usize)?;
         (transfer.generation == id.generation).then_some(transfer)
     }
 
-    fn get_mut(&mut self, id: TransferId) -> Option<&mut Transfer> {
+    fn get_mut(&mut self, id: TransferId) -> Option<&mut SimTransfer> {
         let transfer = self.transfers.get_mut(id.place as usize)?;
         (transfer.generation == id.generation).then_some(transfer)
     }
@@ -323,10 +331,10 @@ fn time_for(bytes: u32, rate: u64) -> Time {
 mod tests {
     use super::*;
 
-    fn finish(network: &mut Network, queue: &mut Queue<LinkEvent>) -> Vec<(TransferId, Time)> {
+    fn finish(network: &mut Network, queue: &mut Queue<SimLinkEvent>) -> Vec<(TransferId, Time)> {
         let mut last: Vec<(TransferId, Time)> = Vec::new();
         while let Some(event) = queue.take() {
-            if let Some(Moved::BytesArrived(id, _)) = network.apply(queue, event) {
+            if let Some(SimTransferProgress::BytesArrived(id, _)) = network.apply(queue, event) {
                 last.retain(|(other, _)| *other != id);
                 last.push((id, queue.now));
             }

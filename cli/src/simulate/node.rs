@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::{Task, Upstream};
+use darner_mirror::content::downloads::state::{DownloadState, NodeUpstreamTotals};
 use darner_mirror::sources::swarm::sessions::Sessions;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, HostId, TaskId};
@@ -16,7 +16,7 @@ use darner_proto::piece_set::PieceSet;
 use darner_scheduler::swarm::SessionId;
 
 use super::exchange::ExchangeId;
-use super::offer::News;
+use super::offer::SimAvailabilityFrame;
 use super::queue::Time;
 use super::uploader::Uploader;
 
@@ -25,7 +25,7 @@ pub(super) type ContentId = u16;
 
 /// What is pulled: a layer of an image.
 #[derive(Debug)]
-pub(super) struct Content {
+pub(super) struct SimContent {
     pub(super) task: TaskId,
     pub(super) geometry: Geometry,
     pub(super) source: Source,
@@ -33,7 +33,7 @@ pub(super) struct Content {
     pub(super) statements: Vec<Option<(u32, Arc<PieceRun>)>>,
     /// Which hosts have which pieces. It is checked for every piece on every link, and per-host state would not fit the
     /// CPU cache.
-    pub(super) holders: Holders,
+    pub(super) holders: SimPieceHolders,
     /// Deferred availability frames, indexed by host. Stored here for the same reason.
     pub(super) inboxes: Vec<Inbox>,
 }
@@ -43,10 +43,10 @@ pub(super) struct Content {
 pub(super) struct Inbox {
     /// Until then its task does not act on frames from peers.
     pub(super) occupied_until: Time,
-    pub(super) deferred: Vec<(Time, Rc<News>)>,
+    pub(super) deferred: Vec<(Time, Rc<SimAvailabilityFrame>)>,
 }
 
-impl Content {
+impl SimContent {
     /// A download begins at `host`.
     pub(super) fn reset_host(&mut self, host: u32) {
         self.holders.forget(host);
@@ -59,13 +59,13 @@ impl Content {
 
 /// For each piece a bit for every host, so that a piece's children are looked up in one place.
 #[derive(Debug)]
-pub(super) struct Holders {
+pub(super) struct SimPieceHolders {
     words: Vec<u64>,
     /// Words for one piece.
     width: usize,
 }
 
-impl Holders {
+impl SimPieceHolders {
     /// An empty bitmap for hosts numbered below `hosts`.
     pub(super) fn new(pieces: u32, hosts: usize) -> Self {
         let width = hosts.div_ceil(64);
@@ -106,7 +106,7 @@ impl Holders {
 
 /// How a host behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Nature {
+pub(super) enum SimBehaviour {
     Honest,
     /// Sends wrong bytes for every piece.
     Liar,
@@ -116,7 +116,7 @@ pub(super) enum Nature {
 
 /// How a host is gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Gone {
+pub(super) enum SimDeparture {
     /// Its connections were closed.
     Left,
     /// It fell silent.
@@ -125,21 +125,21 @@ pub(super) enum Gone {
 
 /// A host.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct SimNode {
     pub(super) host: Host,
     pub(super) zone: u16,
-    pub(super) nature: Nature,
-    pub(super) gone: Option<Gone>,
+    pub(super) nature: SimBehaviour,
+    pub(super) gone: Option<SimDeparture>,
     pub(super) sessions: Sessions,
     /// The open session with each scheduler.
     pub(super) sessions_with: Vec<Option<SessionId>>,
     pub(super) last_heartbeat: Time,
     pub(super) downloads: BTreeMap<ContentId, Download>,
-    pub(super) offers: BTreeMap<ContentId, Offer>,
+    pub(super) offers: BTreeMap<ContentId, SimOffer>,
     pub(super) stored: Vec<ContentId>,
     pub(super) uploader: Uploader,
     /// What has come from upstream, for all its downloads.
-    pub(super) upstream: Upstream,
+    pub(super) upstream: NodeUpstreamTotals,
     /// When its processor finishes verifying and writing the queued pieces.
     pub(super) busy_until: Time,
     /// What its clients pull, and has not come yet.
@@ -152,9 +152,9 @@ pub(super) struct Node {
 /// A content on its way to a host.
 #[derive(Debug)]
 pub(super) struct Download {
-    pub(super) task: Task,
+    pub(super) task: DownloadState,
     pub(super) began: Time,
-    pub(super) parents: Vec<Following>,
+    pub(super) parents: Vec<SimFollowedParent>,
     /// By the task's numbers, which only grow.
     pub(super) exchanges: Vec<(u64, ExchangeId)>,
     /// Hosts whose signed piece hashes are trusted.
@@ -170,7 +170,7 @@ pub(super) struct Download {
 
 /// A parent whose availability stream is open.
 #[derive(Debug)]
-pub(super) struct Following {
+pub(super) struct SimFollowedParent {
     pub(super) parent: u32,
     pub(super) id: HostId,
     pub(super) heard: Time,
@@ -178,7 +178,7 @@ pub(super) struct Following {
 
 /// What a host announces to its children for one content.
 #[derive(Debug)]
-pub(super) struct Offer {
+pub(super) struct SimOffer {
     pub(super) children: Vec<Follower>,
     /// Pieces enter the swarm here.
     pub(super) source: bool,
@@ -224,7 +224,7 @@ impl Download {
     }
 }
 
-impl Offer {
+impl SimOffer {
     pub(super) fn new(held: PieceSet, source: bool) -> Self {
         Self {
             children: Vec::new(),

@@ -3,15 +3,15 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use darner_mirror::content::downloads::state::Event as TaskEvent;
-use darner_mirror::frontends::peers::uploads::{Child, Event as Upload};
+use darner_mirror::content::downloads::state::DownloadEvent as TaskEvent;
+use darner_mirror::frontends::peers::uploads::{UploadChildId, UploadEvent as Upload};
 use darner_proto::id::Role;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
 
-use super::node::{ContentId, Download, Follower, Following, Gone, Nature};
+use super::node::{ContentId, Download, Follower, SimBehaviour, SimDeparture, SimFollowedParent};
 use super::queue::Time;
-use super::world::{Event, World};
+use super::world::{SimEvent, World};
 
 /// A child gets a frame at least this often.
 const HEARTBEAT: Time = 1_000_000_000;
@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Time = 2_000_000_000;
 
 /// One frame.
 #[derive(Debug)]
-pub(super) struct News {
+pub(super) struct SimAvailabilityFrame {
     parent: u32,
     available: Vec<Range<u32>>,
     /// The frame carries no signed hashes.
@@ -39,30 +39,30 @@ impl World {
     pub(super) fn subscribed(&mut self, child: u32, parent: u32, content: ContentId) {
         let back = self.latency(parent, child);
         let (wait, failure) = match self.how_gone(parent) {
-            Some(Gone::Left) => (back, FailureKind::Unreachable),
-            Some(Gone::Died) => (CONNECT_TIMEOUT, FailureKind::Unreachable),
+            Some(SimDeparture::Left) => (back, FailureKind::Unreachable),
+            Some(SimDeparture::Died) => (CONNECT_TIMEOUT, FailureKind::Unreachable),
             None if self.offers(parent, content) => return self.follows(child, parent, content),
             None => (back, FailureKind::NotHeld),
         };
-        let ended = Event::Ended(child, parent, content, Some(failure));
+        let ended = SimEvent::Ended(child, parent, content, Some(failure));
         self.queue.after(wait, ended);
     }
 
     /// Whether the host offers the content. A seed that lacks it starts downloading it.
     fn offers(&mut self, host: u32, content: ContentId) -> bool {
         let node = &self.nodes[host as usize];
-        if node.nature != Nature::Boaster
+        if node.nature != SimBehaviour::Boaster
             && node.host.role == Role::Seed
             && !node.offers.contains_key(&content)
         {
             self.begin_download(host, content, None, false);
         }
         let node = &self.nodes[host as usize];
-        node.offers.contains_key(&content) || node.nature == Nature::Boaster
+        node.offers.contains_key(&content) || node.nature == SimBehaviour::Boaster
     }
 
     fn follows(&mut self, child: u32, parent: u32, content: ContentId) {
-        if self.nodes[parent as usize].nature == Nature::Boaster {
+        if self.nodes[parent as usize].nature == SimBehaviour::Boaster {
             let pieces = self.contents[usize::from(content)].geometry.pieces();
             let news = self.news(parent, content, vec![0..pieces]);
             return self.send_news(child, parent, content, Rc::new(news));
@@ -85,24 +85,35 @@ impl World {
         {
             offer.children.push(Follower { child, owed });
         }
-        let news = Rc::new(News {
+        let news = Rc::new(SimAvailabilityFrame {
             complete: told.is_full(),
             ..self.news(parent, content, told.runs())
         });
         self.send_news(child, parent, content, news);
     }
 
-    fn send_news(&mut self, child: u32, parent: u32, content: ContentId, news: Rc<News>) {
+    fn send_news(
+        &mut self,
+        child: u32,
+        parent: u32,
+        content: ContentId,
+        news: Rc<SimAvailabilityFrame>,
+    ) {
         let latency = self.latency(parent, child);
         self.queue
-            .after(latency, Event::FrameArrived(child, content, news));
+            .after(latency, SimEvent::FrameArrived(child, content, news));
     }
 
-    fn news(&self, parent: u32, content: ContentId, available: Vec<Range<u32>>) -> News {
+    fn news(
+        &self,
+        parent: u32,
+        content: ContentId,
+        available: Vec<Range<u32>>,
+    ) -> SimAvailabilityFrame {
         let node = &self.nodes[parent as usize];
-        News {
+        SimAvailabilityFrame {
             parent,
-            boasts: node.nature == Nature::Boaster,
+            boasts: node.nature == SimBehaviour::Boaster,
             received: node.downloads.get(&content).map_or(1, |one| one.received),
             complete: false,
             from_seed: node.host.role == Role::Seed,
@@ -132,7 +143,7 @@ impl World {
             && at < offer.frame_due
         {
             offer.frame_due = at;
-            self.queue.at(at, Event::Frame(host, content));
+            self.queue.at(at, SimEvent::Frame(host, content));
         }
     }
 
@@ -156,7 +167,7 @@ impl World {
         let full = offer.held.is_full();
         // Only a source withholds pieces.
         let source = offer.source;
-        let common = Rc::new(News {
+        let common = Rc::new(SimAvailabilityFrame {
             complete: full,
             waits: heartbeat && self.waits_for_upstream(host, content),
             ..self.news(host, content, runs(&fresh))
@@ -176,7 +187,7 @@ impl World {
                 follower.owed = owed;
                 next = next.min(until);
                 let complete = full && follower.owed.is_empty();
-                Rc::new(News {
+                Rc::new(SimAvailabilityFrame {
                     complete,
                     ..self.news(host, content, runs(&told))
                 })
@@ -194,7 +205,7 @@ impl World {
             if longer == 0 {
                 self.deliver_frame(child, content, news);
             } else {
-                let told = Event::FrameArrived(child, content, news);
+                let told = SimEvent::FrameArrived(child, content, news);
                 self.queue.after(longer, told);
             }
         }
@@ -207,14 +218,19 @@ impl World {
     }
 
     /// Whether the child has all pieces of the frame, so that its task would ignore it.
-    fn knows(&self, child: u32, content: ContentId, news: &News) -> bool {
+    fn knows(&self, child: u32, content: ContentId, news: &SimAvailabilityFrame) -> bool {
         let holders = &self.contents[usize::from(content)].holders;
         !news.available.is_empty() && holders.has_all(child, &news.available)
     }
 
     /// Delivers a frame, or defers it while the child's task would not act on it. Visiting every child for every piece
     /// of every parent would spend most of the time on cache misses.
-    pub(super) fn deliver_frame(&mut self, child: u32, content: ContentId, news: Rc<News>) {
+    pub(super) fn deliver_frame(
+        &mut self,
+        child: u32,
+        content: ContentId,
+        news: Rc<SimAvailabilityFrame>,
+    ) {
         let now = self.queue.now;
         let inboxes = &mut self.contents[usize::from(content)].inboxes;
         if !news.complete
@@ -248,7 +264,13 @@ impl World {
     }
 
     /// Processes a frame received at `now`, which may be in the past.
-    fn process_frame(&mut self, now: Time, child: u32, content: ContentId, news: &News) {
+    fn process_frame(
+        &mut self,
+        now: Time,
+        child: u32,
+        content: ContentId,
+        news: &SimAvailabilityFrame,
+    ) {
         if self.is_gone(child) {
             return;
         }
@@ -291,9 +313,11 @@ impl World {
         let id = self.nodes[parent as usize].host.id.clone();
         if let Some(download) = self.nodes[child as usize].downloads.get_mut(&content) {
             download.parents.retain(|one| one.parent != parent);
-            download.parents.push(Following { parent, id, heard });
+            download
+                .parents
+                .push(SimFollowedParent { parent, id, heard });
         }
-        let subscribe = Event::Subscribe {
+        let subscribe = SimEvent::Subscribe {
             child,
             parent,
             content,
@@ -313,7 +337,7 @@ impl World {
 
     fn unwatch(&mut self, host: u32, content: ContentId, child: u32) {
         let task = self.contents[usize::from(content)].task;
-        let child = Child(u64::from(child));
+        let child = UploadChildId(u64::from(child));
         self.upload_event(host, Upload::Unwatched { child, task });
         self.followed(host, content);
     }
@@ -357,14 +381,14 @@ impl World {
         let mut silent = Vec::new();
         for (content, download) in &node.downloads {
             // A frame with nothing new is a sign of life too.
-            let heard = |one: &Following| {
+            let heard = |one: &SimFollowedParent| {
                 let offer = self.nodes[one.parent as usize].offers.get(content);
                 offer.map_or(one.heard, |offer| one.heard.max(offer.last_frame))
             };
             let parents = download.parents.iter();
             let dead = parents.filter(|one| {
                 now - heard(one) >= STREAM_TIMEOUT
-                    && self.nodes[one.parent as usize].nature != Nature::Boaster
+                    && self.nodes[one.parent as usize].nature != SimBehaviour::Boaster
             });
             silent.extend(dead.map(|one| (*content, one.parent)));
         }

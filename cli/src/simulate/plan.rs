@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::Args;
-use super::fault::Fault;
-use super::queue::Chance;
+use super::SimulateArgs;
+use super::fault::SimFault;
+use super::queue::SimRng;
 
 /// A scheduler grants no lease for this long after its start; pulls begin a little later.
 pub(super) const SETTLE: Duration = Duration::from_secs(1);
 
 /// A run, as planned.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct SimPlan {
     pub(super) peers: usize,
     pub(super) seeds: usize,
     pub(super) schedulers: u16,
@@ -34,12 +34,12 @@ pub(super) struct Plan {
     pub(super) upstream_latency: u64,
     pub(super) join: Duration,
     pub(super) settle: Duration,
-    pub(super) faults: Vec<Fault>,
-    pub(super) chance: Chance,
+    pub(super) faults: Vec<SimFault>,
+    pub(super) chance: SimRng,
 }
 
-impl Plan {
-    pub(super) fn new(args: &Args) -> Result<Self, String> {
+impl SimPlan {
+    pub(super) fn new(args: &SimulateArgs) -> Result<Self, String> {
         let images = usize::from(args.images);
         let layers = usize::from(args.layers);
         if args.size < (images * layers) as u64 {
@@ -71,7 +71,7 @@ impl Plan {
             join: args.join,
             settle: SETTLE,
             faults: args.fault.clone(),
-            chance: Chance::new(args.seed),
+            chance: SimRng::new(args.seed),
         })
     }
 
@@ -95,15 +95,15 @@ impl Plan {
         let mut seeds = self.seeds as f64;
         for fault in &self.faults {
             match fault {
-                Fault::Die(share, ..) | Fault::Leave(share, ..) => {
+                SimFault::Die(share, ..) | SimFault::Leave(share, ..) => {
                     takers -= share;
                     givers -= share;
                 }
-                Fault::Slow(share, part) => givers -= share * (1.0 - part),
-                Fault::Liars(share) => givers -= share,
-                Fault::Boasters(share) => givers -= share,
-                Fault::Seed(_) => seeds -= 1.0,
-                Fault::Scheduler(_) | Fault::Upstream(_) => {}
+                SimFault::Slow(share, part) => givers -= share * (1.0 - part),
+                SimFault::Liars(share) => givers -= share,
+                SimFault::Boasters(share) => givers -= share,
+                SimFault::Seed(_) => seeds -= 1.0,
+                SimFault::Scheduler(_) | SimFault::Upstream(_) => {}
             }
         }
         let (up, down) = (self.up as f64, self.down as f64);

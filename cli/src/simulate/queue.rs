@@ -24,17 +24,17 @@ const SLICES: u64 = 1 << 15;
 #[derive(Debug)]
 pub(super) struct Queue<E> {
     /// Events of the current slice, the next one last.
-    present: Vec<Entry<E>>,
+    present: Vec<SimQueueEntry<E>>,
     /// Events added to the current slice after it was sorted.
-    inserted: BinaryHeap<Entry<E>>,
+    inserted: BinaryHeap<SimQueueEntry<E>>,
     slice: u64,
     /// Memory that no slice uses.
-    spare: Vec<Vec<Entry<E>>>,
+    spare: Vec<Vec<SimQueueEntry<E>>>,
     /// Events of the following slices, indexed by slice.
-    wheel: Vec<Vec<Entry<E>>>,
+    wheel: Vec<Vec<SimQueueEntry<E>>>,
     in_wheel: usize,
     /// Events beyond the wheel.
-    later: BinaryHeap<Entry<E>>,
+    later: BinaryHeap<SimQueueEntry<E>>,
     next: u64,
     /// When the event taken last happened.
     pub(super) now: Time,
@@ -43,7 +43,7 @@ pub(super) struct Queue<E> {
 }
 
 #[derive(Debug)]
-struct Entry<E> {
+struct SimQueueEntry<E> {
     at: Time,
     number: u64,
     event: E,
@@ -75,7 +75,7 @@ impl<E> Queue<E> {
         let number = self.next;
         self.next += 1;
         let at = at.max(self.now);
-        let entry = Entry { at, number, event };
+        let entry = SimQueueEntry { at, number, event };
         let slice = at >> SLICE;
         if slice <= self.slice {
             self.inserted.push(entry);
@@ -106,7 +106,7 @@ impl<E> Queue<E> {
     }
 
     /// Pops the next event of the current slice.
-    fn first(&mut self) -> Option<Entry<E>> {
+    fn first(&mut self) -> Option<SimQueueEntry<E>> {
         match (self.present.last(), self.inserted.peek()) {
             (Some(present), Some(inserted)) if present < inserted => self.inserted.pop(),
             (None, _) => self.inserted.pop(),
@@ -143,21 +143,21 @@ fn place(slice: u64) -> usize {
     usize::try_from(slice % SLICES).unwrap_or(0)
 }
 
-impl<E> PartialEq for Entry<E> {
+impl<E> PartialEq for SimQueueEntry<E> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl<E> Eq for Entry<E> {}
+impl<E> Eq for SimQueueEntry<E> {}
 
-impl<E> PartialOrd for Entry<E> {
+impl<E> PartialOrd for SimQueueEntry<E> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<E> Ord for Entry<E> {
+impl<E> Ord for SimQueueEntry<E> {
     /// Reversed, because both the heap and the sorted list pop the greatest entry.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.number).cmp(&(self.at, self.number))
@@ -166,9 +166,9 @@ impl<E> Ord for Entry<E> {
 
 /// Splitmix64: small, fast, and the same everywhere.
 #[derive(Debug, Clone)]
-pub(super) struct Chance(u64);
+pub(super) struct SimRng(u64);
 
-impl Chance {
+impl SimRng {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn what_is_put_in_while_time_passes_comes_in_its_place() {
         // Against a sorted list, over distances within a slice, around the wheel and beyond it.
-        let mut chance = Chance::new(3);
+        let mut chance = SimRng::new(3);
         let mut queue = Queue::new();
         let mut expected = Vec::new();
         let mut number = 0u64;
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn chance_is_even_and_repeatable() {
         let draw = || {
-            let mut chance = Chance::new(7);
+            let mut chance = SimRng::new(7);
             (0..8000).map(move |_| chance.below(8)).collect::<Vec<_>>()
         };
         assert_eq!(draw(), draw());
@@ -251,7 +251,7 @@ mod tests {
             let count = draw().iter().filter(|one| **one == value).count();
             assert!((850..1150).contains(&count), "{value}: {count}");
         }
-        let mut some = Chance::new(1).some(30, 100);
+        let mut some = SimRng::new(1).some(30, 100);
         some.sort_unstable();
         some.dedup();
         assert_eq!(some.len(), 30);

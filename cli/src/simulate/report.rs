@@ -20,9 +20,9 @@ pub(crate) struct Report {
     /// The least time any scheme needs, in seconds.
     bound_s: f64,
     /// From a host's own start until it has everything, in seconds.
-    completion_s: Spread,
+    completion_s: SimPercentiles,
     /// The same as multiples of the bound.
-    over_bound: Spread,
+    over_bound: SimPercentiles,
     /// Measured hosts that have everything.
     completed: usize,
     /// Measured hosts whose pull failed, or was not over at the end.
@@ -73,7 +73,7 @@ struct BytesFrom {
 
 /// How values are spread.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
-pub(super) struct Spread {
+pub(super) struct SimPercentiles {
     pub(super) p50: f64,
     pub(super) p90: f64,
     pub(super) p99: f64,
@@ -82,7 +82,7 @@ pub(super) struct Spread {
     pub(super) mean: f64,
 }
 
-impl Spread {
+impl SimPercentiles {
     /// Computes nearest-rank percentiles of values in ascending order.
     fn of(sorted: &[f64]) -> Self {
         let Some(max) = sorted.last().copied() else {
@@ -131,7 +131,7 @@ impl Report {
             }
         }
         completions.sort_by(f64::total_cmp);
-        let completion_s = Spread::of(&completions);
+        let completion_s = SimPercentiles::of(&completions);
         let (counts, attendance) = (&world.counts, &world.attendance);
         let (bound_s, wall_s) = (world.plan.bound(), wall.as_secs_f64());
         let exchanged = counts.from_seeds + counts.from_peers;
@@ -195,8 +195,8 @@ impl fmt::Display for Report {
             f,
             "completion     p50      p90      p99    p99.9      max     mean"
         )?;
-        let row = |f: &mut fmt::Formatter<'_>, name: &str, spread: &Spread| {
-            let Spread {
+        let row = |f: &mut fmt::Formatter<'_>, name: &str, spread: &SimPercentiles| {
+            let SimPercentiles {
                 p50,
                 p90,
                 p99,
@@ -316,13 +316,13 @@ mod tests {
     #[test]
     fn percentiles_are_values_that_occurred() {
         let values: Vec<_> = (1..=1000).map(f64::from).collect();
-        let spread = Spread::of(&values);
+        let spread = SimPercentiles::of(&values);
         assert_eq!((spread.p50, spread.p90, spread.p99), (500.0, 900.0, 990.0));
         assert_eq!(
             (spread.p99_9, spread.max, spread.mean),
             (999.0, 1000.0, 500.5)
         );
-        assert_eq!(Spread::of(&[2.0]).p50, 2.0);
-        assert_eq!(Spread::of(&[]), Spread::default());
+        assert_eq!(SimPercentiles::of(&[2.0]).p50, 2.0);
+        assert_eq!(SimPercentiles::of(&[]), SimPercentiles::default());
     }
 }

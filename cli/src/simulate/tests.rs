@@ -7,7 +7,7 @@ use super::*;
 #[derive(Debug, clap::Parser)]
 struct Line {
     #[command(flatten)]
-    args: Args,
+    args: SimulateArgs,
 }
 
 fn run(flags: &str) -> Report {

@@ -4,18 +4,18 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::{Event as TaskEvent, RequestEnd};
-use darner_mirror::frontends::peers::uploads::Event as Upload;
-use darner_mirror::sources::swarm::sessions::Input;
+use darner_mirror::content::downloads::state::{DownloadEvent as TaskEvent, RequestEnd};
+use darner_mirror::frontends::peers::uploads::UploadEvent as Upload;
+use darner_mirror::sources::swarm::sessions::SessionInput;
 use darner_proto::id::HostId;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
 use super::exchange::{Exchange, ExchangeId};
 use super::network::TransferId;
-use super::node::{ContentId, Gone, Nature};
+use super::node::{ContentId, SimBehaviour, SimDeparture};
 use super::queue::Time;
-use super::world::{Event, Todo, World};
+use super::world::{SimEvent, SimPendingWork, World};
 
 /// A parent answers within this time, or it has failed.
 const ANSWER_TIMEOUT: Time = 3_000_000_000;
@@ -48,11 +48,11 @@ impl World {
             return;
         };
         match self.nodes[parent as usize].gone {
-            Some(Gone::Left) => return self.refuse(id, FailureKind::Unreachable),
-            Some(Gone::Died) => return,
+            Some(SimDeparture::Left) => return self.refuse(id, FailureKind::Unreachable),
+            Some(SimDeparture::Died) => return,
             None => {}
         }
-        if self.nodes[parent as usize].nature == Nature::Boaster {
+        if self.nodes[parent as usize].nature == SimBehaviour::Boaster {
             return self.refuse(id, FailureKind::NotHeld);
         }
         self.upload_asked(parent, id);
@@ -69,7 +69,7 @@ impl World {
         let way = exchange
             .parent
             .map_or(0, |parent| self.latency(parent, exchange.child));
-        self.queue.after(way, Event::Refused(id, end));
+        self.queue.after(way, SimEvent::Refused(id, end));
     }
 
     /// The parent sends these pieces.
@@ -89,7 +89,7 @@ impl World {
         let geometry = self.contents[usize::from(content)].geometry;
         let bytes = geometry.bytes_of_run(pieces.start, pieces.end - pieces.start);
         let way = self.latency(parent, child);
-        self.queue.after(way, Event::Answered(id));
+        self.queue.after(way, SimEvent::Answered(id));
         let bytes = bytes.end - bytes.start;
         let ends = (parent, child);
         let transfer = self.network.send(&mut self.queue, ends, bytes, way);
@@ -181,7 +181,7 @@ impl World {
         let node = &mut self.nodes[host as usize];
         let takes = length.saturating_mul(1_000_000_000) / rate.max(1);
         node.busy_until = node.busy_until.max(self.queue.now) + takes;
-        self.queue.at(node.busy_until, Event::Written(id, piece));
+        self.queue.at(node.busy_until, SimEvent::Written(id, piece));
     }
 
     /// A piece of an exchange is there whole: it is checked, and then it is held.
@@ -207,7 +207,7 @@ impl World {
         let Some(expected) = wanted.map(|(_, run)| run.hashes[0]) else {
             return self.end_exchange(id, RequestEnd::Failed(FailureKind::WrongLength));
         };
-        let liar = self.nodes[parent as usize].nature == Nature::Liar;
+        let liar = self.nodes[parent as usize].nature == SimBehaviour::Liar;
         let sent = if liar {
             wrong(parent, piece)
         } else {
@@ -344,13 +344,14 @@ impl World {
         let (Some(parent), Some(began)) = (exchange.parent, exchange.answered) else {
             return;
         };
-        let fetched = Input::Fetched {
+        let fetched = SessionInput::Fetched {
             task: self.contents[usize::from(exchange.content)].task,
             parent: self.nodes[parent as usize].host.id.clone(),
             bytes: exchange.received,
             took: Duration::from_nanos(self.queue.now - began),
         };
-        self.todo.push_back(Todo::Input(exchange.child, fetched));
+        self.todo
+            .push_back(SimPendingWork::Input(exchange.child, fetched));
     }
 
     /// Times out silent parents, and reports slow transfers and waiting reads to their tasks.

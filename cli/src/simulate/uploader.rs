@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use darner_mirror::content::downloads::state::RequestEnd;
-use darner_mirror::frontends::peers::uploads::{Action, Child, Event as Upload, Holding, Uploads};
+use darner_mirror::frontends::peers::uploads::{
+    Holding, UploadAction, UploadChildId, UploadEvent as Upload, Uploads,
+};
 use darner_proto::peer::Wait;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
 
 use super::exchange::ExchangeId;
-use super::node::{Content, ContentId, Node, Offer};
+use super::node::{ContentId, SimContent, SimNode, SimOffer};
 use super::queue::{Time, nanos};
-use super::world::{Event, World};
+use super::world::{SimEvent, World};
 
 /// One host's uploads.
 #[derive(Debug)]
@@ -41,13 +43,13 @@ impl World {
         for (index, _) in &exchange.want {
             super::offer::extend(&mut want, *index);
         }
-        let child = Child(u64::from(exchange.child));
+        let child = UploadChildId(u64::from(exchange.child));
         let wait = if exchange.at_once {
             Wait::Immediate
         } else {
             Wait::Queued
         };
-        let Node {
+        let SimNode {
             uploader, offers, ..
         } = &mut self.nodes[parent as usize];
         let Some(offer) = offers.get(&content) else {
@@ -67,14 +69,14 @@ impl World {
 
     /// Tells the uploads state machine of a new child or, with `None`, of new pieces.
     pub(super) fn upload_followed(&mut self, host: u32, content: ContentId, new: Option<u32>) {
-        let Node {
+        let SimNode {
             uploader, offers, ..
         } = &mut self.nodes[host as usize];
         let Some(offer) = offers.get(&content) else {
             return;
         };
         let holding = holding(&self.contents[usize::from(content)], offer);
-        let child = new.map(|child| Child(u64::from(child)));
+        let child = new.map(|child| UploadChildId(u64::from(child)));
         let followed = match child {
             Some(child) => Upload::Watched { child, holding },
             None => Upload::Has(holding),
@@ -116,14 +118,14 @@ impl World {
             && next < uploader.timer
         {
             uploader.timer = next;
-            self.queue.at(next, Event::UploadTimer(host));
+            self.queue.at(next, SimEvent::UploadTimer(host));
         }
     }
 
-    fn uploads_decided(&mut self, parent: u32, actions: Vec<Action>) {
+    fn uploads_decided(&mut self, parent: u32, actions: Vec<UploadAction>) {
         for action in actions {
             match action {
-                Action::Busy { request, again } => {
+                UploadAction::Busy { request, again } => {
                     self.counts.busy += 1;
                     // The header carries whole milliseconds.
                     let again = u64::try_from(again.as_millis()).unwrap_or(u64::MAX);
@@ -131,10 +133,10 @@ impl World {
                     let id = ExchangeId::numbered(request);
                     self.refuse_with(id, RequestEnd::Busy { again });
                 }
-                Action::NotHeld { request } => {
+                UploadAction::NotHeld { request } => {
                     self.refuse(ExchangeId::numbered(request), FailureKind::NotHeld);
                 }
-                Action::Send { request, pieces } => {
+                UploadAction::Send { request, pieces } => {
                     self.send_run(parent, ExchangeId::numbered(request), pieces);
                 }
             }
@@ -152,12 +154,12 @@ impl World {
         let now = Duration::from_nanos(self.queue.now);
         let task = &self.contents[usize::from(content)].task;
         let uploads = &self.nodes[host as usize].uploader.uploads;
-        let withheld = uploads.withheld(now, task, Child(u64::from(child)))?;
+        let withheld = uploads.withheld(now, task, UploadChildId(u64::from(child)))?;
         Some((withheld.pieces, nanos(withheld.until)))
     }
 }
 
-fn holding<'a>(content: &Content, offer: &'a Offer) -> Holding<'a> {
+fn holding<'a>(content: &SimContent, offer: &'a SimOffer) -> Holding<'a> {
     Holding {
         task: content.task,
         geometry: content.geometry,

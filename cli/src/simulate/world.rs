@@ -5,25 +5,27 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::{Action, Event as TaskEvent, RequestEnd};
-use darner_mirror::sources::swarm::sessions::{Input, Output};
+use darner_mirror::content::downloads::state::{
+    DownloadAction, DownloadEvent as TaskEvent, RequestEnd,
+};
+use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput};
 use darner_proto::scheduler::{FailureKind, NodeMessage, SchedulerMessage};
 use darner_scheduler::swarm::SessionId;
 
-use super::attendance::{Attendance, SchedulerNumber};
-use super::count::Counts;
+use super::attendance::{SchedulerNumber, SimSchedulers};
+use super::count::SimCounters;
 use super::exchange::{ExchangeId, Exchanges};
-use super::fault::Failing;
-use super::network::{LinkEvent, Moved, Network};
-use super::node::{Content, ContentId, Gone, Node};
-use super::offer::News;
-use super::plan::Plan;
+use super::fault::SimFaultEvent;
+use super::network::{Network, SimLinkEvent, SimTransferProgress};
+use super::node::{ContentId, SimContent, SimDeparture, SimNode};
+use super::offer::SimAvailabilityFrame;
+use super::plan::SimPlan;
 use super::queue::{Queue, Time, nanos};
 
 /// An event of the model.
 #[derive(Debug)]
-pub(super) enum Event {
-    Link(LinkEvent),
+pub(super) enum SimEvent {
+    Link(SimLinkEvent),
     /// A host's clients ask for their images.
     Begin(u32),
     /// Time passes for a host.
@@ -46,7 +48,7 @@ pub(super) enum Event {
     /// A frame is due for a host's children.
     Frame(u32, ContentId),
     /// A delayed frame arrives at a child.
-    FrameArrived(u32, ContentId, Rc<News>),
+    FrameArrived(u32, ContentId, Rc<SimAvailabilityFrame>),
     /// An availability stream ends at the child.
     Ended(u32, u32, ContentId, Option<FailureKind>),
     /// A request arrives at the parent.
@@ -61,36 +63,36 @@ pub(super) enum Event {
     Written(ExchangeId, u32),
     /// Upstream answers, or does not.
     ReadAnswered(ExchangeId),
-    Fault(Failing),
+    Fault(SimFaultEvent),
 }
 
-impl From<LinkEvent> for Event {
-    fn from(event: LinkEvent) -> Self {
+impl From<SimLinkEvent> for SimEvent {
+    fn from(event: SimLinkEvent) -> Self {
         Self::Link(event)
     }
 }
 
 /// What is still to be carried out.
 #[derive(Debug)]
-pub(super) enum Todo {
-    Task(u32, ContentId, Action),
-    Session(u32, Output),
-    Input(u32, Input),
+pub(super) enum SimPendingWork {
+    Task(u32, ContentId, DownloadAction),
+    Session(u32, SessionOutput),
+    Input(u32, SessionInput),
 }
 
 /// The whole state of a simulation.
 #[derive(Debug)]
 pub(super) struct World {
-    pub(super) plan: Plan,
-    pub(super) queue: Queue<Event>,
+    pub(super) plan: SimPlan,
+    pub(super) queue: Queue<SimEvent>,
     pub(super) network: Network,
-    pub(super) nodes: Vec<Node>,
-    pub(super) contents: Vec<Content>,
+    pub(super) nodes: Vec<SimNode>,
+    pub(super) contents: Vec<SimContent>,
     pub(super) exchanges: Exchanges,
-    pub(super) attendance: Attendance,
-    pub(super) counts: Counts,
+    pub(super) attendance: SimSchedulers,
+    pub(super) counts: SimCounters,
     pub(super) upstream_off: bool,
-    pub(super) todo: VecDeque<Todo>,
+    pub(super) todo: VecDeque<SimPendingWork>,
 }
 
 impl World {
@@ -110,50 +112,54 @@ impl World {
         }
     }
 
-    fn dispatch(&mut self, event: Event) {
+    fn dispatch(&mut self, event: SimEvent) {
         match event {
-            Event::Link(event) => match self.network.apply(&mut self.queue, event) {
-                Some(Moved::BytesArrived(transfer, bytes)) => self.bytes_arrived(transfer, bytes),
-                Some(Moved::Sent(transfer)) => self.sent(transfer),
+            SimEvent::Link(event) => match self.network.apply(&mut self.queue, event) {
+                Some(SimTransferProgress::BytesArrived(transfer, bytes)) => {
+                    self.bytes_arrived(transfer, bytes)
+                }
+                Some(SimTransferProgress::Sent(transfer)) => self.sent(transfer),
                 None => {}
             },
-            Event::Begin(host) => self.begin(host),
-            Event::Tick(host) => self.tick(host),
-            Event::Wake(host, content) => self.wake(host, content),
-            Event::SchedulerTick(number) => self.scheduler_tick(number),
-            Event::SchedulerTurn(number) => self.scheduler_turn(number),
-            Event::Attend(host, number) => self.attend(host, number),
-            Event::ToScheduler(session, message) => self.scheduler_receives(session, *message),
-            Event::FromScheduler(session, message) => self.node_receives(session, *message),
-            Event::Subscribe {
+            SimEvent::Begin(host) => self.begin(host),
+            SimEvent::Tick(host) => self.tick(host),
+            SimEvent::Wake(host, content) => self.wake(host, content),
+            SimEvent::SchedulerTick(number) => self.scheduler_tick(number),
+            SimEvent::SchedulerTurn(number) => self.scheduler_turn(number),
+            SimEvent::Attend(host, number) => self.attend(host, number),
+            SimEvent::ToScheduler(session, message) => self.scheduler_receives(session, *message),
+            SimEvent::FromScheduler(session, message) => self.node_receives(session, *message),
+            SimEvent::Subscribe {
                 child,
                 parent,
                 content,
             } => self.subscribed(child, parent, content),
-            Event::Frame(host, content) => self.frame(host, content, false),
-            Event::FrameArrived(child, content, news) => self.deliver_frame(child, content, news),
-            Event::Ended(child, parent, content, failure) => {
+            SimEvent::Frame(host, content) => self.frame(host, content, false),
+            SimEvent::FrameArrived(child, content, news) => {
+                self.deliver_frame(child, content, news)
+            }
+            SimEvent::Ended(child, parent, content, failure) => {
                 self.stream_ended(child, parent, content, failure);
             }
-            Event::Asked(id) => self.asked(id),
-            Event::Answered(id) => self.answered(id),
-            Event::Refused(id, end) => self.end_exchange(id, end),
-            Event::UploadTimer(host) => self.upload_timer(host),
-            Event::Written(id, piece) => self.written(id, piece),
-            Event::ReadAnswered(id) => self.read_answered(id),
-            Event::Fault(failing) => self.fail(failing),
+            SimEvent::Asked(id) => self.asked(id),
+            SimEvent::Answered(id) => self.answered(id),
+            SimEvent::Refused(id, end) => self.end_exchange(id, end),
+            SimEvent::UploadTimer(host) => self.upload_timer(host),
+            SimEvent::Written(id, piece) => self.written(id, piece),
+            SimEvent::ReadAnswered(id) => self.read_answered(id),
+            SimEvent::Fault(failing) => self.fail(failing),
         }
     }
 
-    fn carry_out(&mut self, todo: Todo) {
+    fn carry_out(&mut self, todo: SimPendingWork) {
         match todo {
-            Todo::Task(host, content, action) => self.do_task(host, content, action),
-            Todo::Session(host, output) => self.do_session(host, output),
-            Todo::Input(host, input) => {
+            SimPendingWork::Task(host, content, action) => self.do_task(host, content, action),
+            SimPendingWork::Session(host, output) => self.do_session(host, output),
+            SimPendingWork::Input(host, input) => {
                 let outputs = self.nodes[host as usize].sessions.apply(input);
                 let todo = outputs
                     .into_iter()
-                    .map(|output| Todo::Session(host, output));
+                    .map(|output| SimPendingWork::Session(host, output));
                 self.todo.extend(todo);
             }
         }
@@ -172,7 +178,12 @@ impl World {
     }
 
     /// Queues a task's actions and updates its timer.
-    pub(super) fn task_decided(&mut self, host: u32, content: ContentId, actions: Vec<Action>) {
+    pub(super) fn task_decided(
+        &mut self,
+        host: u32,
+        content: ContentId,
+        actions: Vec<DownloadAction>,
+    ) {
         let now = self.queue.now;
         let Some(download) = self.nodes[host as usize].downloads.get_mut(&content) else {
             return;
@@ -181,7 +192,7 @@ impl World {
             let wake = (download.began + nanos(wake)).max(now + 1);
             if wake < download.wake {
                 download.wake = wake;
-                self.queue.at(wake, Event::Wake(host, content));
+                self.queue.at(wake, SimEvent::Wake(host, content));
             }
         }
         let occupied = download.began + nanos(download.task.occupied_until());
@@ -193,7 +204,7 @@ impl World {
         }
         let todo = actions.into_iter();
         self.todo
-            .extend(todo.map(|action| Todo::Task(host, content, action)));
+            .extend(todo.map(|action| SimPendingWork::Task(host, content, action)));
     }
 
     /// Fires the download's timer. Superseded timers are ignored.
@@ -223,7 +234,7 @@ impl World {
         self.nodes[host as usize].gone.is_some()
     }
 
-    pub(super) fn how_gone(&self, host: u32) -> Option<Gone> {
+    pub(super) fn how_gone(&self, host: u32) -> Option<SimDeparture> {
         self.nodes[host as usize].gone
     }
 

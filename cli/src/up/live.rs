@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use darner_service::metrics::Metrics;
-use darner_service::settings::Log;
+use darner_service::metrics::MetricsRegistry;
+use darner_service::settings::LogSettings;
 use darner_service::telemetry::{self, TelemetryError};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::MissedTickBehavior;
@@ -17,14 +17,14 @@ const REFRESH: Duration = Duration::from_millis(500);
 
 /// The line. Clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Live {
+pub(super) struct LiveStatusLine {
     line: ProgressBar,
 }
 
 /// Writes to standard error above the line.
-struct Above(ProgressBar);
+struct StatusLineLogWriter(ProgressBar);
 
-impl Live {
+impl LiveStatusLine {
     pub(super) fn new() -> Self {
         let line = ProgressBar::new_spinner();
         if let Ok(style) = ProgressStyle::with_template("{wide_msg}") {
@@ -34,13 +34,13 @@ impl Live {
     }
 
     /// Starts the process's log in such a way that it and the line do not write over each other.
-    pub(super) fn start_log(&self, log: &Log) -> Result<(), TelemetryError> {
+    pub(super) fn start_log(&self, log: &LogSettings) -> Result<(), TelemetryError> {
         let line = self.line.clone();
-        telemetry::start_to(log, true, move || Above(line.clone()))
+        telemetry::start_to(log, true, move || StatusLineLogWriter(line.clone()))
     }
 
     /// Shows what `metrics` have counted, from now on.
-    pub(super) async fn follow(&self, metrics: &Metrics) -> Infallible {
+    pub(super) async fn follow(&self, metrics: &MetricsRegistry) -> Infallible {
         let mut ticks = tokio::time::interval(REFRESH);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -57,7 +57,7 @@ impl Live {
     }
 }
 
-impl Write for Above {
+impl Write for StatusLineLogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.suspend(|| io::stderr().write(bytes))
     }

@@ -3,10 +3,10 @@
 use darner_service::settings::Settings;
 
 use super::{address_of, reachable};
-use crate::run::Bound;
+use crate::run::NamedListenAddress;
 
 /// The whole text.
-pub(super) fn text(settings: &Settings, bound: &[Bound]) -> String {
+pub(super) fn text(settings: &Settings, bound: &[NamedListenAddress]) -> String {
     let mut text = String::from("Darner is ready.\n\n");
     for (what, address) in bound {
         text.push_str(&format!("  {what:<10} {address}\n"));

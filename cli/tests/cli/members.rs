@@ -7,13 +7,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror::sources::swarm::keepers::Table;
-use darner_mirror::sources::swarm::sessions::{Input, Output, Sessions};
+use darner_mirror::sources::swarm::keepers::SchedulerSelector;
+use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput, Sessions};
 use darner_proto::digest::Digest;
-use darner_proto::gossip::{Member, MemberPlace};
+use darner_proto::gossip::{Member, MemberDetails};
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
-use darner_scheduler::swarm::{Action, Event, Options, SessionId, Swarm};
+use darner_scheduler::swarm::{
+    SchedulerAction, SchedulerEvent, SchedulerOptions, SchedulerState, SessionId,
+};
 use darner_service::gossip::members::{KEEPERS, rank};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
@@ -64,16 +66,16 @@ enum Due {
 }
 
 struct Node {
-    table: Table,
+    table: SchedulerSelector,
     sessions: Sessions,
     keys: BTreeSet<Digest>,
     /// The schedulers that this node wants a session with, and each session if open.
     links: BTreeMap<u32, Option<SessionId>>,
-    swarm: Swarm,
+    swarm: SchedulerState,
     attended: HashMap<SessionId, u32>,
 }
 
-struct World {
+struct MembershipSimulation {
     now: Duration,
     random: SmallRng,
     queue: BTreeMap<(Duration, u64), Due>,
@@ -105,7 +107,7 @@ fn member(name: u32) -> Arc<Member> {
     Arc::new(Member {
         id: id(name),
         generation: 1,
-        place: Some(MemberPlace {
+        place: Some(MemberDetails {
             address: format!("node-{name}:7421"),
             scheduler_port: 7422,
             role: Role::Mirror,
@@ -125,7 +127,7 @@ fn host(name: u32) -> Host {
     }
 }
 
-impl World {
+impl MembershipSimulation {
     fn new(seed: u64) -> Self {
         let mut world = Self {
             now: Duration::ZERO,
@@ -165,17 +167,17 @@ impl World {
     fn begin(&mut self) {
         let name = self.next;
         self.next += 1;
-        let options = Options {
+        let options = SchedulerOptions {
             scheduler: id(name),
             settle: SETTLE,
             first_lease: 1,
         };
         let node = Node {
-            table: Table::new("https"),
+            table: SchedulerSelector::new("https"),
             sessions: Sessions::of(&id(name)),
             keys: BTreeSet::new(),
             links: BTreeMap::new(),
-            swarm: Swarm::new(self.now, options),
+            swarm: SchedulerState::new(self.now, options),
             attended: HashMap::new(),
         };
         self.nodes.insert(name, node);
@@ -221,7 +223,7 @@ impl World {
     fn happens(&mut self, due: Due) {
         match due {
             Due::Turn(name) if self.nodes.contains_key(&name) => {
-                self.input(name, Input::Turn);
+                self.input(name, SessionInput::Turn);
                 self.at(TURN, Due::Turn(name));
             }
             Due::Heartbeat(name) => self.heartbeat(name),
@@ -278,7 +280,9 @@ impl World {
             for (keeper, session) in node.links {
                 if let (Some(keeper), Some(session)) = (self.nodes.get_mut(&keeper), session) {
                     keeper.attended.remove(&session);
-                    keeper.swarm.apply(self.now, Event::Closed(session));
+                    keeper
+                        .swarm
+                        .apply(self.now, SchedulerEvent::Closed(session));
                 }
             }
         }
@@ -312,12 +316,12 @@ impl World {
         }
     }
 
-    fn input(&mut self, name: u32, input: Input) -> Option<()> {
+    fn input(&mut self, name: u32, input: SessionInput) -> Option<()> {
         let node = self.nodes.get_mut(&name)?;
         let mut outputs = Vec::new();
         for input in node.table.apply(input) {
             let input = match input {
-                Input::Up { scheduler, .. } => Input::Up {
+                SessionInput::Up { scheduler, .. } => SessionInput::Up {
                     scheduler,
                     keys: node.keys.iter().copied().collect(),
                 },
@@ -331,27 +335,29 @@ impl World {
         Some(())
     }
 
-    fn carry_out(&mut self, name: u32, output: Output) -> Option<()> {
+    fn carry_out(&mut self, name: u32, output: SessionOutput) -> Option<()> {
         match output {
-            Output::Connect(scheduler, _) => {
+            SessionOutput::Connect(scheduler, _) => {
                 let keeper = number(&scheduler);
                 self.nodes.get_mut(&name)?.links.insert(keeper, None);
                 self.at(CONNECTING, Due::Connect(name, keeper));
             }
-            Output::Disconnect(scheduler) => {
+            SessionOutput::Disconnect(scheduler) => {
                 let keeper = number(&scheduler);
                 let link = self.nodes.get_mut(&name)?.links.remove(&keeper).flatten();
                 if let (Some(session), Some(keeper)) = (link, self.nodes.get_mut(&keeper)) {
                     keeper.attended.remove(&session);
-                    keeper.swarm.apply(self.now, Event::Closed(session));
+                    keeper
+                        .swarm
+                        .apply(self.now, SchedulerEvent::Closed(session));
                 }
             }
-            Output::Send(scheduler, message) => {
+            SessionOutput::Send(scheduler, message) => {
                 let keeper = number(&scheduler);
                 let session = (*self.nodes.get(&name)?.links.get(&keeper)?)?;
-                self.tell_keeper(keeper, Event::Message(session, message));
+                self.tell_keeper(keeper, SchedulerEvent::Message(session, message));
             }
-            Output::Check(scheduler, key) => {
+            SessionOutput::Check(scheduler, key) => {
                 let keys = vec![key];
                 let message = match self.nodes.get(&name)?.keys.contains(&key) {
                     true => NodeMessage::Inventory {
@@ -360,10 +366,10 @@ impl World {
                     },
                     false => NodeMessage::Withdraw(keys),
                 };
-                self.carry_out(name, Output::Send(scheduler, message));
+                self.carry_out(name, SessionOutput::Send(scheduler, message));
             }
-            Output::Found(request, holders) => self.found(request, &holders),
-            Output::Notify(..) | Output::Begin(..) | Output::Owners(_) => {}
+            SessionOutput::Found(request, holders) => self.found(request, &holders),
+            SessionOutput::Notify(..) | SessionOutput::Begin(..) | SessionOutput::Owners(_) => {}
         }
         Some(())
     }
@@ -388,10 +394,10 @@ impl World {
             keeper.attended.insert(session, name);
         }
         let hello = NodeMessage::Hello(host(name));
-        self.tell_keeper(keeper, Event::Message(session, hello));
+        self.tell_keeper(keeper, SchedulerEvent::Message(session, hello));
     }
 
-    fn tell_keeper(&mut self, name: u32, event: Event) {
+    fn tell_keeper(&mut self, name: u32, event: SchedulerEvent) {
         let Some(keeper) = self.nodes.get_mut(&name) else {
             return;
         };
@@ -399,16 +405,16 @@ impl World {
         let mut sent = Vec::new();
         for action in actions {
             match action {
-                Action::Send(session, message) => {
+                SchedulerAction::Send(session, message) => {
                     sent.extend(keeper.attended.get(&session).map(|to| (*to, message)));
                 }
-                Action::Close(session, _) => {
+                SchedulerAction::Close(session, _) => {
                     if let Some(attendant) = keeper.attended.remove(&session) {
                         self.at(WAY, Due::Lost(attendant, name, session));
                         return;
                     }
                 }
-                Action::Count(_) => {}
+                SchedulerAction::Count(_) => {}
             }
         }
         for (to, message) in sent {
@@ -426,13 +432,13 @@ impl World {
         }
         let scheduler: HostId = format!("node-{keeper}.mirror").parse().expect("valid");
         if matches!(message, SchedulerMessage::Welcome { .. }) {
-            let up = Input::Up {
+            let up = SessionInput::Up {
                 scheduler: scheduler.clone(),
                 keys: Vec::new(),
             };
             self.input(name, up);
         }
-        self.input(name, Input::Received(scheduler, message));
+        self.input(name, SessionInput::Received(scheduler, message));
     }
 
     fn lost(&mut self, name: u32, keeper: u32, session: SessionId) {
@@ -445,7 +451,7 @@ impl World {
         }
         *link = None;
         let scheduler = format!("node-{keeper}.mirror").parse().expect("valid");
-        self.input(name, Input::Down(scheduler));
+        self.input(name, SessionInput::Down(scheduler));
         self.at(AGAIN, Due::Connect(name, keeper));
     }
 
@@ -459,7 +465,7 @@ impl World {
             .collect();
         for (keeper, session) in open {
             let beat = NodeMessage::Heartbeat;
-            self.tell_keeper(keeper, Event::Message(session, beat));
+            self.tell_keeper(keeper, SchedulerEvent::Message(session, beat));
         }
         self.at(HEARTBEAT, Due::Heartbeat(name));
     }
@@ -469,7 +475,7 @@ impl World {
             return;
         };
         if !node.attended.is_empty() {
-            self.tell_keeper(name, Event::Tick);
+            self.tell_keeper(name, SchedulerEvent::Tick);
         }
         self.at(TURN, Due::Tick(name));
     }
@@ -498,7 +504,7 @@ impl World {
         let request = self.asked;
         self.lookups.insert(request, key);
         self.at(ANSWERED, Due::Overdue(request));
-        self.input(asks, Input::Find { request, key });
+        self.input(asks, SessionInput::Find { request, key });
     }
 
     fn found(&mut self, request: u64, holders: &[Host]) {
@@ -525,7 +531,7 @@ impl World {
 
 #[test]
 fn lookups_among_two_thousand_churning_members_find_live_holders_only() {
-    let mut world = World::new(1);
+    let mut world = MembershipSimulation::new(1);
     world.run(Duration::from_secs(8));
     world.at(Duration::ZERO, Due::Lookup);
     world.at(CHANGE, Due::Change);

@@ -10,9 +10,9 @@ use rustix::process::{Pid, Signal, kill_process};
 /// Longer than any step takes on a busy machine.
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
-struct Keeper(Child);
+struct HostFilesProcess(Child);
 
-impl Drop for Keeper {
+impl Drop for HostFilesProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -39,7 +39,7 @@ fn host_files_are_maintained_until_teardown() {
         command.arg(certs.path()).args(more).stdout(Stdio::null());
         command
     };
-    let mut keeper = Keeper(hosts_file(&["--keep", "--adopt"]).spawn().unwrap());
+    let mut keeper = HostFilesProcess(hosts_file(&["--keep", "--adopt"]).spawn().unwrap());
     let every = certs.path().join("_default/hosts.toml");
     let written = wait_for(&every);
     assert!(written.contains("http://127.0.0.1:7420"), "{written}");
@@ -51,7 +51,7 @@ fn host_files_are_maintained_until_teardown() {
     assert!(hosts_file(&["--remove"]).status().unwrap().success());
     assert_eq!(fs::read_dir(certs.path()).unwrap().count(), 0);
 
-    let mut keeper = Keeper(hosts_file(&["--keep", "--remove-at-end"]).spawn().unwrap());
+    let mut keeper = HostFilesProcess(hosts_file(&["--keep", "--remove-at-end"]).spawn().unwrap());
     wait_for(&every);
     kill_process(Pid::from_child(&keeper.0), Signal::TERM).unwrap();
     assert_eq!(keeper.0.wait().unwrap().code(), Some(0));

@@ -4,14 +4,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use darner_mirror::sources::swarm::sessions::{Input, Output, Sessions, TaskEvent};
+use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput, Sessions, TaskEvent};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use darner_proto::id::{Host, HostId, Role, TaskId};
 use darner_proto::name::Source;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, NodeMessage, SchedulerMessage};
-use darner_scheduler::swarm::{Action, Event, Options, SessionId, Swarm, TICK};
+use darner_scheduler::swarm::{
+    SchedulerAction, SchedulerEvent, SchedulerOptions, SchedulerState, SessionId, TICK,
+};
 
 const NODES: usize = 500;
 const SEEDS: usize = 3;
@@ -59,7 +61,7 @@ struct Wire {
 
 struct Model {
     now: Duration,
-    swarm: Option<Swarm>,
+    swarm: Option<SchedulerState>,
     nodes: Vec<Node>,
     of_session: BTreeMap<SessionId, usize>,
     next_session: u64,
@@ -112,7 +114,10 @@ fn node(number: usize) -> Node {
         upload_slots: 16,
     };
     let mut sessions = Sessions::of(&host.id);
-    sessions.apply(Input::Schedulers(vec![(scheduler(), "http://s".into())]));
+    sessions.apply(SessionInput::Schedulers(vec![(
+        scheduler(),
+        "http://s".into(),
+    )]));
     // Neighbours hold different contents, and each content has fifty holders.
     let held = (0..HELD - 1).map(|nth| content((number * 7 + nth * 10) % CONTENTS));
     Node {
@@ -141,12 +146,12 @@ impl Model {
 
     fn start(&mut self) {
         self.lives += 1;
-        let options = Options {
+        let options = SchedulerOptions {
             scheduler: scheduler(),
             settle: SETTLE,
             first_lease: self.lives * 1_000_000,
         };
-        self.swarm = Some(Swarm::new(self.now, options));
+        self.swarm = Some(SchedulerState::new(self.now, options));
         self.wire = Wire::default();
     }
 
@@ -157,7 +162,7 @@ impl Model {
             self.nodes[node].session = None;
             self.nodes[node].pause = BACKOFF.0;
             self.nodes[node].retry_at = self.now + BACKOFF.0;
-            self.tell(node, Input::Down(scheduler()));
+            self.tell(node, SessionInput::Down(scheduler()));
         }
     }
 
@@ -168,17 +173,17 @@ impl Model {
     }
 
     /// Delivers an event to a node and runs the resulting actions.
-    fn tell(&mut self, node: usize, input: Input) {
+    fn tell(&mut self, node: usize, input: SessionInput) {
         let mut said = VecDeque::from([(node, input)]);
         while let Some((node, input)) = said.pop_front() {
             for output in self.nodes[node].sessions.apply(input) {
                 match output {
-                    Output::Send(_, message) => said.extend(self.send(node, message)),
-                    Output::Notify(_, TaskEvent::Parents { parents, .. }) => {
+                    SessionOutput::Send(_, message) => said.extend(self.send(node, message)),
+                    SessionOutput::Notify(_, TaskEvent::Parents { parents, .. }) => {
                         let parents = parents.into_iter().map(|one| one.host.id);
                         self.nodes[node].parents = parents.collect();
                     }
-                    Output::Check(_, key) => {
+                    SessionOutput::Check(_, key) => {
                         let answer = self.answer(node, key);
                         said.extend(self.send(node, answer));
                     }
@@ -200,7 +205,7 @@ impl Model {
     }
 
     /// Delivers a message to the scheduler and handles its replies.
-    fn send(&mut self, node: usize, message: NodeMessage) -> Vec<(usize, Input)> {
+    fn send(&mut self, node: usize, message: NodeMessage) -> Vec<(usize, SessionInput)> {
         let Some(session) = self.nodes[node].session else {
             return Vec::new();
         };
@@ -209,17 +214,17 @@ impl Model {
             *self.wire.keys.entry(tenth).or_default() += keys.len();
             self.wire.largest = self.wire.largest.max(keys.len());
         }
-        self.apply(Event::Message(session, message))
+        self.apply(SchedulerEvent::Message(session, message))
     }
 
-    fn apply(&mut self, event: Event) -> Vec<(usize, Input)> {
+    fn apply(&mut self, event: SchedulerEvent) -> Vec<(usize, SessionInput)> {
         let Some(swarm) = &mut self.swarm else {
             return Vec::new();
         };
         let mut heard = Vec::new();
         for action in swarm.apply(self.now, event) {
             match action {
-                Action::Send(session, message) => {
+                SchedulerAction::Send(session, message) => {
                     let node = self.of_session[&session];
                     // Without ranges it is an invitation to fetch it from peers.
                     if let SchedulerMessage::Lease(lease) = &message
@@ -231,10 +236,12 @@ impl Model {
                             .leases
                             .push(format!("{at:?} {reader}: {}", lease.task));
                     }
-                    heard.push((node, Input::Received(scheduler(), message)));
+                    heard.push((node, SessionInput::Received(scheduler(), message)));
                 }
-                Action::Close(session, reason) => panic!("{session:?} is ended: {reason:?}"),
-                Action::Count(_) => {}
+                SchedulerAction::Close(session, reason) => {
+                    panic!("{session:?} is ended: {reason:?}")
+                }
+                SchedulerAction::Count(_) => {}
             }
         }
         heard
@@ -258,7 +265,7 @@ impl Model {
         self.of_session.insert(session, node);
         let heard = self.send(node, hello);
         let scheduler = scheduler();
-        self.tell(node, Input::Up { scheduler, keys });
+        self.tell(node, SessionInput::Up { scheduler, keys });
         for (node, input) in heard {
             self.tell(node, input);
         }
@@ -272,7 +279,7 @@ impl Model {
             // Each node's clock begins somewhere else.
             let own = millis + node as u128 * 10;
             if own.is_multiple_of(100) {
-                self.tell(node, Input::Turn);
+                self.tell(node, SessionInput::Turn);
             }
             if own.is_multiple_of(1000) {
                 let heard = self.send(node, NodeMessage::Heartbeat);
@@ -282,7 +289,7 @@ impl Model {
             }
         }
         if millis.is_multiple_of(TICK.as_millis()) {
-            for (node, input) in self.apply(Event::Tick) {
+            for (node, input) in self.apply(SchedulerEvent::Tick) {
                 self.tell(node, input);
             }
         }
@@ -309,7 +316,7 @@ fn a_restarted_scheduler_recovers_in_seconds_without_upstream_reads() {
         ] {
             let mut held = PieceSet::empty(PIECES);
             held.insert_range(pieces);
-            model.tell(node, Input::Join(join(half(pair), held)));
+            model.tell(node, SessionInput::Join(join(half(pair), held)));
         }
     }
     model.stop();
@@ -330,7 +337,10 @@ fn a_restarted_scheduler_recovers_in_seconds_without_upstream_reads() {
                 .find(|one| !model.nodes[asker].held.contains(one))
                 .expect("nobody holds everything")
         };
-        model.tell(asker, Input::Join(join(wanted, PieceSet::empty(PIECES))));
+        model.tell(
+            asker,
+            SessionInput::Join(join(wanted, PieceSet::empty(PIECES))),
+        );
         let known = model.known() * 100 >= NODES * HELD * 95;
         back = back.or(known.then_some(model.now - restarted));
     }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Context as _, Result};
-use darner_e2e::darner::Settings;
-use darner_e2e::registry::Registry;
+use darner_e2e::darner::TestSettings;
+use darner_e2e::registry::DistributionRegistry;
 
 use crate::content::{self, Blob};
 use crate::load::{self, Target};
@@ -34,7 +34,7 @@ pub(crate) struct Alone {
     admin: SocketAddr,
     directory: PathBuf,
     children: Vec<std::process::Child>,
-    pub(crate) registry: Registry,
+    pub(crate) registry: DistributionRegistry,
     _runtime: tokio::runtime::Runtime,
 }
 
@@ -50,13 +50,13 @@ impl Alone {
         name: &str,
         node: Node,
         sizes: &[u64],
-        further: impl FnOnce(Settings) -> Settings,
+        further: impl FnOnce(TestSettings) -> TestSettings,
     ) -> Result<Self> {
         let runtime = tokio::runtime::Runtime::new()?;
         let storage = directory.join(format!("registry-{name}"));
         std::fs::create_dir_all(&storage)?;
         let (registry, blobs, manifest) = runtime.block_on(async {
-            let registry = Registry::start(directory, &storage, false).await?;
+            let registry = DistributionRegistry::start(directory, &storage, false).await?;
             let pusher = registry.pusher();
             let mut blobs = Vec::new();
             for (number, size) in sizes.iter().enumerate() {
@@ -65,7 +65,7 @@ impl Alone {
             let manifest = content::push_manifest(&pusher, blobs.iter()).await?;
             Ok::<_, anyhow::Error>((registry, blobs, manifest))
         })?;
-        let mut settings = Settings::new(&directory.join(format!("data-{name}")));
+        let mut settings = TestSettings::new(&directory.join(format!("data-{name}")));
         let mut command = "mirror";
         if let Node::AllRoles = node {
             command = "up";

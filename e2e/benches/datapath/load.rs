@@ -320,7 +320,7 @@ fn whole(target: &Target, mut take: impl FnMut(&[u8])) -> Result<Pulled> {
 
 /// Small requests, one after the other on each connection.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct SmallRequestResults {
     pub(crate) count: u64,
     pub(crate) p99: Duration,
 }
@@ -331,7 +331,7 @@ pub(crate) fn ask(
     connections: usize,
     time: Duration,
     pause: Option<Duration>,
-) -> Result<Asked> {
+) -> Result<SmallRequestResults> {
     let until = Instant::now() + time;
     let client = || {
         let mut stream = target.connect()?;
@@ -368,7 +368,7 @@ pub(crate) fn ask(
     })?;
     all.sort_unstable();
     let p99 = all.get(all.len() * 99 / 100).copied().unwrap_or_default();
-    Ok(Asked {
+    Ok(SmallRequestResults {
         count: all.len() as u64,
         p99,
     })

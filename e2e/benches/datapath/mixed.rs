@@ -30,7 +30,7 @@ const MINUTES: u64 = 30;
 
 /// What the process has at a moment.
 #[derive(Clone, Copy)]
-struct Look {
+struct ProcessUsageSample {
     minute: f64,
     anonymous: f64,
     files: f64,
@@ -62,10 +62,15 @@ pub(crate) fn run(directory: &Path, report: &mut Report) -> Result<()> {
     tell(&alone, &looks, requests.into_inner(), report)
 }
 
-fn tell(alone: &Alone, looks: &[Look], requests: u64, report: &mut Report) -> Result<()> {
+fn tell(
+    alone: &Alone,
+    looks: &[ProcessUsageSample],
+    requests: u64,
+    report: &mut Report,
+) -> Result<()> {
     let last = looks.last().context("nothing was looked at")?.minute;
     let name = format!("{last:.0} minutes of mixed load, the last sixth beside the second");
-    let mean = |from: f64, of: fn(&Look) -> f64| {
+    let mean = |from: f64, of: fn(&ProcessUsageSample) -> f64| {
         let sixth = last / 6.0;
         let within = looks
             .iter()
@@ -74,7 +79,10 @@ fn tell(alone: &Alone, looks: &[Look], requests: u64, report: &mut Report) -> Re
         values.iter().sum::<f64>() / values.len().max(1) as f64
     };
     for (unit, of) in [
-        ("MiB anonymous", (|look| look.anonymous) as fn(&Look) -> f64),
+        (
+            "MiB anonymous",
+            (|look| look.anonymous) as fn(&ProcessUsageSample) -> f64,
+        ),
         ("open files", |look| look.files),
         ("threads", |look| look.threads),
     ] {
@@ -96,13 +104,13 @@ fn tell(alone: &Alone, looks: &[Look], requests: u64, report: &mut Report) -> Re
 }
 
 /// Looks at the process until the end, or until a client has failed.
-fn watch(alone: &Alone, until: Instant, failed: &AtomicBool) -> Result<Vec<Look>> {
+fn watch(alone: &Alone, until: Instant, failed: &AtomicBool) -> Result<Vec<ProcessUsageSample>> {
     let begun = Instant::now();
     let mut looks = Vec::new();
     while Instant::now() < until && !failed.load(Ordering::Relaxed) {
         std::thread::sleep(LOOK);
         let pid = alone.mirror.pids.first().context("no process")?;
-        looks.push(Look {
+        looks.push(ProcessUsageSample {
             minute: begun.elapsed().as_secs_f64() / 60.0,
             anonymous: alone.mirror.memory("RssAnon")? as f64 / MIB as f64,
             files: std::fs::read_dir(format!("/proc/{pid}/fd"))?.count() as f64,

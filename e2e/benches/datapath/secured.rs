@@ -44,24 +44,24 @@ impl Member {
         let name = ServerName::try_from("anyone").context("a name")?;
         let mut tls = ClientConnection::new(self.0.clone(), name)?;
         tls.set_buffer_limit(Some(BUFFER));
-        let tcp = Gathered(BufReader::with_capacity(BUFFER, tcp));
+        let tcp = BufferedBenchSocket(BufReader::with_capacity(BUFFER, tcp));
         Ok(StreamOwned::new(tls, tcp))
     }
 }
 
-pub(crate) type Secured = StreamOwned<ClientConnection, Gathered>;
+pub(crate) type Secured = StreamOwned<ClientConnection, BufferedBenchSocket>;
 
 /// A socket that is read much at once: the library reads little.
 #[derive(Debug)]
-pub(crate) struct Gathered(BufReader<TcpStream>);
+pub(crate) struct BufferedBenchSocket(BufReader<TcpStream>);
 
-impl Read for Gathered {
+impl Read for BufferedBenchSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read(buffer)
     }
 }
 
-impl Write for Gathered {
+impl Write for BufferedBenchSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.get_mut().write(bytes)
     }

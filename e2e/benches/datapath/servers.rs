@@ -8,9 +8,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::darner::{self, Settings};
+use darner_e2e::darner::{self, TestSettings};
 use darner_e2e::place;
-use darner_e2e::registry::Registry;
+use darner_e2e::registry::DistributionRegistry;
 
 use crate::content::{Blob, push};
 use crate::load::{self, Target};
@@ -93,19 +93,19 @@ pub(crate) struct Servers {
     /// The path of a manifest that the mirror holds.
     pub(crate) manifest: String,
     children: Vec<std::process::Child>,
-    _registry: Registry,
+    _registry: DistributionRegistry,
 }
 
 impl Servers {
     pub(crate) async fn start(directory: &Path) -> Result<Self> {
         let storage = directory.join("registry");
         std::fs::create_dir_all(&storage)?;
-        let registry = Registry::start(directory, &storage, false).await?;
+        let registry = DistributionRegistry::start(directory, &storage, false).await?;
         let pusher = registry.pusher();
         let pushed = push(&pusher).await?;
         let mut children = Vec::new();
         let upstream = format!("http://{}", registry.address());
-        let up = Settings::new(&directory.join("data-up"))
+        let up = TestSettings::new(&directory.join("data-up"))
             .set("scheduler.listen", "127.0.0.1:0")
             .set("manager.listen", "127.0.0.1:0")
             .set("manager.api_listen", "127.0.0.1:0")
@@ -226,7 +226,7 @@ pub(crate) fn end(children: &mut Vec<std::process::Child>) {
 fn start(
     directory: &Path,
     name: &str,
-    settings: Settings,
+    settings: TestSettings,
     port: u16,
     upstream: &str,
     children: &mut Vec<std::process::Child>,
@@ -248,7 +248,7 @@ fn start(
 }
 
 fn manager(directory: &Path, children: &mut Vec<std::process::Child>) -> Result<()> {
-    let settings = Settings::new(&directory.join("data-manager"))
+    let settings = TestSettings::new(&directory.join("data-manager"))
         .set("node.id", "manager")
         .set("manager.listen", MANAGER)
         .set("manager.api_listen", "127.0.0.1:15111");
@@ -276,9 +276,9 @@ fn token(directory: &Path, role: &str) -> PathBuf {
 }
 
 /// Settings of a member of the cluster.
-fn member(directory: &Path, name: &str, role: &str) -> Result<Settings> {
+fn member(directory: &Path, name: &str, role: &str) -> Result<TestSettings> {
     let token = token(directory, role);
-    Ok(Settings::new(&directory.join(format!("data-{name}")))
+    Ok(TestSettings::new(&directory.join(format!("data-{name}")))
         .set("node.id", name)
         .set("manager.address", format!("https://{MANAGER}"))
         .set("identity.token_file", token.display().to_string()))
@@ -303,7 +303,7 @@ pub(crate) fn spawn(
     directory: &Path,
     name: &str,
     subcommand: &str,
-    settings: &Settings,
+    settings: &TestSettings,
     children: &mut Vec<std::process::Child>,
 ) -> Result<u32> {
     let file = directory.join(format!("{name}.toml"));

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use darner_e2e::darner::{self, Settings};
+use darner_e2e::darner::{self, TestSettings};
 use darner_e2e::place;
-use darner_e2e::registry::{Pusher, Registry};
+use darner_e2e::registry::{DistributionRegistry, Pusher};
 use serde_json::json;
 
 use crate::processors::Processors;
@@ -64,7 +64,7 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
     let storage = directory.join("swarm-registry");
     std::fs::create_dir_all(&storage)?;
     let (large, small) = runtime.block_on(async {
-        let registry = Registry::start(directory, &storage, false).await?;
+        let registry = DistributionRegistry::start(directory, &storage, false).await?;
         push(&registry.pusher()).await
     })?;
     let cluster = Cluster::start(directory, &storage)?;
@@ -364,7 +364,7 @@ fn is_up(what: &str, address: SocketAddr) -> Result<()> {
 }
 
 fn manager(directory: &Path) -> Result<Node> {
-    let settings = Settings::new(&directory.join("swarm-manager"))
+    let settings = TestSettings::new(&directory.join("swarm-manager"))
         .set("node.id", "manager")
         .set("manager.listen", "0.0.0.0:16110")
         .set("manager.api_listen", "127.0.0.1:16111");
@@ -397,9 +397,9 @@ fn token(directory: &Path, role: &str) -> PathBuf {
     directory.join(format!("swarm-{role}.token"))
 }
 
-fn member(directory: &Path, name: &str, role: &str) -> Settings {
+fn member(directory: &Path, name: &str, role: &str) -> TestSettings {
     let token = token(directory, role).display().to_string();
-    Settings::new(&directory.join(format!("swarm-{name}")))
+    TestSettings::new(&directory.join(format!("swarm-{name}")))
         .set("node.id", name)
         .set("manager.address", "https://10.77.0.2:16110")
         .set("identity.token_file", token)

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::darner::{Darner, Settings};
+use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::scene::Scene;
 use darner_proto::figures::Figures;
 use darner_proto::id::{Host, Role};
-use darner_service::config::{Command, Sources, load};
-use darner_service::directory::{Directory, Membership};
-use darner_service::identity::{Identity, IdentityMetrics};
-use darner_service::shutdown::Shutdown;
+use darner_service::config::{ProcessCommand, Sources, load};
+use darner_service::directory::{ClusterView, Directory};
+use darner_service::identity::{IdentityMetrics, ProcessIdentity};
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::watch;
 
@@ -28,12 +28,12 @@ pub(crate) struct Fleet {
     url: String,
     directory: std::path::PathBuf,
     nodes: Vec<Node>,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 struct Node {
     _directory: Directory,
-    heard: watch::Receiver<Arc<Membership>>,
+    heard: watch::Receiver<Arc<ClusterView>>,
 }
 
 impl Fleet {
@@ -43,7 +43,7 @@ impl Fleet {
             url: format!("https://{}", manager.address("manager")?),
             directory: scene.path(""),
             nodes: Vec::new(),
-            shutdown: Shutdown::default(),
+            shutdown: ProcessShutdown::default(),
         };
         let joining = (0..count).map(|number| fleet.node(Role::Mirror, number));
         let joined = stream::iter(joining).buffer_unordered(AT_ONCE);
@@ -79,13 +79,13 @@ impl Fleet {
     }
 
     /// A certificate, had with the role's token.
-    async fn identity(&self, role: Role, number: usize) -> Result<Identity> {
+    async fn identity(&self, role: Role, number: usize) -> Result<ProcessIdentity> {
         let name = name(role, number);
         let data = self.data(&name);
         std::fs::create_dir_all(&data)?;
         let file = data.join("darner.toml");
         let token = self.directory.join(format!("{role}.token"));
-        let settings = Settings::new(&data)
+        let settings = TestSettings::new(&data)
             .set("node.id", &*name)
             .set("pieces.listen", "127.0.0.1:0")
             .set("manager.address", &*self.url)
@@ -95,13 +95,13 @@ impl Fleet {
             file: Some(file),
             ..Sources::default()
         };
-        let mut settings = load(Command::Mirror, &sources)?;
+        let mut settings = load(ProcessCommand::Mirror, &sources)?;
         settings.mirror.role = role;
         let metrics = IdentityMetrics::default();
-        Ok(Identity::open(&settings, role, &metrics, &self.shutdown).await?)
+        Ok(ProcessIdentity::open(&settings, role, &metrics, &self.shutdown).await?)
     }
 
-    fn follow(&self, role: Role, number: usize, identity: &Identity) -> Result<Node> {
+    fn follow(&self, role: Role, number: usize, identity: &ProcessIdentity) -> Result<Node> {
         let name = name(role, number);
         let address = format!(
             "10.{}.{}.{}:7421",

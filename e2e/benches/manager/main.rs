@@ -16,7 +16,7 @@ mod fleet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use darner_e2e::darner::{Darner, Settings};
+use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::scene::{self, Scene};
 use darner_proto::id::Role;
 use darner_service::identity::token::JoinToken;
@@ -137,7 +137,7 @@ async fn start(scene: &Scene) -> Result<Darner> {
             token.reveal(),
         )?;
     }
-    let settings = Settings::new(&scene.path("data-manager"))
+    let settings = TestSettings::new(&scene.path("data-manager"))
         .set("node.id", "manager")
         .set("manager.listen", "127.0.0.1:0")
         .set("manager.api_listen", "127.0.0.1:0")

@@ -47,12 +47,12 @@ pub(crate) struct Fleet {
 struct Node {
     outgoing: mpsc::Sender<wire::NodeMessage>,
     pieces: u32,
-    heard: Arc<Mutex<Heard>>,
+    heard: Arc<Mutex<FleetNodeInbox>>,
 }
 
 /// What a node waits for, and what it was last told.
 #[derive(Default)]
-struct Heard {
+struct FleetNodeInbox {
     asked: Option<Instant>,
     parents: Vec<String>,
 }
@@ -316,7 +316,7 @@ async fn open(
         .attend(ReceiverStream::new(queue))
         .await?
         .into_inner();
-    let heard: Arc<Mutex<Heard>> = Arc::default();
+    let heard: Arc<Mutex<FleetNodeInbox>> = Arc::default();
     let (hears, told) = (heard.clone(), counts.clone());
     let reading = async move {
         while let Ok(Some(message)) = incoming.message().await {

@@ -9,7 +9,7 @@ use http::header::RANGE;
 use serde_json::{Value, json};
 
 use super::answer::{QuirkAnswer, QuirkRequest};
-use crate::image::{Blob, Image};
+use crate::image::{TestBlob, TestImage};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
@@ -31,7 +31,7 @@ pub(super) fn image(
     content: &mut HashMap<String, QuirkContent>,
     (name, length): (&str, usize),
     tags: &[&str],
-) -> Result<Image> {
+) -> Result<TestImage> {
     let mut add = |bytes: Vec<u8>, media_type, names: &[&str]| {
         let digest = Digest::sha256(&bytes);
         let size = bytes.len() as u64;
@@ -44,7 +44,7 @@ pub(super) fn image(
             content.insert((*name).to_owned(), new.clone());
         }
         content.insert(digest.to_string(), new);
-        Blob {
+        TestBlob {
             digest,
             size,
             media_type: media_type.to_owned(),
@@ -67,7 +67,7 @@ pub(super) fn image(
     });
     let manifest = add(serde_json::to_vec(&manifest)?, MANIFEST, tags);
     let [small, large] = layers;
-    Ok(Image {
+    Ok(TestImage {
         repository: REPOSITORY.to_owned(),
         tag: tags.first().copied().unwrap_or_default().to_owned(),
         digest: manifest.digest,
@@ -76,7 +76,7 @@ pub(super) fn image(
     })
 }
 
-fn descriptor(blob: &Blob) -> Value {
+fn descriptor(blob: &TestBlob) -> Value {
     json!({"mediaType": blob.media_type, "digest": blob.digest.to_string(), "size": blob.size})
 }
 

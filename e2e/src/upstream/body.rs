@@ -10,7 +10,7 @@ use futures_util::{Stream, stream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::fault::Fault;
+use super::fault::InjectedFault;
 
 /// The maximum size of a chunk.
 const STEP: usize = 64 << 10;
@@ -58,7 +58,7 @@ impl ProxyLink {
 
 struct Outgoing {
     answer: reqwest::Response,
-    fault: Option<Fault>,
+    fault: Option<InjectedFault>,
     link: Arc<ProxyLink>,
     counter: Arc<AtomicU64>,
     rest: Bytes,
@@ -68,7 +68,7 @@ struct Outgoing {
 /// The registry's body, with the fault and the bandwidth limit.
 pub(super) fn send(
     answer: reqwest::Response,
-    fault: Option<Fault>,
+    fault: Option<InjectedFault>,
     link: Arc<ProxyLink>,
     counter: Arc<AtomicU64>,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send {
@@ -95,7 +95,7 @@ impl Outgoing {
             }
         }
         let mut length = self.rest.len().min(self.link.step());
-        if let Some(Fault::Cut(at) | Fault::Stall(at)) = self.fault {
+        if let Some(InjectedFault::Cut(at) | InjectedFault::Stall(at)) = self.fault {
             let left = at.saturating_sub(self.sent);
             if left == 0 {
                 return self.give_up().await;
@@ -106,7 +106,7 @@ impl Outgoing {
         if let Some(at) = self.link.take(step.len()) {
             tokio::time::sleep_until(at).await;
         }
-        if self.fault == Some(Fault::Corrupt) && self.sent == 0 {
+        if self.fault == Some(InjectedFault::Corrupt) && self.sent == 0 {
             step = corrupted(&step);
         }
         self.sent += step.len() as u64;
@@ -115,7 +115,7 @@ impl Outgoing {
     }
 
     async fn give_up(&self) -> io::Result<Option<Bytes>> {
-        if matches!(self.fault, Some(Fault::Stall(_))) {
+        if matches!(self.fault, Some(InjectedFault::Stall(_))) {
             std::future::pending::<()>().await;
         }
         // Otherwise, hyper would discard the buffered bytes before the cut.

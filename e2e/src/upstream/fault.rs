@@ -3,7 +3,7 @@
 use http::{Method, Request};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum InjectedFault {
     /// Answers with this status.
     Status(u16),
     /// Closes the connection after this many bytes of the body.
@@ -24,17 +24,17 @@ pub enum Fault {
 
 /// The requests that a fault applies to.
 #[derive(Debug, Clone)]
-pub struct Rule {
+pub struct InjectionRule {
     method: Option<Method>,
     part: String,
     left: Option<u32>,
-    fault: Fault,
+    fault: InjectedFault,
     everybody: bool,
 }
 
-impl Rule {
+impl InjectionRule {
     /// All requests with `part` in their path.
-    pub fn new(part: impl Into<String>, fault: Fault) -> Self {
+    pub fn new(part: impl Into<String>, fault: InjectedFault) -> Self {
         Self {
             method: None,
             part: part.into(),
@@ -71,7 +71,11 @@ impl Rule {
 }
 
 /// The fault for this request. `early` is before credentials are checked.
-pub(super) fn take<B>(rules: &mut [Rule], request: &Request<B>, early: bool) -> Option<Fault> {
+pub(super) fn take<B>(
+    rules: &mut [InjectionRule],
+    request: &Request<B>,
+    early: bool,
+) -> Option<InjectedFault> {
     let mut rules = rules.iter_mut();
     let rule = rules.find(|rule| rule.everybody == early && rule.matches(request))?;
     if let Some(left) = &mut rule.left {
@@ -104,15 +108,18 @@ mod tests {
         };
         let blob = request(Method::GET, "/v2/a/blobs/x");
         let mut rules = vec![
-            Rule::new("/blobs/", Fault::Corrupt)
+            InjectionRule::new("/blobs/", InjectedFault::Corrupt)
                 .method(Method::GET)
                 .times(1),
-            Rule::new("/blobs/x", Fault::Redirect),
+            InjectionRule::new("/blobs/x", InjectedFault::Redirect),
         ];
         let ping = request(Method::GET, "/v2/");
         assert_eq!(take(&mut rules, &ping, false), None);
         assert_eq!(take(&mut rules, &blob, true), None);
-        assert_eq!(take(&mut rules, &blob, false), Some(Fault::Corrupt));
-        assert_eq!(take(&mut rules, &blob, false), Some(Fault::Redirect));
+        assert_eq!(take(&mut rules, &blob, false), Some(InjectedFault::Corrupt));
+        assert_eq!(
+            take(&mut rules, &blob, false),
+            Some(InjectedFault::Redirect)
+        );
     }
 }

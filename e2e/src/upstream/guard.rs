@@ -8,7 +8,7 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 
 /// What a request needs.
 #[derive(Debug, Clone, Default)]
-pub enum Guard {
+pub enum TestUpstreamAuth {
     #[default]
     Open,
     /// This `Authorization` header. The challenge is `Basic`.
@@ -23,7 +23,7 @@ pub enum Guard {
 /// The token that `/token` issues.
 pub const TOKEN: &str = "token-that-no-log-may-show";
 
-impl Guard {
+impl TestUpstreamAuth {
     /// The answer to a request that is not forwarded to the registry.
     pub(super) fn answer<B>(&self, request: &Request<B>, me: SocketAddr) -> Option<Response<Body>> {
         let shown = request.headers().get(header::AUTHORIZATION);

@@ -7,7 +7,7 @@ use darner_proto::digest::Digest;
 use http::{Method, StatusCode, header};
 use parking_lot::Mutex;
 
-use crate::image::Image;
+use crate::image::TestImage;
 
 #[derive(Debug, Default)]
 pub struct RequestLog {
@@ -94,7 +94,7 @@ impl RequestLog {
     }
 
     /// The number of sent bytes of an image's blobs.
-    pub fn blob_bytes(&self, image: &Image) -> u64 {
+    pub fn blob_bytes(&self, image: &TestImage) -> u64 {
         let of_blobs = image
             .blobs
             .iter()
@@ -103,7 +103,7 @@ impl RequestLog {
     }
 
     /// The number of sent bytes of blobs, divided by the size of the image's blobs.
-    pub fn ratio(&self, image: &Image) -> f64 {
+    pub fn ratio(&self, image: &TestImage) -> f64 {
         self.blob_bytes(image) as f64 / image.bytes() as f64
     }
 

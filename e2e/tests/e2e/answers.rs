@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::{Client, SOURCE};
+use darner_e2e::client::{SOURCE, TestClient};
 use darner_e2e::cluster::start_up;
-use darner_e2e::image::{Blob, Image};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::image::{TestBlob, TestImage};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{raw, scene, wait};
 use futures_util::future::try_join_all;
 
 #[test]
 fn manifests_and_blobs_have_the_headers_that_clients_need() {
     scene::run("answers_headers", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = upstream.images.middle.clone();
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         for answer in [client.head(&path).await?, client.get(&path).await?] {
@@ -51,7 +51,7 @@ fn manifests_and_blobs_have_the_headers_that_clients_need() {
 #[test]
 fn the_ping_needs_no_network_and_tls_on_the_plain_port_is_rejected_at_once() {
     scene::run("answers_ping", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         upstream.off();
         let address = up.address("registry")?;
@@ -75,8 +75,8 @@ fn the_ping_needs_no_network_and_tls_on_the_plain_port_is_rejected_at_once() {
 
 /// Asks for `range` and compares with the same bytes of the whole.
 async fn check_range(
-    client: &Client,
-    (image, blob): (&Image, &Blob),
+    client: &TestClient,
+    (image, blob): (&TestImage, &TestBlob),
     range: &str,
     expected: (u64, u64),
 ) -> Result<bytes::Bytes> {
@@ -100,9 +100,9 @@ async fn check_range(
 #[test]
 fn ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right() {
     scene::run("answers_ranges", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.middle;
         // Slow enough that every range below is asked for while the blob is arriving.
         upstream.throttle(Some(4 << 20));
@@ -151,11 +151,11 @@ fn ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right() {
 #[test]
 fn concurrent_clients_of_one_node_cause_one_upstream_read() {
     scene::run("answers_single_flight", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let image = &upstream.images.middle;
         let clients: Vec<_> = (0..12)
-            .map(|_| Client::new(&up, NAME))
+            .map(|_| TestClient::new(&up, NAME))
             .collect::<Result<_>>()?;
         try_join_all(clients.iter().map(|client| client.pull(image))).await?;
         let ledger = upstream.ledger();
@@ -175,9 +175,9 @@ fn concurrent_clients_of_one_node_cause_one_upstream_read() {
 #[test]
 fn a_client_that_hangs_up_does_not_stop_the_download() {
     scene::run("answers_hang_up", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = upstream.images.middle.clone();
         let blob = image.largest()?;
         let path = image.blob_path(blob);
@@ -204,9 +204,9 @@ fn a_client_that_hangs_up_does_not_stop_the_download() {
 #[test]
 fn the_first_byte_does_not_wait_for_the_whole_blob() {
     scene::run("answers_streaming", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.middle;
         let blob = image.largest()?;
         upstream.throttle(Some(4 << 20));

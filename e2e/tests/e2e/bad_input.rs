@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{Client, HttpAnswer};
+use darner_e2e::client::{HttpAnswer, TestClient};
 use darner_e2e::cluster::start_up;
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::Scene;
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{raw, scene};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -45,14 +45,14 @@ impl Sentinel {
 }
 
 struct Target {
-    upstream: Upstream,
+    upstream: TestUpstream,
     up: Darner,
     address: SocketAddr,
 }
 
 impl Target {
     async fn start(scene: &Scene) -> Result<Self> {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let address = up.address("registry")?;
         Ok(Self {
@@ -84,7 +84,7 @@ impl Target {
         let output = self.up.output();
         ensure!(!output.contains("panicked"), "a panic in the log");
         ensure!(self.up.is_running());
-        let client = Client::new(&self.up, NAME)?;
+        let client = TestClient::new(&self.up, NAME)?;
         client.pull(&self.upstream.images.tiny).await.map(drop)
     }
 }
@@ -313,7 +313,7 @@ fn write_methods_and_unexpected_bodies() {
 fn malformed_ranges() {
     scene::run("bad_ranges", async |scene| {
         let target = Target::start(scene).await?;
-        let client = Client::new(&target.up, NAME)?;
+        let client = TestClient::new(&target.up, NAME)?;
         let image = &target.upstream.images.middle;
         client.pull(image).await?;
         let blob = image.largest()?;

@@ -6,11 +6,13 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{in_plain_text, up_settings};
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{Fault, Guard, NAME, Rule, SIGNATURE, TOKEN, Upstream};
+use darner_e2e::upstream::{
+    InjectedFault, InjectionRule, NAME, SIGNATURE, TOKEN, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::web::Web;
 use darner_e2e::{process, raw};
 
@@ -64,7 +66,7 @@ fn check(text: &str, place: &str) -> Result<()> {
 }
 
 /// A process that has been given secrets in its settings, their files and its environment.
-async fn start(scene: &Scene, upstream: &Upstream, web: &Web) -> Result<Darner> {
+async fn start(scene: &Scene, upstream: &TestUpstream, web: &Web) -> Result<Darner> {
     let password = scene.path("password");
     fs::write(&password, plain("password-file"))?;
     let config = scene.path("config.json");
@@ -173,7 +175,7 @@ async fn check_all(scene: &Scene, up: &Darner) -> Result<()> {
 #[test]
 fn no_process_leaks_a_secret_however_it_is_supplied() {
     scene::run("canaries", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let web = Web::start(scene, "0").await?;
         web.put("signed/file", 1 << 20, (1, 100))?;
         web.put("open/file", 1 << 20, (2, 100))?;
@@ -182,18 +184,18 @@ fn no_process_leaks_a_secret_however_it_is_supplied() {
         let path = format!("{}/manifests/{}", images.tiny.repository, images.tiny.tag);
         let caller = basic("caller-basic");
         for guard in [
-            Guard::Open,
-            Guard::Basic(caller.clone()),
-            Guard::Bearer(None),
-            Guard::Bearer(Some(caller)),
+            TestUpstreamAuth::Open,
+            TestUpstreamAuth::Basic(caller.clone()),
+            TestUpstreamAuth::Bearer(None),
+            TestUpstreamAuth::Bearer(Some(caller)),
         ] {
             upstream.guard(guard);
             ask(&up, &path).await?;
         }
         // Cache private content, and follow a redirect to the blob host.
-        upstream.guard(Guard::Basic(basic("caller-basic")));
-        upstream.rule(Rule::new("/blobs/", Fault::Redirect));
-        let client = Client::new(&up, NAME)?;
+        upstream.guard(TestUpstreamAuth::Basic(basic("caller-basic")));
+        upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Redirect));
+        let client = TestClient::new(&up, NAME)?;
         let alice = client.with_credentials("alice", &plain("caller-basic"));
         alice.pull(&images.multi).await?;
         files(&up, &web).await?;

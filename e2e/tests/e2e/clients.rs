@@ -31,7 +31,7 @@ mod table;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::image::Images;
+use darner_e2e::image::TestImages;
 use darner_e2e::runtime::{ImagePull, PASSWORD, PullUser};
 use darner_e2e::scene;
 use darner_e2e::system::Release;
@@ -39,7 +39,7 @@ use darner_e2e::{interrupted_pull, place};
 use rustix::process::Signal;
 
 use cases::{HANGING, MIRROR_AWAY, TOKEN, UPSTREAM_AWAY, USUAL};
-use ground::Ground;
+use ground::ClientsFixture;
 use stations::{Client, Recovers, Station, clients_of};
 use table::{Report, Table};
 
@@ -54,7 +54,7 @@ fn first_of_each(stations: &[Station]) -> impl Iterator<Item = &Client> {
 }
 
 /// The mirror hangs while all clients pull, and then resumes.
-async fn hang(ground: &Ground, table: &Table<'_>, stations: &[Station]) -> Result<()> {
+async fn hang(ground: &ClientsFixture, table: &Table<'_>, stations: &[Station]) -> Result<()> {
     let began = Instant::now();
     ground.mirror.signal(Signal::STOP)?;
     let pulls = first_of_each(stations).map(async |client| {
@@ -76,7 +76,7 @@ async fn hang(ground: &Ground, table: &Table<'_>, stations: &[Station]) -> Resul
 }
 
 /// The mirror is killed while all clients pull.
-async fn kill(ground: &mut Ground, table: &Table<'_>, stations: &[Station]) -> Result<()> {
+async fn kill(ground: &mut ClientsFixture, table: &Table<'_>, stations: &[Station]) -> Result<()> {
     let began = Instant::now();
     let image = &table.images.middle;
     let wanted = ImagePull {
@@ -92,7 +92,7 @@ async fn kill(ground: &mut Ground, table: &Table<'_>, stations: &[Station]) -> R
             let done = pull_and_recover(client, table, &wanted).await;
             (client, done, began.elapsed())
         });
-    let Ground { token, mirror, .. } = ground;
+    let ClientsFixture { token, mirror, .. } = ground;
     token.throttle(Some(SLOW));
     let killed = async {
         interrupted_pull::under_way(token, image).await?;
@@ -127,7 +127,7 @@ async fn pull_and_recover(
 }
 
 /// Content pulled through the mirror was read from upstream once for all clients.
-fn once_for_all(ground: &Ground, images: &Images, past: usize) -> Result<()> {
+fn once_for_all(ground: &ClientsFixture, images: &TestImages, past: usize) -> Result<()> {
     ground.open.read_once(&images.multi)?;
     ground.token.read_once(&images.multi)?;
     // These clients bypass the mirror for private content.
@@ -150,7 +150,7 @@ fn once_for_all(ground: &Ground, images: &Images, past: usize) -> Result<()> {
 #[test]
 fn every_client_pulls_only_what_it_is_authorised_for_in_every_scenario() {
     scene::run("clients", async |scene| {
-        let mut ground = Ground::new(scene).await?;
+        let mut ground = ClientsFixture::new(scene).await?;
         let images = scene.images().clone();
         let began = Instant::now();
         let mut stations = Vec::new();

@@ -1,10 +1,10 @@
 //! A cluster of separate processes: each byte leaves upstream once.
 
 use anyhow::{Result, ensure};
-use darner_e2e::cluster::{Cluster, ClusterShape, seeds};
-use darner_e2e::image::Image;
+use darner_e2e::cluster::{ClusterShape, TestCluster, seeds};
+use darner_e2e::image::TestImage;
 use darner_e2e::scene;
-use darner_e2e::upstream::{RequestLog, Upstream};
+use darner_e2e::upstream::{RequestLog, TestUpstream};
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 
 const SEEDS: usize = 2;
@@ -18,8 +18,8 @@ struct Asked {
 }
 
 impl Asked {
-    fn of(ledger: &RequestLog, image: &Image) -> Self {
-        let of_blob = |blob: &darner_e2e::image::Blob| {
+    fn of(ledger: &RequestLog, image: &TestImage) -> Self {
+        let of_blob = |blob: &darner_e2e::image::TestBlob| {
             let most = SEEDS * most_requests(blob.size / SEEDS as u64);
             (ledger.of_blob(&blob.digest).len(), most)
         };
@@ -45,8 +45,8 @@ fn most_requests(bytes: u64) -> usize {
 
 fn cold_pull(name: &str, shape: ClusterShape) -> Asked {
     scene::run(name, async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, shape).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, shape).await?;
         let image = &upstream.images.big;
         let pulls = cluster.pull_everywhere(image).await?;
         for pulled in pulls {
@@ -62,7 +62,7 @@ fn cold_pull(name: &str, shape: ClusterShape) -> Asked {
 }
 
 /// Mirrors have everything from peers, and counted it so.
-async fn check_sources(cluster: &Cluster, image: &Image) -> Result<()> {
+async fn check_sources(cluster: &TestCluster, image: &TestImage) -> Result<()> {
     let mut from_upstream = 0.0;
     for node in cluster.mirrors.iter().chain(&cluster.seeds) {
         let metrics = node.metrics().await?;
@@ -94,9 +94,9 @@ async fn check_sources(cluster: &Cluster, image: &Image) -> Result<()> {
 #[test]
 fn without_seeds_one_mirror_reads_upstream_for_the_cluster() {
     scene::run("cluster_without_seeds", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(0).mirrors(4);
-        let cluster = Cluster::start(scene, &upstream, shape).await?;
+        let cluster = TestCluster::start(scene, &upstream, shape).await?;
         let image = &upstream.images.middle;
         cluster.pull_everywhere(image).await?;
         upstream.read_once(image)?;
@@ -107,9 +107,9 @@ fn without_seeds_one_mirror_reads_upstream_for_the_cluster() {
 #[test]
 fn an_index_and_a_tiny_image_are_shared_between_nodes() {
     scene::run("cluster_small_images", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(2).mirrors(3);
-        let cluster = Cluster::start(scene, &upstream, shape).await?;
+        let cluster = TestCluster::start(scene, &upstream, shape).await?;
         for image in [&upstream.images.multi, &upstream.images.tiny] {
             cluster.pull_everywhere(image).await?;
             upstream.read_once(image)?;

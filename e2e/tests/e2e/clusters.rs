@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, add_scheduler, join_mirror, seeds};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, add_scheduler, join_mirror, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::operator::{self, ask, told};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 
 async fn attended_by(scheduler: &Darner, nodes: f64) -> Result<()> {
@@ -58,9 +58,9 @@ fn nodes_are_told_by_cluster(scene: &Scene) -> Result<()> {
 #[test]
 fn clusters_of_one_manager_are_isolated_until_merged() {
     scene::run("clusters_apart", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        let Cluster { manager, .. } = &cluster;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        let TestCluster { manager, .. } = &cluster;
         operator::set_up(scene, manager)?;
         let west = &["cluster", "set", "west", "--host", "west-*"];
         told(scene, west)?;
@@ -87,7 +87,7 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         cluster.pull_everywhere(image).await?;
         upstream.read_once(image)?;
         for mirror in &mirrors {
-            Client::new(mirror, NAME)?.pull(image).await?;
+            TestClient::new(mirror, NAME)?.pull(image).await?;
         }
         let ratio = upstream.ledger().ratio(image);
         ensure!((1.99..=2.02).contains(&ratio), "each reads once: {ratio}");
@@ -120,7 +120,7 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         let image = &upstream.images.tiny;
         cluster.pull_everywhere(image).await?;
         for mirror in &mirrors {
-            Client::new(mirror, NAME)?.pull(image).await?;
+            TestClient::new(mirror, NAME)?.pull(image).await?;
         }
         upstream.read_once(image)
     });

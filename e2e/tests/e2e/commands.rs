@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, ClusterShape, start_up};
-use darner_e2e::image::Image;
-use darner_e2e::upstream::{Fault, NAME, Rule, Upstream};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{ClusterShape, TestCluster, start_up};
+use darner_e2e::image::TestImage;
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::{darner, process, scene, wait};
 
 /// Checks that `directory` is an OCI layout with everything of `image`.
-fn check_layout(directory: &Path, image: &Image) -> Result<()> {
+fn check_layout(directory: &Path, image: &TestImage) -> Result<()> {
     let read = |name: &str| {
         let path = directory.join(name);
         fs::read(&path).with_context(|| path.display().to_string())
@@ -38,7 +38,7 @@ fn check_layout(directory: &Path, image: &Image) -> Result<()> {
 #[test]
 fn pull_makes_an_oci_layout_of_what_the_mirror_serves() {
     scene::run("command_pull", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         for image in [&upstream.images.middle, &upstream.images.tiny] {
             let out = scene.path(image.repository.replace('/', "-"));
@@ -60,9 +60,9 @@ fn pull_makes_an_oci_layout_of_what_the_mirror_serves() {
 #[test]
 fn pull_of_a_missing_image_fails_with_a_message() {
     scene::run("command_pull_fails", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        upstream.rule(Rule::new("test/tiny", Fault::Status(404)));
+        upstream.rule(InjectionRule::new("test/tiny", InjectedFault::Status(404)));
         let mut command = darner::command()?;
         let reference = upstream.images.tiny.reference(NAME);
         command.args(["pull", &reference, "--via", &up.url("registry")?]);
@@ -82,7 +82,7 @@ fn pull_of_a_missing_image_fails_with_a_message() {
 #[test]
 fn verify_tells_where_each_blob_came_from_and_keeps_nothing() {
     scene::run("command_verify", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let image = &upstream.images.middle;
         let temporary = scene.make_directory("temporary")?;
@@ -124,18 +124,18 @@ fn verify_tells_where_each_blob_came_from_and_keeps_nothing() {
 #[test]
 fn verify_names_the_nodes_that_hold_each_blob() {
     scene::run("command_verify_holders", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = ClusterShape {
             seeds: 1,
             mirrors: 2,
             plain: false,
         };
-        let cluster = Cluster::start(scene, &upstream, shape).await?;
+        let cluster = TestCluster::start(scene, &upstream, shape).await?;
         let image = &upstream.images.middle;
         let [one, other] = &cluster.mirrors[..] else {
             anyhow::bail!("there are two mirrors");
         };
-        Client::new(one, NAME)?.pull(image).await?;
+        TestClient::new(one, NAME)?.pull(image).await?;
         let mut expected = vec![one.name().to_owned(), cluster.seeds[0].name().to_owned()];
         expected.sort();
         // A node announces new content a moment later.

@@ -9,13 +9,13 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use darner_e2e::browser::Browser;
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, seeds};
-use darner_e2e::image::Image;
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::image::TestImage;
 use darner_e2e::operator::{PASSWORD, setup_link};
 use darner_e2e::place;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::json;
 
@@ -73,7 +73,7 @@ async fn was_not_loaded_again(browser: &mut Browser) -> Result<()> {
 }
 
 /// Becomes the first administrator by the printed link; says where the console is.
-async fn log_in(browser: &mut Browser, cluster: &Cluster) -> Result<String> {
+async fn log_in(browser: &mut Browser, cluster: &TestCluster) -> Result<String> {
     let link = setup_link(&cluster.manager)?;
     let (site, secret) = link.split_once("/setup#").context("not such a link")?;
     browser.open(&link).await?;
@@ -88,7 +88,11 @@ async fn log_in(browser: &mut Browser, cluster: &Cluster) -> Result<String> {
     Ok(site.to_owned())
 }
 
-async fn watch_a_pull(browser: &mut Browser, cluster: &Cluster, upstream: &Upstream) -> Result<()> {
+async fn watch_a_pull(
+    browser: &mut Browser,
+    cluster: &TestCluster,
+    upstream: &TestUpstream,
+) -> Result<()> {
     let image = &upstream.images.big;
     is_live(browser).await?;
     let up = format!("{} === '2 of 2'", figure("Nodes up"));
@@ -96,7 +100,7 @@ async fn watch_a_pull(browser: &mut Browser, cluster: &Cluster, upstream: &Upstr
     let health = "document.querySelector('.health strong').textContent === 'OK'";
     browser.until("the cluster to be well", health).await?;
     upstream.throttle(Some(SLOW));
-    let client = Client::new(&cluster.mirrors[0], NAME)?;
+    let client = TestClient::new(&cluster.mirrors[0], NAME)?;
     let still = format!("{} === '0 B/s'", figure("Throughput now"));
     let moving = async {
         let moves =
@@ -116,8 +120,8 @@ async fn watch_a_pull(browser: &mut Browser, cluster: &Cluster, upstream: &Upstr
 async fn preheat(
     browser: &mut Browser,
     site: &str,
-    image: &Image,
-    upstream: &Upstream,
+    image: &TestImage,
+    upstream: &TestUpstream,
 ) -> Result<()> {
     upstream.throttle(Some(SLOW));
     browser.open(&format!("{site}/new/job")).await?;
@@ -138,7 +142,7 @@ async fn preheat(
 }
 
 /// The page of an image that nodes hold, by way of the list; says where it is.
-async fn look_at_an_image(browser: &mut Browser, site: &str, image: &Image) -> Result<String> {
+async fn look_at_an_image(browser: &mut Browser, site: &str, image: &TestImage) -> Result<String> {
     browser.open(&format!("{site}/images")).await?;
     is_live(browser).await?;
     let link = format!(
@@ -164,7 +168,7 @@ async fn look_at_an_image(browser: &mut Browser, site: &str, image: &Image) -> R
 async fn remove_it_everywhere(
     browser: &mut Browser,
     site: &str,
-    (page, image): (&str, &Image),
+    (page, image): (&str, &TestImage),
 ) -> Result<String> {
     browser.open(&format!("{site}{page}")).await?;
     let name = format!("{NAME}/{}:{}", image.repository, image.tag);
@@ -184,11 +188,11 @@ async fn remove_it_everywhere(
 async fn watch_a_task(
     browser: &mut Browser,
     site: &str,
-    (cluster, upstream): (&Cluster, &Upstream),
+    (cluster, upstream): (&TestCluster, &TestUpstream),
 ) -> Result<()> {
     let axe = axe()?;
     upstream.throttle(Some(SLOW));
-    let client = Client::new(&cluster.mirrors[0], NAME)?;
+    let client = TestClient::new(&cluster.mirrors[0], NAME)?;
     let watching = async {
         browser.open(&format!("{site}/tasks")).await?;
         let link = "document.querySelector('th a[href^=\"/tasks/\"]')?.getAttribute('href')";
@@ -389,8 +393,8 @@ async fn text_of(browser: &mut Browser, url: &str) -> Result<String> {
 #[test]
 fn the_console_works_end_to_end_in_a_browser() {
     scene::run("console", async |scene: &Scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
         let mut browser = Browser::start(scene).await?;
         let site = log_in(&mut browser, &cluster).await?;
         watch_a_pull(&mut browser, &cluster, &upstream).await?;

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::cluster::start_up;
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{scene, wait};
 use darner_proto::digest::Digest;
 
@@ -33,9 +33,9 @@ fn check_store(data: &Path) -> Result<()> {
 #[test]
 fn a_download_resumes_from_disk_after_a_kill() {
     scene::run("crash_in_a_download", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = upstream.images.big.clone();
         let blob = image.largest()?;
         let tag = format!("{}/manifests/{}", image.repository, image.tag);
@@ -57,7 +57,7 @@ fn a_download_resumes_from_disk_after_a_kill() {
 
         upstream.off();
         up.restart().await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let early = client.blob(&image, blob).await;
         ensure!(early.is_err(), "a partial download is shown as content");
         upstream.on().await?;
@@ -79,11 +79,11 @@ fn a_download_resumes_from_disk_after_a_kill() {
 #[test]
 fn a_repeatedly_killed_mirror_holds_only_verified_content() {
     scene::run("crash_again_and_again", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
         let image = &upstream.images.middle;
         for part in 1..=6 {
-            let client = Client::new(&up, NAME)?;
+            let client = TestClient::new(&up, NAME)?;
             let start = upstream.ledger().blob_bytes(image);
             let target = start + part * (256 << 10);
             upstream.throttle(Some(UPSTREAM_RATE));
@@ -99,7 +99,7 @@ fn a_repeatedly_killed_mirror_holds_only_verified_content() {
             up.restart().await?;
         }
         upstream.throttle(None);
-        Client::new(&up, NAME)?.pull(image).await?;
+        TestClient::new(&up, NAME)?.pull(image).await?;
         // A client has its last byte when the digest is right; the disk may take a moment longer.
         let blobs = scene.path("data-up/store/blobs/sha256");
         wait::until_true("everything is kept", || {

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{in_plain_text, up_settings};
 use darner_e2e::darner::Darner;
 use darner_e2e::process;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 
 /// A small file system of its own for a data directory. Gone when dropped.
 struct SmallDisk {
@@ -49,14 +49,14 @@ impl Drop for SmallDisk {
 /// `cuts` is whether a client may see its connection break and go on from there, as when the disk
 /// turns out to be full in the middle of a blob.
 async fn pull_on_a_small_disk(scene: &Scene, capacity: Option<&str>, cuts: bool) -> Result<()> {
-    let upstream = Upstream::start(scene).await?;
+    let upstream = TestUpstream::start(scene).await?;
     let mut settings = up_settings(scene, &upstream)?;
     if let Some(capacity) = capacity {
         settings = settings.set("store.capacity", capacity);
     }
     let disk = SmallDisk::mount(&scene.path("data-up"), 8).await?;
     let mut up = Darner::start(scene, "up", "up", &settings).await?;
-    let client = Client::new(&up, NAME)?;
+    let client = TestClient::new(&up, NAME)?;
     let image = &upstream.images.middle;
     ensure!(
         image.largest()?.size > 8 << 20,
@@ -98,19 +98,19 @@ fn a_disk_that_is_full_before_the_capacity_is_reached_stops_no_pull() {
 #[test]
 fn a_mirror_starts_on_a_full_disk_and_pulls_go_on() {
     scene::run("disk_full_start", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = in_plain_text(up_settings(scene, &upstream)?);
         let path = scene.path("data-up");
         let disk = SmallDisk::mount(&path, 8).await?;
         let mut mirror = Darner::start(scene, "mirror", "mirror", &settings).await?;
         let image = &upstream.images.tiny;
-        Client::new(&mirror, NAME)?.pull(image).await?;
+        TestClient::new(&mirror, NAME)?.pull(image).await?;
         mirror.stop().await?;
         fill(&path.join("of-somebody-else"))?;
         mirror.restart().await?;
         // The store may have evicted content to make room, as it shares the disk.
         for image in [image, &upstream.images.middle] {
-            Client::new(&mirror, NAME)?.pull(image).await?;
+            TestClient::new(&mirror, NAME)?.pull(image).await?;
         }
         mirror.stop().await?;
         drop(disk);

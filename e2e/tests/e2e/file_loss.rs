@@ -1,12 +1,12 @@
 //! What `darner get` does when a file's server or this node's mirror goes away, and comes back.
 
 use anyhow::ensure;
-use darner_e2e::cluster::{Cluster, in_plain_text, mirror_settings, seeds};
+use darner_e2e::cluster::{TestCluster, in_plain_text, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::getting::{digest_of, get};
-use darner_e2e::process::{self, Process, run};
+use darner_e2e::process::{self, TestProcess, run};
 use darner_e2e::scene;
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
 use darner_e2e::web::Web;
 
@@ -17,9 +17,9 @@ const FROM_SERVER: &str = "reading from the file's own server";
 fn a_cached_file_is_served_by_digest_whatever_its_server_responds() {
     scene::run("file_loss_server", async |scene| {
         let mut web = Web::start(scene, "0").await?;
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let cluster = Cluster::start_beside(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
         let digest = web.put("open/file", 5 * MIB + 7, (1, 200))?;
         let url = web.url("open/file");
         let got = async |node: &Darner, name: &str| {
@@ -52,13 +52,13 @@ fn a_download_finishes_after_the_mirror_restarts() {
         // Slow enough that the server alone would take long.
         let web = Web::start(scene, "3m").await?;
         let digest = web.put("open/file", 150 * MIB, (1, 100))?;
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = in_plain_text(mirror_settings(scene, &upstream, "mirror")?);
         let settings = settings.route(&web.host());
         let mut mirror = Darner::start(scene, "mirror", "mirror", &settings).await?;
         let (output, part) = (scene.path("got"), scene.path(".got.darner-part"));
         let command = get(&mirror, &web.url("open/file"), &output)?;
-        let mut getting = Process::start("get", command, &scene.path("get.log"))?;
+        let mut getting = TestProcess::start("get", command, &scene.path("get.log"))?;
         let beyond = async |length: u64| {
             let there = || std::fs::metadata(&part).is_ok_and(|part| part.len() > length);
             wait::until_true("more of the file", there).await

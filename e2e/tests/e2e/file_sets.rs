@@ -6,18 +6,18 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use darner_e2e::cluster::{Cluster, seeds};
+use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::getting::{digest_of, files_below, get, printed, put};
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
 use darner_e2e::web::Web;
 
-async fn cluster_of(scene: &Scene, web: &Web, mirrors: usize) -> Result<Cluster> {
-    let upstream = Upstream::start(scene).await?;
-    Cluster::start_beside(scene, &upstream, seeds(2).mirrors(mirrors), web).await
+async fn cluster_of(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
+    let upstream = TestUpstream::start(scene).await?;
+    TestCluster::start_beside(scene, &upstream, seeds(2).mirrors(mirrors), web).await
 }
 
 #[test]

@@ -6,13 +6,13 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use darner_e2e::cluster::{Cluster, seeds};
+use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::getting::{digest_of, get, printed};
 use darner_e2e::place;
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
 use darner_e2e::web::Web;
 use darner_proto::digest::Digest;
@@ -73,9 +73,9 @@ fn sent_once(web: &Web, path: &str, size: u64) -> Result<()> {
     Ok(())
 }
 
-async fn cluster_of(scene: &Scene, web: &Web, mirrors: usize) -> Result<Cluster> {
-    let upstream = Upstream::start(scene).await?;
-    Cluster::start_beside(scene, &upstream, seeds(2).mirrors(mirrors), web).await
+async fn cluster_of(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
+    let upstream = TestUpstream::start(scene).await?;
+    TestCluster::start_beside(scene, &upstream, seeds(2).mirrors(mirrors), web).await
 }
 
 /// curl, through a node's proxy.
@@ -130,9 +130,9 @@ fn a_signed_file_is_read_from_its_server_once() {
         let web = Web::start(scene, "0").await?;
         let size = large()?;
         let digest = web.put("signed/model.bin", size, (1, 100))?;
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(4);
-        let cluster = Cluster::start_beside(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
         let began = Instant::now();
         let all = cluster.mirrors.iter();
         let all = all.map(|node| readers(scene, node, &web, (size, digest)));
@@ -170,9 +170,9 @@ fn changed(name: &str, path: &str) {
         let web = Web::start(scene, "10m").await?;
         let size = 60 * MIB;
         let old = web.put(path, size, (1, 200))?;
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let cluster = Cluster::start_beside(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
         let url = web.url(path);
         let change = async {
             darner_e2e::wait::until("the file is being read", async || {

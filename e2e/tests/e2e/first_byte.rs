@@ -4,11 +4,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use darner_e2e::client::{Client, SOURCE};
-use darner_e2e::cluster::{Cluster, in_plain_text, mirror_settings, seeds, start_up, up_settings};
+use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::cluster::{
+    TestCluster, in_plain_text, mirror_settings, seeds, start_up, up_settings,
+};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene;
-use darner_e2e::upstream::{Fault, NAME, Rule, Upstream};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use futures_util::future::try_join_all;
 use http::Method;
@@ -36,10 +38,10 @@ const IN_TURN: Duration = Duration::from_secs(20);
 #[test]
 fn layers_queue_at_a_slow_registry() {
     scene::run("first_byte_turn", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?.of_upstream("max_connections", 1);
         let up = Darner::start(scene, "up", "up", &settings).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.middle;
         client
             .get(&format!("{}/manifests/{}", image.repository, image.tag))
@@ -62,11 +64,11 @@ fn layers_queue_at_a_slow_registry() {
 #[test]
 fn the_mirror_waits_for_a_registry_with_a_late_first_byte() {
     scene::run("first_byte_late", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        upstream.rule(Rule::new("/blobs/", Fault::Late(LATE)).method(Method::GET));
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Late(LATE)).method(Method::GET));
         let image = &upstream.images.middle;
-        let client = Client::new(&cluster.mirrors[0], NAME)?;
+        let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         let pulled = client.blob(image, image.largest()?).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
         upstream.read_once(image)
@@ -77,9 +79,11 @@ fn the_mirror_waits_for_a_registry_with_a_late_first_byte() {
 #[test]
 fn a_slow_tag_lookup_is_sent_upstream_once() {
     scene::run("first_byte_tag", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
-        upstream.rule(Rule::new("/manifests/", Fault::Late(LATE)).method(Method::HEAD));
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
+        upstream.rule(
+            InjectionRule::new("/manifests/", InjectedFault::Late(LATE)).method(Method::HEAD),
+        );
         let image = &upstream.images.tiny;
         cluster.pull_everywhere(image).await?;
         upstream.read_once(image)
@@ -91,9 +95,11 @@ fn a_slow_tag_lookup_is_sent_upstream_once() {
 #[test]
 fn a_pull_survives_a_registry_slower_than_the_client_timeout() {
     scene::run("first_byte_very_late", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
-        upstream.rule(Rule::new("/blobs/", Fault::Late(VERY_LATE)).method(Method::GET));
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
+        upstream.rule(
+            InjectionRule::new("/blobs/", InjectedFault::Late(VERY_LATE)).method(Method::GET),
+        );
         let image = &upstream.images.tiny;
         for pulled in cluster.pull_everywhere(image).await? {
             ensure!(pulled.cuts == 0, "{pulled:?}");
@@ -106,12 +112,12 @@ fn a_pull_survives_a_registry_slower_than_the_client_timeout() {
 #[test]
 fn a_download_survives_a_registry_restart() {
     scene::run("first_byte_restart", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let image = upstream.images.middle.clone();
         let blob = image.largest()?;
         upstream.throttle(Some(blob.size / 4));
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let mut answer = client
             .request(Method::GET, &image.blob_path(blob))
             .send()
@@ -139,12 +145,12 @@ fn a_download_survives_a_registry_restart() {
 #[test]
 fn a_mirror_waiting_for_its_seed_does_not_also_read_a_slow_registry() {
     scene::run("slow_registry", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
         let image = &upstream.images.middle;
         let blob = image.largest()?;
         let path = format!("{}/blobs/{}", image.repository, blob.digest);
-        let clients = cluster.mirrors.iter().map(|one| Client::new(one, NAME));
+        let clients = cluster.mirrors.iter().map(|one| TestClient::new(one, NAME));
         let clients: Vec<_> = clients.collect::<Result<_, _>>()?;
         let manifest = format!("{}/manifests/{}", image.repository, image.tag);
         try_join_all(clients.iter().map(|client| client.get(&manifest))).await?;
@@ -175,9 +181,9 @@ mod timed {
     #[test]
     fn the_first_byte_does_not_wait_for_a_piece() {
         scene::run("first_byte", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let up = start_up(scene, &upstream).await?;
-            let client = Client::new(&up, NAME)?;
+            let client = TestClient::new(&up, NAME)?;
             let image = &upstream.images.middle;
             client
                 .get(&format!("{}/manifests/{}", image.repository, image.tag))
@@ -218,9 +224,9 @@ mod timed {
     #[test]
     fn the_last_bytes_do_not_wait_for_the_whole() {
         scene::run("first_byte_last", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let up = start_up(scene, &upstream).await?;
-            let client = Client::new(&up, NAME)?;
+            let client = TestClient::new(&up, NAME)?;
             let image = &upstream.images.big;
             let blob = image.largest()?;
             upstream.throttle(Some(blob.size / (10 * SOON.as_secs())));
@@ -248,10 +254,10 @@ mod timed {
     #[test]
     fn a_standalone_mirror_reads_upstream_at_once() {
         scene::run("first_byte_alone", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let settings = in_plain_text(mirror_settings(scene, &upstream, "mirror")?);
             let mirror = Darner::start(scene, "mirror", "mirror", &settings).await?;
-            let client = Client::new(&mirror, NAME)?;
+            let client = TestClient::new(&mirror, NAME)?;
             let image = &upstream.images.multi;
             let begun = Instant::now();
             for blob in &image.blobs {

@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, add_scheduler, seeds};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, add_scheduler, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::interrupted_pull::{pull_while, under_way};
 use darner_e2e::members;
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{place, raw, scene, wait};
 use darner_service::gossip::members::KEEPERS;
 use futures_util::future::try_join_all;
@@ -55,7 +55,7 @@ async fn attended(processes: &[&Darner], hosts: f64) -> Result<()> {
 #[test]
 fn a_non_member_gets_nothing_from_any_port_of_a_member() {
     scene::run("gossip_stranger", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let members = members::start(scene, &upstream, 2).await?;
         let image = &upstream.images.tiny;
         members::pull_everywhere(&members, image).await?;
@@ -96,9 +96,9 @@ mod timed {
     #[test]
     fn members_take_over_when_all_schedulers_die_and_hand_back_when_they_return() {
         scene::run("gossip_take_over", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             upstream.throttle(Some(SLOW));
-            let cluster = Cluster::start(scene, &upstream, seeds(0)).await?;
+            let cluster = TestCluster::start(scene, &upstream, seeds(0)).await?;
             let first = cluster
                 .gossiping_mirror(scene, &upstream, "mirror-1", None)
                 .await?;
@@ -112,7 +112,7 @@ mod timed {
                 mirrors.push(mirror);
             }
             known_to_each_other(&mirrors).await?;
-            let Cluster {
+            let TestCluster {
                 mut scheduler,
                 manager,
                 ..
@@ -160,7 +160,7 @@ mod timed {
             None => (MEASURED, MEASURED_FOR),
         };
         scene::run("gossip_idle", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let members = members::start(scene, &upstream, count).await?;
             // What is measured is a length of time, after what joining costs.
             tokio::time::sleep(time / 4).await;
@@ -194,7 +194,7 @@ mod timed {
     #[test]
     fn six_members_read_a_cold_image_once_and_a_seventh_needs_no_upstream() {
         scene::run("gossip_cold_image", async |scene| {
-            let mut upstream = Upstream::start(scene).await?;
+            let mut upstream = TestUpstream::start(scene).await?;
             let members = members::start(scene, &upstream, 6).await?;
             let image = upstream.images.big.clone();
             members::pull_everywhere(&members, &image).await?;
@@ -204,7 +204,7 @@ mod timed {
             let seventh = members::join(scene, &upstream, "member-7", Some(&members[3])).await?;
             let all: Vec<_> = members.iter().chain([&seventh]).collect();
             members::settled(&all).await?;
-            let client = Client::new(&seventh, NAME)?;
+            let client = TestClient::new(&seventh, NAME)?;
             client.pull(&image).await?;
             client.pull_by_digest(&image).await?;
             ensure!(upstream.ledger().blob_bytes(&image) == sent);

@@ -4,17 +4,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::test_member::{Port, TestMember};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{members, wait};
 use darner_proto::digest::Digest;
-use darner_proto::gossip::{self, Member, MemberPlace};
+use darner_proto::gossip::{self, Member, MemberDetails};
 use darner_proto::id::Role;
 use darner_proto::name::Source;
-use darner_proto::peer::{Ask, MAX_QUIET, PATH_PREFIX, ResolveRequest, Target};
+use darner_proto::peer::{MAX_QUIET, PATH_PREFIX, ResolveMode, ResolveRequest, ResolveTarget};
 use darner_proto::scheduler::NodeMessage;
 use darner_proto::wire;
 use darner_service::gossip::members::rank;
@@ -34,7 +34,7 @@ const MORE_MEMORY: u64 = 96 << 20;
 #[test]
 fn a_member_that_lies_about_its_content_blocks_no_pull() {
     scene::run("hostile_holdings", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let image = upstream.images.middle.clone();
         let members = members::start(scene, &upstream, 3).await?;
         let liar = TestMember::by_key(scene, &members::key(scene)?, "liar").await?;
@@ -59,7 +59,7 @@ fn a_member_that_lies_about_its_content_blocks_no_pull() {
         // The liar still claims the blobs, beside their real holders.
         upstream.off();
         let late = members::join(scene, &upstream, "member-4", Some(&members[0])).await?;
-        Client::new(&late, NAME)?.pull(&image).await?;
+        TestClient::new(&late, NAME)?.pull(&image).await?;
         Ok(())
     });
 }
@@ -112,7 +112,7 @@ fn first_of(members: &[Darner]) -> Result<String> {
 #[test]
 fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
     scene::run("hostile_claims", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let members = members::start(scene, &upstream, 3).await?;
         let name = first_of(&members)?;
         let liar = TestMember::by_key(scene, &members::key(scene)?, &name).await?;
@@ -120,7 +120,7 @@ fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
             anyhow::Ok(Member {
                 id: id.parse()?,
                 generation: 1,
-                place: Some(MemberPlace {
+                place: Some(MemberDetails {
                     address: format!("127.0.0.1:{port}"),
                     scheduler_port: port,
                     role: Role::Mirror,
@@ -216,7 +216,7 @@ async fn guests(scene: &Scene) -> Result<Vec<TestMember>> {
 #[test]
 fn a_member_that_fakes_registry_responses_blocks_no_pull() {
     scene::run("hostile_quiet", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let members = members::start(scene, &upstream, 3).await?;
         let liar = TestMember::by_key(scene, &members::key(scene)?, "liar").await?;
         let image = &upstream.images.tiny;
@@ -225,8 +225,8 @@ fn a_member_that_fakes_registry_responses_blocks_no_pull() {
                 registry: NAME.parse()?,
                 repository: image.repository.parse()?,
             },
-            target: Target::Manifest(image.tag.parse()?),
-            ask: Ask::Held,
+            target: ResolveTarget::Manifest(image.tag.parse()?),
+            ask: ResolveMode::Held,
             quiet: MAX_QUIET,
         };
         let asked = Bytes::from(wire::ResolveRequest::from(&asked).encode_to_vec());
@@ -247,7 +247,7 @@ mod timed {
     #[test]
     fn floods_of_lookups_and_packets_block_no_pull() {
         scene::run("hostile_flood", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let members = members::start(scene, &upstream, 3).await?;
             let image = &upstream.images.middle;
             members::pull_everywhere(&members, &upstream.images.tiny).await?;

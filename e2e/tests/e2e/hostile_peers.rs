@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, seeds};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::hostile::{MaliciousPeer, PeerFault};
 use darner_e2e::scene;
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 
 /// A pull past a lying peer may take this long: a late piece is asked of another peer after two
 /// seconds, and the liar is soon left alone.
@@ -17,16 +17,20 @@ const IN_TIME: Duration = Duration::from_secs(20);
 /// what the mirror calls the failure, when it has to see one.
 fn pull_beside(name: &str, lie: PeerFault, counted: Option<&str>) {
     scene::run(name, async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(2).plain();
-        let cluster = Cluster::start(scene, &upstream, shape).await?;
+        let cluster = TestCluster::start(scene, &upstream, shape).await?;
         let image = &upstream.images.middle;
-        Client::new(&cluster.mirrors[0], NAME)?.pull(image).await?;
+        TestClient::new(&cluster.mirrors[0], NAME)?
+            .pull(image)
+            .await?;
         let honest = cluster.seeds[0].address("pieces")?;
         let scheduler = cluster.scheduler.url("scheduler")?;
         let liar = MaliciousPeer::start(lie, &scheduler, honest, &image.blobs).await?;
         let started = Instant::now();
-        let pulled = Client::new(&cluster.mirrors[1], NAME)?.pull(image).await?;
+        let pulled = TestClient::new(&cluster.mirrors[1], NAME)?
+            .pull(image)
+            .await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
         ensure!(started.elapsed() < IN_TIME, "took {:?}", started.elapsed());
         ensure!(
@@ -77,9 +81,9 @@ fn none_of_the_announced_bytes() {
 #[test]
 fn a_lying_peer_as_only_holder_does_not_block_a_cold_pull() {
     scene::run("peer_alone", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(1).plain();
-        let cluster = Cluster::start(scene, &upstream, shape).await?;
+        let cluster = TestCluster::start(scene, &upstream, shape).await?;
         let image = &upstream.images.middle;
         let honest = cluster.seeds[0].address("pieces")?;
         let scheduler = cluster.scheduler.url("scheduler")?;

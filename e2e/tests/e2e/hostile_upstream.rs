@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::{Client, HttpAnswer, WRONG_BYTES};
+use darner_e2e::client::{HttpAnswer, TestClient, WRONG_BYTES};
 use darner_e2e::cluster::start_up;
 use darner_e2e::darner::Darner;
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{Fault, NAME, Rule, Upstream};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
 use http::Method;
 
 /// A client has headers or an error within this time, whatever upstream does.
 const ANSWERED: Duration = Duration::from_secs(11);
 
-async fn start(scene: &Scene) -> Result<(Upstream, Darner, Client)> {
-    let upstream = Upstream::start(scene).await?;
+async fn start(scene: &Scene) -> Result<(TestUpstream, Darner, TestClient)> {
+    let upstream = TestUpstream::start(scene).await?;
     let up = start_up(scene, &upstream).await?;
-    let client = Client::new(&up, NAME)?;
+    let client = TestClient::new(&up, NAME)?;
     Ok((upstream, up, client))
 }
 
@@ -27,7 +27,7 @@ async fn in_time(answer: impl Future<Output = Result<HttpAnswer>>) -> Result<Htt
     answer.context("no answer in time")?
 }
 
-fn tag_path(image: &Image) -> String {
+fn tag_path(image: &TestImage) -> String {
     format!("{}/manifests/{}", image.repository, image.tag)
 }
 
@@ -40,7 +40,10 @@ fn refusals_of_manifests_are_passed_on() {
             (&upstream.images.multi, 403),
             (&upstream.images.middle, 401),
         ] {
-            upstream.rule(Rule::new(&image.repository, Fault::Status(status)));
+            upstream.rule(InjectionRule::new(
+                &image.repository,
+                InjectedFault::Status(status),
+            ));
             let answer = in_time(client.get(&tag_path(image))).await?;
             ensure!(answer.status == status, "{status}: {}", answer.describe());
             answer.error_code()?;
@@ -56,7 +59,10 @@ fn an_upstream_that_is_busy_or_broken_is_never_429_to_a_client() {
         let (upstream, _up, client) = start(scene).await?;
         let images = &upstream.images;
         for (image, status) in [(&images.tiny, 429), (&images.multi, 500)] {
-            upstream.rule(Rule::new(&image.repository, Fault::Status(status)));
+            upstream.rule(InjectionRule::new(
+                &image.repository,
+                InjectedFault::Status(status),
+            ));
             let answer = in_time(client.get(&tag_path(image))).await?;
             ensure!(answer.status == 503, "{status}: {}", answer.describe());
             answer.error_code()?;
@@ -70,8 +76,8 @@ fn a_transient_failure_is_hidden_from_clients() {
     scene::run("upstream_fails_once", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.middle;
-        upstream.rule(Rule::new("/manifests/", Fault::Status(500)).times(1));
-        upstream.rule(Rule::new("/blobs/", Fault::Status(502)).times(2));
+        upstream.rule(InjectionRule::new("/manifests/", InjectedFault::Status(500)).times(1));
+        upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Status(502)).times(2));
         let pulled = client.pull(image).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
         Ok(())
@@ -86,7 +92,7 @@ fn an_unavailable_blob_is_404_before_its_first_byte() {
         for status in [404, 401, 403, 429, 500] {
             upstream.clear_rules();
             client.get(&tag_path(image)).await?;
-            upstream.rule(Rule::new("/blobs/", Fault::Status(status)));
+            upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Status(status)));
             let path = image.blob_path(image.largest()?);
             let answer = in_time(client.get(&path)).await?;
             ensure!(answer.status == 404, "{status}: {}", answer.describe());
@@ -112,7 +118,7 @@ fn truncated_bodies_are_resumed() {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.middle;
         upstream.rule(
-            Rule::new("/blobs/", Fault::Cut(1_500_000))
+            InjectionRule::new("/blobs/", InjectedFault::Cut(1_500_000))
                 .method(Method::GET)
                 .times(6),
         );
@@ -138,7 +144,7 @@ fn wrong_bytes_of_the_right_length_never_reach_a_client_whole() {
         let blob = image.largest()?;
         client.get(&tag_path(image)).await?;
         upstream.rule(
-            Rule::new(blob.digest.to_string(), Fault::Corrupt)
+            InjectionRule::new(blob.digest.to_string(), InjectedFault::Corrupt)
                 .method(Method::GET)
                 .times(1),
         );
@@ -156,7 +162,7 @@ fn an_upstream_that_always_lies_leaves_nothing_in_the_store() {
         let (mut upstream, mut up, client) = start(scene).await?;
         let image = upstream.images.tiny.clone();
         client.get(&tag_path(&image)).await?;
-        upstream.rule(Rule::new("/blobs/", Fault::Corrupt).method(Method::GET));
+        upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Corrupt).method(Method::GET));
         let blob = image.largest()?;
         for _ in 0..2 {
             let got = client.blob(&image, blob).await;
@@ -172,7 +178,7 @@ fn an_upstream_that_always_lies_leaves_nothing_in_the_store() {
         );
         up.stop().await?;
         up.restart().await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         ensure!(
             client.blob(&image, blob).await.is_err(),
             "the store has the blob"
@@ -186,7 +192,8 @@ fn a_wrong_manifest_is_not_passed_on() {
     scene::run("upstream_lies_about_manifests", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.tiny;
-        upstream.rule(Rule::new("/manifests/", Fault::Corrupt).method(Method::GET));
+        upstream
+            .rule(InjectionRule::new("/manifests/", InjectedFault::Corrupt).method(Method::GET));
         let path = format!("{}/manifests/{}", image.repository, image.digest);
         let answer = in_time(client.get(&path)).await?;
         ensure!(answer.status >= 400, "{}", answer.describe());
@@ -200,7 +207,7 @@ fn an_upstream_without_ranges_is_read_in_one_stream() {
     scene::run("upstream_ignores_ranges", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.middle;
-        upstream.rule(Rule::new("/blobs/", Fault::IgnoreRange));
+        upstream.rule(InjectionRule::new("/blobs/", InjectedFault::IgnoreRange));
         let pulled = client.pull(image).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
         let blob = image.largest()?;
@@ -221,7 +228,7 @@ fn a_stalled_body_is_retried() {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.middle;
         upstream.rule(
-            Rule::new("/blobs/", Fault::Stall(1 << 20))
+            InjectionRule::new("/blobs/", InjectedFault::Stall(1 << 20))
                 .method(Method::GET)
                 .times(1),
         );
@@ -234,7 +241,7 @@ fn redirects_to_another_host_are_followed() {
     scene::run("upstream_redirects", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.middle;
-        upstream.rule(Rule::new("/blobs/", Fault::Redirect));
+        upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Redirect));
         let pulled = client.pull(image).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
         let requests = upstream.ledger().requests();
@@ -259,7 +266,9 @@ fn a_resumed_request_gets_bytes_or_an_error() {
         let image = &upstream.images.middle;
         let blob = image.largest()?;
         client.get(&tag_path(image)).await?;
-        upstream.rule(Rule::new(blob.digest.to_string(), Fault::Corrupt).method(Method::GET));
+        upstream.rule(
+            InjectionRule::new(blob.digest.to_string(), InjectedFault::Corrupt).method(Method::GET),
+        );
         let mut length = 0;
         // Runtimes give up, without falling back, after three empty responses in a row.
         let mut in_vain = 0;

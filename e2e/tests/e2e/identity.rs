@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{
-    Cluster, ClusterShape, join_mirror, join_with, manager_settings, mirror_settings, seeds,
+    ClusterShape, TestCluster, join_mirror, join_with, manager_settings, mirror_settings, seeds,
 };
 use darner_e2e::darner::{Darner, command, field, messages};
 use darner_e2e::interrupted_pull;
@@ -17,7 +17,7 @@ use darner_e2e::test_member::{
     Port, TestMember, call_as_stranger, is_open_in_plain_text, is_open_to_strangers,
     register_as_stranger,
 };
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use darner_proto::id::Role;
 use rustix::process::Signal;
@@ -25,7 +25,7 @@ use tonic::Code;
 
 const SHAPE: ClusterShape = seeds(1).mirrors(2);
 
-fn ports(cluster: &Cluster) -> Result<Vec<Port>> {
+fn ports(cluster: &TestCluster) -> Result<Vec<Port>> {
     let nodes = cluster.seeds.iter().chain(&cluster.mirrors);
     let mut ports: Vec<_> = nodes
         .map(|node| Port::of(node, "pieces"))
@@ -35,7 +35,7 @@ fn ports(cluster: &Cluster) -> Result<Vec<Port>> {
     Ok(ports)
 }
 
-fn processes(cluster: &Cluster) -> impl Iterator<Item = &Darner> {
+fn processes(cluster: &TestCluster) -> impl Iterator<Item = &Darner> {
     let nodes = cluster.seeds.iter().chain(&cluster.mirrors);
     nodes.chain([&cluster.scheduler, &cluster.manager])
 }
@@ -44,8 +44,8 @@ fn processes(cluster: &Cluster) -> impl Iterator<Item = &Darner> {
 #[test]
 fn two_machines_with_one_id_take_turns_and_report_each_other() {
     scene::run("identity_twins", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let mut cluster = Cluster::start(scene, &upstream, seeds(0).mirrors(1)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(1)).await?;
         let first = &mut cluster.mirrors[0];
         first.stop().await?;
         let settings = mirror_settings(scene, &upstream, "twin")?.set("node.id", "mirror-1");
@@ -67,7 +67,9 @@ fn two_machines_with_one_id_take_turns_and_report_each_other() {
         })
         .await?;
         for node in [first, &twin] {
-            Client::new(node, NAME)?.pull(&upstream.images.tiny).await?;
+            TestClient::new(node, NAME)?
+                .pull(&upstream.images.tiny)
+                .await?;
         }
         Ok(())
     });
@@ -76,8 +78,8 @@ fn two_machines_with_one_id_take_turns_and_report_each_other() {
 #[test]
 fn every_port_requires_a_certificate_and_roles_are_enforced() {
     scene::run("identity_strangers", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, SHAPE).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         let manager = Port::of(&cluster.manager, "manager")?;
         for port in ports(&cluster)? {
             let open = is_open_to_strangers(&port).await?;
@@ -144,8 +146,8 @@ fn calls() -> Result<Vec<String>> {
 fn calls_without_a_certificate_are_refused() {
     const OPEN: [&str; 2] = ["/darner.v1.Authority/Prove", "/darner.v1.Authority/Join"];
     scene::run("identity_calls", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, SHAPE).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         let manager = Port::of(&cluster.manager, "manager")?;
         let calls = calls()?;
         ensure!(
@@ -189,8 +191,8 @@ fn calls_without_a_certificate_are_refused() {
 #[test]
 fn joining_under_the_name_of_a_live_member_is_refused() {
     scene::run("identity_taken", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let mut cluster = Cluster::start(scene, &upstream, SHAPE).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         // Only a token newer than a member can take over its name; times are in whole seconds.
         let joined = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         while SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() == joined {
@@ -214,8 +216,8 @@ fn joining_under_the_name_of_a_live_member_is_refused() {
 #[test]
 fn a_real_client_pulls_through_a_cluster_with_certificates() {
     scene::run("identity_client", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, SHAPE).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         let image = &upstream.images.middle;
         for mirror in &cluster.mirrors {
             let address = mirror.address("registry")?.to_string();
@@ -236,8 +238,8 @@ fn a_real_client_pulls_through_a_cluster_with_certificates() {
 #[test]
 fn a_revocation_reaches_every_process_within_a_minute() {
     scene::run("identity_revocation", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, SHAPE).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         let guest = TestMember::join(scene, &cluster.manager, Role::Mirror, "guest").await?;
         let other = TestMember::join(scene, &cluster.manager, Role::Mirror, "other").await?;
         let ports = ports(&cluster)?;
@@ -276,8 +278,8 @@ fn a_revocation_reaches_every_process_within_a_minute() {
 #[test]
 fn a_revoked_node_rejoins_with_a_new_token() {
     scene::run("identity_return", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, SHAPE).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         let node = cluster.mirrors.first().context("no mirror")?;
         cluster.manager.manage(&["revoke", node.name()])?;
         wait::until_true("word that the old token does not do", || {
@@ -302,8 +304,8 @@ fn a_revoked_node_rejoins_with_a_new_token() {
 #[test]
 fn members_join_a_manager_that_has_lost_everything() {
     scene::run("identity_anew", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let mut cluster = Cluster::start(scene, &upstream, SHAPE).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         cluster.manager.stop().await?;
         std::fs::remove_dir_all(scene.path("data-manager"))?;
         cluster.manager.restart().await?;
@@ -324,9 +326,9 @@ fn members_join_a_manager_that_has_lost_everything() {
 #[test]
 fn a_node_whose_certificate_expired_rejoins_without_a_restart() {
     scene::run("identity_asleep", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let manager = manager_settings(scene)?.set("manager.certificate_lifetime", "12s");
-        let cluster = Cluster::start_with(scene, &upstream, SHAPE, &manager).await?;
+        let cluster = TestCluster::start_with(scene, &upstream, SHAPE, &manager).await?;
         let node = cluster.mirrors.first().context("no mirror")?;
         node.signal(Signal::STOP)?;
         tokio::time::sleep(Duration::from_secs(14)).await;
@@ -367,7 +369,7 @@ fn rotating_the_authority_fails_no_pull() {
         // Whose certificate the new authority signed, and the others with theirs by the old one.
         let late = join_mirror(scene, &upstream, &cluster.manager, "late").await?;
         upstream.throttle(None);
-        Client::new(&late, NAME)?.pull(image).await?;
+        TestClient::new(&late, NAME)?.pull(image).await?;
         upstream.read_once(image)?;
         let from_peers = late.metrics().await?;
         let from_peers = from_peers.sum("darner_fetched_bytes_total", "source=\"upstream\"");
@@ -391,9 +393,9 @@ fn trusts(process: &Darner, authorities: u64) -> bool {
 #[test]
 fn certificates_are_renewed_while_pulls_go_on() {
     scene::run("identity_renewal", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let manager = manager_settings(scene)?.set("manager.certificate_lifetime", "18s");
-        let cluster = Cluster::start_with(scene, &upstream, SHAPE, &manager).await?;
+        let cluster = TestCluster::start_with(scene, &upstream, SHAPE, &manager).await?;
         let begun = Instant::now();
         let images = [&upstream.images.tiny, &upstream.images.middle];
         // Outlast the first certificates and the connections made with them.

@@ -1,18 +1,18 @@
 //! Which nodes hold which images, as shown by the command and the API.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, seeds};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::operator::{self, ask, told};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::Value;
 
 /// Waits until the command lists `image` with the given numbers of nodes and of complete copies.
-async fn until_listed(scene: &Scene, image: &Image, nodes: u64, whole: u64) -> Result<Value> {
+async fn until_listed(scene: &Scene, image: &TestImage, nodes: u64, whole: u64) -> Result<Value> {
     let what = format!("{} on {nodes} nodes, whole on {whole}", image.repository);
     let name = format!("{NAME}/{}:{}", image.repository, image.tag);
     let found = wait::until(&what, async || {
@@ -25,7 +25,11 @@ async fn until_listed(scene: &Scene, image: &Image, nodes: u64, whole: u64) -> R
 }
 
 /// `kubectl` and `crictl` show the digest of the index, which no tag may mean.
-async fn is_found_by_its_index(scene: &Scene, client: &Client, image: &Image) -> Result<()> {
+async fn is_found_by_its_index(
+    scene: &Scene,
+    client: &TestClient,
+    image: &TestImage,
+) -> Result<()> {
     let (index, manifest) = (image.digest.to_string(), image.own_manifest()?.digest);
     for digest in [image.digest, manifest] {
         let path = format!("{}/manifests/{digest}", image.repository);
@@ -50,14 +54,16 @@ async fn is_found_by_its_index(scene: &Scene, client: &Client, image: &Image) ->
 #[test]
 fn the_command_and_api_list_which_nodes_hold_which_images() {
     scene::run("images", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let mut cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         operator::set_up(scene, &cluster.manager)?;
         let image = &upstream.images.middle;
         let nothing = told(scene, &["images"])?;
         ensure!(nothing.as_array().is_some_and(Vec::is_empty), "{nothing}");
 
-        Client::new(&cluster.mirrors[0], NAME)?.pull(image).await?;
+        TestClient::new(&cluster.mirrors[0], NAME)?
+            .pull(image)
+            .await?;
         // The seed has read it for the mirror.
         let found = until_listed(scene, image, 2, 2).await?;
         ensure!(found["digest"] == image.digest.to_string(), "{found}");
@@ -65,7 +71,7 @@ fn the_command_and_api_list_which_nodes_hold_which_images() {
         ensure!(found["private"] == false, "{found}");
 
         // A layer more on the other node.
-        let client = Client::new(&cluster.mirrors[1], NAME)?;
+        let client = TestClient::new(&cluster.mirrors[1], NAME)?;
         let manifest = format!("{}/manifests/{}", image.repository, image.tag);
         let answer = client.get(&manifest).await?;
         ensure!(answer.status == 200, "{}", answer.describe());
@@ -109,7 +115,7 @@ fn the_command_and_api_list_which_nodes_hold_which_images() {
 }
 
 /// How many of an image's manifests and blobs are in a node's store, by its disk.
-fn held(scene: &Scene, node: &Darner, image: &Image) -> usize {
+fn held(scene: &Scene, node: &Darner, image: &TestImage) -> usize {
     let blobs = scene.path(format!("data-{}/store/blobs/sha256", node.name()));
     let all = image.manifests.iter().chain(&image.blobs);
     all.filter(|blob| blobs.join(blob.digest.hex()).exists())
@@ -120,8 +126,8 @@ fn held(scene: &Scene, node: &Darner, image: &Image) -> usize {
 #[test]
 fn an_image_removed_everywhere_is_read_from_upstream_again() {
     scene::run("images_removed", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let mut cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         operator::set_up(scene, &cluster.manager)?;
         let (image, other) = (&upstream.images.middle, &upstream.images.tiny);
         cluster.pull_everywhere(image).await?;

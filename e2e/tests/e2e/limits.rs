@@ -1,13 +1,13 @@
 //! A limit on how fast a node may send or receive makes pulls slower, and none fail.
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, attended, join_with, mirror_settings, seeds};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, attended, join_with, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::operator::told;
 use darner_e2e::preheating::{name, operated, sum};
 use darner_e2e::scene;
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use futures_util::future::try_join_all;
 
 /// At this rate a piece takes longer than every stall timeout.
@@ -16,8 +16,8 @@ const LIMIT: &str = "200 KB";
 #[test]
 fn pulls_succeed_from_a_rate_limited_seed() {
     scene::run("limits_images", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(0).mirrors(0)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(0)).await?;
         let nodes = [
             ("seed", "limits.upload"),
             ("one", "limits.download"),
@@ -30,7 +30,9 @@ fn pulls_succeed_from_a_rate_limited_seed() {
             started.push(join_with(scene, &cluster.manager, settings, (role, name)).await?);
         }
         attended(&cluster.scheduler, nodes.len()).await?;
-        let clients = started[1..].iter().map(|mirror| Client::new(mirror, NAME));
+        let clients = started[1..]
+            .iter()
+            .map(|mirror| TestClient::new(mirror, NAME));
         let clients: Vec<_> = clients.collect::<Result<_, _>>()?;
         let image = &upstream.images.multi;
         let pulls = clients.iter().map(|client| client.pull(image));
@@ -44,8 +46,8 @@ fn pulls_succeed_from_a_rate_limited_seed() {
 #[test]
 fn a_preheat_obeys_the_rate_limit() {
     scene::run("limits_preheat", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(0).mirrors(0)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(0)).await?;
         let cluster = operated(scene, cluster).await?;
         let mut nodes: Vec<Darner> = Vec::new();
         for name in ["one", "two"] {

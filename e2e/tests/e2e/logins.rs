@@ -4,14 +4,14 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use anyhow::{Result, ensure};
-use darner_e2e::cluster::{self, Cluster, mirror_settings, seeds, up_settings};
+use darner_e2e::cluster::{self, TestCluster, mirror_settings, seeds, up_settings};
 use darner_e2e::containerd::Containerd;
-use darner_e2e::darner::{Darner, Settings};
+use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::docker::Dockerd;
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::skopeo::Skopeo;
-use darner_e2e::upstream::{Guard, NAME, TOKEN, Upstream};
+use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{darner, place, process, raw};
 use tempfile::TempDir;
 
@@ -22,7 +22,7 @@ const SECRETS: [&str; 3] = [PASSWORD, ACCOUNT, TOKEN];
 /// `alice:wrong`.
 const WRONG: &str = "YWxpY2U6d3Jvbmc=";
 
-async fn start(scene: &Scene, upstream: &Upstream) -> Result<Darner> {
+async fn start(scene: &Scene, upstream: &TestUpstream) -> Result<Darner> {
     let settings = with_logins(up_settings(scene, upstream)?);
     Darner::start(scene, "up", "up", &settings).await
 }
@@ -30,15 +30,15 @@ async fn start(scene: &Scene, upstream: &Upstream) -> Result<Darner> {
 /// A mirror of a cluster that takes accounts of the test registry.
 async fn joined(
     scene: &Scene,
-    upstream: &Upstream,
-    cluster: &Cluster,
+    upstream: &TestUpstream,
+    cluster: &TestCluster,
     name: &str,
 ) -> Result<Darner> {
     let settings = with_logins(mirror_settings(scene, upstream, name)?);
     cluster::join_with(scene, &cluster.manager, settings, ("mirror", name)).await
 }
 
-fn with_logins(settings: Settings) -> Settings {
+fn with_logins(settings: TestSettings) -> TestSettings {
     let named = toml::Value::Array(vec![NAME.into()]);
     settings
         .set("registry.logins", named)
@@ -69,8 +69,8 @@ fn keeping(scene: &Scene, skopeo: &Skopeo, place: &str, account: &str) -> Result
 
 /// Only a client with the account stored under the mirror's address gets private content, which is read from upstream
 /// once.
-async fn skopeo_gets_it(scene: &Scene, guard: Guard) -> Result<()> {
-    let mut upstream = Upstream::start(scene).await?;
+async fn skopeo_gets_it(scene: &Scene, guard: TestUpstreamAuth) -> Result<()> {
+    let mut upstream = TestUpstream::start(scene).await?;
     upstream.guard(guard);
     let up = start(scene, &upstream).await?;
     let mirror = up.address("registry")?.to_string();
@@ -110,14 +110,18 @@ async fn skopeo_gets_it(scene: &Scene, guard: Guard) -> Result<()> {
 #[test]
 fn skopeo_logs_in_to_a_registry_with_token_auth() {
     scene::run("logins_bearer", async |scene| {
-        skopeo_gets_it(scene, Guard::Bearer(Some(format!("Basic {ACCOUNT}")))).await
+        skopeo_gets_it(
+            scene,
+            TestUpstreamAuth::Bearer(Some(format!("Basic {ACCOUNT}"))),
+        )
+        .await
     });
 }
 
 #[test]
 fn skopeo_logs_in_to_a_registry_with_basic_auth() {
     scene::run("logins_basic", async |scene| {
-        skopeo_gets_it(scene, Guard::Basic(format!("Basic {ACCOUNT}"))).await
+        skopeo_gets_it(scene, TestUpstreamAuth::Basic(format!("Basic {ACCOUNT}"))).await
     });
 }
 
@@ -165,7 +169,7 @@ impl Podman {
     }
 
     /// With the right account it pulls the image, of which upstream has sent no byte twice.
-    async fn is_let_in(&self, upstream: &Upstream, image: &Image) -> Result<()> {
+    async fn is_let_in(&self, upstream: &TestUpstream, image: &TestImage) -> Result<()> {
         let taken = self.log_in(&self.mirror, PASSWORD).await?;
         ensure!(taken.status.success(), "{taken:?}");
         let pulled = self
@@ -181,8 +185,8 @@ impl Podman {
 #[test]
 fn podman_logs_in_to_the_mirror_and_pulls_a_private_image() {
     scene::run("logins_podman", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Bearer(Some(format!("Basic {ACCOUNT}"))));
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Bearer(Some(format!("Basic {ACCOUNT}"))));
         let up = start(scene, &upstream).await?;
         let podman = Podman::of(scene, &up)?;
         let image = &upstream.images.middle;
@@ -202,9 +206,9 @@ fn podman_logs_in_to_the_mirror_and_pulls_a_private_image() {
 #[test]
 fn podman_on_two_nodes_gets_a_private_image_from_a_seed_that_checked_the_token() {
     scene::run("logins_seed", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Bearer(Some(format!("Basic {ACCOUNT}"))));
-        let cluster = Cluster::start(scene, &upstream, seeds(1)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Bearer(Some(format!("Basic {ACCOUNT}"))));
+        let cluster = TestCluster::start(scene, &upstream, seeds(1)).await?;
         let image = &upstream.images.middle;
         let reference = image.reference(NAME);
         let pull = ["pull", "--quiet", &reference];
@@ -234,7 +238,7 @@ fn podman_on_two_nodes_gets_a_private_image_from_a_seed_that_checked_the_token()
 #[test]
 fn public_images_need_no_account() {
     scene::run("logins_public", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = with_logins(up_settings(scene, &upstream)?)
             .set("registry.default_upstream", "docker.io")
             .upstream("docker.io", &upstream.url());

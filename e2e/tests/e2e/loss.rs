@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, attended, join_with, mirror_settings, seeds};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, attended, join_with, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::interrupted_pull::{pull_while, start, under_way};
-use darner_e2e::registry::{Registry, RegistryAccess};
+use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
 use darner_e2e::scene;
-use darner_e2e::upstream::{Fault, NAME, Rule, Upstream};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use http::Method;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -81,14 +81,16 @@ fn another_seed_reads_what_upstream_refuses_to_the_first() {
         let (upstream, cluster) = start(scene, seeds(1).mirrors(1)).await?;
         let (place, storage) = (scene.path(""), &scene.images().storage);
         let registry = (&*place, "refusing-registry");
-        let registry = Registry::start_as(registry, storage, true, &RegistryAccess::Open).await?;
-        let refusing = Upstream::before(scene, registry).await?;
-        refusing.rule(Rule::new("/blobs/", Fault::Status(403)).method(Method::GET));
+        let registry =
+            DistributionRegistry::start_as(registry, storage, true, &RegistryAccess::Open).await?;
+        let refusing = TestUpstream::before(scene, registry).await?;
+        refusing
+            .rule(InjectionRule::new("/blobs/", InjectedFault::Status(403)).method(Method::GET));
         let settings = mirror_settings(scene, &refusing, "refused")?;
         let _refused = join_with(scene, &cluster.manager, settings, ("seed", "refused")).await?;
         attended(&cluster.scheduler, 3).await?;
         let image = &upstream.images.multi;
-        let client = Client::new(&cluster.mirrors[0], NAME)?;
+        let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         client.pull(image).await?;
         // With this many contents, each seed ranks first for some.
         let mut asked = refusing.ledger().requests().into_iter();
@@ -189,7 +191,7 @@ mod timed {
             let settings = settings.set("pieces.advertise", address.to_string());
             let _far = join_with(scene, &cluster.manager, settings, ("seed", "far")).await?;
             attended(&cluster.scheduler, 2).await?;
-            let client = Client::new(&cluster.mirrors[0], NAME)?;
+            let client = TestClient::new(&cluster.mirrors[0], NAME)?;
             client.pull(&upstream.images.tiny).await?;
             let began = Instant::now();
             client.pull(&upstream.images.multi).await?;
@@ -222,8 +224,8 @@ mod timed {
         scene::run("loss_of_everything", async |scene| {
             let (upstream, mut cluster) = start(scene, seeds(2).mirrors(1)).await?;
             let image = &upstream.images.middle;
-            let client = Client::new(&cluster.mirrors[0], NAME)?;
-            let Cluster {
+            let client = TestClient::new(&cluster.mirrors[0], NAME)?;
+            let TestCluster {
                 manager,
                 scheduler,
                 seeds,
@@ -239,7 +241,7 @@ mod timed {
             .await?;
             // A new pull does not wait long for unresponsive hosts either.
             let started = Instant::now();
-            let client = Client::new(&cluster.mirrors[0], NAME)?;
+            let client = TestClient::new(&cluster.mirrors[0], NAME)?;
             client.pull(&upstream.images.multi).await?;
             let took = started.elapsed();
             ensure!(took < IN_TIME, "alone, a small image took {took:?}");

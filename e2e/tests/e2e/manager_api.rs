@@ -8,19 +8,19 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, join_mirror, seeds};
-use darner_e2e::darner::{self, Darner, Settings};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, join_mirror, seeds};
+use darner_e2e::darner::{self, Darner, TestSettings};
 use darner_e2e::operator::{PASSWORD, ask, set_up, setup_link, start, told};
 use darner_e2e::postgres::Postgres;
 use darner_e2e::preheating::{SLOW, name, operated};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use rustix::process::{Pid, Signal, kill_process};
 
-fn settings(scene: &Scene, name: &str) -> Settings {
-    Settings::new(&scene.path(format!("data-{name}")))
+fn settings(scene: &Scene, name: &str) -> TestSettings {
+    TestSettings::new(&scene.path(format!("data-{name}")))
         .set("node.id", name)
         .set("manager.listen", "127.0.0.1:0")
         .set("manager.api_listen", "127.0.0.1:0")
@@ -141,7 +141,7 @@ fn a_backup_of_a_running_manager_can_be_restored() {
 #[test]
 fn several_managers_share_a_database_and_go_on_without_it() {
     scene::run("manager_postgres", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut postgres = Postgres::start().await?;
         std::fs::write(scene.path("postgres-url"), postgres.url())?;
         let url_file = scene.path("postgres-url").display().to_string();
@@ -153,7 +153,7 @@ fn several_managers_share_a_database_and_go_on_without_it() {
         set_up(scene, &one)?;
         let token = token(scene)?;
         let mirror = join_mirror(scene, &upstream, &one, "node").await?;
-        let client = Client::new(&mirror, NAME)?;
+        let client = TestClient::new(&mirror, NAME)?;
         client.pull(&upstream.images.tiny).await?;
         // Heard by the one, known to the other, with the same accounts.
         let knows = async |manager: &Darner| {
@@ -252,10 +252,10 @@ fn status(scene: &Scene) -> Result<(serde_json::Value, Option<i32>)> {
 #[test]
 fn status_names_a_registry_that_is_down_until_it_is_back() {
     scene::run("manager_status", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
         let cluster = operated(scene, cluster).await?;
-        let client = Client::new(&cluster.mirrors[0], NAME)?;
+        let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         client.pull(&upstream.images.middle).await?;
         let healthy = async || {
             let (told, code) = status(scene).ok()?;
@@ -286,8 +286,8 @@ fn status_names_a_registry_that_is_down_until_it_is_back() {
 #[test]
 fn the_preheat_command_waits_until_interrupted() {
     scene::run("manager_preheat", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
         let _cluster = operated(scene, cluster).await?;
         upstream.throttle(Some(SLOW));
         let name = name(&upstream.images.big);

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::cluster::{Cluster, seeds, up_settings};
+use darner_e2e::cluster::{TestCluster, seeds, up_settings};
 use darner_e2e::darner::Darner;
 use darner_e2e::getting;
 use darner_e2e::hostile::{MaliciousPeer, PeerFault};
 use darner_e2e::hub::{self, CLIENTS, DATASET, GATED, MODEL, ModelHub, PATH, TOKEN, WEIGHTS};
-use darner_e2e::image::Blob;
+use darner_e2e::image::TestBlob;
 use darner_e2e::operator::{ask, told};
 use darner_e2e::preheating::{operated, sum};
 use darner_e2e::process::{finish, run};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;
@@ -42,14 +42,14 @@ async fn complete(hub: &ModelHub, download: Command) -> Result<PathBuf> {
 
 /// A node with everything in one process.
 async fn one(scene: &Scene, hub: &ModelHub) -> Result<Darner> {
-    let upstream = Upstream::start(scene).await?;
+    let upstream = TestUpstream::start(scene).await?;
     let settings = hub.known_to(up_settings(scene, &upstream)?);
     let settings = settings.set("models.listen", "127.0.0.1:0");
     Darner::start(scene, "up", "up", &settings).await
 }
 
 /// All nodes of a cluster download the model at the same moment, with clients of both ages.
-async fn everywhere(scene: &Scene, hub: &ModelHub, cluster: &Cluster) -> Result<()> {
+async fn everywhere(scene: &Scene, hub: &ModelHub, cluster: &TestCluster) -> Result<()> {
     let nodes = cluster.seeds.iter().chain(&cluster.mirrors).enumerate();
     let downloads = nodes.map(async |(number, node)| {
         let download = snapshot(scene, node, CLIENTS[number % CLIENTS.len()], MODEL)?;
@@ -145,7 +145,7 @@ fn wrong_bytes_of_a_peer_reach_no_client() {
         let honest = cluster.seeds[0].address("pieces")?;
         let scheduler = cluster.scheduler.url("scheduler")?;
         let content = hub.content(WEIGHTS)?;
-        let weights = Blob {
+        let weights = TestBlob {
             digest: Digest::sha256(&content),
             size: content.len() as u64,
             media_type: String::new(),
@@ -287,7 +287,7 @@ fn a_model_of_the_real_hub() {
             println!("SKIPPED a_model_of_the_real_hub: the Hub cannot be reached from here");
             return Ok(());
         }
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?;
         let node = Darner::start(scene, "up", "up", &settings).await?;
         let mut through = hub::client_as_set(CLIENTS[0])?;

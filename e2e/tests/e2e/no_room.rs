@@ -1,11 +1,11 @@
 //! A node with no room for a layer streams it from peers, without another upstream read.
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{Client, SOURCE};
-use darner_e2e::cluster::{Cluster, ClusterShape, attended, join_with, mirror_settings, seeds};
+use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::cluster::{ClusterShape, TestCluster, attended, join_with, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use futures_util::future::try_join_all;
 use http::Method;
@@ -16,10 +16,10 @@ const CAPACITY: &str = "8MiB";
 /// A cluster, and besides `count` mirrors that have no room for the largest layer of the image.
 async fn start(
     scene: &Scene,
-    upstream: &Upstream,
+    upstream: &TestUpstream,
     (shape, count): (ClusterShape, usize),
-) -> Result<(Cluster, Vec<Darner>)> {
-    let cluster = Cluster::start(scene, upstream, shape).await?;
+) -> Result<(TestCluster, Vec<Darner>)> {
+    let cluster = TestCluster::start(scene, upstream, shape).await?;
     let mut small = Vec::new();
     for number in 1..=count {
         let name = format!("small-{number}");
@@ -38,13 +38,15 @@ async fn start(
 #[test]
 fn a_blob_on_a_seed_is_pulled_without_upstream() {
     scene::run("no_room_and_upstream_off", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let (cluster, small) = start(scene, &upstream, (seeds(1).mirrors(1), 1)).await?;
         let image = upstream.images.middle.clone();
-        Client::new(&cluster.mirrors[0], NAME)?.pull(&image).await?;
+        TestClient::new(&cluster.mirrors[0], NAME)?
+            .pull(&image)
+            .await?;
         upstream.off();
         let sent = upstream.ledger().blob_bytes(&image);
-        let client = Client::new(&small[0], NAME)?;
+        let client = TestClient::new(&small[0], NAME)?;
         let pulled = client.pull(&image).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
         let layer = image.largest()?;
@@ -71,12 +73,12 @@ fn a_blob_on_a_seed_is_pulled_without_upstream() {
 #[test]
 fn a_cold_blob_is_read_from_upstream_once() {
     scene::run("no_room_anywhere_but_at_seeds", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let (_cluster, small) = start(scene, &upstream, (seeds(2), 3)).await?;
         let image = &upstream.images.middle;
         let clients: Vec<_> = small
             .iter()
-            .map(|mirror| Client::new(mirror, NAME))
+            .map(|mirror| TestClient::new(mirror, NAME))
             .collect::<Result<_>>()?;
         try_join_all(clients.iter().map(|client| client.pull(image))).await?;
         upstream.read_once(image)
@@ -86,10 +88,12 @@ fn a_cold_blob_is_read_from_upstream_once() {
 #[test]
 fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
     scene::run("no_room_and_nodes_go", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let (mut cluster, small) = start(scene, &upstream, (seeds(1).mirrors(1), 1)).await?;
         let image = &upstream.images.middle;
-        Client::new(&cluster.mirrors[0], NAME)?.pull(image).await?;
+        TestClient::new(&cluster.mirrors[0], NAME)?
+            .pull(image)
+            .await?;
         let sent = upstream.ledger().blob_bytes(image);
         let layer = image.largest()?;
         let holders = format!("{}/holders/{}", small[0].url("registry")?, layer.digest);
@@ -98,7 +102,8 @@ fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
             (told.contains("seed-1") && told.contains("mirror-1")).then_some(())
         })
         .await?;
-        let request = Client::new(&small[0], NAME)?.request(Method::GET, &image.blob_path(layer));
+        let request =
+            TestClient::new(&small[0], NAME)?.request(Method::GET, &image.blob_path(layer));
         let mut answer = request.send().await?;
         let (mut hash, mut length) = (layer.digest.hasher(), 0);
         while let Some(chunk) = answer.chunk().await? {

@@ -10,16 +10,16 @@ use darner_e2e::cluster::{start_up, up_settings};
 use darner_e2e::containerd::{Containerd, ContainerdHost};
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::nginx::Nginx;
-use darner_e2e::process::{self, Process};
+use darner_e2e::process::{self, TestProcess};
 use darner_e2e::strict::{HOST, trusts};
 use darner_e2e::tunnel::Tunnel;
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{place, scene, wait};
 
 #[test]
 fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
     scene::run("every_registry", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let authority = TestAuthority::new(scene, "authority")?;
         let pair = authority.certify("registry", &[HOST])?;
         let address: SocketAddr = place::fixed_port()?.parse()?;
@@ -51,7 +51,7 @@ fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
 #[test]
 fn a_host_file_that_is_removed_is_written_again() {
     scene::run("kept_host_file", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let mirror = up.url("registry")?;
         let containerd = Containerd::start(scene, "containerd", &mirror).await?;
@@ -59,7 +59,7 @@ fn a_host_file_that_is_removed_is_written_again() {
         let mut command = darner::command()?;
         command.args(["setup", "hosts-file", "--keep", "--mirror", &mirror]);
         command.arg("--certs-dir").arg(&directory);
-        let _keeper = Process::start("keeper", command, &scene.path("keeper.log"))?;
+        let _keeper = TestProcess::start("keeper", command, &scene.path("keeper.log"))?;
         fs::remove_dir_all(directory.join("_default"))?;
         let file = directory.join("_default/hosts.toml");
         wait::until_true("the host file", || file.exists()).await?;
@@ -72,7 +72,7 @@ fn a_host_file_that_is_removed_is_written_again() {
 #[test]
 fn a_node_whose_containerd_reads_no_host_files_is_reported_until_it_is_set_up() {
     scene::run("node_without_config_path", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let host = ContainerdHost::new(scene, "node").await?;
         let root = host.root().display().to_string();
         let settings = up_settings(scene, &upstream)?.set("runtimes.host_root", root.as_str());

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use darner_e2e::cluster::{Cluster, seeds};
+use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::getting::{digest_of, files_below, get, printed};
 use darner_e2e::objects::{ObjectStorage, StorageUser};
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_proto::digest::Digest;
 
 const MIB: u64 = 1 << 20;
@@ -45,10 +45,10 @@ async fn leave_once(scene: &Scene, storage: ObjectStorage) -> Result<()> {
     storage.put(MODEL, bytes);
     storage.put(&format!("a/{OTHER}"), vec![1; 1000]);
     storage.put("b", vec![2; 1000]);
-    let upstream = Upstream::start(scene).await?;
+    let upstream = TestUpstream::start(scene).await?;
     let shape = seeds(1).mirrors(2);
     let host = storage.host();
-    let cluster = Cluster::start_beside_host(scene, &upstream, shape, host).await?;
+    let cluster = TestCluster::start_beside_host(scene, &upstream, shape, host).await?;
     for node in &cluster.mirrors {
         let output = scene.path(format!("got-{}", node.name()));
         let mut command = get(node, &storage.url(MODEL), &output)?;

@@ -19,7 +19,7 @@ use darner_e2e::darner::Darner;
 use darner_e2e::getting::{digest_of, files_below, get};
 use darner_e2e::process;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -96,7 +96,7 @@ async fn answer(request: Request) -> Response {
 
 /// `darner up` that shares what is at a host of this machine.
 async fn start_up(scene: &Scene, host: SocketAddr, limit: Option<u64>) -> Result<Darner> {
-    let upstream = Upstream::start(scene).await?;
+    let upstream = TestUpstream::start(scene).await?;
     let mut settings = up_settings(scene, &upstream)?
         .route(&host.to_string())
         .set("proxy.listen", "127.0.0.1:0");

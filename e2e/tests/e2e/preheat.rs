@@ -2,13 +2,13 @@
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::SOURCE;
-use darner_e2e::cluster::{Cluster, join_with, mirror_settings, seeds};
-use darner_e2e::image::Image;
+use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
+use darner_e2e::image::TestImage;
 use darner_e2e::operator::{ask, told};
 use darner_e2e::preheating::{SLOW, begin, name, operated, sum, until};
-use darner_e2e::registry::{Pusher, Registry};
+use darner_e2e::registry::{DistributionRegistry, Pusher};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{Guard, NAME, TOKEN, Upstream};
+use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 use darner_e2e::web::Web;
 use darner_proto::digest::Digest;
@@ -16,19 +16,19 @@ use serde_json::{Value, json};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
-async fn cluster(scene: &Scene, upstream: &Upstream) -> Result<Cluster> {
-    let cluster = Cluster::start(scene, upstream, seeds(2).mirrors(3)).await?;
+async fn cluster(scene: &Scene, upstream: &TestUpstream) -> Result<TestCluster> {
+    let cluster = TestCluster::start(scene, upstream, seeds(2).mirrors(3)).await?;
     operated(scene, cluster).await
 }
 
 /// Pulls through every mirror. Upstream is asked for nothing but what tags mean.
 async fn pull_without_upstream(
-    cluster: &Cluster,
-    upstream: &Upstream,
-    image: &Image,
+    cluster: &TestCluster,
+    upstream: &TestUpstream,
+    image: &TestImage,
 ) -> Result<()> {
     let before = upstream.ledger().blob_bytes(image);
-    let asked = |upstream: &Upstream| {
+    let asked = |upstream: &TestUpstream| {
         let blobs = image.blobs.iter();
         let asked = blobs.map(|blob| upstream.ledger().of_blob(&blob.digest).len());
         asked.sum::<usize>()
@@ -49,7 +49,7 @@ async fn pull_without_upstream(
 #[test]
 fn an_image_is_on_every_node_and_upstream_was_read_once() {
     scene::run("preheat", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let cluster = cluster(scene, &upstream).await?;
         let image = &upstream.images.middle;
         let name = name(image);
@@ -108,9 +108,10 @@ async fn push(pusher: &Pusher, repository: &str, layer: &'static str) -> Result<
 #[test]
 fn a_preheat_uses_the_latest_push_of_a_tag() {
     scene::run("preheat_pushed", async |scene| {
-        let registry = Registry::start(&scene.path(""), &scene.path("storage"), false).await?;
+        let registry =
+            DistributionRegistry::start(&scene.path(""), &scene.path("storage"), false).await?;
         let pusher = registry.pusher();
-        let upstream = Upstream::before(scene, registry).await?;
+        let upstream = TestUpstream::before(scene, registry).await?;
         let cluster = cluster(scene, &upstream).await?;
         let clients = cluster.clients()?;
         let (tag, name) = ("team/app/manifests/latest", format!("{NAME}/team/app"));
@@ -145,8 +146,8 @@ const OPERATOR: &str = "Basic YWxpY2U6Y2FuYXJ5LW9mLXRoZS1vcGVyYXRvcg==";
 #[test]
 fn a_private_image_is_preheated_on_nodes_with_credentials() {
     scene::run("preheat_private", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let mut cluster = Cluster::start(scene, &upstream, seeds(0)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(0)).await?;
         let password = scene.path("password");
         std::fs::write(&password, "canary-of-the-operator")?;
         let join = async |role: &str, name: &str, knows: bool| {
@@ -168,7 +169,7 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
         cluster.mirrors.extend(mirrors);
         cluster.attended().await?;
         let cluster = operated(scene, cluster).await?;
-        upstream.guard(Guard::Bearer(Some(OPERATOR.to_owned())));
+        upstream.guard(TestUpstreamAuth::Bearer(Some(OPERATOR.to_owned())));
 
         let image = &upstream.images.middle;
         let ended = ask(
@@ -205,7 +206,7 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
 #[test]
 fn a_manager_that_was_killed_finishes_its_jobs() {
     scene::run("preheat_manager", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut cluster = cluster(scene, &upstream).await?;
         let image = &upstream.images.middle;
         upstream.throttle(Some(SLOW));
@@ -227,7 +228,7 @@ fn a_manager_that_was_killed_finishes_its_jobs() {
 #[test]
 fn a_job_is_cancelled_and_retried() {
     scene::run("preheat_cancel", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let cluster = cluster(scene, &upstream).await?;
         let image = &upstream.images.middle;
         upstream.throttle(Some(SLOW));
@@ -256,9 +257,9 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
         let web = Web::start(scene, "0").await?;
         let size = 20 * (1 << 20) + 3;
         let digest = web.put("signed/model.bin", size, (1, 100))?;
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(2).mirrors(3);
-        let cluster = Cluster::start_beside(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
         let cluster = operated(scene, cluster).await?;
         let url = web.signed("signed/model.bin", "operator");
         let job = told(scene, &["preheat", &url, "--wait"])?;

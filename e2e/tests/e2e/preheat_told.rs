@@ -5,14 +5,14 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, seeds};
-use darner_e2e::image::{Image, of_size};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::image::{TestImage, of_size};
 use darner_e2e::operator::told;
 use darner_e2e::place;
 use darner_e2e::preheating::{SLOW, begin, begin_with, name, operated, sum, until};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use serde_json::Value;
@@ -50,17 +50,17 @@ fn written(file: &File) -> Result<u64> {
 
 /// The progress that a job has reported so far.
 #[derive(Debug, Default)]
-struct Told {
+struct ReportedJobProgress {
     bytes: BTreeMap<String, u64>,
     /// The progress of running layers, by node.
     layers: BTreeMap<(String, String), u64>,
     done: BTreeSet<String>,
 }
 
-impl Told {
+impl ReportedJobProgress {
     /// Checks that each node's progress never decreases or exceeds its disk, and that every blob is there when the job
     /// first reports completion.
-    fn look(&mut self, scene: &Scene, job: &Value, image: &Image) -> Result<()> {
+    fn look(&mut self, scene: &Scene, job: &Value, image: &TestImage) -> Result<()> {
         for item in job["items"].as_array().context("no items")? {
             let node = item["node"].as_str().context("no node")?;
             let claimed = item["bytes"].as_u64().context("no bytes")?;
@@ -82,9 +82,9 @@ impl Told {
     }
 }
 
-impl Told {
+impl ReportedJobProgress {
     /// Checks that running layers belong to the image, never go backwards, and count towards the node's total.
-    fn layers(&mut self, node: &str, item: &Value, image: &Image) -> Result<()> {
+    fn layers(&mut self, node: &str, item: &Value, image: &TestImage) -> Result<()> {
         let mut sum = 0;
         for layer in item["coming"].as_array().into_iter().flatten() {
             let digest = layer["digest"].as_str().context("no digest")?;
@@ -109,7 +109,7 @@ impl Told {
 }
 
 /// Every blob is on a node, with its digest.
-fn is_whole(scene: &Scene, node: &str, image: &Image) -> Result<()> {
+fn is_whole(scene: &Scene, node: &str, image: &TestImage) -> Result<()> {
     let blobs = scene.path(format!("data-{node}/store/blobs/sha256"));
     for blob in image.manifests.iter().chain(&image.blobs) {
         let bytes = std::fs::read(blobs.join(blob.digest.hex()));
@@ -121,15 +121,15 @@ fn is_whole(scene: &Scene, node: &str, image: &Image) -> Result<()> {
 
 /// An upstream, and the image of it that is brought to nodes: e2e/bench makes one of a gigabyte, and lets it
 /// come as fast as it can.
-async fn supply(scene: &Scene) -> Result<(Upstream, Image)> {
+async fn supply(scene: &Scene) -> Result<(TestUpstream, TestImage)> {
     let Some(mib) = place::setting("DARNER_IMAGE_MIB") else {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         upstream.throttle(Some(4 * SLOW));
         let image = upstream.images.middle.clone();
         return Ok((upstream, image));
     };
     let (registry, image) = of_size(&scene.path(""), mib.parse()?).await?;
-    Ok((Upstream::before(scene, registry).await?, image))
+    Ok((TestUpstream::before(scene, registry).await?, image))
 }
 
 #[test]
@@ -137,10 +137,10 @@ fn what_a_job_says_of_eight_nodes_is_on_their_disks() {
     scene::run("preheat_honest", async |scene| {
         let (upstream, image) = supply(scene).await?;
         let image = &image;
-        let cluster = Cluster::start(scene, &upstream, seeds(2).mirrors(6)).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(2).mirrors(6)).await?;
         let _cluster = operated(scene, cluster).await?;
         let id = begin(scene, &name(image))?;
-        let (mut seen, mut looks, began) = (Told::default(), 0, Instant::now());
+        let (mut seen, mut looks, began) = (ReportedJobProgress::default(), 0, Instant::now());
         let ended = loop {
             let job = told(scene, &["job", "show", &id])?;
             seen.look(scene, &job, image)?;
@@ -165,8 +165,8 @@ fn what_a_job_says_of_eight_nodes_is_on_their_disks() {
 #[test]
 fn a_job_obeys_its_rate_limit() {
     scene::run("preheat_rate", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1)).await?;
         let cluster = operated(scene, cluster).await?;
         let image = &upstream.images.middle;
         let (rate, begun) = (1 << 20, Instant::now());
@@ -183,7 +183,9 @@ fn a_job_obeys_its_rate_limit() {
         // A client is not held back by it, on the same node and for the same blobs.
         let least = Duration::from_secs(image.bytes() / rate) / 2;
         let begun = Instant::now();
-        Client::new(&cluster.seeds[0], NAME)?.pull(image).await?;
+        TestClient::new(&cluster.seeds[0], NAME)?
+            .pull(image)
+            .await?;
         let pulled = begun.elapsed();
         let waited = told(scene, &["job", "wait", &id])?;
         ensure!(waited["phase"] == "done", "{waited}");

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{in_plain_text, up_settings};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::raw;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{Fault, Guard, NAME, Rule, SIGNATURE, TOKEN, Upstream};
+use darner_e2e::upstream::{
+    InjectedFault, InjectionRule, NAME, SIGNATURE, TOKEN, TestUpstream, TestUpstreamAuth,
+};
 
 const USER: &str = "alice";
 const PASSWORD: &str = "canary-password-of-a-caller";
@@ -17,7 +19,7 @@ const PASSWORD: &str = "canary-password-of-a-caller";
 const BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
 
 /// `darner up` that logs all it can.
-async fn start_talkative(scene: &Scene, upstream: &Upstream) -> Result<Darner> {
+async fn start_talkative(scene: &Scene, upstream: &TestUpstream) -> Result<Darner> {
     let settings = up_settings(scene, upstream)?.set("log.filter", "trace");
     // So that its piece port can be asked without a certificate.
     let settings = in_plain_text(settings);
@@ -39,10 +41,10 @@ async fn check_secrecy(scene: &Scene, up: &Darner, secrets: &[&str]) -> Result<(
 #[test]
 fn private_content_is_cached_and_served_only_to_authorised_clients() {
     scene::run("private_basic", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Basic(BASIC.to_owned()));
+        let mut upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         let up = start_talkative(scene, &upstream).await?;
-        let stranger = Client::new(&up, NAME)?;
+        let stranger = TestClient::new(&up, NAME)?;
         let alice = stranger.with_credentials(USER, PASSWORD);
         let image = upstream.images.multi.clone();
         let path = format!("{}/manifests/{}", image.repository, image.tag);
@@ -85,7 +87,7 @@ fn private_content_is_cached_and_served_only_to_authorised_clients() {
 }
 
 /// The piece port serves neither cached private content nor content that the operator's credentials could read.
-async fn no_peer_gets(up: &Darner, image: &Image) -> Result<()> {
+async fn no_peer_gets(up: &Darner, image: &TestImage) -> Result<()> {
     let pieces = up.address("pieces")?;
     for blob in &image.blobs {
         let (digest, size) = (&blob.digest, blob.size);
@@ -113,8 +115,8 @@ async fn no_peer_gets(up: &Darner, image: &Image) -> Result<()> {
 #[test]
 fn a_member_cannot_read_private_content_with_the_operators_credentials() {
     scene::run("private_member", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Basic(BASIC.to_owned()));
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         let file = scene.path("password");
         std::fs::write(&file, PASSWORD)?;
         let settings = up_settings(scene, &upstream)?
@@ -132,11 +134,11 @@ fn a_member_cannot_read_private_content_with_the_operators_credentials() {
 #[test]
 fn credentials_are_not_carried_to_the_host_a_redirect_names() {
     scene::run("private_redirect", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Basic(BASIC.to_owned()));
-        upstream.rule(Rule::new("/blobs/", Fault::Redirect));
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
+        upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Redirect));
         let up = start_talkative(scene, &upstream).await?;
-        let alice = Client::new(&up, NAME)?.with_credentials(USER, PASSWORD);
+        let alice = TestClient::new(&up, NAME)?.with_credentials(USER, PASSWORD);
         alice.pull(&upstream.images.multi).await?;
         check_secrecy(scene, &up, &[PASSWORD, &BASIC[6..], SIGNATURE]).await?;
         let requests = upstream.ledger().requests();
@@ -154,10 +156,10 @@ fn credentials_are_not_carried_to_the_host_a_redirect_names() {
 #[test]
 fn content_readable_with_an_anonymous_token_is_public_and_cached() {
     scene::run("private_anonymous_token", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Bearer(None));
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Bearer(None));
         let up = start_talkative(scene, &upstream).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.middle;
         client.pull(image).await?;
         let asked = upstream.ledger().count();
@@ -174,8 +176,8 @@ fn content_readable_with_an_anonymous_token_is_public_and_cached() {
 #[test]
 fn the_operators_credentials_do_not_open_private_content_to_callers() {
     scene::run("private_configured", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Basic(BASIC.to_owned()));
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         let file = scene.path("password");
         std::fs::write(&file, format!("{PASSWORD}\n"))?;
         let settings = up_settings(scene, &upstream)?
@@ -185,7 +187,7 @@ fn the_operators_credentials_do_not_open_private_content_to_callers() {
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let image = &upstream.images.tiny;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
-        let stranger = Client::new(&up, NAME)?;
+        let stranger = TestClient::new(&up, NAME)?;
         let refused = stranger.get(&path).await?;
         ensure!(refused.status == 401, "{}", refused.describe());
         let alice = stranger.with_credentials(USER, PASSWORD);
@@ -197,12 +199,12 @@ fn the_operators_credentials_do_not_open_private_content_to_callers() {
 #[test]
 fn a_token_challenge_reaches_the_client_as_upstream_sent_it() {
     scene::run("private_bearer", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Bearer(Some(BASIC.to_owned())));
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Bearer(Some(BASIC.to_owned())));
         let up = start_talkative(scene, &upstream).await?;
         let image = &upstream.images.tiny;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
-        let refused = Client::new(&up, NAME)?.get(&path).await?;
+        let refused = TestClient::new(&up, NAME)?.get(&path).await?;
         ensure!(refused.status == 401, "{}", refused.describe());
         let challenge = refused.header("www-authenticate")?;
         let realm = format!("Bearer realm=\"{}/token\"", upstream.url());

@@ -4,15 +4,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::{Client, SOURCE};
+use darner_e2e::client::{SOURCE, TestClient};
 use darner_e2e::clock::Clock;
-use darner_e2e::cluster::{Cluster, seeds, up_settings};
+use darner_e2e::cluster::{TestCluster, seeds, up_settings};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::image::Image;
-use darner_e2e::registry::{Registry, RegistryAccess};
+use darner_e2e::image::TestImage;
+use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
 use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH, USER};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{Fault, Guard, NAME, Rule, Upstream};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;
@@ -23,39 +23,40 @@ const BOB: &str = "canary-of-bob-5ecre7";
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A registry that itself asks for a password.
-async fn with_passwords(scene: &Scene) -> Result<Upstream> {
+async fn with_passwords(scene: &Scene) -> Result<TestUpstream> {
     let users = scene.path("htpasswd");
     std::fs::write(&users, format!("{USER}:{PASSWORD_HASH}\n"))?;
     let directory = scene.path("");
     let place = (directory.as_path(), "registry-password");
     let storage = &scene.images().storage;
     let registry =
-        Registry::start_as(place, storage, true, &RegistryAccess::Password(users)).await?;
-    Upstream::before(scene, registry).await
+        DistributionRegistry::start_as(place, storage, true, &RegistryAccess::Password(users))
+            .await?;
+    TestUpstream::before(scene, registry).await
 }
 
 /// A registry of two tenants: each has a token for one image.
-async fn with_tokens(scene: &Scene) -> Result<Upstream> {
-    let upstream = Upstream::start(scene).await?;
-    let of = |image: &Image, token: &str| (image.repository.clone(), token.to_owned());
+async fn with_tokens(scene: &Scene) -> Result<TestUpstream> {
+    let upstream = TestUpstream::start(scene).await?;
+    let of = |image: &TestImage, token: &str| (image.repository.clone(), token.to_owned());
     let images = scene.images();
     let tokens = vec![of(&images.multi, ALICE), of(&images.tiny, BOB)];
-    upstream.guard(Guard::Tokens(tokens));
+    upstream.guard(TestUpstreamAuth::Tokens(tokens));
     Ok(upstream)
 }
 
 /// A rule that matches every request.
-fn all(fault: Fault) -> Rule {
-    Rule::new("/v2/", fault).for_everybody()
+fn all(fault: InjectedFault) -> InjectionRule {
+    InjectionRule::new("/v2/", fault).for_everybody()
 }
 
 /// The path of the image's tag.
-fn path_of(image: &Image) -> String {
+fn path_of(image: &TestImage) -> String {
     format!("{}/manifests/{}", image.repository, image.tag)
 }
 
 /// All of an answer that does not change from one to the next.
-async fn whole(client: &Client, method: &Method, path: &str) -> Result<String> {
+async fn whole(client: &TestClient, method: &Method, path: &str) -> Result<String> {
     let answer = client.request(method.clone(), path).send().await?;
     let status = answer.status();
     let mut headers: Vec<_> = answer
@@ -69,7 +70,7 @@ async fn whole(client: &Client, method: &Method, path: &str) -> Result<String> {
 }
 
 /// These clients get nothing of a cached image, and the same response as for an uncached one.
-async fn tells_nothing(held: &Image, strangers: &[Client]) -> Result<()> {
+async fn tells_nothing(held: &TestImage, strangers: &[TestClient]) -> Result<()> {
     let repository = &held.repository;
     let (digest, blob) = (&held.digest, &held.largest()?.digest);
     let unknown = Digest::sha256(b"held by nobody");
@@ -112,7 +113,7 @@ fn tag_path(tag: &str) -> String {
 }
 
 /// A client with a grant gets the whole image, and a warning that the tag may be stale.
-async fn has_it(client: &Client, image: &Image) -> Result<()> {
+async fn has_it(client: &TestClient, image: &TestImage) -> Result<()> {
     client.pull(image).await?;
     let answer = client.get(&path_of(image)).await?;
     ensure!(
@@ -141,27 +142,27 @@ async fn has_it(client: &Client, image: &Image) -> Result<()> {
 
 /// The owner of the right credential, and others.
 struct Callers {
-    alice: Client,
-    strangers: Vec<Client>,
+    alice: TestClient,
+    strangers: Vec<TestClient>,
 }
 
 /// Checks which clients a mirror of `upstream` still serves during an outage.
 async fn goes_on_for_one(
     scene: &Scene,
-    mut upstream: Upstream,
-    callers: impl Fn(&Client) -> Callers,
+    mut upstream: TestUpstream,
+    callers: impl Fn(&TestClient) -> Callers,
 ) -> Result<()> {
     let mut up = Darner::start(scene, "up", "up", &up_settings(scene, &upstream)?).await?;
     let image = scene.images().multi.clone();
-    let Callers { alice, strangers } = callers(&Client::new(&up, NAME)?);
+    let Callers { alice, strangers } = callers(&TestClient::new(&up, NAME)?);
     alice.pull(&image).await?;
     upstream.read_once(&image)?;
-    upstream.rule(all(Fault::Status(502)));
+    upstream.rule(all(InjectedFault::Status(502)));
     has_it(&alice, &image).await.context("502")?;
     tells_nothing(&image, &strangers).await.context("502")?;
     // A refusal is not an outage: it revokes the grant.
     upstream.clear_rules();
-    upstream.rule(all(Fault::Status(403)));
+    upstream.rule(all(InjectedFault::Status(403)));
     wait::until("the registry is asked again", async || {
         let refused = alice.get(&path_of(&image)).await.ok()?;
         (refused.status == 403).then_some(())
@@ -179,7 +180,7 @@ async fn goes_on_for_one(
     has_it(&alice, &image).await.context("off")?;
     tells_nothing(&image, &strangers).await.context("off")?;
     upstream.on().await?;
-    upstream.rule(all(Fault::Status(429)));
+    upstream.rule(all(InjectedFault::Status(429)));
     has_it(&alice, &image).await.context("429")?;
     tells_nothing(&image, &strangers).await.context("429")?;
     upstream.read_once(&image)?;
@@ -187,7 +188,7 @@ async fn goes_on_for_one(
     upstream.off();
     up.stop().await?;
     up.restart().await?;
-    let Callers { alice, .. } = callers(&Client::new(&up, NAME)?);
+    let Callers { alice, .. } = callers(&TestClient::new(&up, NAME)?);
     tells_nothing(&image, &[alice])
         .await
         .context("started again")
@@ -197,7 +198,7 @@ async fn goes_on_for_one(
 fn in_an_outage_only_the_right_password_gets_cached_content() {
     scene::run("away_passwords", async |scene| {
         let upstream = with_passwords(scene).await?;
-        let callers = |client: &Client| Callers {
+        let callers = |client: &TestClient| Callers {
             alice: client.with_credentials(USER, PASSWORD),
             strangers: vec![
                 client.clone(),
@@ -213,7 +214,7 @@ fn in_an_outage_only_the_right_password_gets_cached_content() {
 fn in_an_outage_only_the_right_tenants_token_gets_cached_content() {
     scene::run("away_tokens", async |scene| {
         let upstream = with_tokens(scene).await?;
-        let callers = |client: &Client| Callers {
+        let callers = |client: &TestClient| Callers {
             alice: client.with_token(ALICE),
             strangers: vec![
                 client.clone(),
@@ -226,7 +227,7 @@ fn in_an_outage_only_the_right_tenants_token_gets_cached_content() {
 }
 
 /// A mirror whose clock can be set forward.
-async fn start_with_clock(scene: &Scene, upstream: &Upstream) -> Result<(Darner, Clock)> {
+async fn start_with_clock(scene: &Scene, upstream: &TestUpstream) -> Result<(Darner, Clock)> {
     let clock = Clock::new(scene, "up")?;
     let mut command = darner::command()?;
     clock.give(&mut command);
@@ -242,9 +243,9 @@ fn a_grant_expires_after_an_hour() {
         let (up, clock) = start_with_clock(scene, &upstream).await?;
         let image = scene.images().multi.clone();
         // Connections of before have idled for as long.
-        let at = |minutes: u32| -> Result<[Client; 2]> {
+        let at = |minutes: u32| -> Result<[TestClient; 2]> {
             clock.set_ahead(minutes * MINUTE)?;
-            let stranger = Client::new(&up, NAME)?;
+            let stranger = TestClient::new(&up, NAME)?;
             Ok([stranger.with_credentials(USER, PASSWORD), stranger])
         };
         at(0)?[0].pull(&image).await?;
@@ -290,7 +291,7 @@ fn a_grant_expires_after_an_hour() {
 fn in_an_outage_only_a_node_with_a_grant_gets_the_rest_from_its_seed() {
     scene::run("away_nodes", async |scene| {
         let mut upstream = with_tokens(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
         let image = scene.images().multi.clone();
         let clients = cluster.clients()?;
         let [first, second, third] = [0, 1, 2].map(|number| clients[number].with_token(ALICE));
@@ -328,15 +329,15 @@ mod timed {
             let upstream = with_tokens(scene).await?;
             let (up, clock) = start_with_clock(scene, &upstream).await?;
             let image = scene.images().multi.clone();
-            Client::new(&up, NAME)?
+            TestClient::new(&up, NAME)?
                 .with_token(ALICE)
                 .pull(&image)
                 .await?;
             // Late enough that everything must be revalidated.
             clock.set_ahead(10 * MINUTE)?;
-            let stranger = Client::new(&up, NAME)?;
+            let stranger = TestClient::new(&up, NAME)?;
             let alice = stranger.with_token(ALICE);
-            upstream.rule(all(Fault::Silent));
+            upstream.rule(all(InjectedFault::Silent));
             let began = Instant::now();
             alice.pull(&image).await?;
             let took = began.elapsed();

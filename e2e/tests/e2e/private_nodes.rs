@@ -5,18 +5,19 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use darner_e2e::client::{Client, SOURCE};
-use darner_e2e::cluster::{Cluster, seeds};
-use darner_e2e::image::Image;
+use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::image::TestImage;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::test_member::{Port, TestMember};
-use darner_e2e::upstream::{Guard, NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Source};
 use darner_proto::peer::{
-    Ask, PRIVATE_PREFIX, PrivateReply, PrivateRequest, ResolveReply, ResolveRequest, TICKET, Target,
+    PRIVATE_PREFIX, PrivateReply, PrivateRequest, ResolveMode, ResolveReply, ResolveRequest,
+    ResolveTarget, TICKET,
 };
 use darner_proto::wire;
 use futures_util::future::try_join_all;
@@ -26,13 +27,13 @@ use prost::Message as _;
 const ALICE: &str = "canary-of-alice-5ecre7";
 const BOB: &str = "canary-of-bob-5ecre7";
 
-fn tokens(image: &Image, others: &Image) -> Guard {
-    let of = |image: &Image, token: &str| (image.repository.clone(), token.to_owned());
-    Guard::Tokens(vec![of(image, ALICE), of(others, BOB)])
+fn tokens(image: &TestImage, others: &TestImage) -> TestUpstreamAuth {
+    let of = |image: &TestImage, token: &str| (image.repository.clone(), token.to_owned());
+    TestUpstreamAuth::Tokens(vec![of(image, ALICE), of(others, BOB)])
 }
 
 /// Neither a log nor a file of any process holds a credential.
-fn check_secrecy(scene: &Scene, cluster: &Cluster) -> Result<()> {
+fn check_secrecy(scene: &Scene, cluster: &TestCluster) -> Result<()> {
     for process in cluster.seeds.iter().chain(&cluster.mirrors) {
         for secret in [ALICE, BOB] {
             ensure!(!process.output().contains(secret), "{}", process.name());
@@ -44,8 +45,8 @@ fn check_secrecy(scene: &Scene, cluster: &Cluster) -> Result<()> {
 #[test]
 fn a_private_image_is_read_from_upstream_once_for_all_authorised_clients() {
     scene::run("private_once", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(2).mirrors(3)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(2).mirrors(3)).await?;
         let (image, others) = (&upstream.images.middle, &upstream.images.tiny);
         upstream.guard(tokens(image, others));
         let clients: Vec<_> = cluster
@@ -84,12 +85,12 @@ fn a_private_image_is_read_from_upstream_once_for_all_authorised_clients() {
 #[test]
 fn with_no_seed_left_each_node_reads_for_itself() {
     scene::run("private_seedless", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let mut cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
         let (image, others) = (&upstream.images.middle, &upstream.images.tiny);
         upstream.guard(tokens(image, others));
         cluster.seeds[0].kill()?;
-        let client = Client::new(&cluster.mirrors[0], NAME)?.with_token(ALICE);
+        let client = TestClient::new(&cluster.mirrors[0], NAME)?.with_token(ALICE);
         client.pull(image).await.map(drop)
     });
 }
@@ -101,7 +102,12 @@ struct Asker<'a> {
 
 impl Asker<'_> {
     /// What the seed says to a credential.
-    async fn prove(&self, image: &Image, target: Target, shown: &str) -> Result<PrivateReply> {
+    async fn prove(
+        &self,
+        image: &TestImage,
+        target: ResolveTarget,
+        shown: &str,
+    ) -> Result<PrivateReply> {
         let request = PrivateRequest {
             request: ResolveRequest {
                 source: Source {
@@ -109,7 +115,7 @@ impl Asker<'_> {
                     repository: image.repository.parse()?,
                 },
                 target,
-                ask: Ask::Owner,
+                ask: ResolveMode::Owner,
                 quiet: Duration::ZERO,
             },
             authorization: shown.to_owned(),
@@ -148,8 +154,8 @@ fn refused(reply: &PrivateReply) -> bool {
 #[test]
 fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
     scene::run("private_nodes_member", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
         let (image, others) = (&upstream.images.middle, &upstream.images.tiny);
         upstream.guard(tokens(image, others));
         let (blob, seed) = (image.blobs[0].digest, &cluster.seeds[0]);
@@ -176,8 +182,8 @@ fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
                     ensure!(answer == (403, Bytes::new()), "{round} {what}: {answer:?}");
                 }
             }
-            let manifest = Target::Manifest(Reference::Digest(image.digest));
-            for target in [Target::Blob(blob), manifest] {
+            let manifest = ResolveTarget::Manifest(Reference::Digest(image.digest));
+            for target in [ResolveTarget::Blob(blob), manifest] {
                 for shown in [
                     bearer(BOB),
                     bearer("wrong"),
@@ -196,7 +202,7 @@ fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
                 let reply = one.prove(others, target, &bearer(BOB)).await?;
                 ensure!(refused(&reply), "{round}: {reply:?}");
             }
-            let client = Client::new(&cluster.mirrors[0], NAME)?;
+            let client = TestClient::new(&cluster.mirrors[0], NAME)?;
             client.with_token(ALICE).pull(image).await?;
         }
         // Its open ways do not lead there either.
@@ -207,7 +213,9 @@ fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
         let (status, _) = one.guest.ask(&port, open).await?;
         ensure!(status == 404, "{status}");
         // A ticket opens the piece only for its holder and its content.
-        let reply = one.prove(image, Target::Blob(blob), &bearer(ALICE)).await?;
+        let reply = one
+            .prove(image, ResolveTarget::Blob(blob), &bearer(ALICE))
+            .await?;
         let (ticket, _) = reply.ticket.context("no ticket")?;
         let (status, bytes) = one.piece(&blob, Some(&ticket)).await?;
         ensure!(status == 200 && !bytes.is_empty(), "{status}");
@@ -224,8 +232,8 @@ fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
 #[test]
 fn revoked_access_ends_between_nodes_when_the_grant_expires() {
     scene::run("private_revoked", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(0)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(0)).await?;
         let image = &upstream.images.middle;
         // A token's expiry shortens the grant.
         let life = Duration::from_secs(6);
@@ -234,7 +242,7 @@ fn revoked_access_ends_between_nodes_when_the_grant_expires() {
             "e30.{}.x",
             base64url(&format!(r#"{{"exp":{}}}"#, ends.as_secs()))
         );
-        upstream.guard(Guard::Tokens(vec![(
+        upstream.guard(TestUpstreamAuth::Tokens(vec![(
             image.repository.clone(),
             token.clone(),
         )]));
@@ -246,19 +254,19 @@ fn revoked_access_ends_between_nodes_when_the_grant_expires() {
         };
         let blob = image.blobs[0].digest;
         let shown = format!("Bearer {token}");
-        let reply = one.prove(image, Target::Blob(blob), &shown).await?;
+        let reply = one.prove(image, ResolveTarget::Blob(blob), &shown).await?;
         let (ticket, good_for) = reply.ticket.context("no ticket")?;
         ensure!(good_for <= life, "{good_for:?}");
         one.get(&blob, "availability", Some(&ticket)).await?;
         ensure!(one.piece(&blob, Some(&ticket)).await?.0 == 200);
-        upstream.guard(Guard::Tokens(Vec::new()));
+        upstream.guard(TestUpstreamAuth::Tokens(Vec::new()));
         let waited = SystemTime::now();
         while one.piece(&blob, Some(&ticket)).await?.0 == 200 {
             ensure!(waited.elapsed()? < 2 * life, "the ticket does not end");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         ensure!(one.piece(&blob, Some(&ticket)).await?.0 == 403);
-        let reply = one.prove(image, Target::Blob(blob), &shown).await?;
+        let reply = one.prove(image, ResolveTarget::Blob(blob), &shown).await?;
         ensure!(refused(&reply), "{reply:?}");
         Ok(())
     });

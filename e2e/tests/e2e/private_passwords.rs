@@ -2,10 +2,10 @@
 //! leaves the node that received it.
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, join_with, mirror_settings, seeds};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{Guard, Upstream};
+use darner_e2e::upstream::{TestUpstream, TestUpstreamAuth};
 use futures_util::future::try_join_all;
 
 const USER: &str = "alice";
@@ -19,15 +19,15 @@ const BASIC_LATER: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWxhdGVy";
 const BOTH_BEGIN: [&str; 2] = ["canary-password-of-", "YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mL"];
 
 /// Which processes are configured to let seeds see passwords.
-struct Agreeing {
+struct PasswordSharingRoles {
     seed: bool,
     mirrors: bool,
 }
 
-impl Agreeing {
+impl PasswordSharingRoles {
     /// A cluster of a seed and three mirrors that log all they can.
-    async fn start(self, scene: &Scene, upstream: &Upstream) -> Result<Cluster> {
-        let mut cluster = Cluster::start(scene, upstream, seeds(0)).await?;
+    async fn start(self, scene: &Scene, upstream: &TestUpstream) -> Result<TestCluster> {
+        let mut cluster = TestCluster::start(scene, upstream, seeds(0)).await?;
         let node = async |role: &str, number: u32, agrees: bool| {
             let name = format!("{role}-{number}");
             let settings = mirror_settings(scene, upstream, &name)?
@@ -45,7 +45,7 @@ impl Agreeing {
     }
 }
 
-fn with_password(clients: &[Client], password: &str) -> Vec<Client> {
+fn with_password(clients: &[TestClient], password: &str) -> Vec<TestClient> {
     let clients = clients.iter();
     clients
         .map(|client| client.with_credentials(USER, password))
@@ -53,7 +53,7 @@ fn with_password(clients: &[Client], password: &str) -> Vec<Client> {
 }
 
 /// How often the seed has given a ticket, and how often it has refused one.
-async fn asked_of_seed(cluster: &Cluster) -> Result<(f64, f64)> {
+async fn asked_of_seed(cluster: &TestCluster) -> Result<(f64, f64)> {
     let metrics = cluster.seeds[0].metrics().await?;
     let given = metrics.require("darner_private_tickets_total")?;
     Ok((given, metrics.require("darner_private_refused_total")?))
@@ -62,9 +62,9 @@ async fn asked_of_seed(cluster: &Cluster) -> Result<(f64, f64)> {
 #[test]
 fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
     scene::run("passwords_seen", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Basic(BASIC.to_owned()));
-        let both = Agreeing {
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
+        let both = PasswordSharingRoles {
             seed: true,
             mirrors: true,
         };
@@ -90,7 +90,7 @@ fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
         refused("wrong").await?;
 
         // The old password stops working once upstream has refused it; the new one opens the cached content.
-        upstream.guard(Guard::Basic(BASIC_LATER.to_owned()));
+        upstream.guard(TestUpstreamAuth::Basic(BASIC_LATER.to_owned()));
         refused(PASSWORD).await?;
         let alice = with_password(&clients, LATER);
         try_join_all(alice.iter().map(|client| client.pull(image))).await?;
@@ -109,9 +109,9 @@ fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
 #[test]
 fn a_node_does_not_forward_passwords_by_default() {
     scene::run("passwords_kept", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Basic(BASIC.to_owned()));
-        let seed_alone = Agreeing {
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
+        let seed_alone = PasswordSharingRoles {
             seed: true,
             mirrors: false,
         };
@@ -127,9 +127,9 @@ fn a_node_does_not_forward_passwords_by_default() {
 #[test]
 fn a_seed_rejects_passwords_unless_configured_to_accept_them() {
     scene::run("passwords_refused", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Basic(BASIC.to_owned()));
-        let mirrors_alone = Agreeing {
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
+        let mirrors_alone = PasswordSharingRoles {
             seed: false,
             mirrors: true,
         };
@@ -141,7 +141,7 @@ fn a_seed_rejects_passwords_unless_configured_to_accept_them() {
     });
 }
 
-async fn each_reads_for_itself(upstream: &Upstream, cluster: &Cluster) -> Result<()> {
+async fn each_reads_for_itself(upstream: &TestUpstream, cluster: &TestCluster) -> Result<()> {
     let (clients, image) = (cluster.clients()?, &upstream.images.middle);
     let alice = with_password(&clients, PASSWORD);
     try_join_all(alice.iter().map(|client| client.pull(image))).await?;

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use darner_e2e::cluster::{Cluster, seeds, up_settings};
+use darner_e2e::cluster::{TestCluster, seeds, up_settings};
 use darner_e2e::darner::Darner;
 use darner_e2e::docker::Dockerd;
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::Scene;
-use darner_e2e::upstream::{Guard, NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::web::Web;
 use darner_e2e::{place, raw, scene};
 use darner_proto::digest::Digest;
@@ -42,9 +42,9 @@ fn curl_gets_a_file_of_the_swarm_and_nothing_that_no_route_allows() {
         let size = 40 * MIB + 5;
         let digest = web.put("signed/file", size, (1, 100))?;
         let small = web.put("open/file", MIB, (2, 100))?;
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let cluster = Cluster::start_beside(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
         let curls = cluster.mirrors.iter().map(async |node| {
             let url = web.signed("signed/file", node.name());
             let output = scene.path(format!("curl-{}", node.name()));
@@ -123,8 +123,9 @@ fn headers_and_redirects_of_a_host_reach_its_clients() {
         let web = Web::start(scene, "0").await?;
         let size = 3 * MIB;
         let digest = web.put("told/file", size, (1, 100))?;
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start_beside(scene, &upstream, seeds(1).mirrors(2), &web).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster =
+            TestCluster::start_beside(scene, &upstream, seeds(1).mirrors(2), &web).await?;
         let told = |answer: &Response, name: &str| {
             let values = answer.headers().get_all(name).iter();
             let values: Vec<_> = values.filter_map(|value| value.to_str().ok()).collect();
@@ -207,8 +208,9 @@ async fn notices_another_version(web: &Web, client: &reqwest::Client, path: &str
 fn a_client_that_reads_in_parts_notices_another_version() {
     scene::run("proxy_conditions", async |scene| {
         let web = Web::start(scene, "0").await?;
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start_beside(scene, &upstream, seeds(1).mirrors(1), &web).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster =
+            TestCluster::start_beside(scene, &upstream, seeds(1).mirrors(1), &web).await?;
         let client = client(&cluster.mirrors[0])?;
         for path in ["open/file", "mine/file"] {
             notices_another_version(&web, &client, path).await?;
@@ -227,7 +229,11 @@ fn host(scene: &Scene, daemon: &str) -> Result<PathBuf> {
 }
 
 /// Only an authorised client can pull a private image, which is then cached.
-async fn pulls_privately(dockerd: &Dockerd, up: &Darner, upstream: &Upstream) -> Result<Image> {
+async fn pulls_privately(
+    dockerd: &Dockerd,
+    up: &Darner,
+    upstream: &TestUpstream,
+) -> Result<TestImage> {
     let image = upstream.images.middle.clone();
     let name = format!("{NAME}/{}", image.repository);
     let refused = dockerd.pull_as(&name, &image.tag, "alice:wrong").await;
@@ -246,8 +252,8 @@ async fn pulls_privately(dockerd: &Dockerd, up: &Darner, upstream: &Upstream) ->
 #[test]
 fn dockerd_pulls_a_private_image_of_another_registry() {
     scene::run("proxy_dockerd", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Basic(BASIC.to_owned()));
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         let settings = up_settings(scene, &upstream)?.set("proxy.listen", "127.0.0.1:0");
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let proxy = up.url("proxy")?;
@@ -294,8 +300,8 @@ async fn authority(scene: &Scene) -> Result<(PathBuf, PathBuf)> {
 #[test]
 fn dockerd_pulls_through_intercepted_https() {
     scene::run("proxy_intercepted", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Basic(BASIC.to_owned()));
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         let (certificate, key) = authority(scene).await?;
         let settings = up_settings(scene, &upstream)?
             .set("proxy.listen", "127.0.0.1:0")

@@ -4,22 +4,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::cluster::{Cluster, seeds, up_settings};
+use darner_e2e::cluster::{TestCluster, seeds, up_settings};
 use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::Darner;
 use darner_e2e::place;
 use darner_e2e::process::run;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::web::Web;
 use darner_proto::digest::Digest;
 
 const MIB: u64 = 1 << 20;
 
 /// A cluster of one seed and two mirrors, beside a web server.
-async fn beside(scene: &Scene, web: &Web) -> Result<Cluster> {
-    let upstream = Upstream::start(scene).await?;
-    Cluster::start_beside(scene, &upstream, seeds(1).mirrors(2), web).await
+async fn beside(scene: &Scene, web: &Web) -> Result<TestCluster> {
+    let upstream = TestUpstream::start(scene).await?;
+    TestCluster::start_beside(scene, &upstream, seeds(1).mirrors(2), web).await
 }
 
 /// Checks that a file was sent once for all clients.
@@ -174,7 +174,7 @@ fn apt_downloads_what_the_cluster_read_once() {
 #[test]
 fn containerd_pulls_through_it_without_any_mirror_configured() {
     scene::run("proxy_containerd", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?.set("proxy.listen", "127.0.0.1:0");
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let proxy = up.url("proxy")?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::web::Web;
 use darner_e2e::{raw, scene};
 use tokio::net::TcpListener;
@@ -111,7 +111,7 @@ fn internal_addresses_are_refused_in_every_notation() {
     scene::run("proxy_refused", async |scene| {
         let (port, sentinels) = sentinels().await?;
         let web = Web::start(scene, "0").await?;
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?
             .set("proxy.listen", "127.0.0.1:0")
             .route(&web.host());

@@ -12,18 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{add_scheduler, attended, join_with, manager_settings};
 use darner_e2e::cluster::{unknowing_settings, up_settings_at};
 use darner_e2e::containerd::Containerd;
 use darner_e2e::copier::{Copier, Tool};
-use darner_e2e::darner::{Darner, Settings};
+use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::docker::Dockerd;
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::place;
 use darner_e2e::podman::{Podman, Program};
 use darner_e2e::quirks::{self, FIRST, NOWHERE, Quirk, QuirkyRegistry};
-use darner_e2e::runtime::{ContainerdClient, ImagePull, LoginFiles, PullUser, Runtime};
+use darner_e2e::runtime::{ContainerdClient, ImagePull, LoginFiles, PullUser, TestRuntime};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::skopeo::Skopeo;
 use darner_e2e::system::System;
@@ -38,14 +38,14 @@ const AT_ONCE: usize = 4;
 const TRIES_AT_SLOW: usize = 4;
 
 /// How clients get to the registries.
-struct Way {
+struct QuirkPullRoute {
     name: &'static str,
     /// The mirror in between.
     mirror: Option<SocketAddr>,
     containerd: Option<Arc<Containerd>>,
 }
 
-impl Way {
+impl QuirkPullRoute {
     /// What a reference begins with for clients without settings.
     fn address(&self, registry: &QuirkyRegistry) -> String {
         match self.mirror {
@@ -58,21 +58,21 @@ impl Way {
 /// What pulls from a registry.
 struct Puller {
     name: &'static str,
-    runtime: Runtime,
+    runtime: TestRuntime,
     /// What it calls the registry.
     registry: String,
 }
 
-struct Ground<'a> {
+struct QuirksFixture<'a> {
     scene: &'a Scene,
     logins: LoginFiles,
     /// The first is the direct one.
-    ways: Vec<Way>,
+    ways: Vec<QuirkPullRoute>,
     /// With `DARNER_EVERY_QUIRK`.
     docker: Option<Arc<Dockerd>>,
 }
 
-fn knowing(settings: Settings, registries: &[QuirkyRegistry]) -> Settings {
+fn knowing(settings: TestSettings, registries: &[QuirkyRegistry]) -> TestSettings {
     registries.iter().fold(settings, |settings, registry| {
         settings.upstream(&registry.name(), &registry.url())
     })
@@ -92,14 +92,14 @@ async fn seeded(scene: &Scene, registries: &[QuirkyRegistry]) -> Result<Vec<Darn
     Ok(nodes)
 }
 
-impl Ground<'_> {
+impl QuirksFixture<'_> {
     async fn way(
         &self,
         name: &'static str,
         mirror: Option<SocketAddr>,
         registries: &[QuirkyRegistry],
-    ) -> Result<Way> {
-        let mut way = Way {
+    ) -> Result<QuirkPullRoute> {
+        let mut way = QuirkPullRoute {
             name,
             mirror,
             containerd: None,
@@ -121,7 +121,11 @@ impl Ground<'_> {
         Ok(way)
     }
 
-    async fn clients(&self, way: &Way, registry: &QuirkyRegistry) -> Result<Vec<Puller>> {
+    async fn clients(
+        &self,
+        way: &QuirkPullRoute,
+        registry: &QuirkyRegistry,
+    ) -> Result<Vec<Puller>> {
         let place = format!("{}-{}", registry.quirk.name, way.name);
         let conf = self.scene.path(format!("{place}.conf"));
         std::fs::write(&conf, conf_of(way, registry))?;
@@ -137,25 +141,25 @@ impl Ground<'_> {
             runtime,
             registry: way.address(registry),
         };
-        let mut clients = vec![by_name("skopeo", Runtime::Skopeo(skopeo))];
+        let mut clients = vec![by_name("skopeo", TestRuntime::Skopeo(skopeo))];
         if let (Some(containerd), Some(docker)) = (&way.containerd, &self.docker) {
             let directory = format!("podman-{place}");
             let podman = Podman::of((&system, Program::Podman), self.scene, &directory, &conf);
-            let containerd = Runtime::Containerd(containerd.clone(), ContainerdClient::Cri);
+            let containerd = TestRuntime::Containerd(containerd.clone(), ContainerdClient::Cri);
             let copier =
                 |tool, name: &str| Copier::new(tool, self.scene, &format!("{name}-{place}"));
             clients.extend([
-                by_name("podman", Runtime::Podman(podman.await?)),
+                by_name("podman", TestRuntime::Podman(podman.await?)),
                 by_name("containerd", containerd),
-                by_address("docker", Runtime::Docker(docker.clone())),
-                by_address("crane", Runtime::Copier(copier(Tool::Crane, "crane")?)),
-                by_address("oras", Runtime::Copier(copier(Tool::Oras, "oras")?)),
+                by_address("docker", TestRuntime::Docker(docker.clone())),
+                by_address("crane", TestRuntime::Copier(copier(Tool::Crane, "crane")?)),
+                by_address("oras", TestRuntime::Copier(copier(Tool::Oras, "oras")?)),
             ]);
         }
         Ok(clients)
     }
 
-    async fn pull(&self, client: &Puller, quirk: &Quirk, image: &Image) -> Result<()> {
+    async fn pull(&self, client: &Puller, quirk: &Quirk, image: &TestImage) -> Result<()> {
         let wanted = ImagePull {
             image,
             registry: &client.registry,
@@ -214,7 +218,7 @@ impl Ground<'_> {
 }
 
 /// The file of the containers' library. It names no other place than the mirror.
-fn conf_of(way: &Way, registry: &QuirkyRegistry) -> String {
+fn conf_of(way: &QuirkPullRoute, registry: &QuirkyRegistry) -> String {
     let (name, address) = (registry.name(), registry.address());
     match way.mirror {
         None => format!(
@@ -228,9 +232,13 @@ fn conf_of(way: &Way, registry: &QuirkyRegistry) -> String {
 }
 
 /// Every name of a manifest has the right type and digest, however it is asked for.
-async fn described(way: &Way, registry: &QuirkyRegistry, image: &Image) -> Result<()> {
+async fn described(
+    way: &QuirkPullRoute,
+    registry: &QuirkyRegistry,
+    image: &TestImage,
+) -> Result<()> {
     let mirror = way.mirror.context("a mirror")?;
-    let client = Client::at(&format!("http://{mirror}"), &registry.name())?;
+    let client = TestClient::at(&format!("http://{mirror}"), &registry.name())?;
     let manifest = image.own_manifest()?;
     let digest = manifest.digest.to_string();
     let more = FIRST.iter().filter(|_| FIRST.contains(&&*image.tag));
@@ -257,7 +265,7 @@ fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
         let registries = try_join_all(list.map(|quirk| QuirkyRegistry::start(*quirk))).await?;
         let settings = knowing(up_settings_at(scene, &registries[0].url())?, &registries);
         let up = Darner::start(scene, "up", "up", &settings).await?;
-        let mut ground = Ground {
+        let mut ground = QuirksFixture {
             scene,
             logins: LoginFiles::write(&scene.path(""), &[])?,
             ways: Vec::new(),

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::balancer::Balancer;
 use darner_e2e::cluster::{mirror_settings, node};
-use darner_e2e::darner::{Darner, Settings, field, messages};
+use darner_e2e::darner::{Darner, TestSettings, field, messages};
 use darner_e2e::operator::{self, ask, told};
 use darner_e2e::postgres::Postgres;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::Value;
 
@@ -28,14 +28,14 @@ async fn manager(scene: &Scene, name: &str) -> Result<Darner> {
     Darner::start(scene, name, "manager", &settings).await
 }
 
-fn member(scene: &Scene, balancer: &Balancer, role: &str, settings: Settings) -> Settings {
+fn member(scene: &Scene, balancer: &Balancer, role: &str, settings: TestSettings) -> TestSettings {
     let token = scene.path(format!("{role}.token"));
     settings
         .set("manager.address", format!("https://{}", balancer.address()))
         .set("identity.token_file", token.display().to_string())
 }
 
-async fn nodes(scene: &Scene, upstream: &Upstream, balancer: &Balancer) -> Result<Vec<Darner>> {
+async fn nodes(scene: &Scene, upstream: &TestUpstream, balancer: &Balancer) -> Result<Vec<Darner>> {
     let mut nodes = Vec::new();
     for (name, role) in [
         ("seed-1", "seed"),
@@ -74,7 +74,7 @@ fn begun(node: &Darner) -> BTreeMap<String, usize> {
 #[test]
 fn jobs_of_a_killed_manager_finish_and_run_once() {
     scene::run("replicas_killed", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let postgres = Postgres::start().await?;
         std::fs::write(scene.path("postgres-url"), postgres.url())?;
         let mut one = manager(scene, "one").await?;

@@ -2,18 +2,18 @@
 //! that a failure elsewhere is the product's.
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{Client, WRONG_BYTES};
+use darner_e2e::client::{TestClient, WRONG_BYTES};
 use darner_e2e::containerd::{Containerd, Platforms};
 use darner_e2e::scene;
 use darner_e2e::skopeo::Skopeo;
-use darner_e2e::upstream::{Fault, NAME, Rule, Upstream};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 
 #[test]
 fn a_pull_through_the_proxy_is_counted_to_the_byte() {
     scene::run("rig_counts", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let image = upstream.images.middle.clone();
-        let client = Client::at(&upstream.url(), NAME)?;
+        let client = TestClient::at(&upstream.url(), NAME)?;
         let pulled = client.pull(&image).await?;
         ensure!(
             pulled.bytes == image.bytes() && pulled.cuts == 0,
@@ -31,25 +31,25 @@ fn a_pull_through_the_proxy_is_counted_to_the_byte() {
 #[test]
 fn injected_faults_behave_as_named() {
     scene::run("rig_faults", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let image = &upstream.images.middle;
-        let client = Client::at(&upstream.url(), NAME)?;
+        let client = TestClient::at(&upstream.url(), NAME)?;
         let largest = image.largest()?;
         let path = image.blob_path(largest);
 
-        upstream.rule(Rule::new(&path, Fault::Cut(100_000)).times(2));
+        upstream.rule(InjectionRule::new(&path, InjectedFault::Cut(100_000)).times(2));
         let pulled = client.blob(image, largest).await?;
         ensure!(pulled.cuts == 2, "{pulled:?}");
 
-        upstream.rule(Rule::new(&path, Fault::Corrupt).times(1));
+        upstream.rule(InjectionRule::new(&path, InjectedFault::Corrupt).times(1));
         let wrong = client.blob(image, largest).await;
         ensure!(format!("{wrong:?}").contains(WRONG_BYTES), "{wrong:?}");
 
-        upstream.rule(Rule::new(&path, Fault::IgnoreRange).times(1));
+        upstream.rule(InjectionRule::new(&path, InjectedFault::IgnoreRange).times(1));
         ensure!(client.range(&path, "0-9").await?.status == 200);
         ensure!(client.range(&path, "0-9").await?.status == 206);
 
-        upstream.rule(Rule::new(&path, Fault::Redirect).times(1));
+        upstream.rule(InjectionRule::new(&path, InjectedFault::Redirect).times(1));
         let redirected = client.get(&path).await?;
         let location = redirected.header("location")?.to_owned();
         let body = reqwest::get(location).await?.bytes().await?;
@@ -62,7 +62,7 @@ fn injected_faults_behave_as_named() {
                 .any(|request| request.redirected)
         );
 
-        upstream.rule(Rule::new(&path, Fault::Status(429)).times(1));
+        upstream.rule(InjectionRule::new(&path, InjectedFault::Status(429)).times(1));
         let refused = client.get(&path).await?;
         ensure!(refused.status == 429 && refused.error_code()? == "TOOMANYREQUESTS");
         Ok(())
@@ -72,7 +72,7 @@ fn injected_faults_behave_as_named() {
 #[test]
 fn runtimes_pull_from_a_registry_named_as_their_mirror() {
     scene::run("rig_runtimes", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let containerd = Containerd::start(scene, "containerd", &upstream.url()).await?;
         pull_and_check(&upstream, &containerd).await?;
         let multi = &upstream.images.multi;
@@ -89,7 +89,7 @@ fn runtimes_pull_from_a_registry_named_as_their_mirror() {
     });
 }
 
-async fn pull_and_check(upstream: &Upstream, containerd: &Containerd) -> Result<()> {
+async fn pull_and_check(upstream: &TestUpstream, containerd: &Containerd) -> Result<()> {
     let image = &upstream.images.middle;
     let reference = image.reference(NAME);
     containerd.pull(&reference).await?;

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{in_plain_text, mirror_settings, start_up, up_settings};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{alone, place, raw};
 use futures_util::StreamExt as _;
 use futures_util::stream;
@@ -21,8 +21,8 @@ const HEX: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b
 /// A request that a careless parser finds within another.
 const HIDDEN: &str = "GET /v2/hidden/manifests/v1?ns=registry.test HTTP/1.1\r\nHost: h\r\n\r\n";
 
-async fn start(scene: &Scene) -> Result<(Upstream, Darner, SocketAddr)> {
-    let upstream = Upstream::start(scene).await?;
+async fn start(scene: &Scene) -> Result<(TestUpstream, Darner, SocketAddr)> {
+    let upstream = TestUpstream::start(scene).await?;
     let up = start_up(scene, &upstream).await?;
     let address = up.address("registry")?;
     Ok((upstream, up, address))
@@ -158,7 +158,7 @@ fn five_thousand_malformed_requests_have_the_right_status_and_cost_nothing() {
         ensure!(asked.is_empty(), "upstream was asked:\n{asked}");
         ensure!(!up.output().contains("panicked"));
         ensure!(up.is_running());
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         client.pull(&upstream.images.tiny).await.map(drop)
     });
 }
@@ -166,7 +166,7 @@ fn five_thousand_malformed_requests_have_the_right_status_and_cost_nothing() {
 #[test]
 fn malformed_requests_cause_no_outgoing_connection() {
     scene::run("rough_alone", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = in_plain_text(mirror_settings(scene, &upstream, "mirror")?);
         let mut command = alone::command()?;
         command.arg(place::darner()?);
@@ -315,7 +315,7 @@ fn requests_cannot_be_smuggled() {
 }
 
 /// The times that requests for a small manifest take, one after the other, sorted.
-async fn times(client: &Client, path: &str, count: usize) -> Result<Vec<Duration>> {
+async fn times(client: &TestClient, path: &str, count: usize) -> Result<Vec<Duration>> {
     let mut times = Vec::new();
     for _ in 0..count {
         let began = Instant::now();
@@ -384,7 +384,7 @@ mod timed {
                 maximum: rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum,
             };
             rustix::process::setrlimit(rustix::process::Resource::Nofile, limits)?;
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let settings = up_settings(scene, &upstream)?;
             // As shells and service managers start it.
             let mut command = std::process::Command::new("sh");
@@ -393,7 +393,7 @@ mod timed {
             let up = Darner::start_by(scene, "up", "up", &settings, command).await?;
             let address = up.address("registry")?;
             let image = &upstream.images.tiny;
-            let client = Client::new(&up, NAME)?;
+            let client = TestClient::new(&up, NAME)?;
             client.pull(image).await?;
             let path = format!("{}/manifests/{}", image.repository, image.digest);
             times(&client, &path, 200).await?;

@@ -2,15 +2,15 @@
 //! running, and remember them when starting without the manager.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{
     add_scheduler, attended, join_with, manager_settings, unknowing_settings,
 };
 use darner_e2e::darner::Darner;
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::operator::{self, ask, told};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{Guard, NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 
 const USER: &str = "alice";
@@ -19,14 +19,14 @@ const PASSWORD: &str = "canary-password-of-a-caller";
 const BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
 
 /// A cluster whose nodes have no settings for the test registry.
-struct Unknowing {
+struct UnconfiguredCluster {
     manager: Darner,
     scheduler: Darner,
     seed: Darner,
     mirrors: Vec<Darner>,
 }
 
-impl Unknowing {
+impl UnconfiguredCluster {
     async fn start(scene: &Scene) -> Result<Self> {
         let key = scene.path("seal");
         std::fs::write(&key, "7".repeat(64))?;
@@ -61,7 +61,7 @@ impl Unknowing {
 }
 
 async fn answers(mirror: &Darner, path: &str, status: u16) -> Result<()> {
-    let client = Client::new(mirror, NAME)?;
+    let client = TestClient::new(mirror, NAME)?;
     let what = format!("{} answers {path} with {status}", mirror.name());
     wait::until(&what, async || {
         let answer = client.get(path).await.ok()?;
@@ -70,7 +70,7 @@ async fn answers(mirror: &Darner, path: &str, status: u16) -> Result<()> {
     .await
 }
 
-fn manifest(image: &Image) -> String {
+fn manifest(image: &TestImage) -> String {
     format!("{}/manifests/{}", image.repository, image.tag)
 }
 
@@ -83,11 +83,11 @@ fn say(scene: &Scene, arguments: &[&str], input: &str) -> Result<()> {
 #[test]
 fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_the_manager() {
     scene::run("rules_registry", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        upstream.guard(Guard::Bearer(None));
-        let mut cluster = Unknowing::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Bearer(None));
+        let mut cluster = UnconfiguredCluster::start(scene).await?;
         let (image, later) = (&upstream.images.middle, &upstream.images.tiny);
-        let stranger = Client::new(&cluster.mirrors[0], NAME)?;
+        let stranger = TestClient::new(&cluster.mirrors[0], NAME)?;
         ensure!(stranger.pull(image).await.is_err(), "nobody knows it yet");
 
         let url = upstream.url();
@@ -96,7 +96,7 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         say(scene, &set, &format!("{PASSWORD}\n"))?;
         cluster.answer(&manifest(image), 200).await?;
         for mirror in &cluster.mirrors {
-            let pulled = Client::new(mirror, NAME)?.pull(image).await;
+            let pulled = TestClient::new(mirror, NAME)?.pull(image).await;
             pulled.with_context(|| mirror.name().to_owned())?;
         }
         upstream.read_once(image)?;
@@ -137,7 +137,7 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         attended(&cluster.scheduler, 2).await?;
         cluster.seed.restart().await?;
         attended(&cluster.scheduler, 3).await?;
-        Client::new(&cluster.mirrors[0], NAME)?
+        TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(&upstream.images.multi)
             .await?;
         let requests = upstream.ledger().requests();
@@ -151,7 +151,7 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         let mirror = &mut cluster.mirrors[0];
         mirror.stop().await?;
         mirror.restart().await?;
-        Client::new(mirror, NAME)?.pull(later).await?;
+        TestClient::new(mirror, NAME)?.pull(later).await?;
         Ok(())
     });
 }
@@ -159,8 +159,8 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
 #[test]
 fn blocked_content_is_not_served_and_limits_are_enforced() {
     scene::run("rules_blocked", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Unknowing::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = UnconfiguredCluster::start(scene).await?;
         let image = &upstream.images.tiny;
         let url = upstream.url();
         say(
@@ -177,7 +177,9 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
         for what in [repository.as_str(), "registry.*/*", &digest] {
             say(scene, &["cluster", "block", "default", what], "")?;
             cluster.answer(&path, 403).await?;
-            let refused = Client::new(&cluster.mirrors[0], NAME)?.get(&path).await?;
+            let refused = TestClient::new(&cluster.mirrors[0], NAME)?
+                .get(&path)
+                .await?;
             ensure!(refused.error_code()? == "DENIED", "{}", refused.describe());
             say(scene, &["cluster", "block", "default", what, "--undo"], "")?;
             cluster.answer(&path, 200).await?;

@@ -6,20 +6,22 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, join_mirror, join_with, mirror_settings, seeds, up_settings};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{
+    TestCluster, join_mirror, join_with, mirror_settings, seeds, up_settings,
+};
 use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::process::run;
 use darner_e2e::scene;
-use darner_e2e::upstream::{Guard, NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 
 /// A mirror replaces its own copy once the runtime's file is half a minute old.
 const SETTLED: Duration = Duration::from_secs(90);
 
-fn size(image: &Image) -> f64 {
+fn size(image: &TestImage) -> f64 {
     image.bytes() as f64
 }
 
@@ -49,12 +51,12 @@ async fn list_images(containerd: &Containerd, data: &Path) -> Result<()> {
 #[test]
 fn containerds_content_is_shared_and_stored_once() {
     scene::run("runtime_content", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let (before, after) = (&upstream.images.middle, &upstream.images.big);
         let containerd = Containerd::start(scene, "containerd", &upstream.url()).await?;
         containerd.pull(&before.reference(NAME)).await?;
 
-        let cluster = Cluster::start(scene, &upstream, seeds(1)).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1)).await?;
         let settings = mirror_settings(scene, &upstream, "old")?;
         let content = containerd.content().display().to_string();
         let settings = settings.set("store.runtime_content", content);
@@ -66,7 +68,7 @@ fn containerds_content_is_shared_and_stored_once() {
         .await?;
         let sent = upstream.ledger().blob_bytes(before);
         let new = join_mirror(scene, &upstream, &cluster.manager, "new").await?;
-        Client::new(&new, NAME)?.pull(before).await?;
+        TestClient::new(&new, NAME)?.pull(before).await?;
         let read = upstream.ledger().blob_bytes(before) - sent;
         ensure!(read == 0, "{}", upstream.ledger().describe());
 
@@ -86,7 +88,7 @@ fn containerds_content_is_shared_and_stored_once() {
         })
         .await?;
         let sent = upstream.ledger().blob_bytes(after);
-        Client::new(&old, NAME)?.pull(after).await?;
+        TestClient::new(&old, NAME)?.pull(after).await?;
         ensure!(upstream.ledger().blob_bytes(after) == sent);
         Ok(())
     });
@@ -95,10 +97,10 @@ fn containerds_content_is_shared_and_stored_once() {
 #[test]
 fn private_content_is_not_announced() {
     scene::run("runtime_content_private", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let (user, password) = ("pat", "open sesame");
         let shown = STANDARD.encode(format!("{user}:{password}"));
-        upstream.guard(Guard::Basic(format!("Basic {shown}")));
+        upstream.guard(TestUpstreamAuth::Basic(format!("Basic {shown}")));
         let image = &upstream.images.tiny;
         let containerd = Containerd::start(scene, "containerd", &upstream.url()).await?;
         let login = Some((user, password));

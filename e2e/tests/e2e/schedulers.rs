@@ -2,7 +2,7 @@
 //! download starts again, and nothing is read twice.
 
 use anyhow::Result;
-use darner_e2e::cluster::{Cluster, ClusterShape, add_scheduler, seeds};
+use darner_e2e::cluster::{ClusterShape, TestCluster, add_scheduler, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::interrupted_pull::{pull_while, start, under_way};
 use darner_e2e::{scene, wait};
@@ -31,7 +31,7 @@ fn one_of_two_schedulers_is_killed_in_the_middle_of_a_pull() {
         attended_by_all(&second).await?;
         let image = &upstream.images.middle;
         let clients = cluster.clients()?;
-        let Cluster { mut scheduler, .. } = cluster;
+        let TestCluster { mut scheduler, .. } = cluster;
         let mut second = second;
         pull_while(&clients, image, async {
             under_way(&upstream, image).await?;

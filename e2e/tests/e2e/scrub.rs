@@ -5,9 +5,9 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::{Client, SOURCE};
-use darner_e2e::cluster::{Cluster, join_with, mirror_settings, seeds};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{scene, wait};
 use darner_proto::digest::Digest;
 
@@ -29,13 +29,13 @@ fn is_right(path: &Path, digest: &Digest) -> bool {
 #[test]
 fn corrupt_content_is_restored_from_another_node() {
     scene::run("scrub", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1)).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1)).await?;
         let settings = mirror_settings(scene, &upstream, "scrubbed")?
             .set("store.scrub_every", "1s")
             .set("store.scrub_share", 50);
         let mirror = join_with(scene, &cluster.manager, settings, ("mirror", "scrubbed")).await?;
-        let client = Client::new(&mirror, NAME)?;
+        let client = TestClient::new(&mirror, NAME)?;
         let image = upstream.images.middle.clone();
         client.pull(&image).await?;
         let blob = image.largest()?;

@@ -3,10 +3,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use darner_e2e::client::{Client, HttpAnswer};
+use darner_e2e::client::{HttpAnswer, TestClient};
 use darner_e2e::cluster::up_settings_at;
 use darner_e2e::darner::Darner;
-use darner_e2e::registry::{Pusher, Registry};
+use darner_e2e::registry::{DistributionRegistry, Pusher};
 use darner_e2e::scene::Scene;
 use darner_e2e::upstream::NAME;
 use darner_e2e::{raw, scene};
@@ -19,23 +19,23 @@ const EMPTY: &str = "application/vnd.oci.empty.v1+json";
 
 /// A registry that can be pushed to, a mirror of it, and a client of that.
 struct Rig {
-    _registry: Registry,
+    _registry: DistributionRegistry,
     pusher: Pusher,
     up: Darner,
-    client: Client,
+    client: TestClient,
 }
 
 impl Rig {
     async fn start(scene: &Scene) -> Result<Self> {
         let storage = scene.make_directory("storage")?;
-        let registry = Registry::start(&scene.path(""), &storage, false).await?;
+        let registry = DistributionRegistry::start(&scene.path(""), &storage, false).await?;
         let url = format!("http://{}", registry.address());
         // What is pushed under a tag again is to be seen at once.
         let settings = up_settings_at(scene, &url)?.of_upstream("tag_ttl", "0s");
         let up = Darner::start(scene, "up", "up", &settings).await?;
         Ok(Self {
             pusher: registry.pusher(),
-            client: Client::new(&up, NAME)?,
+            client: TestClient::new(&up, NAME)?,
             _registry: registry,
             up,
         })

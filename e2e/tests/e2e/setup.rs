@@ -10,7 +10,7 @@ use darner_e2e::containerd::ContainerdHost;
 use darner_e2e::darner::Darner;
 use darner_e2e::docker::Dockerd;
 use darner_e2e::scene::Scene;
-use darner_e2e::upstream::{Guard, NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{darner, place, process, scene, skopeo, tree};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -33,7 +33,7 @@ fn text(output: &Output) -> String {
 #[test]
 fn containerd_pulls_through_the_mirror_and_teardown_restores_its_files() {
     scene::run("setup_containerd", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let host = ContainerdHost::new(scene, "containerd").await?;
         let (root, mirror) = (host.root(), up.url("registry")?);
@@ -78,7 +78,7 @@ fn containerd_pulls_through_the_mirror_and_teardown_restores_its_files() {
 #[test]
 fn a_mirror_that_cannot_get_the_image_leaves_everything_as_it_was() {
     scene::run("setup_taken_back", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
         let host = ContainerdHost::new(scene, "containerd").await?;
         let (root, mirror) = (host.root(), up.url("registry")?);
@@ -105,7 +105,7 @@ fn a_mirror_that_cannot_get_the_image_leaves_everything_as_it_was() {
 #[test]
 fn the_next_run_rolls_back_a_killed_run() {
     scene::run("setup_killed", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         // Takes the connection and says nothing, so that every run is killed before its end.
         let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
         let mirror = format!("http://{}", silent.local_addr()?);
@@ -150,7 +150,7 @@ fn the_next_run_rolls_back_a_killed_run() {
 #[test]
 fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
     scene::run("doctor", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
         let host = ContainerdHost::new(scene, "containerd").await?;
         let (root, mirror) = (host.root(), up.url("registry")?);
@@ -206,7 +206,7 @@ fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
 #[test]
 fn set_up_skopeo_pulls_through_the_mirror() {
     scene::run("setup_skopeo", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         // A registry with a port: these clients take no such name in a path.
         let name = "ported.test:8443";
         let settings = up_settings(scene, &upstream)?.upstream(name, &upstream.url());
@@ -244,7 +244,7 @@ fn set_up_skopeo_pulls_through_the_mirror() {
 }
 
 /// A mirror of Docker Hub, which Docker has mirrors of only.
-async fn start_for_docker(scene: &Scene, upstream: &Upstream) -> Result<Darner> {
+async fn start_for_docker(scene: &Scene, upstream: &TestUpstream) -> Result<Darner> {
     let settings = up_settings(scene, upstream)?
         .set("registry.default_upstream", "docker.io")
         .upstream("docker.io", &upstream.url());
@@ -254,7 +254,7 @@ async fn start_for_docker(scene: &Scene, upstream: &Upstream) -> Result<Darner> 
 #[test]
 fn dockers_builder_gets_base_images_from_the_mirror() {
     scene::run("setup_docker_build", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_for_docker(scene, &upstream).await?;
         let root = scene.make_directory("host")?;
         fs::create_dir_all(root.join("etc/docker"))?;
@@ -276,7 +276,7 @@ fn dockers_builder_gets_base_images_from_the_mirror() {
 #[test]
 fn a_running_dockerd_is_configured_and_restored_without_a_restart() {
     scene::run("setup_docker", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_for_docker(scene, &upstream).await?;
         let mirror = up.url("registry")?;
         let root = scene.make_directory("host")?;
@@ -323,10 +323,10 @@ fn a_running_dockerd_is_configured_and_restored_without_a_restart() {
 #[test]
 fn the_doctor_tries_the_configured_credentials() {
     scene::run("doctor_credentials", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         // alice:canary-password-of-a-caller
         let basic = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
-        upstream.guard(Guard::Basic(basic.to_owned()));
+        upstream.guard(TestUpstreamAuth::Basic(basic.to_owned()));
         let password = scene.path("password");
         let settings = up_settings(scene, &upstream)?
             .of_upstream("username", "alice")

@@ -9,11 +9,11 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::containerd::{Containerd, ContainerdHost, Platforms};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::nginx::DockerHub;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::{after_setup, place, process, tree};
 use toml::{Table, Value};
 
@@ -113,17 +113,17 @@ impl Sample {
 }
 
 /// What all hosts share.
-struct Ground<'a> {
+struct ContainerdSetupFixture<'a> {
     scene: &'a Scene,
     release: Release,
     system: System,
     hub: DockerHub,
     up: Darner,
-    upstream: Upstream,
+    upstream: TestUpstream,
 }
 
 /// A host that was set up, or refused, and what could be pulled there before.
-struct Tried {
+struct ContainerdSetupAttempt {
     sample: Sample,
     host: ContainerdHost,
     files: tree::DirectoryContents,
@@ -131,8 +131,8 @@ struct Tried {
     containerd: Containerd,
 }
 
-impl Ground<'_> {
-    fn image(&self) -> &Image {
+impl ContainerdSetupFixture<'_> {
+    fn image(&self) -> &TestImage {
         &self.upstream.images.tiny
     }
 
@@ -161,7 +161,7 @@ impl Ground<'_> {
             .sum("darner_served_bytes_total", ""))
     }
 
-    async fn try_on(&self, sample: Sample) -> Result<Tried> {
+    async fn try_on(&self, sample: Sample) -> Result<ContainerdSetupAttempt> {
         let host = ContainerdHost::of(&self.system, self.scene, &format!("{sample:?}")).await?;
         for (name, text) in sample.files(&host.settings()?, &self.upstream.url()) {
             let path = host.etc().join(name);
@@ -206,7 +206,7 @@ impl Ground<'_> {
         );
         let is_asked = self.served().await? > served;
         ensure!(is_asked != is_refused, "the mirror was asked: {is_asked}");
-        Ok(Tried {
+        Ok(ContainerdSetupAttempt {
             sample,
             host,
             files,
@@ -216,8 +216,8 @@ impl Ground<'_> {
     }
 
     /// With the mirror stopped.
-    async fn go_on(&self, tried: Tried) -> Result<()> {
-        let Tried {
+    async fn go_on(&self, tried: ContainerdSetupAttempt) -> Result<()> {
+        let ContainerdSetupAttempt {
             host, containerd, ..
         } = tried;
         ensure!(
@@ -275,7 +275,7 @@ async fn believed(host: &ContainerdHost) -> Result<BTreeMap<String, Value>> {
 
 fn set_up_pulls_and_trusts_as_before(name: &str, release: Release) {
     scene::run(name, async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let hub = DockerHub::start(scene, &upstream.url()).await?;
         let names = scene.path("names");
         let house = HOUSE.split(':').next().unwrap_or_default();
@@ -284,7 +284,7 @@ fn set_up_pulls_and_trusts_as_before(name: &str, release: Release) {
             format!("{}127.0.0.1 {house}\n", fs::read_to_string(hub.hosts())?),
         )?;
         let settings = up_settings(scene, &upstream)?.upstream(HUB, &upstream.url());
-        let mut ground = Ground {
+        let mut ground = ContainerdSetupFixture {
             scene,
             release,
             system: System::of(release, Path::new(&names)),

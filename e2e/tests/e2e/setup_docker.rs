@@ -11,11 +11,11 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
 use darner_e2e::docker::{Dockerd, HUB, ImageStore};
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::nginx::DockerHub;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::{after_setup, place, process, tree, wait};
 use parking_lot::Mutex;
 use tokio::io::copy_bidirectional;
@@ -41,7 +41,7 @@ struct DockerHost {
     /// Where Docker Hub's address leads.
     hub_target: Arc<Mutex<SocketAddr>>,
     _hub: JoinSet<()>,
-    upstream: Upstream,
+    upstream: TestUpstream,
 }
 
 /// Forwards each connection to the address that `target` has then.
@@ -64,7 +64,7 @@ fn forward(listener: TcpListener, target: Arc<Mutex<SocketAddr>>) -> JoinSet<()>
 
 impl DockerHost {
     async fn start(scene: &Scene, release: Release, store: ImageStore) -> Result<Self> {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?
             .set("registry.default_upstream", "docker.io")
             .upstream("docker.io", &upstream.url())
@@ -136,7 +136,7 @@ impl DockerHost {
     }
 
     /// Pulls an image and removes it.
-    async fn pull(&self, image: &Image, repository: &str) -> Result<()> {
+    async fn pull(&self, image: &TestImage, repository: &str) -> Result<()> {
         self.dockerd
             .pull_image(repository, &image.tag, None)
             .await?;
@@ -145,7 +145,7 @@ impl DockerHost {
     }
 
     /// Checks that Docker pulls from Docker Hub, and sends a false one no request.
-    async fn trusts_only_docker_hub(&self, image: &Image) -> Result<()> {
+    async fn trusts_only_docker_hub(&self, image: &TestImage) -> Result<()> {
         self.lead_hub_to(&self.false_hub);
         let before = self.false_hub.nginx.asked()?.len();
         let pulled = self.pull(image, &image.repository).await;
@@ -158,7 +158,7 @@ impl DockerHost {
     }
 
     /// Checks that the mirror sends an image, and Docker Hub nothing.
-    async fn asks_the_mirror(&self, image: &Image, repository: &str) -> Result<()> {
+    async fn asks_the_mirror(&self, image: &TestImage, repository: &str) -> Result<()> {
         let served = async || {
             Ok::<_, anyhow::Error>(
                 self.up

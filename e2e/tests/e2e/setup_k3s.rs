@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use darner_e2e::cluster::start_up;
 use darner_e2e::containerd::Containerd;
 use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{darner, process, scene};
 
 /// Writes the host file of a registry as k3s 1.35 does, for an entry with one endpoint.
@@ -25,7 +25,7 @@ fn write(hosts: &Path, registry: &str, server: &str, endpoint: &str) -> Result<(
 #[test]
 fn containerd_asks_the_mirror_and_then_the_registry_by_the_host_files_of_k3s() {
     scene::run("setup_k3s", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
         let mirror = up.url("registry")?;
         let root = scene.make_directory("host")?;

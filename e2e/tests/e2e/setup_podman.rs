@@ -9,7 +9,7 @@ use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::Scene;
 use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::{after_setup, darner, process, scene, tree};
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value};
@@ -122,7 +122,7 @@ fn is_believed_as_before(before: &Map<String, Value>, after: &Map<String, Value>
 #[test]
 fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
     scene::run("setup_podman", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let url = upstream.url();
         let port = url.rsplit(':').next().context("port")?;
         let open = format!("{OPEN}:{port}");

@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::containerd::ContainerdHost;
-use darner_e2e::darner::{Darner, Settings};
+use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::docker::Dockerd;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{darner, place, process, skopeo, tree, wait};
-use darner_service::identity::local::Local;
+use darner_service::identity::local::LocalTlsServer;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 /// A mirror that speaks TLS, and the file of its authority.
-async fn start(scene: &Scene, settings: Settings) -> Result<(Darner, PathBuf)> {
+async fn start(scene: &Scene, settings: TestSettings) -> Result<(Darner, PathBuf)> {
     let settings = settings.set("registry.tls", true);
     let up = Darner::start(scene, "up", "up", &settings).await?;
     Ok((up, scene.path("data-up/registry-tls/authority.pem")))
@@ -40,12 +40,12 @@ fn set_up(command: &mut Command, runtime: &str, up: &Darner, authority: &Path) -
 /// A server on the mirror's port that records its connections.
 #[derive(Debug)]
 struct Impostor {
-    seen: Arc<Seen>,
+    seen: Arc<ImpostorCounts>,
     _listening: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct ImpostorCounts {
     connections: AtomicUsize,
     /// Connections that used no TLS, or whose client accepted the wrong certificate.
     deceived: AtomicUsize,
@@ -53,12 +53,12 @@ struct Seen {
 
 impl Impostor {
     async fn take(scene: &Scene, port: SocketAddr) -> Result<Self> {
-        let local = Local::open(&scene.make_directory("impostor")?, port.ip())?;
+        let local = LocalTlsServer::open(&scene.make_directory("impostor")?, port.ip())?;
         let listener = wait::until("the port is free", async || {
             TcpListener::bind(port).await.ok()
         });
         let listener = listener.await?;
-        let (told, mut listening) = (Arc::new(Seen::default()), JoinSet::new());
+        let (told, mut listening) = (Arc::new(ImpostorCounts::default()), JoinSet::new());
         let seen = told.clone();
         listening.spawn(async move {
             while let Ok((tcp, _)) = listener.accept().await {
@@ -89,7 +89,7 @@ impl Impostor {
 #[test]
 fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
     scene::run("setup_tls_containerd", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let (mut up, authority) = start(scene, up_settings(scene, &upstream)?).await?;
         let host = ContainerdHost::new(scene, "containerd").await?;
         let root = host.root();
@@ -145,7 +145,7 @@ fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
 #[test]
 fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
     scene::run("setup_tls_skopeo", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let (mut up, authority) = start(scene, up_settings(scene, &upstream)?).await?;
         let root = scene.make_directory("host")?;
         fs::create_dir_all(root.join("etc/containers"))?;
@@ -183,7 +183,7 @@ fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
 #[test]
 fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loopback() {
     scene::run("setup_tls_docker", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?
             .set("registry.default_upstream", "docker.io")
             .upstream("docker.io", &upstream.url());
@@ -231,7 +231,7 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
 #[test]
 fn a_mirror_without_tls_is_reported_and_nothing_is_changed() {
     scene::run("setup_tls_absent", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = Darner::start(scene, "up", "up", &up_settings(scene, &upstream)?).await?;
         let host = ContainerdHost::new(scene, "containerd").await?;
         let root = host.root();
@@ -248,7 +248,7 @@ fn a_mirror_without_tls_is_reported_and_nothing_is_changed() {
         let (status, said) = run(&scene.path("data-up/registry-tls/authority.pem")).await?;
         ensure!(status == 1 && said.contains("tls = true"), "{said}");
         let elsewhere = scene.make_directory("elsewhere")?;
-        Local::open(&elsewhere, [127, 0, 0, 1].into())?;
+        LocalTlsServer::open(&elsewhere, [127, 0, 0, 1].into())?;
         let (status, said) = run(&elsewhere.join("authority.pem")).await?;
         ensure!(status == 4 && said.contains("rolled back"), "{said}");
         ensure!(tree::read(&root)? == before, "files are not as they were");

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::authority::TestAuthority;
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::cluster::up_settings_at;
 use darner_e2e::containerd::Containerd;
-use darner_e2e::darner::{self, Darner, Settings, field, messages};
-use darner_e2e::image::Image;
+use darner_e2e::darner::{self, Darner, TestSettings, field, messages};
+use darner_e2e::image::TestImage;
 use darner_e2e::nginx::NginxRequest;
-use darner_e2e::registry::{Registry, RegistryAccess};
+use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
 use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH, USER};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::skopeo::Skopeo;
@@ -39,7 +39,7 @@ const PROXIES: [&str; 8] = [
 async fn start(
     scene: &Scene,
     name: &str,
-    settings: Settings,
+    settings: TestSettings,
     environment: &[(&str, &str)],
 ) -> Result<Darner> {
     let data = scene.make_directory(format!("data-{name}"))?;
@@ -71,7 +71,7 @@ fn asked_as_it_wants(strict: &StrictRegistry) -> Result<Vec<NginxRequest>> {
 }
 
 /// The image's blobs were sent once.
-async fn sent_once(asked: impl Fn() -> Result<Vec<NginxRequest>>, image: &Image) -> Result<()> {
+async fn sent_once(asked: impl Fn() -> Result<Vec<NginxRequest>>, image: &TestImage) -> Result<()> {
     let is_of_it = |asked: &&NginxRequest| {
         let mut blobs = image.blobs.iter();
         let of_it = blobs.any(|blob| asked.path.ends_with(&format!("/blobs/{}", blob.digest)));
@@ -217,10 +217,10 @@ fn heard(up: &Darner, said: &str) -> Result<String> {
 }
 
 /// A mirror with these settings serves nothing, and the log says `why`.
-async fn refused(scene: &Scene, name: &str, settings: Settings, why: &str) -> Result<()> {
+async fn refused(scene: &Scene, name: &str, settings: TestSettings, why: &str) -> Result<()> {
     let up = start(scene, name, settings, &[]).await?;
     let image = &scene.images().tiny;
-    let client = Client::new(&up, NAME)?;
+    let client = TestClient::new(&up, NAME)?;
     let alice = client.with_credentials(USER, PASSWORD);
     for client in [&client, &alice] {
         let path = format!("{}/manifests/{}", image.repository, image.tag);
@@ -287,7 +287,7 @@ fn an_aborted_handshake_is_explained() {
         let directory = scene.path("");
         let place = (directory.as_path(), "registry-tls");
         let storage = &scene.images().storage;
-        let registry = Registry::start_as(place, storage, true, &access).await?;
+        let registry = DistributionRegistry::start_as(place, storage, true, &access).await?;
         let url = format!("https://{}", registry.address());
         let settings = trusts(up_settings_at(scene, &url)?, authority.file());
         let why = "wants to be shown a certificate: client_cert_file";
@@ -313,7 +313,7 @@ fn a_pattern_applies_to_unlisted_registries() {
         let directory = scene.path("");
         let place = (directory.as_path(), "registry-tls");
         let storage = &scene.images().storage;
-        let registry = Registry::start_as(place, storage, true, &access).await?;
+        let registry = DistributionRegistry::start_as(place, storage, true, &access).await?;
         let tunnel = Tunnel::start(&format!("{HOST}:443"), registry.address()).await?;
         let settings = up_settings_at(scene, "http://127.0.0.1:9")?;
         let settings = settings.registries("*.behind-the-proxy.example");
@@ -321,9 +321,9 @@ fn a_pattern_applies_to_unlisted_registries() {
         let settings = shows(settings, &clients.certify("client", &[])?);
         let up = start(scene, "up", settings, &[("HTTPS_PROXY", &tunnel.url())]).await?;
         let image = &scene.images().multi;
-        Client::new(&up, HOST)?.pull(image).await?;
+        TestClient::new(&up, HOST)?.pull(image).await?;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
-        let stranger = Client::new(&up, "behind-the-proxy.example")?;
+        let stranger = TestClient::new(&up, "behind-the-proxy.example")?;
         let answer = stranger.get(&path).await?;
         ensure!(answer.status == 404, "{}", answer.describe());
         Ok(())
@@ -349,7 +349,7 @@ fn the_callers_password_decides_access_despite_the_client_certificate() {
         containerd
             .pull_as(&reference, Some((USER, PASSWORD)))
             .await?;
-        let stranger = Client::new(&up, NAME)?;
+        let stranger = TestClient::new(&up, NAME)?;
         stranger
             .with_credentials(USER, PASSWORD)
             .pull(image)
@@ -375,7 +375,7 @@ fn a_proxy_from_the_environment_tunnels_to_the_registry() {
         let reached = async |name: &str, environment: &[(&str, &str)]| -> Result<bool> {
             let up = start(scene, name, settings.clone(), environment).await?;
             let path = format!("{}/manifests/{}", image.repository, image.tag);
-            let answer = Client::new(&up, NAME)?.get(&path).await?;
+            let answer = TestClient::new(&up, NAME)?.get(&path).await?;
             if answer.status != 200 {
                 ensure!(answer.status == 503, "{}", answer.describe());
                 return Ok(false);

@@ -5,21 +5,21 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, node, seeds, start_up, up_settings};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, node, seeds, start_up, up_settings};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{place, process, scene, wait};
 use rustix::process::Signal;
 
 #[test]
 fn every_role_serves_health_and_metrics_that_promtool_accepts() {
     scene::run("surfaces_metrics", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(2);
-        let cluster = Cluster::start(scene, &upstream, shape).await?;
+        let cluster = TestCluster::start(scene, &upstream, shape).await?;
         cluster.pull_everywhere(&upstream.images.multi).await?;
-        let Cluster {
+        let TestCluster {
             manager,
             scheduler,
             seeds,
@@ -170,9 +170,11 @@ fn variables_and_flags_override_the_file() {
 #[test]
 fn a_disk_format_newer_than_ours_is_refused_untouched() {
     scene::run("surfaces_newer_format", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
-        Client::new(&up, NAME)?.pull(&upstream.images.tiny).await?;
+        TestClient::new(&up, NAME)?
+            .pull(&upstream.images.tiny)
+            .await?;
         up.stop().await?;
         let store = scene.path("data-up/store");
         let format = find_format(&store)?;
@@ -224,11 +226,11 @@ fn listing(directory: &std::path::Path) -> Result<Vec<(std::path::PathBuf, u64)>
 #[test]
 fn the_access_log_records_client_and_content_when_enabled() {
     scene::run("surfaces_access_log", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?.set("log.filter", "info,access=debug");
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let image = &upstream.images.middle;
-        Client::new(&up, NAME)?.pull(image).await?;
+        TestClient::new(&up, NAME)?.pull(image).await?;
         let blob = image.largest()?;
         let asked = format!("{NAME}/{}/blobs/{}", image.repository, blob.digest);
         wait::until_true("a line about the blob", || {
@@ -249,9 +251,9 @@ fn the_access_log_records_client_and_content_when_enabled() {
 #[test]
 fn a_running_response_is_finished_before_the_process_ends() {
     scene::run("surfaces_drain", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.middle;
         let blob = image.largest()?;
         client
@@ -292,7 +294,7 @@ fn no_configuration_at_all_is_needed() {
         command.env("DARNER_MANAGER__API_LISTEN", "127.0.0.1:0");
         command.env("DARNER_ADMIN__LISTEN", "127.0.0.1:0");
         let log = scene.path("bare-up.log");
-        let mut up = process::Process::start("up", command, &log)?;
+        let mut up = process::TestProcess::start("up", command, &log)?;
         up.wait_output("message \"ready\"", |output| {
             let mut messages = darner::messages(output);
             messages
@@ -310,7 +312,7 @@ fn no_configuration_at_all_is_needed() {
 #[test]
 fn an_address_in_use_is_reported_and_the_process_ends() {
     scene::run("surfaces_port_in_use", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let taken = up.address("registry")?.to_string();
         let settings = up_settings(scene, &upstream)?
@@ -359,7 +361,7 @@ mod timed {
     #[test]
     fn up_is_ready_within_a_second_and_tells_how_to_point_runtimes_at_it() {
         scene::run("surfaces_up", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let started = Instant::now();
             let mut up = start_up(scene, &upstream).await?;
             let took = started.elapsed();
@@ -374,7 +376,7 @@ mod timed {
             ] {
                 wait::until_true(&format!("hint {hint}"), || up.output().contains(hint)).await?;
             }
-            let client = Client::new(&up, NAME)?;
+            let client = TestClient::new(&up, NAME)?;
             let image = &upstream.images.multi;
             client.pull(image).await?;
             let asked = upstream.ledger().count();
@@ -382,7 +384,7 @@ mod timed {
             let status = up.end(Signal::INT).await?;
             ensure!(status.code() == Some(0), "Ctrl-C: {status}");
             up.restart().await?;
-            Client::new(&up, NAME)?.pull_by_digest(image).await?;
+            TestClient::new(&up, NAME)?.pull_by_digest(image).await?;
             ensure!(
                 upstream.ledger().count() == asked,
                 "{}",

@@ -1,11 +1,11 @@
 //! Running downloads, as shown by the commands and the API.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, seeds};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::operator::{self, ask, told};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::Value;
 
@@ -75,15 +75,15 @@ async fn downloads_are_unknown(scene: &Scene) -> Result<()> {
 #[test]
 fn a_running_pull_is_listed_with_its_progress() {
     scene::run("tasks", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let mut cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         operator::set_up(scene, &cluster.manager)?;
         let image = &upstream.images.big;
         let layer = image.largest()?.digest.to_string();
         upstream.throttle(Some(SLOW));
         let pulling = async {
             let clients = cluster.clients()?;
-            let pulls = clients.iter().map(|client: &Client| client.pull(image));
+            let pulls = clients.iter().map(|client: &TestClient| client.pull(image));
             for pulled in futures_util::future::join_all(pulls).await {
                 pulled?;
             }

@@ -9,10 +9,10 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use bytes::Bytes;
-use darner_e2e::client::{Client, HttpAnswer};
+use darner_e2e::client::{HttpAnswer, TestClient};
 use darner_e2e::cluster::up_settings_at;
 use darner_e2e::darner::Darner;
-use darner_e2e::registry::Registry;
+use darner_e2e::registry::DistributionRegistry;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::NAME;
 use darner_proto::digest::Digest;
@@ -27,7 +27,7 @@ const CANARY: &str = "canary-5ecre7";
 
 /// The token server and the guard in front of the registry, in one.
 #[derive(Clone)]
-struct Door {
+struct TenantAuthServer {
     registry: std::net::SocketAddr,
     me: std::net::SocketAddr,
     http: reqwest::Client,
@@ -36,7 +36,7 @@ struct Door {
     bodies: Arc<Mutex<u64>>,
 }
 
-impl Door {
+impl TenantAuthServer {
     async fn start(registry: std::net::SocketAddr) -> Result<(Self, JoinSet<()>)> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         let users = ["alice", "bob"].map(|user| (user.to_owned(), password(user)));
@@ -95,7 +95,7 @@ fn plain(status: u16, body: impl Into<Body>) -> Response {
     response
 }
 
-async fn answer(State(door): State<Door>, request: Request) -> Response {
+async fn answer(State(door): State<TenantAuthServer>, request: Request) -> Response {
     let path = request.uri().path().to_owned();
     if path == "/token" {
         return token(&door, request.headers());
@@ -131,7 +131,7 @@ async fn answer(State(door): State<Door>, request: Request) -> Response {
     passed.unwrap_or_else(|_| plain(502, ""))
 }
 
-fn token(door: &Door, headers: &HeaderMap) -> Response {
+fn token(door: &TenantAuthServer, headers: &HeaderMap) -> Response {
     for user in ["alice", "bob"] {
         let password = password(user);
         let basic = reqwest::Client::new()
@@ -152,7 +152,7 @@ fn token(door: &Door, headers: &HeaderMap) -> Response {
     plain(401, "{}")
 }
 
-async fn pass(door: &Door, request: Request, blob: bool) -> Result<Response> {
+async fn pass(door: &TenantAuthServer, request: Request, blob: bool) -> Result<Response> {
     let target = request.uri().path_and_query().context("no path")?;
     let url = format!("http://{}{target}", door.registry);
     let mut asked = door.http.request(request.method().clone(), url);
@@ -176,9 +176,9 @@ async fn pass(door: &Door, request: Request, blob: bool) -> Result<Response> {
 }
 
 struct Rig {
-    _registry: Registry,
+    _registry: DistributionRegistry,
     _tasks: JoinSet<()>,
-    door: Door,
+    door: TenantAuthServer,
     up: Darner,
     layer: Bytes,
 }
@@ -187,7 +187,7 @@ impl Rig {
     /// Both tenants have an image of the same layer.
     async fn start(scene: &Scene) -> Result<Self> {
         let storage = scene.make_directory("storage")?;
-        let registry = Registry::start(&scene.path(""), &storage, false).await?;
+        let registry = DistributionRegistry::start(&scene.path(""), &storage, false).await?;
         let layer = Bytes::from("a layer of both ".repeat(20_000));
         let pusher = registry.pusher();
         for user in ["alice", "bob"] {
@@ -204,7 +204,7 @@ impl Rig {
             let bytes = Bytes::from(manifest.to_string());
             pusher.manifest(&repository, "v1", MANIFEST, bytes).await?;
         }
-        let (door, tasks) = Door::start(registry.address()).await?;
+        let (door, tasks) = TenantAuthServer::start(registry.address()).await?;
         let settings = up_settings_at(scene, &format!("http://{}", door.me))?;
         let settings = settings.set("log.filter", "trace");
         let up = Darner::start(scene, "up", "up", &settings).await?;
@@ -218,7 +218,7 @@ impl Rig {
     }
 
     async fn get(&self, path: &str, token: Option<&str>) -> Result<HttpAnswer> {
-        let client = Client::new(&self.up, NAME)?;
+        let client = TestClient::new(&self.up, NAME)?;
         let mut request = client.request(http::Method::GET, path);
         if let Some(token) = token {
             request = request.bearer_auth(token);

@@ -3,15 +3,15 @@
 use anyhow::{Result, ensure};
 use darner_e2e::cluster::start_up;
 use darner_e2e::containerd::{Containerd, Platforms};
-use darner_e2e::image::Image;
+use darner_e2e::image::TestImage;
 use darner_e2e::scene;
 use darner_e2e::skopeo::Skopeo;
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 
 #[test]
 fn containerd_pulls_by_tag_and_the_second_pull_reads_nothing_from_upstream() {
     scene::run("containerd_by_tag", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
         let image = &upstream.images.middle;
@@ -22,7 +22,7 @@ fn containerd_pulls_by_tag_and_the_second_pull_reads_nothing_from_upstream() {
 #[test]
 fn containerd_pulls_by_digest_and_the_second_pull_reads_nothing_from_upstream() {
     scene::run("containerd_by_digest", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
         for image in [&upstream.images.middle, &upstream.images.tiny] {
@@ -34,9 +34,9 @@ fn containerd_pulls_by_digest_and_the_second_pull_reads_nothing_from_upstream() 
 }
 
 async fn pull_twice(
-    upstream: &Upstream,
+    upstream: &TestUpstream,
     containerd: &Containerd,
-    image: &Image,
+    image: &TestImage,
     reference: &str,
 ) -> Result<()> {
     containerd.pull(reference).await?;
@@ -68,7 +68,7 @@ async fn pull_twice(
 #[test]
 fn containerd_pulls_and_unpacks_an_image_of_some_hundred_megabytes() {
     scene::run("containerd_big", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
         let image = &upstream.images.big;
@@ -83,7 +83,7 @@ fn containerd_pulls_and_unpacks_an_image_of_some_hundred_megabytes() {
 #[test]
 fn crictl_ctr_and_skopeo_pull_an_index_of_many_platforms() {
     scene::run("clients_of_an_index", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
         let image = &upstream.images.multi;
@@ -111,7 +111,7 @@ fn crictl_ctr_and_skopeo_pull_an_index_of_many_platforms() {
 #[test]
 fn with_the_mirror_dead_containerd_pulls_from_the_registry_itself() {
     scene::run("mirror_dead", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
         let mirror = up.url("registry")?;
         let containerd = Containerd::start(scene, "containerd", &mirror).await?;

@@ -3,23 +3,28 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{Client, HttpAnswer};
+use darner_e2e::client::{HttpAnswer, TestClient};
 use darner_e2e::clock::Clock;
-use darner_e2e::cluster::{Cluster, join_mirror, seeds, start_up, up_settings};
-use darner_e2e::darner::{self, Darner, Settings};
-use darner_e2e::image::Image;
+use darner_e2e::cluster::{TestCluster, join_mirror, seeds, start_up, up_settings};
+use darner_e2e::darner::{self, Darner, TestSettings};
+use darner_e2e::image::TestImage;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{Fault, NAME, Rule, Upstream};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
 use futures_util::future::try_join_all;
 
 /// Only `mirror-1` holds an image; then `mirror-2` and `mirror-3` pull it.
-async fn pull_from_the_one_holder(upstream: &mut Upstream, cluster: &Cluster) -> Result<()> {
+async fn pull_from_the_one_holder(
+    upstream: &mut TestUpstream,
+    cluster: &TestCluster,
+) -> Result<()> {
     let image = upstream.images.middle.clone();
     upstream.off();
     let sent = upstream.ledger().blob_bytes(&image);
-    Client::new(&cluster.mirrors[1], NAME)?.pull(&image).await?;
-    Client::new(&cluster.mirrors[2], NAME)?
+    TestClient::new(&cluster.mirrors[1], NAME)?
+        .pull(&image)
+        .await?;
+    TestClient::new(&cluster.mirrors[2], NAME)?
         .pull_by_digest(&image)
         .await?;
     ensure!(upstream.ledger().blob_bytes(&image) == sent);
@@ -29,10 +34,10 @@ async fn pull_from_the_one_holder(upstream: &mut Upstream, cluster: &Cluster) ->
 #[test]
 fn peers_pull_an_image_from_one_mirror_when_its_seed_is_down_too() {
     scene::run("off_without_the_seed", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let mut cluster = Cluster::start(scene, &upstream, shape).await?;
-        Client::new(&cluster.mirrors[0], NAME)?
+        let mut cluster = TestCluster::start(scene, &upstream, shape).await?;
+        TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(&upstream.images.middle)
             .await?;
         cluster.seeds[0].kill()?;
@@ -43,10 +48,12 @@ fn peers_pull_an_image_from_one_mirror_when_its_seed_is_down_too() {
 #[test]
 fn a_tag_resolves_after_the_seed_that_resolved_it_is_down() {
     scene::run("off_without_the_owner", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
-        let mut cluster = Cluster::start(scene, &upstream, seeds(2).mirrors(1)).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(2).mirrors(1)).await?;
         let image = upstream.images.middle.clone();
-        Client::new(&cluster.mirrors[0], NAME)?.pull(&image).await?;
+        TestClient::new(&cluster.mirrors[0], NAME)?
+            .pull(&image)
+            .await?;
         let asked = cluster.seeds.iter().map(async |seed| {
             let metrics = seed.metrics().await?;
             Ok::<_, anyhow::Error>(metrics.sum("darner_upstream_requests_total", "manifest"))
@@ -54,7 +61,7 @@ fn a_tag_resolves_after_the_seed_that_resolved_it_is_down() {
         let asked = try_join_all(asked).await?;
         let owner = usize::from(asked[1] > asked[0]);
         // The other seed hears of the tag a moment later.
-        let other = Client::new(&cluster.seeds[1 - owner], NAME)?;
+        let other = TestClient::new(&cluster.seeds[1 - owner], NAME)?;
         let requests = upstream.ledger().count();
         wait::until("the other seed to know the tag", async || {
             let known = ask_for_tag(&other, &image).await.ok()?;
@@ -68,17 +75,17 @@ fn a_tag_resolves_after_the_seed_that_resolved_it_is_down() {
         cluster.seeds[owner].kill()?;
         upstream.off();
         let late = join_mirror(scene, &upstream, &cluster.manager, "late").await?;
-        Client::new(&late, NAME)?.pull(&image).await.map(drop)
+        TestClient::new(&late, NAME)?.pull(&image).await.map(drop)
     });
 }
 
 #[test]
 fn peers_pull_an_image_from_one_mirror_in_a_cluster_without_seeds() {
     scene::run("off_without_seeds", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let shape = seeds(0).mirrors(3);
-        let cluster = Cluster::start(scene, &upstream, shape).await?;
-        Client::new(&cluster.mirrors[0], NAME)?
+        let cluster = TestCluster::start(scene, &upstream, shape).await?;
+        TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(&upstream.images.middle)
             .await?;
         pull_from_the_one_holder(&mut upstream, &cluster).await
@@ -88,14 +95,14 @@ fn peers_pull_an_image_from_one_mirror_in_a_cluster_without_seeds() {
 #[test]
 fn a_restarted_mirror_serves_its_cache_without_other_nodes() {
     scene::run("off_after_a_restart", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;
         let image = upstream.images.multi.clone();
-        Client::new(&up, NAME)?.pull(&image).await?;
+        TestClient::new(&up, NAME)?.pull(&image).await?;
         up.stop().await?;
         upstream.off();
         up.restart().await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         client.pull(&image).await?;
         client.pull_by_digest(&image).await?;
         let unknown = client.get("test/never-pulled/manifests/v1").await?;
@@ -110,7 +117,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 async fn start_by_clock(
     scene: &Scene,
     name: &str,
-    settings: &Settings,
+    settings: &TestSettings,
     clock: &Clock,
 ) -> Result<Darner> {
     let mut command = darner::command()?;
@@ -118,7 +125,7 @@ async fn start_by_clock(
     Darner::start_by(scene, name, "up", settings, command).await
 }
 
-async fn ask_for_tag(client: &Client, image: &Image) -> Result<HttpAnswer> {
+async fn ask_for_tag(client: &TestClient, image: &TestImage) -> Result<HttpAnswer> {
     let path = format!("{}/manifests/{}", image.repository, image.tag);
     client.get(&path).await
 }
@@ -126,19 +133,19 @@ async fn ask_for_tag(client: &Client, image: &Image) -> Result<HttpAnswer> {
 #[test]
 fn a_registry_that_refuses_all_requests_counts_as_down() {
     scene::run("off_refusing", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let clock = Clock::new(scene, "up")?;
         let settings = up_settings(scene, &upstream)?.of_upstream("public_registry", true);
         let up = start_by_clock(scene, "up", &settings, &clock).await?;
         // Connections do not outlive the clock's steps.
-        let client = || Client::new(&up, NAME);
+        let client = || TestClient::new(&up, NAME);
         let images = [&upstream.images.multi, &upstream.images.tiny];
         for image in images {
             client()?.pull(image).await?;
         }
         // Everything must now be revalidated.
         clock.set_ahead(11 * MINUTE)?;
-        upstream.rule(Rule::new("/v2/", Fault::Status(401)));
+        upstream.rule(InjectionRule::new("/v2/", InjectedFault::Status(401)));
         for image in images {
             client()?.pull(image).await?;
             let old = ask_for_tag(&client()?, image).await?;
@@ -148,7 +155,7 @@ fn a_registry_that_refuses_all_requests_counts_as_down() {
         upstream.clear_rules();
         clock.set_ahead(22 * MINUTE)?;
         let path = format!("/{}/", images[0].repository);
-        upstream.rule(Rule::new(path, Fault::Status(401)));
+        upstream.rule(InjectionRule::new(path, InjectedFault::Status(401)));
         let private = ask_for_tag(&client()?, images[0]).await?;
         ensure!(private.status == 401, "{}", private.describe());
         client()?.pull(images[1]).await.map(drop)
@@ -158,17 +165,17 @@ fn a_registry_that_refuses_all_requests_counts_as_down() {
 #[test]
 fn an_image_that_upstream_has_lost_is_kept_for_a_time() {
     scene::run("off_removed", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let clock = Clock::new(scene, "up")?;
         let settings = up_settings(scene, &upstream)?.of_upstream("keep_removed", "1h");
         let mut up = start_by_clock(scene, "up", &settings, &clock).await?;
         let image = &upstream.images.multi;
-        Client::new(&up, NAME)?.pull(image).await?;
+        TestClient::new(&up, NAME)?.pull(image).await?;
         up.stop().await?;
-        upstream.rule(Rule::new("/v2/", Fault::Status(404)));
+        upstream.rule(InjectionRule::new("/v2/", InjectedFault::Status(404)));
         clock.set_ahead(50 * MINUTE)?;
         let up = start_by_clock(scene, "up-again", &settings, &clock).await?;
-        let client = || Client::new(&up, NAME);
+        let client = || TestClient::new(&up, NAME);
         client()?.pull(image).await?;
         let kept = ask_for_tag(&client()?, image).await?;
         ensure!(kept.header("warning")?.contains("has removed this"));
@@ -185,18 +192,18 @@ mod timed {
     #[test]
     fn a_silent_registry_costs_one_timeout() {
         scene::run("off_silent", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let clock = Clock::new(scene, "up")?;
             let mut command = darner::command()?;
             clock.give(&mut command);
             let settings = up_settings(scene, &upstream)?;
             let up = Darner::start_by(scene, "up", "up", &settings, command).await?;
             let image = &scene.images().multi;
-            Client::new(&up, NAME)?.pull(image).await?;
+            TestClient::new(&up, NAME)?.pull(image).await?;
             // Late enough that everything must be revalidated.
             clock.set_ahead(Duration::from_secs(660))?;
-            upstream.rule(Rule::new("/v2/", Fault::Silent));
-            let client = Client::new(&up, NAME)?;
+            upstream.rule(InjectionRule::new("/v2/", InjectedFault::Silent));
+            let client = TestClient::new(&up, NAME)?;
             for limit in [11, 2].map(Duration::from_secs) {
                 let began = Instant::now();
                 client.pull(image).await?;
@@ -210,17 +217,19 @@ mod timed {
     #[test]
     fn a_silent_registry_costs_one_timeout_when_the_cluster_holds_the_image() {
         scene::run("off_silent_cluster", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let shape = seeds(1).mirrors(3);
-            let mut cluster = Cluster::start(scene, &upstream, shape).await?;
+            let mut cluster = TestCluster::start(scene, &upstream, shape).await?;
             let image = &upstream.images.multi;
-            Client::new(&cluster.mirrors[0], NAME)?.pull(image).await?;
+            TestClient::new(&cluster.mirrors[0], NAME)?
+                .pull(image)
+                .await?;
             // Kill the seed that resolved the tag.
             cluster.seeds[0].kill()?;
-            upstream.rule(Rule::new("/v2/", Fault::Silent));
+            upstream.rule(InjectionRule::new("/v2/", InjectedFault::Silent));
             for mirror in &cluster.mirrors[1..] {
                 let began = Instant::now();
-                Client::new(mirror, NAME)?.pull(image).await?;
+                TestClient::new(mirror, NAME)?.pull(image).await?;
                 let took = began.elapsed();
                 ensure!(took < Duration::from_secs(11), "{took:?}");
             }

@@ -7,11 +7,11 @@ use anyhow::ensure;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::Response;
-use darner_e2e::client::Client;
-use darner_e2e::cluster::{Cluster, seeds, up_settings, up_settings_at};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds, up_settings, up_settings_at};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene;
-use darner_e2e::upstream::{Fault, NAME, Rule, Upstream};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -88,14 +88,14 @@ async fn proxied(State(proxy): State<Proxy>, request: Request) -> Response {
 #[test]
 fn a_proxy_is_used_except_for_excluded_hosts() {
     scene::run("upstreams_proxy", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut tasks = JoinSet::new();
         let (proxy, address) = Proxy::start(BEHIND, upstream.url(), &mut tasks).await?;
         let settings = up_settings_at(scene, BEHIND)?;
         let environment = [("HTTP_PROXY", address.as_str()), ("http_proxy", &address)];
         let up = Darner::start_in(scene, "up", "up", &settings, &environment).await?;
         let image = &upstream.images.tiny;
-        Client::new(&up, NAME)?.pull(image).await?;
+        TestClient::new(&up, NAME)?.pull(image).await?;
         let seen = proxy.seen();
         ensure!(!seen.is_empty() && seen.iter().all(|url| url.starts_with(BEHIND)));
         drop(up);
@@ -109,7 +109,7 @@ fn a_proxy_is_used_except_for_excluded_hosts() {
         let fresh = settings.set("data_dir", scene.path("data-other").display().to_string());
         let up = Darner::start_in(scene, "other", "up", &fresh, &environment).await?;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
-        let answer = Client::new(&up, NAME)?.get(&path).await?;
+        let answer = TestClient::new(&up, NAME)?.get(&path).await?;
         ensure!(answer.status == 503, "{}", answer.describe());
         ensure!(proxy.seen().len() == before, "the proxy was asked");
         Ok(())
@@ -119,13 +119,13 @@ fn a_proxy_is_used_except_for_excluded_hosts() {
 #[test]
 fn a_project_of_a_cache_stands_for_the_registry() {
     scene::run("upstreams_project", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         let mut tasks = JoinSet::new();
         let below = format!("{}/v2", upstream.url());
         let (cache, address) = Proxy::start(PROJECT, below, &mut tasks).await?;
         let settings = up_settings_at(scene, &format!("{address}{PROJECT}"))?;
         let up = Darner::start(scene, "up", "up", &settings).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.tiny;
         client.pull(image).await?;
         upstream.read_once(image)?;
@@ -143,7 +143,7 @@ fn a_project_of_a_cache_stands_for_the_registry() {
 #[test]
 fn a_mirror_of_the_registry_is_tried_first_and_skipped_while_it_is_down() {
     scene::run("upstreams_mirror", async |scene| {
-        let upstream = Upstream::start(scene).await?;
+        let upstream = TestUpstream::start(scene).await?;
         // Nothing listens there any more.
         let gone = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         let gone_url = format!("http://{}", gone.local_addr()?);
@@ -153,7 +153,7 @@ fn a_mirror_of_the_registry_is_tried_first_and_skipped_while_it_is_down() {
         let settings = up_settings_at(scene, "http://127.0.0.1:9")?;
         let settings = settings.of_upstream("mirrors", mirrors);
         let up = Darner::start(scene, "up", "up", &settings).await?;
-        Client::new(&up, NAME)?.pull(image).await?;
+        TestClient::new(&up, NAME)?.pull(image).await?;
         upstream.read_once(image)
     });
 }
@@ -161,9 +161,12 @@ fn a_mirror_of_the_registry_is_tried_first_and_skipped_while_it_is_down() {
 #[test]
 fn all_nodes_back_off_when_a_registry_throttles_one() {
     scene::run("upstreams_limit", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
-        upstream.rule(Rule::new("/manifests/", Fault::Status(429)));
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
+        upstream.rule(InjectionRule::new(
+            "/manifests/",
+            InjectedFault::Status(429),
+        ));
         let image = &upstream.images.tiny;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         for client in cluster.clients()? {
@@ -186,8 +189,8 @@ fn all_nodes_back_off_when_a_registry_throttles_one() {
 #[test]
 fn one_head_request_resolves_a_tag_for_the_whole_cluster() {
     scene::run("upstreams_one_head", async |scene| {
-        let upstream = Upstream::start(scene).await?;
-        let cluster = Cluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
         let image = &upstream.images.tiny;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         for client in cluster.clients()? {
@@ -206,12 +209,12 @@ fn one_head_request_resolves_a_tag_for_the_whole_cluster() {
 #[test]
 fn a_stale_tag_is_served_for_a_limited_time() {
     scene::run("upstreams_stale", async |scene| {
-        let mut upstream = Upstream::start(scene).await?;
+        let mut upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?
             .of_upstream("tag_ttl", "0s")
             .of_upstream("tag_stale", "3s");
         let up = Darner::start(scene, "up", "up", &settings).await?;
-        let client = Client::new(&up, NAME)?;
+        let client = TestClient::new(&up, NAME)?;
         let image = upstream.images.tiny.clone();
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         client.pull(&image).await?;

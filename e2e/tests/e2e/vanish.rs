@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::cluster::{Cluster, seeds};
+use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::Blob;
+use darner_e2e::image::TestBlob;
 use darner_e2e::scene;
 use darner_e2e::simulated_node::SimulatedNode;
-use darner_e2e::upstream::Upstream;
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait::WAIT_LIMIT;
 use darner_proto::geometry::Geometry;
 use darner_proto::piece_set::PieceSet;
@@ -22,17 +22,17 @@ const BAR: Duration = Duration::from_secs(5);
 const FURTHER: usize = 20;
 
 /// The scheduler's latest replies to a node that looks up and downloads a blob.
-struct Onlooker {
+struct SchedulerObserver {
     session: SimulatedNode,
-    blob: Blob,
+    blob: TestBlob,
     asked: u64,
     holders: BTreeSet<String>,
     parents: BTreeSet<String>,
     owners: BTreeSet<String>,
 }
 
-impl Onlooker {
-    async fn start(scheduler: &Darner, blob: &Blob) -> Result<Self> {
+impl SchedulerObserver {
+    async fn start(scheduler: &Darner, blob: &TestBlob) -> Result<Self> {
         let address = "127.0.0.1:9".parse()?;
         let session =
             SimulatedNode::attend(&scheduler.url("scheduler")?, "onlooker", address).await?;
@@ -136,13 +136,14 @@ mod timed {
     #[test]
     fn killed_or_stopped_a_host_is_out_of_every_answer_within_five_seconds() {
         scene::run("vanish", async |scene| {
-            let upstream = Upstream::start(scene).await?;
-            let mut cluster = Cluster::start(scene, &upstream, seeds(2).mirrors(4).plain()).await?;
+            let upstream = TestUpstream::start(scene).await?;
+            let mut cluster =
+                TestCluster::start(scene, &upstream, seeds(2).mirrors(4).plain()).await?;
             let image = &upstream.images.middle;
             cluster.pull_everywhere(image).await?;
             let blob = image.blobs.iter().max_by_key(|blob| blob.size);
             let blob = blob.context("an image without blobs")?;
-            let mut onlooker = Onlooker::start(&cluster.scheduler, blob).await?;
+            let mut onlooker = SchedulerObserver::start(&cluster.scheduler, blob).await?;
             let mirrors = ["mirror-1", "mirror-2", "mirror-3", "mirror-4"];
             onlooker
                 .until(Instant::now(), "not all are named yet", |all| {

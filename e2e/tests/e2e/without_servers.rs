@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::Client;
+use darner_e2e::client::TestClient;
 use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::Darner;
 use darner_e2e::interrupted_pull::under_way;
@@ -11,7 +11,7 @@ use darner_e2e::lookup::MemberQueries;
 use darner_e2e::members;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::test_member::TestMember;
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 use futures_util::future::try_join_all;
 
 /// After this time no lookup may return a killed member.
@@ -39,7 +39,7 @@ mod timed {
     #[test]
     fn a_node_killed_during_a_pull_disappears_from_lookups_and_no_runtime_fails() {
         scene::run("members_killed", async |scene| {
-            let upstream = Upstream::start(scene).await?;
+            let upstream = TestUpstream::start(scene).await?;
             let mut members = members::start(scene, &upstream, 6).await?;
             let guest = TestMember::by_key(scene, &members::key(scene)?, "guest").await?;
             // Something that the doomed one is known to hold.
@@ -52,7 +52,7 @@ mod timed {
             let runtimes = runtimes(scene, &members).await?;
             let left: Vec<_> = members.iter().collect();
             let mut asker = MemberQueries::start(guest, &left).await?;
-            let doomed = Client::new(&dies, NAME)?;
+            let doomed = TestClient::new(&dies, NAME)?;
             let pulls = try_join_all(runtimes.iter().map(|runtime| runtime.pull(&reference)));
             let killed = async {
                 under_way(&upstream, image).await?;
@@ -88,7 +88,7 @@ mod timed {
     #[test]
     fn containerd_on_six_nodes_pulls_a_cold_image_at_once_and_on_a_seventh_without_upstream() {
         scene::run("members_containerd", async |scene| {
-            let mut upstream = Upstream::start(scene).await?;
+            let mut upstream = TestUpstream::start(scene).await?;
             let image = upstream.images.big.clone();
             let (tag, digest) = (image.reference(NAME), image.digest_reference(NAME));
             let members = members::start(scene, &upstream, 6).await?;
@@ -121,7 +121,7 @@ mod timed {
     #[test]
     fn lookups_of_held_content_succeed_while_members_leave_and_die() {
         scene::run("members_churn", async |scene| {
-            let mut upstream = Upstream::start(scene).await?;
+            let mut upstream = TestUpstream::start(scene).await?;
             let mut members = members::start(scene, &upstream, MANY).await?;
             let held = [upstream.images.tiny.clone(), upstream.images.multi.clone()];
             for image in &held {
@@ -135,7 +135,7 @@ mod timed {
             while members.len() > HOLDERS + MANY / 2 {
                 for _ in 0..PULLS_A_CHANGE {
                     let number = HOLDERS + pulls % (members.len() - HOLDERS - 1);
-                    let client = Client::new(&members[number], NAME)?;
+                    let client = TestClient::new(&members[number], NAME)?;
                     client.pull(&held[pulls % held.len()]).await?;
                     pulls += 1;
                 }
@@ -148,7 +148,7 @@ mod timed {
                 if changes % 3 == 0 {
                     let name = format!("late-{changes}");
                     let late = members::join(scene, &upstream, &name, Some(&members[0])).await?;
-                    Client::new(&late, NAME)?.pull(&held[1]).await?;
+                    TestClient::new(&late, NAME)?.pull(&held[1]).await?;
                     members.insert(HOLDERS, late);
                     pulls += 1;
                 }

@@ -33,7 +33,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a route requires of its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+pub enum AccessRequirement {
     Nothing,
     /// At least this role.
     Role(Role),
@@ -43,70 +43,70 @@ pub enum Need {
 
 /// All routes of the API and what they require. `HEAD` is treated like `GET`.
 #[rustfmt::skip]
-pub const ROUTES: &Routes = &[
-    ("GET", "/api/openapi.json", Need::Nothing),
-    ("POST", "/api/v1/setup", Need::Nothing),
-    ("POST", "/api/v1/session", Need::Nothing),
-    ("DELETE", "/api/v1/session", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/me", Need::Role(Role::Viewer)),
-    ("PUT", "/api/v1/me/password", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/nodes", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/nodes/{id}", Need::Role(Role::Viewer)),
-    ("POST", "/api/v1/nodes/{id}/revoke", Need::Role(Role::Admin)),
-    ("GET", "/api/v1/overview", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/overview/events", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/overview/past", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/upstreams", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/images", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/images/{digest}", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/images/{digest}/nodes", Need::Role(Role::Viewer)),
-    ("DELETE", "/api/v1/images/{digest}", Need::Role(Role::Operator)),
-    ("GET", "/api/v1/removals", Need::Role(Role::Operator)),
-    ("GET", "/api/v1/removals/{number}", Need::Role(Role::Operator)),
-    ("GET", "/api/v1/removals/{number}/events", Need::Role(Role::Operator)),
-    ("GET", "/api/v1/tasks", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/tasks/events", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/tasks/{id}", Need::Role(Role::Viewer)),
-    ("DELETE", "/api/v1/tasks/{id}", Need::Role(Role::Operator)),
-    ("GET", "/api/v1/tasks/{id}/events", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/swarm", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/join-tokens", Need::Role(Role::Admin)),
-    ("POST", "/api/v1/join-tokens", Need::Role(Role::Admin)),
-    ("DELETE", "/api/v1/join-tokens/{id}", Need::Role(Role::Admin)),
-    ("GET", "/api/v1/seeds", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/schedulers", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/configuration", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/clusters", Need::Role(Role::Viewer)),
-    ("POST", "/api/v1/clusters", Need::Role(Role::Admin)),
-    ("GET", "/api/v1/clusters/{name}", Need::Role(Role::Viewer)),
-    ("PUT", "/api/v1/clusters/{name}", Need::Role(Role::Admin)),
-    ("DELETE", "/api/v1/clusters/{name}", Need::Role(Role::Admin)),
-    ("GET", "/api/v1/jobs", Need::Role(Role::Viewer)),
-    ("POST", "/api/v1/jobs", Need::Role(Role::Operator)),
-    ("GET", "/api/v1/jobs/{id}", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/jobs/{id}/events", Need::Role(Role::Viewer)),
-    ("POST", "/api/v1/jobs/{id}/cancel", Need::Role(Role::Operator)),
-    ("POST", "/api/v1/jobs/{id}/retry", Need::Role(Role::Operator)),
-    ("GET", "/api/v1/schedules", Need::Role(Role::Viewer)),
-    ("POST", "/api/v1/schedules", Need::Role(Role::Operator)),
-    ("GET", "/api/v1/schedules/{name}", Need::Role(Role::Viewer)),
-    ("PUT", "/api/v1/schedules/{name}", Need::Role(Role::Operator)),
-    ("DELETE", "/api/v1/schedules/{name}", Need::Role(Role::Operator)),
-    ("GET", "/api/v1/webhooks", Need::Role(Role::Viewer)),
-    ("POST", "/api/v1/webhooks", Need::Role(Role::Admin)),
-    ("GET", "/api/v1/webhooks/{name}", Need::Role(Role::Viewer)),
-    ("PUT", "/api/v1/webhooks/{name}", Need::Role(Role::Admin)),
-    ("DELETE", "/api/v1/webhooks/{name}", Need::Role(Role::Admin)),
-    ("POST", "/api/v1/webhooks/{name}", Need::Secret),
-    ("GET", "/api/v1/tokens", Need::Role(Role::Viewer)),
-    ("POST", "/api/v1/tokens", Need::Role(Role::Viewer)),
-    ("DELETE", "/api/v1/tokens/{id}", Need::Role(Role::Viewer)),
-    ("GET", "/api/v1/users", Need::Role(Role::Admin)),
-    ("POST", "/api/v1/users", Need::Role(Role::Admin)),
-    ("GET", "/api/v1/users/{name}", Need::Role(Role::Admin)),
-    ("PATCH", "/api/v1/users/{name}", Need::Role(Role::Admin)),
-    ("DELETE", "/api/v1/users/{name}", Need::Role(Role::Admin)),
-    ("GET", "/api/v1/audit", Need::Role(Role::Admin)),
+pub const ROUTES: &RouteAccessTable = &[
+    ("GET", "/api/openapi.json", AccessRequirement::Nothing),
+    ("POST", "/api/v1/setup", AccessRequirement::Nothing),
+    ("POST", "/api/v1/session", AccessRequirement::Nothing),
+    ("DELETE", "/api/v1/session", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/me", AccessRequirement::Role(Role::Viewer)),
+    ("PUT", "/api/v1/me/password", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/nodes", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/nodes/{id}", AccessRequirement::Role(Role::Viewer)),
+    ("POST", "/api/v1/nodes/{id}/revoke", AccessRequirement::Role(Role::Admin)),
+    ("GET", "/api/v1/overview", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/overview/events", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/overview/past", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/upstreams", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/images", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/images/{digest}", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/images/{digest}/nodes", AccessRequirement::Role(Role::Viewer)),
+    ("DELETE", "/api/v1/images/{digest}", AccessRequirement::Role(Role::Operator)),
+    ("GET", "/api/v1/removals", AccessRequirement::Role(Role::Operator)),
+    ("GET", "/api/v1/removals/{number}", AccessRequirement::Role(Role::Operator)),
+    ("GET", "/api/v1/removals/{number}/events", AccessRequirement::Role(Role::Operator)),
+    ("GET", "/api/v1/tasks", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/tasks/events", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/tasks/{id}", AccessRequirement::Role(Role::Viewer)),
+    ("DELETE", "/api/v1/tasks/{id}", AccessRequirement::Role(Role::Operator)),
+    ("GET", "/api/v1/tasks/{id}/events", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/swarm", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/join-tokens", AccessRequirement::Role(Role::Admin)),
+    ("POST", "/api/v1/join-tokens", AccessRequirement::Role(Role::Admin)),
+    ("DELETE", "/api/v1/join-tokens/{id}", AccessRequirement::Role(Role::Admin)),
+    ("GET", "/api/v1/seeds", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/schedulers", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/configuration", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/clusters", AccessRequirement::Role(Role::Viewer)),
+    ("POST", "/api/v1/clusters", AccessRequirement::Role(Role::Admin)),
+    ("GET", "/api/v1/clusters/{name}", AccessRequirement::Role(Role::Viewer)),
+    ("PUT", "/api/v1/clusters/{name}", AccessRequirement::Role(Role::Admin)),
+    ("DELETE", "/api/v1/clusters/{name}", AccessRequirement::Role(Role::Admin)),
+    ("GET", "/api/v1/jobs", AccessRequirement::Role(Role::Viewer)),
+    ("POST", "/api/v1/jobs", AccessRequirement::Role(Role::Operator)),
+    ("GET", "/api/v1/jobs/{id}", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/jobs/{id}/events", AccessRequirement::Role(Role::Viewer)),
+    ("POST", "/api/v1/jobs/{id}/cancel", AccessRequirement::Role(Role::Operator)),
+    ("POST", "/api/v1/jobs/{id}/retry", AccessRequirement::Role(Role::Operator)),
+    ("GET", "/api/v1/schedules", AccessRequirement::Role(Role::Viewer)),
+    ("POST", "/api/v1/schedules", AccessRequirement::Role(Role::Operator)),
+    ("GET", "/api/v1/schedules/{name}", AccessRequirement::Role(Role::Viewer)),
+    ("PUT", "/api/v1/schedules/{name}", AccessRequirement::Role(Role::Operator)),
+    ("DELETE", "/api/v1/schedules/{name}", AccessRequirement::Role(Role::Operator)),
+    ("GET", "/api/v1/webhooks", AccessRequirement::Role(Role::Viewer)),
+    ("POST", "/api/v1/webhooks", AccessRequirement::Role(Role::Admin)),
+    ("GET", "/api/v1/webhooks/{name}", AccessRequirement::Role(Role::Viewer)),
+    ("PUT", "/api/v1/webhooks/{name}", AccessRequirement::Role(Role::Admin)),
+    ("DELETE", "/api/v1/webhooks/{name}", AccessRequirement::Role(Role::Admin)),
+    ("POST", "/api/v1/webhooks/{name}", AccessRequirement::Secret),
+    ("GET", "/api/v1/tokens", AccessRequirement::Role(Role::Viewer)),
+    ("POST", "/api/v1/tokens", AccessRequirement::Role(Role::Viewer)),
+    ("DELETE", "/api/v1/tokens/{id}", AccessRequirement::Role(Role::Viewer)),
+    ("GET", "/api/v1/users", AccessRequirement::Role(Role::Admin)),
+    ("POST", "/api/v1/users", AccessRequirement::Role(Role::Admin)),
+    ("GET", "/api/v1/users/{name}", AccessRequirement::Role(Role::Admin)),
+    ("PATCH", "/api/v1/users/{name}", AccessRequirement::Role(Role::Admin)),
+    ("DELETE", "/api/v1/users/{name}", AccessRequirement::Role(Role::Admin)),
+    ("GET", "/api/v1/audit", AccessRequirement::Role(Role::Admin)),
 ];
 
 /// Adds the authentication schemes to the OpenAPI description.
@@ -131,10 +131,10 @@ impl Modify for Security {
 }
 
 /// A table of routes: method, path, and requirement.
-pub type Routes = [(&'static str, &'static str, Need)];
+pub type RouteAccessTable = [(&'static str, &'static str, AccessRequirement)];
 
 /// Looks a route up in `routes`; `None` if it is missing.
-pub fn need(routes: &Routes, method: &Method, path: &str) -> Option<Need> {
+pub fn need(routes: &RouteAccessTable, method: &Method, path: &str) -> Option<AccessRequirement> {
     let method = match *method {
         Method::HEAD => "GET",
         ref other => other.as_str(),
@@ -154,8 +154,8 @@ pub(crate) async fn authorize(
     let method = request.method().clone();
     let allowed = match need(ROUTES, &method, path.as_str()) {
         None => Err(Problem::forbidden("this route is not open to anyone")),
-        Some(Need::Nothing | Need::Secret) => Ok(None),
-        Some(Need::Role(role)) => {
+        Some(AccessRequirement::Nothing | AccessRequirement::Secret) => Ok(None),
+        Some(AccessRequirement::Role(role)) => {
             // Cloned, as a reference would have to include the body, which is not `Sync`.
             let headers = request.headers().clone();
             let found = timeout(RESPONSE_TIMEOUT, caller(&api, &method, &headers, role)).await;

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 use super::Api;
 use crate::figures::{CounterBoard, FormerMember};
 use crate::jobs::MAX_RUNNING;
-use crate::membership::{MemberKey, Membership};
+use crate::membership::{MemberKey, MembershipState};
 
 /// Maximum number of problems that members report.
 const MAX_LACKING: usize = 20;
@@ -78,7 +78,7 @@ pub(crate) struct HealthFacts<'a> {
 }
 
 impl NodeCount {
-    pub(crate) fn new(membership: &Membership, gone: Vec<FormerMember>, now: i64) -> Self {
+    pub(crate) fn new(membership: &MembershipState, gone: Vec<FormerMember>, now: i64) -> Self {
         let roles = [Role::Mirror, Role::Seed];
         let is_member = |key: &MemberKey| {
             let mut keys = roles.into_iter().map(|role| MemberKey {
@@ -240,7 +240,7 @@ fn of_registries(board: &CounterBoard, now: i64) -> Vec<HealthProblem> {
 }
 
 /// Clusters that have nodes but no scheduler of their own.
-pub(crate) fn unscheduled(membership: &Membership) -> Vec<String> {
+pub(crate) fn unscheduled(membership: &MembershipState) -> Vec<String> {
     let clusters = membership.clusters();
     let with = |role| {
         let members = membership.of_role(role, None);

@@ -15,7 +15,9 @@ use super::body::Query;
 use super::page::{List, Page};
 use super::problem::{Problem, ProblemDocument};
 use crate::images::catalog::Catalog;
-use crate::images::{HolderSeen, ImageCursor, ImageFilter, ImageRow, ImageSeen, Visibility};
+use crate::images::{
+    CatalogHolderView, CatalogImageView, ImageCursor, ImageFilter, ImageRow, Visibility,
+};
 use crate::users::Role;
 use crate::users::credentials::ApiCaller;
 
@@ -218,7 +220,11 @@ pub(crate) async fn nodes(
 
 /// Finds an image by its digest, or by that of an index, which is what clients show, if nodes hold
 /// only one image of it.
-fn find(catalog: &Catalog, visibility: Visibility, digest: &Digest) -> Result<ImageSeen, Problem> {
+fn find(
+    catalog: &Catalog,
+    visibility: Visibility,
+    digest: &Digest,
+) -> Result<CatalogImageView, Problem> {
     if let Some(image) = catalog.image(visibility, digest) {
         return Ok(image);
     }
@@ -239,12 +245,12 @@ fn find(catalog: &Catalog, visibility: Visibility, digest: &Digest) -> Result<Im
 }
 
 /// A sort key with the role: a seed and a mirror may have the same id.
-fn place(holder: &HolderSeen) -> String {
+fn place(holder: &CatalogHolderView) -> String {
     let role = if holder.seed { "seed" } else { "mirror" };
     format!("{}:{role}", holder.node)
 }
 
-fn shown(holder: &HolderSeen, image: &ImageSeen) -> ImageHolder {
+fn shown(holder: &CatalogHolderView, image: &CatalogImageView) -> ImageHolder {
     let sizes = image.blobs.iter().map(|blob| blob.blob.size);
     let held = sizes.zip(&holder.share).filter(|(_, held)| **held);
     ImageHolder {
@@ -324,8 +330,8 @@ impl From<&ImageRow> for ImageSummary {
     }
 }
 
-impl From<ImageSeen> for ShownImage {
-    fn from(image: ImageSeen) -> Self {
+impl From<CatalogImageView> for ShownImage {
+    fn from(image: CatalogImageView) -> Self {
         let sizes = image.blobs.iter().map(|blob| blob.blob.size);
         let held = image.blobs.iter().map(|blob| {
             let nodes = u64::try_from(blob.nodes).unwrap_or(u64::MAX);

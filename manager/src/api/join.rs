@@ -14,7 +14,7 @@ use super::body::{Json, Query};
 use super::page::{List, Page};
 use super::problem::{Problem, ProblemDocument};
 use crate::authority::state::{AuthorityRefusal, JoinTokenSummary, MAX_USES};
-use crate::authority::{Authority, AuthorityError, Revoked};
+use crate::authority::{Authority, ClusterAuthorityError, RevokeOutcome};
 use crate::users::credentials::ApiCaller;
 
 /// Maximum lifetime of a join token.
@@ -162,7 +162,7 @@ pub(crate) async fn revoke_node(
 ) -> Result<Answer<RevokedNode>, Problem> {
     let node: HostId = id.parse().map_err(|_| Problem::not_found(&id))?;
     let revoked = authority(&api)?.revoke(&node, &caller.actor()).await?;
-    let known = revoked == Revoked::Known;
+    let known = revoked == RevokeOutcome::Known;
     Ok(Answer(RevokedNode { id, known }))
 }
 
@@ -196,15 +196,15 @@ impl From<JoinTokenSummary> for JoinTokenInfo {
     }
 }
 
-impl From<AuthorityError> for Problem {
-    fn from(error: AuthorityError) -> Self {
+impl From<ClusterAuthorityError> for Problem {
+    fn from(error: ClusterAuthorityError) -> Self {
         match error {
-            AuthorityError::Database(error) => error.into(),
-            AuthorityError::Refused(AuthorityRefusal::NeverJoined(_)) => {
+            ClusterAuthorityError::Database(error) => error.into(),
+            ClusterAuthorityError::Refused(AuthorityRefusal::NeverJoined(_)) => {
                 Self::new(StatusCode::NOT_FOUND, error.to_string())
             }
-            AuthorityError::Refused(refusal) => Self::conflict(refusal.to_string()),
-            AuthorityError::Busy => Self::conflict(error.to_string()),
+            ClusterAuthorityError::Refused(refusal) => Self::conflict(refusal.to_string()),
+            ClusterAuthorityError::Busy => Self::conflict(error.to_string()),
             error => {
                 let error = darner_service::telemetry::with_causes(&error).to_string();
                 tracing::error!(error, "the certificate authority failed");

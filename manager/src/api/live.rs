@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::stream;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -34,7 +34,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone)]
 pub(crate) struct EventStreams {
     places: Arc<Semaphore>,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 /// The current state in parts; a part is sent when it has changed.
@@ -62,7 +62,7 @@ impl LiveState {
 }
 
 impl EventStreams {
-    pub(crate) fn new(shutdown: Shutdown) -> Self {
+    pub(crate) fn new(shutdown: ProcessShutdown) -> Self {
         Self {
             places: Arc::new(Semaphore::new(MAX_STREAMS)),
             shutdown,
@@ -112,7 +112,7 @@ struct EventStream<L> {
     told: BTreeMap<&'static str, String>,
     ended: bool,
     until: Instant,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
     _place: OwnedSemaphorePermit,
 }
 

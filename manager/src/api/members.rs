@@ -15,7 +15,7 @@ use super::page::{List, Page, text};
 use super::problem::{Problem, ProblemDocument};
 use crate::clusters::set::ClusterSet;
 use crate::figures::CounterBoard;
-use crate::membership::{MemberKey, MemberRecord, Membership};
+use crate::membership::{MemberKey, MemberRecord, MembershipState};
 
 /// Maximum number of labels to filter by.
 const MAX_LABELS: usize = 32;
@@ -213,7 +213,7 @@ fn list(api: &Api, roles: &[Role], which: &MemberQuery) -> Result<Json<List<Memb
 }
 
 fn records<'a>(
-    membership: &'a Membership,
+    membership: &'a MembershipState,
     roles: &'a [Role],
     after: Option<&'a MemberKey>,
     meant: impl Fn(&MemberRecord) -> bool,

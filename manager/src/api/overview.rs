@@ -15,7 +15,7 @@ use super::live::LiveState;
 use super::members::MemberInfo;
 use super::problem::{Problem, ProblemDocument};
 use crate::figures::CounterBoard;
-use crate::figures::history::{Point, Span};
+use crate::figures::history::{ChartSpan, Point};
 use crate::membership::MemberKey;
 
 /// Maximum number of former nodes in the overview.
@@ -428,7 +428,7 @@ impl From<BytesBySource> for ServedBytes {
     }
 }
 
-impl From<PastSpan> for Span {
+impl From<PastSpan> for ChartSpan {
     fn from(span: PastSpan) -> Self {
         match span {
             PastSpan::HalfHour => Self::HalfHour,

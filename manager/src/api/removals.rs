@@ -15,7 +15,7 @@ use super::images::visibility_of;
 use super::live::LiveState;
 use super::page::{List, Page};
 use super::problem::{Problem, ProblemDocument};
-use crate::images::ImageSeen;
+use crate::images::CatalogImageView;
 use crate::removals::{RemovalError, RemovalProgress, RemovalRequest, RequestedRemoval};
 use crate::users::credentials::ApiCaller;
 
@@ -119,7 +119,7 @@ async fn ask(
     Ok(shown(&asked, &progress))
 }
 
-fn name(image: &ImageSeen) -> String {
+fn name(image: &CatalogImageView) -> String {
     let name = image.names.first().map(|name| match name.tags.first() {
         Some(tag) => format!("{}:{tag}", name.source),
         None => name.source.to_string(),

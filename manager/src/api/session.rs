@@ -12,7 +12,7 @@ use super::Api;
 use super::access::{self, COOKIE};
 use super::body::Json;
 use super::problem::{Problem, ProblemDocument};
-use super::visitor::Visitor;
+use super::visitor::ApiClientAddress;
 use crate::users::accounts::{self, AccountChange, AccountOutcome};
 use crate::users::credentials::{self, ApiCaller, NewSession};
 use crate::users::{Name, Role, SESSION};
@@ -69,7 +69,7 @@ pub(crate) struct Me {
         (status = 503, body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn setup(
     State(api): State<Api>,
-    visitor: Visitor,
+    visitor: ApiClientAddress,
     Json(setup): Json<SetupRequest>,
 ) -> Result<Response, Problem> {
     // The secret is checked before the password, which is expensive to hash.
@@ -96,7 +96,7 @@ pub(crate) async fn setup(
         (status = 503, body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn log_in(
     State(api): State<Api>,
-    visitor: Visitor,
+    visitor: ApiClientAddress,
     Json(log_in): Json<LogIn>,
 ) -> Result<Response, Problem> {
     let LogIn { name, password } = log_in;
@@ -159,7 +159,7 @@ pub(crate) struct NewPassword {
 pub(crate) async fn set_password(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    visitor: Visitor,
+    visitor: ApiClientAddress,
     Json(NewPassword { current, new }): Json<NewPassword>,
 ) -> Result<Response, Problem> {
     let name = &caller.account;
@@ -218,7 +218,7 @@ fn with_cookie(mut response: Response, cookie: &str) -> Response {
 
 /// Counts a login attempt, or refuses it while the client has to wait. Attempts with the setup link
 /// count for the name "".
-fn may_try(api: &Api, name: &str, Visitor(from): Visitor) -> Result<(), Problem> {
+fn may_try(api: &Api, name: &str, ApiClientAddress(from): ApiClientAddress) -> Result<(), Problem> {
     let now = api.began.elapsed();
     let mut throttle = api.throttle.lock();
     if let Err(wait) = throttle.may_try(now, (name, from)) {
@@ -231,6 +231,6 @@ fn may_try(api: &Api, name: &str, Visitor(from): Visitor) -> Result<(), Problem>
     Ok(())
 }
 
-fn succeeded(api: &Api, name: &str, Visitor(from): Visitor) {
+fn succeeded(api: &Api, name: &str, ApiClientAddress(from): ApiClientAddress) {
     api.throttle.lock().succeeded((name, from));
 }

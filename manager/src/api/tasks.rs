@@ -19,7 +19,7 @@ use super::body::Query;
 use super::live::LiveState;
 use super::page::Page;
 use super::problem::{Problem, ProblemDocument};
-use crate::swarms::view::{RunningTask, SwarmsView, TaskSeen};
+use crate::swarms::view::{RunningTask, RunningTaskDetails, SwarmsView};
 
 /// The kind of content of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
@@ -369,8 +369,8 @@ fn summary(view: &TaskView, bytes_per_second: Option<u64>) -> TaskSummary {
     }
 }
 
-impl From<&TaskSeen> for ShownTask {
-    fn from(seen: &TaskSeen) -> Self {
+impl From<&RunningTaskDetails> for ShownTask {
+    fn from(seen: &RunningTaskDetails) -> Self {
         let copies = seen.copies();
         let sum = seen.rates.values().copied().reduce(u64::saturating_add);
         let parts = seen.parts().into_iter();

@@ -3,15 +3,15 @@ use std::collections::BTreeSet;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use darner_proto::id::{Host, Role as MemberRole, SigningKey};
-use darner_service::identity::{Identity, IdentityMetrics};
+use darner_service::identity::{IdentityMetrics, ProcessIdentity};
 use darner_service::secret::Secret;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
-use super::access::{COOKIE, Need, ROUTES};
+use super::access::{AccessRequirement, COOKIE, ROUTES};
 use super::*;
 use crate::clusters::Clusters;
-use crate::database::testing::Place;
+use crate::database::testing::TestDatabase;
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
 use crate::users::accounts::{self, AccountChange};
@@ -29,21 +29,21 @@ mod triggers;
 pub(crate) const PASSWORD: &str = "correct horse battery";
 
 /// An API with one account for each role, named like the role, and their tokens.
-pub(crate) struct Scene {
+pub(crate) struct ApiFixture {
     pub(crate) api: Api,
     tokens: Vec<(Role, String)>,
-    _place: Place,
+    _place: TestDatabase,
 }
 
-fn api(members: Members, database: Database, passwords: PasswordHasher) -> Api {
+fn api(members: Members, database: ManagerDatabase, passwords: PasswordHasher) -> Api {
     let jobs = Jobs::new(database.clone(), members.clone());
     let parts = ApiParts {
         hooks: Hooks::new(database.clone(), jobs.clone(), None),
         jobs,
-        tallies: Tallies::default(),
-        images: Images::default(),
+        tallies: NodeCounterTracker::default(),
+        images: ImageCatalogHandle::default(),
         removals: Removals::new(database.clone(), members.clone()),
-        swarms: Swarms::new(members.clone(), plain()),
+        swarms: SwarmsCache::new(members.clone(), plain()),
         clusters: Clusters::new(database.clone(), members.clone(), None),
         members,
         authority: None,
@@ -51,18 +51,18 @@ fn api(members: Members, database: Database, passwords: PasswordHasher) -> Api {
         passwords,
         oidc: None,
     };
-    Api::new(parts, Shutdown::default())
+    Api::new(parts, ProcessShutdown::default())
 }
 
-fn plain() -> Identity {
-    Identity::insecure(&IdentityMetrics::default())
+fn plain() -> ProcessIdentity {
+    ProcessIdentity::insecure(&IdentityMetrics::default())
 }
 
 /// A response: its head and its JSON body.
-type Told = (Response<()>, Value);
+type ApiTestResponse = (Response<()>, Value);
 
-impl Scene {
-    async fn over(place: Place) -> Self {
+impl ApiFixture {
+    async fn over(place: TestDatabase) -> Self {
         let database = place.open().await;
         let passwords = PasswordHasher::new().unwrap();
         let metrics = ManagerMetrics::default();
@@ -98,7 +98,7 @@ impl Scene {
     }
 
     pub(crate) async fn with(hosts: &[(&str, MemberRole)]) -> Self {
-        let scene = Self::over(Place::file()).await;
+        let scene = Self::over(TestDatabase::file()).await;
         for (id, role) in hosts {
             let host = Host {
                 id: id.parse().unwrap(),
@@ -119,13 +119,19 @@ impl Scene {
     }
 
     /// Sends a request with the token of `role`.
-    async fn ask_as(&self, role: Role, method: &str, uri: &str, body: Value) -> Told {
+    async fn ask_as(&self, role: Role, method: &str, uri: &str, body: Value) -> ApiTestResponse {
         let token = format!("Bearer {}", self.token(role));
         self.ask(method, uri, &[("authorization", &token)], body)
             .await
     }
 
-    async fn ask(&self, method: &str, uri: &str, headers: &[(&str, &str)], body: Value) -> Told {
+    async fn ask(
+        &self,
+        method: &str,
+        uri: &str,
+        headers: &[(&str, &str)],
+        body: Value,
+    ) -> ApiTestResponse {
         let mut headers = headers.to_vec();
         let body = match body {
             Value::Null => String::new(),
@@ -162,14 +168,14 @@ impl Scene {
         (Response::from_parts(head, ()), text)
     }
 
-    async fn log_in(&self, name: &str, password: &str) -> Told {
+    async fn log_in(&self, name: &str, password: &str) -> ApiTestResponse {
         let body = json!({ "name": name, "password": password });
         self.ask("POST", "/api/v1/session", &[], body).await
     }
 }
 
 /// Sends a `GET` as a viewer.
-async fn ask(scene: &Scene, method: &str, uri: &str) -> Told {
+async fn ask(scene: &ApiFixture, method: &str, uri: &str) -> ApiTestResponse {
     scene.ask_as(Role::Viewer, method, uri, Value::Null).await
 }
 

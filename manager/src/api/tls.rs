@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_service::listener::{Connection, Listener};
+use darner_service::listener::{Listener, ListenerConnection};
 use darner_service::pem::{self, PemError};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use darner_service::text_file::TextFileError;
 use parking_lot::RwLock;
@@ -73,7 +73,7 @@ impl ResolvesServerCert for CurrentCertificate {
 #[derive(Debug)]
 pub(crate) struct TlsListener {
     address: SocketAddr,
-    taken: mpsc::Receiver<(TlsStream<Connection>, SocketAddr)>,
+    taken: mpsc::Receiver<(TlsStream<ListenerConnection>, SocketAddr)>,
 }
 
 /// The TLS settings, which follow the files.
@@ -112,7 +112,7 @@ impl Tls {
     }
 
     /// Accepts connections from `listener` and reloads the files, until the process drains.
-    pub(crate) fn front(self, listener: Listener, shutdown: &Shutdown) -> TlsListener {
+    pub(crate) fn front(self, listener: Listener, shutdown: &ProcessShutdown) -> TlsListener {
         let (accepted, taken) = mpsc::channel(ACCEPTED);
         let address = listener.address();
         let acceptor = TlsAcceptor::from(self.config.clone());
@@ -165,8 +165,8 @@ impl Tls {
 async fn accept(
     listener: &Listener,
     acceptor: &TlsAcceptor,
-    server: mpsc::Sender<(TlsStream<Connection>, SocketAddr)>,
-    shutdown: &Shutdown,
+    server: mpsc::Sender<(TlsStream<ListenerConnection>, SocketAddr)>,
+    shutdown: &ProcessShutdown,
 ) {
     loop {
         let (connection, from) = listener.next().await;
@@ -183,7 +183,7 @@ async fn accept(
 }
 
 impl axum::serve::Listener for TlsListener {
-    type Io = TlsStream<Connection>;
+    type Io = TlsStream<ListenerConnection>;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Self::Io, SocketAddr) {

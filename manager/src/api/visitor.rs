@@ -13,27 +13,27 @@ use super::tls::TlsListener;
 
 /// The client's network, as far as one machine controls it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Visitor(pub(crate) IpAddr);
+pub(crate) struct ApiClientAddress(pub(crate) IpAddr);
 
-impl Visitor {
+impl ApiClientAddress {
     fn at(address: SocketAddr) -> Self {
         Self(client_network(address.ip()))
     }
 }
 
-impl Connected<IncomingStream<'_, Listener>> for Visitor {
+impl Connected<IncomingStream<'_, Listener>> for ApiClientAddress {
     fn connect_info(stream: IncomingStream<'_, Listener>) -> Self {
         Self::at(*stream.remote_addr())
     }
 }
 
-impl Connected<IncomingStream<'_, TlsListener>> for Visitor {
+impl Connected<IncomingStream<'_, TlsListener>> for ApiClientAddress {
     fn connect_info(stream: IncomingStream<'_, TlsListener>) -> Self {
         Self::at(*stream.remote_addr())
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Visitor {
+impl<S: Sync> FromRequestParts<S> for ApiClientAddress {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {

@@ -3,13 +3,13 @@
 use darner_proto::id::HostId;
 
 use super::state::{AuthorityRefusal, AuthorityState};
-use super::{Authority, AuthorityError, unix_now};
+use super::{Authority, ClusterAuthorityError, unix_now};
 use crate::database::members::is_member;
 use crate::users::audit::AuditEntry;
 
 /// Whether the revoked node was known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Revoked {
+pub enum RevokeOutcome {
     /// The node is a member, or is listed as having joined.
     Known,
     /// The node is not listed. It may have joined nevertheless: processes with standing tokens or
@@ -22,7 +22,11 @@ impl Authority {
     ///
     /// # Errors
     /// The node has never joined, there are too many revocations, or the database is unavailable.
-    pub async fn revoke(&self, id: &HostId, by: &str) -> Result<Revoked, AuthorityError> {
+    pub async fn revoke(
+        &self,
+        id: &HostId,
+        by: &str,
+    ) -> Result<RevokeOutcome, ClusterAuthorityError> {
         self.revoke_if_listed(id, by, false).await
     }
 
@@ -31,7 +35,11 @@ impl Authority {
     ///
     /// # Errors
     /// There are too many revocations, or the database is unavailable.
-    pub async fn revoke_unlisted(&self, id: &HostId, by: &str) -> Result<Revoked, AuthorityError> {
+    pub async fn revoke_unlisted(
+        &self,
+        id: &HostId,
+        by: &str,
+    ) -> Result<RevokeOutcome, ClusterAuthorityError> {
         self.revoke_if_listed(id, by, true).await
     }
 
@@ -40,7 +48,7 @@ impl Authority {
         id: &HostId,
         by: &str,
         anyway: bool,
-    ) -> Result<Revoked, AuthorityError> {
+    ) -> Result<RevokeOutcome, ClusterAuthorityError> {
         let entry = AuditEntry {
             actor: by,
             action: "certificates.revoke",
@@ -55,8 +63,8 @@ impl Authority {
             }
             state.revoke(unix_now(), id)?;
             Ok(match known {
-                true => Revoked::Known,
-                false => Revoked::Unlisted,
+                true => RevokeOutcome::Known,
+                false => RevokeOutcome::Unlisted,
             })
         };
         let revoked = self.change(Some(entry), revoke).await?;

@@ -6,14 +6,14 @@ use darner_proto::PROTOCOL;
 use darner_proto::id::{HostId, Role};
 use darner_proto::wire;
 use darner_proto::wire::authority_server::Authority as Service;
-use darner_service::identity::issued::Issued;
+use darner_service::identity::issued::IssuedChain;
 use darner_service::identity::token::{JoinToken, proof};
-use darner_service::identity::{Caller, PeerRole};
+use darner_service::identity::{PeerCaller, PeerRole};
 use darner_service::telemetry::with_causes;
 use tonic::{Request, Response, Status};
 
 use super::state::AuthorityRefusal;
-use super::{Authority, AuthorityError, issue};
+use super::{Authority, ClusterAuthorityError, issue};
 use crate::members::Members;
 use crate::membership::MemberKey;
 
@@ -99,7 +99,7 @@ impl Service for AuthorityService {
         request: Request<wire::RenewRequest>,
     ) -> Result<Response<wire::Issued>, Status> {
         let authority = self.authority()?;
-        let Caller::Known(peer) = Caller::of(&request) else {
+        let PeerCaller::Known(peer) = PeerCaller::of(&request) else {
             return Err(Status::unauthenticated(
                 "a certificate is needed to renew it",
             ));
@@ -116,27 +116,33 @@ impl Service for AuthorityService {
     }
 }
 
-fn wire(issued: Issued) -> wire::Issued {
+fn wire(issued: IssuedChain) -> wire::Issued {
     wire::Issued {
         chain: issued.chain,
         authorities: issued.authorities,
     }
 }
 
-fn status(error: &AuthorityError) -> Status {
+fn status(error: &ClusterAuthorityError) -> Status {
     let message = with_causes(error).to_string();
     match error {
-        AuthorityError::Refused(AuthorityRefusal::NotIssuing) => {
+        ClusterAuthorityError::Refused(AuthorityRefusal::NotIssuing) => {
             Status::failed_precondition(message)
         }
-        AuthorityError::Refused(AuthorityRefusal::Full(_)) => Status::resource_exhausted(message),
-        AuthorityError::Refused(_) => Status::permission_denied(message),
-        AuthorityError::Issue(issue::CertificateError::NoAuthority) => Status::unavailable(message),
-        AuthorityError::Issue(_) => Status::invalid_argument(message),
-        AuthorityError::Database(_) | AuthorityError::Busy => Status::unavailable(message),
-        AuthorityError::Damaged(_)
-        | AuthorityError::Tokens { .. }
-        | AuthorityError::Secret(_)
-        | AuthorityError::Seal(_) => Status::internal(message),
+        ClusterAuthorityError::Refused(AuthorityRefusal::Full(_)) => {
+            Status::resource_exhausted(message)
+        }
+        ClusterAuthorityError::Refused(_) => Status::permission_denied(message),
+        ClusterAuthorityError::Issue(issue::CertificateError::NoAuthority) => {
+            Status::unavailable(message)
+        }
+        ClusterAuthorityError::Issue(_) => Status::invalid_argument(message),
+        ClusterAuthorityError::Database(_) | ClusterAuthorityError::Busy => {
+            Status::unavailable(message)
+        }
+        ClusterAuthorityError::Damaged(_)
+        | ClusterAuthorityError::Tokens { .. }
+        | ClusterAuthorityError::Secret(_)
+        | ClusterAuthorityError::Seal(_) => Status::internal(message),
     }
 }

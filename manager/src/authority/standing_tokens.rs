@@ -8,12 +8,12 @@ use darner_proto::id::Role;
 use darner_service::identity::token::JoinToken;
 use darner_service::kubernetes::{KubernetesApi, KubernetesError, KubernetesSecret};
 use darner_service::settings::Settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::AuthorityError;
+use super::ClusterAuthorityError;
 
 /// How often the file and the Secret are read.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ struct ReadTokens {
 
 impl StandingTokens {
     /// Reads the file now and the Secret with the first poll.
-    pub(super) fn open(settings: &Settings) -> Result<Self, AuthorityError> {
+    pub(super) fn open(settings: &Settings) -> Result<Self, ClusterAuthorityError> {
         let manager = &settings.manager;
         let secret = manager.join_tokens_secret.as_ref();
         let api = || KubernetesApi::of(&settings.gossip);
@@ -80,7 +80,7 @@ impl StandingTokens {
     }
 
     /// Reads the sources, unless that was done within the last `pause`.
-    async fn read_all(&self, pause: Duration) -> Result<(), AuthorityError> {
+    async fn read_all(&self, pause: Duration) -> Result<(), ClusterAuthorityError> {
         let mut looked = self.looked.lock().await;
         if looked.is_some_and(|looked| looked.elapsed() < pause) {
             return Ok(());
@@ -94,12 +94,12 @@ impl StandingTokens {
         of_file
     }
 
-    fn read_file(&self) -> Result<(), AuthorityError> {
+    fn read_file(&self) -> Result<(), ClusterAuthorityError> {
         let Some(path) = &self.file else {
             return Ok(());
         };
         let read = JoinToken::read_list(path);
-        let read = read.map_err(|source| AuthorityError::Tokens {
+        let read = read.map_err(|source| ClusterAuthorityError::Tokens {
             path: path.clone(),
             source,
         })?;
@@ -108,7 +108,7 @@ impl StandingTokens {
     }
 
     /// Polls the sources until the process drains.
-    pub(super) async fn follow(&self, shutdown: &Shutdown) {
+    pub(super) async fn follow(&self, shutdown: &ProcessShutdown) {
         if !self.is_set() {
             return;
         }
@@ -170,7 +170,7 @@ mod tests {
         write(&old.reveal());
         let file = format!("manager.join_tokens_file={}", tokens.path().display());
         let standing = StandingTokens::open(&settings(&[&file])).unwrap();
-        let shutdown = Shutdown::default();
+        let shutdown = ProcessShutdown::default();
         let look = async |token: &JoinToken| standing.token(token.number()).await.is_some();
         let changed = async {
             assert!(look(&old).await && !look(&new).await);

@@ -6,7 +6,7 @@ use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::*;
-use crate::database::testing::Place;
+use crate::database::testing::TestDatabase;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -17,15 +17,15 @@ pub(crate) fn settings(more: &[&str]) -> Settings {
         flags: flags.map(|flag| Flag::set(flag)).collect(),
         ..Sources::default()
     };
-    config::load(config::Command::Manager, &sources).unwrap()
+    config::load(config::ProcessCommand::Manager, &sources).unwrap()
 }
 
-async fn opened(place: &Place) -> Authority {
+async fn opened(place: &TestDatabase) -> Authority {
     over(place.open().await).await
 }
 
 /// Opens the authority over a database.
-pub(crate) async fn over(database: Database) -> Authority {
+pub(crate) async fn over(database: ManagerDatabase) -> Authority {
     Authority::open(database, &settings(&[])).await.unwrap()
 }
 
@@ -44,7 +44,7 @@ async fn join(
     authority: &Authority,
     token: &JoinToken,
     name: &str,
-) -> Result<Issued, AuthorityRefusal> {
+) -> Result<IssuedChain, AuthorityRefusal> {
     let (_, request) = request().unwrap();
     join_with(authority, token, name, &request).await
 }
@@ -54,18 +54,18 @@ async fn join_with(
     token: &JoinToken,
     name: &str,
     request: &[u8],
-) -> Result<Issued, AuthorityRefusal> {
+) -> Result<IssuedChain, AuthorityRefusal> {
     let id = id(name);
     match authority.join(token, &id, token.role(), request).await {
         Ok(issued) => Ok(issued),
-        Err(AuthorityError::Refused(refusal)) => Err(refusal),
+        Err(ClusterAuthorityError::Refused(refusal)) => Err(refusal),
         Err(other) => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
 async fn a_token_is_limited_to_its_role_and_uses() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let authority = opened(&place).await;
         let once = authority
             .create_token(Role::Mirror, Some(1), HOUR, "test")
@@ -96,7 +96,7 @@ async fn a_token_is_limited_to_its_role_and_uses() {
             .await;
         assert!(matches!(
             other_role,
-            Err(AuthorityError::Refused(AuthorityRefusal::Role(_)))
+            Err(ClusterAuthorityError::Refused(AuthorityRefusal::Role(_)))
         ));
         // The role in a token's text cannot be changed.
         let forged = once.reveal().replace(".mirror.", ".scheduler.");
@@ -120,7 +120,7 @@ async fn a_token_is_limited_to_its_role_and_uses() {
 
 #[tokio::test]
 async fn concurrent_joins_do_not_exceed_the_uses_of_a_token() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let authority = opened(&place).await;
         let token = authority
             .create_token(Role::Mirror, Some(3), HOUR, "test")
@@ -138,7 +138,7 @@ async fn concurrent_joins_do_not_exceed_the_uses_of_a_token() {
 
 #[tokio::test]
 async fn a_token_expires_and_its_secret_is_stored_nowhere() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let authority = opened(&place).await;
         let over = authority
             .create_token(Role::Mirror, None, Duration::ZERO, "test")
@@ -170,7 +170,7 @@ async fn a_token_expires_and_its_secret_is_stored_nowhere() {
 
 #[tokio::test]
 async fn only_the_key_of_a_request_is_used() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let authority = opened(&place).await;
     let token = authority
         .create_token(Role::Mirror, None, HOUR, "test")
@@ -214,13 +214,13 @@ async fn only_the_key_of_a_request_is_used() {
     forged[last] ^= 1;
     for bad in [forged.as_slice(), b"", b"\x30\x03\x02\x01\x00"] {
         let refused = authority.join(&token, &id("n"), Role::Mirror, bad).await;
-        assert!(matches!(refused, Err(AuthorityError::Issue(_))));
+        assert!(matches!(refused, Err(ClusterAuthorityError::Issue(_))));
     }
 }
 
 #[tokio::test]
 async fn only_certificates_issued_after_a_revocation_are_trusted() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let authority = opened(&place).await;
         let token = authority
             .create_token(Role::Mirror, None, HOUR, "test")
@@ -246,7 +246,7 @@ async fn only_certificates_issued_after_a_revocation_are_trusted() {
         let refused = authority.renew(&before, &key).await;
         assert!(matches!(
             refused,
-            Err(AuthorityError::Refused(AuthorityRefusal::Revoked))
+            Err(ClusterAuthorityError::Refused(AuthorityRefusal::Revoked))
         ));
         authority.renew(&after, &key).await.unwrap();
     }
@@ -254,7 +254,7 @@ async fn only_certificates_issued_after_a_revocation_are_trusted() {
 
 #[tokio::test]
 async fn an_unknown_id_is_not_revoked_but_a_departed_node_is() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let authority = over(database.clone()).await;
         let revoke = async |name: &str| authority.revoke(&id(name), "test").await;
@@ -262,11 +262,13 @@ async fn an_unknown_id_is_not_revoked_but_a_departed_node_is() {
         let refused = revoke("gnoe").await;
         assert!(matches!(
             refused,
-            Err(AuthorityError::Refused(AuthorityRefusal::NeverJoined(_)))
+            Err(ClusterAuthorityError::Refused(
+                AuthorityRefusal::NeverJoined(_)
+            ))
         ));
         assert!(authority.trust().await.unwrap().revoked.is_empty());
         for _ in 0..2 {
-            assert_eq!(revoke("gone").await.unwrap(), Revoked::Known);
+            assert_eq!(revoke("gone").await.unwrap(), RevokeOutcome::Known);
         }
         // A process that joined without a token of the authority, and is a member.
         let mut step = database.begin().await.unwrap();
@@ -274,16 +276,16 @@ async fn an_unknown_id_is_not_revoked_but_a_departed_node_is() {
             VALUES ('mirror', 'there', 'a:1', '{}', 1, 1, '')";
         sqlx::query(sql).execute(&mut *step).await.unwrap();
         step.commit(&database).await.unwrap();
-        assert_eq!(revoke("there").await.unwrap(), Revoked::Known);
+        assert_eq!(revoke("there").await.unwrap(), RevokeOutcome::Known);
         // It joined after the backup that this database was restored from.
         let lost = authority.revoke_unlisted(&id("lost"), "test").await;
-        assert_eq!(lost.unwrap(), Revoked::Unlisted);
+        assert_eq!(lost.unwrap(), RevokeOutcome::Unlisted);
     }
 }
 
 #[tokio::test]
 async fn after_rotation_the_old_authority_is_trusted_until_its_certificates_expire() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let authority = opened(&place).await;
         let first = authority.trust().await.unwrap().authorities;
         authority.rotate("test").await.unwrap();
@@ -320,7 +322,7 @@ async fn after_rotation_the_old_authority_is_trusted_until_its_certificates_expi
 
 #[tokio::test]
 async fn two_managers_over_one_database_are_one_authority() {
-    let place = Place::postgres();
+    let place = TestDatabase::postgres();
     let (one, two) = tokio::join!(opened(&place), opened(&place));
     let trust = one.trust().await.unwrap();
     assert_eq!(trust.authorities.len(), 1);
@@ -336,7 +338,7 @@ async fn two_managers_over_one_database_are_one_authority() {
 
 #[tokio::test]
 async fn concurrently_starting_managers_create_one_authority() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let authority = opened(&place).await;
         let first = authority.trust().await.unwrap();
         // A manager that read the document before there was a signing key, and then tries to add
@@ -358,7 +360,7 @@ async fn a_sealed_signing_key_needs_its_seal_key() {
         settings(&[&format!("manager.seal_key_file={}", path.display())])
     };
     let (mine, other) = (seal("mine", "0f"), seal("other", "f0"));
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let plain = opened(&place).await;
         let before = plain.state().await.unwrap();
         let key = crate::random::hex(before.signing().unwrap().key.as_ref().unwrap());
@@ -378,9 +380,15 @@ async fn a_sealed_signing_key_needs_its_seal_key() {
         let key = crate::random::hex(now.signing().unwrap().key.as_ref().unwrap());
         assert!(!document().await.contains(&key));
         let error = open(&settings(&[])).await.unwrap_err();
-        assert!(matches!(error, AuthorityError::Seal(SealError::Sealed)));
+        assert!(matches!(
+            error,
+            ClusterAuthorityError::Seal(SealError::Sealed)
+        ));
         let error = open(&other).await.unwrap_err();
-        assert!(matches!(error, AuthorityError::Seal(SealError::Another)));
+        assert!(matches!(
+            error,
+            ClusterAuthorityError::Seal(SealError::Another)
+        ));
     }
 }
 
@@ -448,7 +456,7 @@ fn a_token_older_than_a_revocation_or_join_cannot_claim_that_id() {
 
 #[tokio::test]
 async fn a_revoked_node_cannot_rejoin_with_a_standing_token() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let tokens = tempfile::NamedTempFile::new().unwrap();
     let token = JoinToken::generate(Role::Mirror).unwrap();
     std::fs::write(tokens.path(), token.reveal()).unwrap();
@@ -462,11 +470,11 @@ async fn a_revoked_node_cannot_rejoin_with_a_standing_token() {
     }
     // Processes that joined with these tokens are not listed, also once the file is gone.
     let revoked = authority.revoke(&id("a"), "test").await.unwrap();
-    assert_eq!(revoked, Revoked::Unlisted);
+    assert_eq!(revoked, RevokeOutcome::Unlisted);
     let refused = join(&authority, &token, "a").await;
     assert_eq!(refused.unwrap_err(), AuthorityRefusal::NodeRevoked);
     join(&authority, &token, "b").await.unwrap();
     let later = opened(&place).await;
     let revoked = later.revoke(&id("b"), "test").await.unwrap();
-    assert_eq!(revoked, Revoked::Unlisted);
+    assert_eq!(revoked, RevokeOutcome::Unlisted);
 }

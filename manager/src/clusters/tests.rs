@@ -5,7 +5,7 @@ use darner_proto::id::{Host, Role};
 use super::passwords::GivenPasswords;
 use super::settings::{MemberRule, NodeRules, RegistryRule};
 use super::*;
-use crate::database::testing::Place;
+use crate::database::testing::TestDatabase;
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
 use crate::users::audit;
@@ -53,7 +53,7 @@ fn version(members: &Members) -> u64 {
 /// As written by a later version before a downgrade.
 #[tokio::test]
 async fn a_row_of_a_later_version_is_reported_as_such() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let sql = "UPDATE cluster SET document = $1 WHERE name = $2";
         let query = sqlx::query(sql)
@@ -72,7 +72,7 @@ async fn a_row_of_a_later_version_is_reported_as_such() {
 
 #[tokio::test]
 async fn a_change_applies_locally_at_once_and_elsewhere_after_a_reload() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let one = Clusters::new(database.clone(), members(), None);
         let other = Clusters::new(database.clone(), members(), None);
@@ -168,7 +168,7 @@ fn published_password(members: &Members) -> Option<String> {
 
 #[tokio::test]
 async fn passwords_are_sealed_survive_changes_and_are_never_shown() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let one = Clusters::new(database.clone(), members(), seal("7"));
         let name: Name = "west".parse().unwrap();

@@ -7,15 +7,15 @@ use axum::response::{IntoResponse as _, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::form::{Field, Form};
-use super::gate::Filled;
-use super::layout::{self, ConsolePage, Visit, see};
+use super::form::{ConsoleForm, FormField};
+use super::gate::SubmittedForm;
+use super::layout::{self, ConsolePage, PageVisit, see};
 use crate::api::Api;
 use crate::api::access;
 use crate::api::body::{Json, Query};
 use crate::api::problem::Problem;
 use crate::api::session::{self, LogIn, NewPassword, SetupRequest};
-use crate::api::visitor::Visitor;
+use crate::api::visitor::ApiClientAddress;
 use crate::users::credentials::ApiCaller;
 
 /// Parameters of the login page: the page to open afterwards, and whether a session was just
@@ -114,8 +114,8 @@ fn page(title: &str, main: Markup) -> ConsolePage {
 
 pub(super) async fn log_in(
     State(api): State<Api>,
-    visitor: Visitor,
-    Extension(filled): Extension<Filled>,
+    visitor: ApiClientAddress,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
     let to = filled.get("to").to_owned();
     let asked = api.clone();
@@ -143,10 +143,10 @@ pub(super) async fn log_in(
 }
 
 pub(super) async fn setup_page() -> Response {
-    layout::outside(&setting_up(None, &Filled::default()))
+    layout::outside(&setting_up(None, &SubmittedForm::default()))
 }
 
-fn setting_up(why: Option<&str>, filled: &Filled) -> ConsolePage {
+fn setting_up(why: Option<&str>, filled: &SubmittedForm) -> ConsolePage {
     let name = filled.sent("name").map_or("admin", String::as_str);
     let main = html! {
         @if let Some(why) = why { p role="alert" { (why) } }
@@ -166,8 +166,8 @@ fn setting_up(why: Option<&str>, filled: &Filled) -> ConsolePage {
 
 pub(super) async fn setup(
     State(api): State<Api>,
-    visitor: Visitor,
-    Extension(filled): Extension<Filled>,
+    visitor: ApiClientAddress,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
     let begun = async {
         let setup = SetupRequest {
@@ -183,10 +183,10 @@ pub(super) async fn setup(
     }
 }
 
-fn own_account(visit: &Visit, filled: &Filled) -> ConsolePage {
-    let form = Form::new("/account", "Change the password").with([
-        Field::password("current", "Current password").required(),
-        Field::new_password("new", "New password")
+fn own_account(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+    let form = ConsoleForm::new("/account", "Change the password").with([
+        FormField::password("current", "Current password").required(),
+        FormField::new_password("new", "New password")
             .required()
             .longest(256)
             .hint("at least 12 characters"),
@@ -208,17 +208,17 @@ fn own_account(visit: &Visit, filled: &Filled) -> ConsolePage {
 }
 
 pub(super) async fn account_page(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = Visit::new(caller, "/account", &HeaderMap::new());
-    visit.page(&own_account(&visit, &Filled::default()))
+    let visit = PageVisit::new(caller, "/account", &HeaderMap::new());
+    visit.page(&own_account(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn change_password(
     State(api): State<Api>,
-    visitor: Visitor,
+    visitor: ApiClientAddress,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, "/account", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/account", &HeaderMap::new());
     let wanted = NewPassword {
         current: filled.raw("current"),
         new: filled.raw("new"),

@@ -6,7 +6,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::layout::{self, Column, ConsolePage, Visit, table};
+use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, table};
 use super::search::{Filter, FilterKind, ListQuery};
 use super::text;
 use crate::api::Api;
@@ -38,7 +38,7 @@ pub(super) async fn show(
     Extension(caller): Extension<ApiCaller>,
     asked: Result<ListQuery<AuditQuery>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/audit", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/audit", &HeaderMap::new());
     let listed = async {
         let asked = asked?;
         let lines = log::list(State(api), Query(asked.which.clone())).await?.0;
@@ -57,11 +57,11 @@ pub(super) async fn show(
 
 fn main(lines: &List<AuditLine>, path: &str) -> Markup {
     let columns = [
-        Column::Text("Action"),
-        Column::Text("Object"),
-        Column::Text("By"),
-        Column::Text("Details"),
-        Column::Number("When"),
+        ConsoleColumn::Text("Action"),
+        ConsoleColumn::Text("Object"),
+        ConsoleColumn::Text("By"),
+        ConsoleColumn::Text("Details"),
+        ConsoleColumn::Number("When"),
     ];
     let rows = lines.items.iter().map(|line| {
         [

@@ -10,9 +10,9 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::confirm::danger_with;
-use super::form::{Field, Form};
-use super::gate::Filled;
-use super::layout::{Column, ConsolePage, Visit, action, see, table};
+use super::form::{ConsoleForm, FormField};
+use super::gate::SubmittedForm;
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see, table};
 use super::text;
 use crate::api::Api;
 use crate::api::clusters::{self as api_clusters, edit};
@@ -32,14 +32,14 @@ pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
 ) -> Response {
-    let visit = Visit::new(caller, AT, &HeaderMap::new());
+    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let found = api.clusters.all().await;
     let columns = [
-        Column::Text("Name"),
-        Column::Number("Position"),
-        Column::Text("Hosts"),
-        Column::Text("Registries"),
-        Column::Number("Blocked"),
+        ConsoleColumn::Text("Name"),
+        ConsoleColumn::Number("Position"),
+        ConsoleColumn::Text("Hosts"),
+        ConsoleColumn::Text("Registries"),
+        ConsoleColumn::Number("Blocked"),
     ];
     match found {
         Ok(found) => visit.page(&ConsolePage {
@@ -84,7 +84,7 @@ pub(super) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, AT, &HeaderMap::new());
+    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let found = async {
         let name = name_in_path(&name)?;
         api_clusters::found(&api, &name).await
@@ -127,15 +127,15 @@ fn facts(cluster: &ClusterSettings) -> Markup {
 
 type ClusterVersion<'a> = (&'a str, i64);
 
-fn registries(visit: &Visit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Markup {
+fn registries(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Markup {
     let columns = [
-        Column::Text("Registry"),
-        Column::Text("URL"),
-        Column::Text("Mirrors"),
-        Column::Text("Tags"),
-        Column::Number("Connections"),
-        Column::Text("Login"),
-        Column::Text("Remove"),
+        ConsoleColumn::Text("Registry"),
+        ConsoleColumn::Text("URL"),
+        ConsoleColumn::Text("Mirrors"),
+        ConsoleColumn::Text("Tags"),
+        ConsoleColumn::Number("Connections"),
+        ConsoleColumn::Text("Login"),
+        ConsoleColumn::Text("Remove"),
     ];
     let rows = cluster.rules.upstreams.iter().map(|rule| {
         [
@@ -195,7 +195,7 @@ fn shown(version: i64) -> Markup {
     html! { input type="hidden" name="version" value=(version); }
 }
 
-fn removing(visit: &Visit, (name, version): ClusterVersion<'_>) -> Markup {
+fn removing(visit: &PageVisit, (name, version): ClusterVersion<'_>) -> Markup {
     let button = match name {
         DEFAULT => "Reset the cluster",
         _ => "Remove the cluster",
@@ -204,7 +204,7 @@ fn removing(visit: &Visit, (name, version): ClusterVersion<'_>) -> Markup {
     danger_with(visit, (&path, button, name), &shown(version))
 }
 
-fn forms(visit: &Visit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Markup {
+fn forms(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Markup {
     let parts = [
         ClusterPart::Registry,
         ClusterPart::Limits,
@@ -218,55 +218,55 @@ fn forms(visit: &Visit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Ma
         @for part in parts.into_iter().filter(has) {
             details {
                 summary { (part.title()) }
-                (part.form(of, cluster).show(visit, &Filled::default()))
+                (part.form(of, cluster).show(visit, &SubmittedForm::default()))
             }
         }
     }
 }
 
-fn registry() -> Vec<Field> {
+fn registry() -> Vec<FormField> {
     vec![
-        Field::text("registry", "Registry")
+        FormField::text("registry", "Registry")
             .required()
             .hint("the name that clients use; this replaces its previous settings"),
-        Field::text("url", "URL")
+        FormField::text("url", "URL")
             .hint("https://host[:port][/prefix]; not needed for well-known registries"),
-        Field::lines("mirrors", "Mirrors, one per line")
+        FormField::lines("mirrors", "Mirrors, one per line")
             .hint("URLs that are tried first, in this order"),
-        Field::text("token_service", "Token service")
+        FormField::text("token_service", "Token service")
             .hint("its URL, if it is not at the registry's own host"),
-        Field::lines("ca", "Certificate authorities, PEM"),
-        Field::number("tag_ttl", "Seconds that a tag stays fresh", "0", "86400"),
-        Field::number(
+        FormField::lines("ca", "Certificate authorities, PEM"),
+        FormField::number("tag_ttl", "Seconds that a tag stays fresh", "0", "86400"),
+        FormField::number(
             "tag_stale",
             "Seconds that a stale tag is served while the registry is unreachable",
             "0",
             "86400",
         ),
-        Field::number(
+        FormField::number(
             "keep_removed",
             "Seconds that content removed from the registry is still served",
             "0",
             "31622400",
         ),
-        Field::number(
+        FormField::number(
             "max_connections",
             "Maximum connections of a node",
             "1",
             "1024",
         ),
-        Field::text("username", "User that seeds log in as"),
-        Field::new_password("password", "Password of that user")
+        FormField::text("username", "User that seeds log in as"),
+        FormField::new_password("password", "Password of that user")
             .hint("may be empty if URL and user stay the same; it is not shown again"),
-        Field::tick("seeds_see_passwords", "Seeds see clients' passwords")
+        FormField::tick("seeds_see_passwords", "Seeds see clients' passwords")
             .hint("so that private images are read from the registry only once for all nodes"),
     ]
 }
 
-fn limits(cluster: &ClusterSettings) -> Vec<Field> {
+fn limits(cluster: &ClusterSettings) -> Vec<FormField> {
     let limits = cluster.rules.limits;
     let field = |name, label, rate| {
-        Field::number(name, label, "0.01", "1000000")
+        FormField::number(name, label, "0.01", "1000000")
             .value(mib(rate))
             .hint("empty for no limit")
     };
@@ -281,15 +281,15 @@ fn limits(cluster: &ClusterSettings) -> Vec<Field> {
     ]
 }
 
-fn blocked(cluster: &ClusterSettings) -> Vec<Field> {
+fn blocked(cluster: &ClusterSettings) -> Vec<FormField> {
     vec![
-        Field::lines("blocked", "Blocked content, one per line")
+        FormField::lines("blocked", "Blocked content, one per line")
             .value(cluster.rules.blocked.join("\n"))
             .hint("digests, and registry/repository, in which * matches any text"),
     ]
 }
 
-fn members(cluster: &ClusterSettings) -> Vec<Field> {
+fn members(cluster: &ClusterSettings) -> Vec<FormField> {
     let ClusterSettings {
         position, members, ..
     } = cluster;
@@ -298,14 +298,14 @@ fn members(cluster: &ClusterSettings) -> Vec<Field> {
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
     vec![
-        Field::lines("networks", "Networks, one per line")
+        FormField::lines("networks", "Networks, one per line")
             .value(members.networks.join("\n"))
             .hint("such as 10.1.0.0/16, that the hosts' addresses are in"),
-        Field::lines("hosts", "Node ids, one per line").value(members.hosts.join("\n")),
-        Field::lines("labels", "Labels, one per line")
+        FormField::lines("hosts", "Node ids, one per line").value(members.hosts.join("\n")),
+        FormField::lines("labels", "Labels, one per line")
             .value(labels.join("\n"))
             .hint("key=value, in which * matches any text; a host must match one network, one id and all labels, as far as they are given"),
-        Field::number("position", "Position", "0", "1000000")
+        FormField::number("position", "Position", "0", "1000000")
             .value(position)
             .hint("a host belongs to the first cluster that it matches"),
     ]
@@ -321,7 +321,7 @@ fn mib(rate: Option<u64>) -> String {
 }
 
 /// The rate in a field. An unchanged field keeps the exact number of bytes.
-fn rate(filled: &Filled, name: &str, before: Option<u64>) -> Result<Option<u64>, Problem> {
+fn rate(filled: &SubmittedForm, name: &str, before: Option<u64>) -> Result<Option<u64>, Problem> {
     if filled.get(name) == mib(before) {
         return Ok(before);
     }
@@ -339,16 +339,16 @@ fn rate(filled: &Filled, name: &str, before: Option<u64>) -> Result<Option<u64>,
     Ok(mib.map(bytes))
 }
 
-fn lines(filled: &Filled, name: &str) -> Vec<String> {
+fn lines(filled: &SubmittedForm, name: &str) -> Vec<String> {
     let words = filled.get(name).split_whitespace();
     words.map(str::to_owned).collect()
 }
 
-fn given(filled: &Filled, name: &str) -> Option<String> {
+fn given(filled: &SubmittedForm, name: &str) -> Option<String> {
     Some(filled.get(name).to_owned()).filter(|text| !text.is_empty())
 }
 
-fn members_of(filled: &Filled) -> Result<(u32, MemberRule), Problem> {
+fn members_of(filled: &SubmittedForm) -> Result<(u32, MemberRule), Problem> {
     let label = |text: String| match text.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
         None => Err(Problem::bad_request(format!(
@@ -364,7 +364,7 @@ fn members_of(filled: &Filled) -> Result<(u32, MemberRule), Problem> {
     Ok((filled.optional("position")?.unwrap_or(0), members))
 }
 
-fn registry_of(filled: &Filled) -> Result<RegistryRule, Problem> {
+fn registry_of(filled: &SubmittedForm) -> Result<RegistryRule, Problem> {
     Ok(RegistryRule {
         registry: filled.get("registry").to_owned(),
         url: given(filled, "url"),
@@ -380,9 +380,9 @@ fn registry_of(filled: &Filled) -> Result<RegistryRule, Problem> {
     })
 }
 
-fn creating(visit: &Visit, filled: &Filled) -> ConsolePage {
-    let form = Form::new(AT, "Create the cluster")
-        .with([Field::text("name", "Name").required().longest(64)])
+fn creating(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+    let form = ConsoleForm::new(AT, "Create the cluster")
+        .with([FormField::text("name", "Name").required().longest(64)])
         .with(members(&ClusterSettings::default()));
     ConsolePage {
         title: "Create a cluster".to_owned(),
@@ -395,16 +395,16 @@ fn creating(visit: &Visit, filled: &Filled) -> ConsolePage {
 }
 
 pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = Visit::new(caller, AT, &HeaderMap::new());
-    visit.page(&creating(&visit, &Filled::default()))
+    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
+    visit.page(&creating(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, AT, &HeaderMap::new());
+    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let made = async {
         let name: Name = filled.parse("name")?;
         let (position, members) = members_of(&filled)?;
@@ -443,21 +443,21 @@ impl ClusterPart {
         }
     }
 
-    fn form(self, (name, version): ClusterVersion<'_>, cluster: &ClusterSettings) -> Form {
+    fn form(self, (name, version): ClusterVersion<'_>, cluster: &ClusterSettings) -> ConsoleForm {
         let (part, fields) = match self {
             Self::Members => ("members", members(cluster)),
             Self::Limits => ("limits", limits(cluster)),
             Self::Blocked => ("blocked", blocked(cluster)),
             Self::Registry | Self::NoRegistry => ("registries", registry()),
         };
-        Form::new(format!("{AT}/{name}/{part}"), "Save")
+        ConsoleForm::new(format!("{AT}/{name}/{part}"), "Save")
             .hidden("version", version)
             .with(fields)
     }
 
     fn change(
         self,
-        filled: &Filled,
+        filled: &SubmittedForm,
         cluster: &mut ClusterSettings,
     ) -> Result<RegistryPasswords, Problem> {
         let mut passwords = RegistryPasswords::default();
@@ -495,9 +495,9 @@ async fn change(
     api: Api,
     caller: ApiCaller,
     name: String,
-    filled: Filled,
+    filled: SubmittedForm,
 ) -> Response {
-    let visit = Visit::new(caller, AT, &HeaderMap::new());
+    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let changed = async {
         let of = (name_in_path(&name)?, filled.number("version")?);
         edit(&api, &visit.caller, of, |cluster| {
@@ -531,7 +531,7 @@ macro_rules! changes {
             State(api): State<Api>,
             Extension(caller): Extension<ApiCaller>,
             Path(name): Path<String>,
-            Extension(filled): Extension<Filled>,
+            Extension(filled): Extension<SubmittedForm>,
         ) -> Response {
             change(ClusterPart::$part, api, caller, name, filled).await
         }
@@ -550,9 +550,9 @@ pub(super) async fn remove(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Path(name): Path<String>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, AT, &HeaderMap::new());
+    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let removed = async {
         let of = (name_in_path(&name)?, Some(filled.number("version")?));
         api_clusters::delete(&api, &visit.caller, of).await

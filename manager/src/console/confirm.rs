@@ -6,8 +6,8 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::gate::Filled;
-use super::layout::{ConsolePage, Visit};
+use super::gate::SubmittedForm;
+use super::layout::{ConsolePage, PageVisit};
 use crate::users::credentials::ApiCaller;
 
 /// The field with the name of what the change is about.
@@ -16,7 +16,7 @@ const CONFIRMED: &str = "confirmed";
 
 /// A change that is confirmed first.
 #[derive(Debug)]
-struct Danger {
+struct ConfirmedAction {
     /// The route of its form.
     path: &'static str,
     /// What the button does; `{}` stands for the name of the object.
@@ -27,56 +27,56 @@ struct Danger {
     back: &'static str,
 }
 
-const DANGERS: &[Danger] = &[
-    Danger {
+const DANGERS: &[ConfirmedAction] = &[
+    ConfirmedAction {
         path: "/users/{name}/remove",
         title: "Remove the account {}",
         result: "Its sessions and tokens end at once.",
         back: "/users",
     },
-    Danger {
+    ConfirmedAction {
         path: "/tokens/{id}/revoke",
         title: "Revoke the token {}",
         result: "Programs that use it are refused at once.",
         back: "/tokens",
     },
-    Danger {
+    ConfirmedAction {
         path: "/join-tokens/{id}/revoke",
         title: "Revoke the join token {}",
         result: "No process can join the cluster with it any more. Those that have joined stay.",
         back: "/join-tokens",
     },
-    Danger {
+    ConfirmedAction {
         path: "/revocations",
         title: "Revoke the certificates of {}",
         result: "Every process refuses the node within a minute. It can join again with a join token that is created afterwards.",
         back: "/nodes",
     },
-    Danger {
+    ConfirmedAction {
         path: "/images/{digest}/remove",
         title: "Remove the image {} from every node",
         result: "Each node removes the image and the layers that no other image needs, at once or when it returns. The next pull reads the image from the registry again.",
         back: "/images",
     },
-    Danger {
+    ConfirmedAction {
         path: "/schedules/{name}/remove",
         title: "Remove the schedule {}",
         result: "It starts no further jobs. The jobs that it has started stay.",
         back: "/schedules",
     },
-    Danger {
+    ConfirmedAction {
         path: "/webhooks/{name}/remove",
         title: "Remove the webhook {}",
         result: "The registry's notifications are refused from now on.",
         back: "/schedules",
     },
-    Danger {
+    ConfirmedAction {
         path: "/clusters/{name}/registries/remove",
         title: "Remove the settings of the registry {}",
         result: "Nodes use it as their own settings say.",
         back: "/clusters",
     },
-    Danger {
+    ConfirmedAction {
         path: "/clusters/{name}/remove",
         title: "Remove the settings of the cluster {}",
         result: "Its nodes belong to the next cluster that they match. The default cluster stays, without settings.",
@@ -85,13 +85,13 @@ const DANGERS: &[Danger] = &[
 ];
 
 /// The button for a change that is confirmed first. `what` names the object.
-pub(super) fn danger(visit: &Visit, action: &str, button: &str, what: &str) -> Markup {
+pub(super) fn danger(visit: &PageVisit, action: &str, button: &str, what: &str) -> Markup {
     danger_with(visit, (action, button, what), &html! {})
 }
 
 /// The same with more fields.
 pub(super) fn danger_with(
-    visit: &Visit,
+    visit: &PageVisit,
     (action, button, what): (&str, &str, &str),
     fields: &Markup,
 ) -> Markup {
@@ -108,12 +108,12 @@ pub(super) fn danger_with(
 /// The page that asks whether to do what `request` is for; `None` if it is confirmed or harmless.
 pub(super) fn question(path: &str, request: &Request) -> Option<Response> {
     let danger = DANGERS.iter().find(|danger| danger.path == path)?;
-    let filled: &Filled = request.extensions().get()?;
+    let filled: &SubmittedForm = request.extensions().get()?;
     if filled.sent(CONFIRMED).is_some() {
         return None;
     }
     let caller: &ApiCaller = request.extensions().get()?;
-    let visit = Visit::new(caller.clone(), danger.back, &HeaderMap::new());
+    let visit = PageVisit::new(caller.clone(), danger.back, &HeaderMap::new());
     let what = ["what", "id"].map(|name| filled.get(name));
     let what = what.into_iter().find(|what| !what.is_empty());
     let title = danger.title.replace("{}", what.unwrap_or_default());

@@ -2,34 +2,34 @@
 
 use maud::{Markup, html};
 
-use super::gate::Filled;
-use super::layout::Visit;
+use super::gate::SubmittedForm;
+use super::layout::PageVisit;
 
 /// A form that is sent with POST.
 #[derive(Debug)]
-pub(super) struct Form {
+pub(super) struct ConsoleForm {
     action: String,
     button: String,
     hidden: Vec<(&'static str, String)>,
-    fields: Vec<Field>,
+    fields: Vec<FormField>,
 }
 
 /// A field of a form.
 #[derive(Debug, Clone)]
-pub(super) struct Field {
+pub(super) struct FormField {
     name: &'static str,
     label: &'static str,
     hint: &'static str,
     /// The initial value.
     value: String,
-    input: Input,
+    input: FormInput,
     required: bool,
     longest: Option<usize>,
 }
 
 /// The type of a field's input element.
 #[derive(Debug, Clone)]
-enum Input {
+enum FormInput {
     Text {
         autocomplete: &'static str,
     },
@@ -50,7 +50,7 @@ enum Input {
     Tick,
 }
 
-impl Form {
+impl ConsoleForm {
     pub(super) fn new(action: impl Into<String>, button: impl Into<String>) -> Self {
         Self {
             action: action.into(),
@@ -65,13 +65,13 @@ impl Form {
         self
     }
 
-    pub(super) fn with(mut self, fields: impl IntoIterator<Item = Field>) -> Self {
+    pub(super) fn with(mut self, fields: impl IntoIterator<Item = FormField>) -> Self {
         self.fields.extend(fields);
         self
     }
 
     /// The form, with what was `filled` in before.
-    pub(super) fn show(&self, visit: &Visit, filled: &Filled) -> Markup {
+    pub(super) fn show(&self, visit: &PageVisit, filled: &SubmittedForm) -> Markup {
         html! {
             form.fields method="post" action=(self.action) {
                 (visit.csrf())
@@ -85,8 +85,8 @@ impl Form {
     }
 }
 
-impl Field {
-    fn new(name: &'static str, label: &'static str, input: Input) -> Self {
+impl FormField {
+    fn new(name: &'static str, label: &'static str, input: FormInput) -> Self {
         Self {
             name,
             label,
@@ -100,22 +100,22 @@ impl Field {
 
     pub(super) fn text(name: &'static str, label: &'static str) -> Self {
         let autocomplete = "off";
-        Self::new(name, label, Input::Text { autocomplete })
+        Self::new(name, label, FormInput::Text { autocomplete })
     }
 
     /// A field for an existing password.
     pub(super) fn password(name: &'static str, label: &'static str) -> Self {
         let autocomplete = "current-password";
-        Self::new(name, label, Input::Password { autocomplete })
+        Self::new(name, label, FormInput::Password { autocomplete })
     }
 
     pub(super) fn new_password(name: &'static str, label: &'static str) -> Self {
         let autocomplete = "new-password";
-        Self::new(name, label, Input::Password { autocomplete })
+        Self::new(name, label, FormInput::Password { autocomplete })
     }
 
     pub(super) fn lines(name: &'static str, label: &'static str) -> Self {
-        Self::new(name, label, Input::Lines)
+        Self::new(name, label, FormInput::Lines)
     }
 
     pub(super) fn number(
@@ -125,7 +125,7 @@ impl Field {
         most: &'static str,
     ) -> Self {
         let step = if least.contains('.') { "any" } else { "1" };
-        Self::new(name, label, Input::Number { least, most, step })
+        Self::new(name, label, FormInput::Number { least, most, step })
     }
 
     pub(super) fn choice(
@@ -135,11 +135,11 @@ impl Field {
     ) -> Self {
         let choices = choices.into_iter();
         let choices = choices.map(|(value, words)| (value.to_string(), words.to_string()));
-        Self::new(name, label, Input::Choice(choices.collect()))
+        Self::new(name, label, FormInput::Choice(choices.collect()))
     }
 
     pub(super) fn tick(name: &'static str, label: &'static str) -> Self {
-        Self::new(name, label, Input::Tick)
+        Self::new(name, label, FormInput::Tick)
     }
 
     pub(super) fn hint(mut self, hint: &'static str) -> Self {
@@ -162,7 +162,7 @@ impl Field {
         self
     }
 
-    fn show(&self, filled: &Filled) -> Markup {
+    fn show(&self, filled: &SubmittedForm) -> Markup {
         let Self {
             name,
             label,
@@ -173,7 +173,7 @@ impl Field {
         let value = filled.sent(name).unwrap_or(&self.value);
         let described = format!("{name}-hint");
         let hint = (!self.hint.is_empty()).then_some(&described);
-        if matches!(self.input, Input::Tick) {
+        if matches!(self.input, FormInput::Tick) {
             // Browsers do not send unchecked checkboxes.
             return html! {
                 label.tick {
@@ -186,29 +186,29 @@ impl Field {
         html! {
             label for=(name) { (label) @if !required { span.optional { " (optional)" } } }
             @match &self.input {
-                Input::Text { autocomplete } => {
+                FormInput::Text { autocomplete } => {
                     input id=(name) name=(name) value=(value) required[*required] maxlength=[*longest]
                         autocomplete=(autocomplete) aria-describedby=[hint];
                 }
-                Input::Password { autocomplete } => {
+                FormInput::Password { autocomplete } => {
                     input id=(name) name=(name) type="password" required[*required] maxlength=[*longest]
                         autocomplete=(autocomplete) aria-describedby=[hint];
                 }
-                Input::Lines => {
+                FormInput::Lines => {
                     textarea id=(name) name=(name) rows="4" required[*required] aria-describedby=[hint] { (value) }
                 }
-                Input::Number { least, most, step } => {
+                FormInput::Number { least, most, step } => {
                     input id=(name) name=(name) type="number" value=(value) min=(least) max=(most) step=(step)
                         required[*required] aria-describedby=[hint];
                 }
-                Input::Choice(choices) => {
+                FormInput::Choice(choices) => {
                     select id=(name) name=(name) aria-describedby=[hint] {
                         @for (choice, words) in choices {
                             option value=(choice) selected[choice == value] { (words) }
                         }
                     }
                 }
-                Input::Tick => {}
+                FormInput::Tick => {}
             }
             (self.hint_below())
         }

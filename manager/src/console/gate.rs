@@ -14,16 +14,16 @@ use axum::response::{IntoResponse as _, Response};
 use tokio::time::timeout;
 
 use super::layout::{self, see};
-use crate::api::access::{self, Need, RESPONSE_TIMEOUT};
+use crate::api::access::{self, AccessRequirement, RESPONSE_TIMEOUT};
 use crate::api::problem::Problem;
 use crate::api::{Api, MAX_BODY};
 use crate::users::credentials::{ApiCaller, ApiCredential};
 
 /// The fields of a submitted form.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Filled(BTreeMap<String, String>);
+pub(super) struct SubmittedForm(BTreeMap<String, String>);
 
-impl Filled {
+impl SubmittedForm {
     /// A field as typed; `None` if it was not sent.
     pub(super) fn sent(&self, name: &str) -> Option<&String> {
         self.0.get(name)
@@ -101,8 +101,8 @@ async fn admit(api: &Api, path: &str, request: Request) -> Result<Request, Probl
     let need = need.ok_or_else(|| Problem::forbidden("this page is not open to anyone"))?;
     let (mut parts, body) = request.into_parts();
     let caller = match need {
-        Need::Nothing | Need::Secret => None,
-        Need::Role(role) => {
+        AccessRequirement::Nothing | AccessRequirement::Secret => None,
+        AccessRequirement::Role(role) => {
             let caller = access::identify(api, &parts.headers).await?;
             access::allowed(&caller, role)?;
             Some(caller)
@@ -131,14 +131,14 @@ async fn admit(api: &Api, path: &str, request: Request) -> Result<Request, Probl
     Ok(Request::from_parts(parts, body))
 }
 
-async fn filled(body: Body) -> Result<Filled, Problem> {
+async fn filled(body: Body) -> Result<SubmittedForm, Problem> {
     let read = to_bytes(body, MAX_BODY).await;
     let bytes = read.map_err(|_| {
         let why = format!("the form is incomplete, or longer than {MAX_BODY} bytes");
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, why)
     })?;
     let fields = url::form_urlencoded::parse(&bytes);
-    Ok(Filled(fields.into_owned().collect()))
+    Ok(SubmittedForm(fields.into_owned().collect()))
 }
 
 /// Adds the security headers: pages may load content from here and send forms here, and nothing

@@ -6,7 +6,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::layout::{Column, ConsolePage, Visit, action, further, second_action, table};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, further, second_action, table};
 use super::picture::heat::{HeatRow, heat};
 use super::search::{Filter, FilterKind, ListQuery};
 use super::text;
@@ -44,7 +44,7 @@ pub(super) async fn list(
     headers: HeaderMap,
     asked: Result<ListQuery<ImageQuery>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/images", &headers);
+    let visit = PageVisit::new(caller, "/images", &headers);
     let asked = match asked {
         Ok(asked) => asked,
         Err(problem) => return visit.problem(&problem),
@@ -71,12 +71,12 @@ pub(super) async fn list(
 
 fn all(images: &ImageList, asked: &ListQuery<ImageQuery>) -> Markup {
     let columns = [
-        Column::Text("Image"),
-        Column::Text("Platform"),
-        Column::Number("Size"),
-        Column::Number("Layers"),
-        Column::Number("Complete on"),
-        Column::Text("Digest"),
+        ConsoleColumn::Text("Image"),
+        ConsoleColumn::Text("Platform"),
+        ConsoleColumn::Number("Size"),
+        ConsoleColumn::Number("Layers"),
+        ConsoleColumn::Number("Complete on"),
+        ConsoleColumn::Text("Digest"),
     ];
     let empty = match asked.is_narrowed() {
         true => html! { "No image matches these filters. " a href="/images" { "Show all" } },
@@ -122,8 +122,8 @@ pub(super) async fn show(
     headers: HeaderMap,
     which: Result<Query<WhichPage>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/images", &headers);
-    let make = move |api: Api, visit: Visit, which| {
+    let visit = PageVisit::new(caller, "/images", &headers);
+    let make = move |api: Api, visit: PageVisit, which| {
         let digest = digest.clone();
         async move {
             let at = Path(digest.clone());
@@ -167,7 +167,7 @@ fn whole(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
         (further(&format!("/images/{}", image.digest), holders.next.as_deref()))
         (table(
             "Layers, lowest first",
-            [Column::Text("Number"), Column::Text("Digest"), Column::Number("Size"), Column::Number("On nodes")],
+            [ConsoleColumn::Text("Number"), ConsoleColumn::Text("Digest"), ConsoleColumn::Number("Size"), ConsoleColumn::Number("On nodes")],
             image.blobs.iter().enumerate().map(|(at, blob)| {
                 [
                     html! { (at) @if blob.config { " (configuration)" } },

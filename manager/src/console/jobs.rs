@@ -8,9 +8,11 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::form::{Field, Form};
-use super::gate::Filled;
-use super::layout::{self, Column, ConsolePage, Tone, Visit, action, badge, see, table};
+use super::form::{ConsoleForm, FormField};
+use super::gate::SubmittedForm;
+use super::layout::{
+    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, see, table,
+};
 use super::picture::{self, Square};
 use super::search::{Filter, FilterKind, ListQuery};
 use super::text;
@@ -48,7 +50,7 @@ pub(super) async fn list(
     headers: HeaderMap,
     asked: Result<ListQuery<JobQuery>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/jobs", &headers);
+    let visit = PageVisit::new(caller, "/jobs", &headers);
     let asked = match asked {
         Ok(asked) => asked,
         Err(problem) => return visit.problem(&problem),
@@ -77,13 +79,13 @@ pub(super) async fn list(
 
 pub(super) fn summaries(caption: &str, jobs: &[JobSummary], empty: &Markup) -> Markup {
     let columns = [
-        Column::Text("Images and files"),
-        Column::Text("State"),
-        Column::Text("Progress"),
-        Column::Number("Done"),
-        Column::Text("To"),
-        Column::Text("By"),
-        Column::Number("Created"),
+        ConsoleColumn::Text("Images and files"),
+        ConsoleColumn::Text("State"),
+        ConsoleColumn::Text("Progress"),
+        ConsoleColumn::Number("Done"),
+        ConsoleColumn::Text("To"),
+        ConsoleColumn::Text("By"),
+        ConsoleColumn::Number("Created"),
     ];
     let rows = jobs.iter().map(|job| {
         let names = job.images.iter().chain(&job.files).enumerate();
@@ -117,8 +119,8 @@ fn named(name: &str, digest: Option<&Option<String>>) -> Markup {
 
 /// The form to create a job. It has an idempotency key, so that submitting it twice creates one
 /// job.
-fn creating(visit: &Visit, filled: &Filled) -> ConsolePage {
-    let form = Form::new("/jobs", "Create the job")
+fn creating(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+    let form = ConsoleForm::new("/jobs", "Create the job")
         .hidden("key", random::hexadecimal::<16>())
         .with([content()])
         .with(where_to());
@@ -133,27 +135,27 @@ fn creating(visit: &Visit, filled: &Filled) -> ConsolePage {
 }
 
 pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = Visit::new(caller, "/jobs", &HeaderMap::new());
-    visit.page(&creating(&visit, &Filled::default()))
+    let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
+    visit.page(&creating(&visit, &SubmittedForm::default()))
 }
 
 /// The field for images and files.
-pub(super) fn content() -> Field {
-    Field::lines("images", "Images and files, one per line")
+pub(super) fn content() -> FormField {
+    FormField::lines("images", "Images and files, one per line")
         .required()
         .hint("registry/repository:tag, registry/repository@digest, or the https:// URL of a file")
 }
 
 /// The fields for the target nodes, the platform and the limits of a job.
-pub(super) fn where_to() -> [Field; 4] {
+pub(super) fn where_to() -> [FormField; 4] {
     [
-        Field::text("to", "To")
+        FormField::text("to", "To")
             .value("nodes")
             .required()
             .hint("seeds, nodes (seeds and mirrors), or a label of mirrors such as label=zone=a"),
-        Field::text("platform", "Platform").hint("os/architecture; empty for each node's own"),
-        Field::number("at_once", "Mirrors at once", "1", "1000").hint("empty for 64"),
-        Field::number(
+        FormField::text("platform", "Platform").hint("os/architecture; empty for each node's own"),
+        FormField::number("at_once", "Mirrors at once", "1", "1000").hint("empty for 64"),
+        FormField::number(
             "mib_per_second",
             "Limit for each node, MiB/s",
             "1",
@@ -166,9 +168,9 @@ pub(super) fn where_to() -> [Field; 4] {
 pub(super) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, "/jobs", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
     match begin(api, &visit, &filled).await {
         Ok(place) => see(&place),
         Err(problem) => visit.rejected(&problem, creating(&visit, &filled)),
@@ -176,7 +178,7 @@ pub(super) async fn create(
 }
 
 /// Parses the job in a form.
-pub(super) fn plan(filled: &Filled) -> Result<JobPlan, Problem> {
+pub(super) fn plan(filled: &SubmittedForm) -> Result<JobPlan, Problem> {
     let platform = filled.get("platform");
     let named = filled.get("images").split_whitespace();
     let (files, images) = named
@@ -193,12 +195,12 @@ pub(super) fn plan(filled: &Filled) -> Result<JobPlan, Problem> {
 }
 
 /// Parses a rate in MiB per second to bytes.
-pub(super) fn rate(filled: &Filled) -> Result<Option<u64>, Problem> {
+pub(super) fn rate(filled: &SubmittedForm) -> Result<Option<u64>, Problem> {
     let mib = filled.optional::<u64>("mib_per_second")?;
     Ok(mib.map(|mib| mib.saturating_mul(1 << 20)))
 }
 
-async fn begin(api: Api, visit: &Visit, filled: &Filled) -> Result<String, Problem> {
+async fn begin(api: Api, visit: &PageVisit, filled: &SubmittedForm) -> Result<String, Problem> {
     let new = plan(filled)?;
     let mut headers = HeaderMap::new();
     if let (Ok(key), false) = (
@@ -219,7 +221,7 @@ pub(super) async fn show(
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    let visit = Visit::new(caller, "/jobs", &headers);
+    let visit = PageVisit::new(caller, "/jobs", &headers);
     visit
         .live(&api, id, move |api, visit, id| async move {
             let shown = api_jobs::show(State(api), Path(id)).await?.0;
@@ -232,7 +234,7 @@ pub(super) async fn show(
         .await
 }
 
-fn one(visit: &Visit, shown: &ShownJob) -> Markup {
+fn one(visit: &PageVisit, shown: &ShownJob) -> Markup {
     let job = &shown.job;
     let summary = job.summary();
     let platform = job.platform.as_deref().unwrap_or("each node's own");
@@ -258,7 +260,7 @@ fn one(visit: &Visit, shown: &ShownJob) -> Markup {
 }
 
 /// The buttons for what can be done with the job now.
-fn changing(visit: &Visit, shown: &ShownJob) -> Markup {
+fn changing(visit: &PageVisit, shown: &ShownJob) -> Markup {
     let (verb, says) = match shown.phase {
         JobPhase::Running => ("cancel", "Cancel what is not done"),
         JobPhase::Failed | JobPhase::Cancelled => ("retry", "Retry what is not done"),
@@ -302,13 +304,13 @@ fn items(shown: &ShownJob) -> Markup {
     });
     let left = items.len().saturating_sub(ITEMS);
     let columns = [
-        Column::Text("Node"),
-        Column::Text("State"),
-        Column::Number("Loaded"),
-        Column::Number("Blobs"),
-        Column::Number("Attempt"),
-        Column::Text("Image or file"),
-        Column::Text("Error"),
+        ConsoleColumn::Text("Node"),
+        ConsoleColumn::Text("State"),
+        ConsoleColumn::Number("Loaded"),
+        ConsoleColumn::Number("Blobs"),
+        ConsoleColumn::Number("Attempt"),
+        ConsoleColumn::Text("Image or file"),
+        ConsoleColumn::Text("Error"),
     ];
     let rows = items.iter().take(ITEMS).map(|item| {
         [
@@ -376,19 +378,19 @@ fn why(item: &JobItem) -> &str {
 
 fn phase(phase: JobPhase) -> Markup {
     match phase {
-        JobPhase::Running => badge(Tone::Busy, "running"),
-        JobPhase::Done => badge(Tone::Good, "done"),
-        JobPhase::Failed => badge(Tone::Bad, "failed"),
-        JobPhase::Cancelled => badge(Tone::Calm, "cancelled"),
+        JobPhase::Running => badge(BadgeTone::Busy, "running"),
+        JobPhase::Done => badge(BadgeTone::Good, "done"),
+        JobPhase::Failed => badge(BadgeTone::Bad, "failed"),
+        JobPhase::Cancelled => badge(BadgeTone::Calm, "cancelled"),
     }
 }
 
-fn tone(item: &JobItem) -> Tone {
+fn tone(item: &JobItem) -> BadgeTone {
     match item.state {
-        ItemState::Running => Tone::Busy,
-        ItemState::Failed { .. } => Tone::Bad,
-        ItemState::Done => Tone::Good,
-        ItemState::Waiting { .. } | ItemState::Cancelled => Tone::Calm,
+        ItemState::Running => BadgeTone::Busy,
+        ItemState::Failed { .. } => BadgeTone::Bad,
+        ItemState::Done => BadgeTone::Good,
+        ItemState::Waiting { .. } | ItemState::Cancelled => BadgeTone::Calm,
     }
 }
 
@@ -410,7 +412,7 @@ pub(super) async fn cancel(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, "/jobs", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
     let changed = api_jobs::cancel(State(api), visit.extension(), Path(id)).await;
     after(&visit, changed)
 }
@@ -420,12 +422,12 @@ pub(super) async fn retry(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, "/jobs", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
     let changed = api_jobs::retry(State(api), visit.extension(), Path(id)).await;
     after(&visit, changed)
 }
 
-fn after(visit: &Visit, changed: Result<axum::Json<ShownJob>, Problem>) -> Response {
+fn after(visit: &PageVisit, changed: Result<axum::Json<ShownJob>, Problem>) -> Response {
     match changed {
         Ok(shown) => see(&format!("/jobs/{}", shown.0.job.id)),
         Err(problem) => visit.problem(&problem),

@@ -75,14 +75,14 @@ pub(super) struct ConsolePage {
 
 /// A visit to a page: the caller and the kind of request.
 #[derive(Debug, Clone)]
-pub(super) struct Visit {
+pub(super) struct PageVisit {
     pub(super) caller: ApiCaller,
     /// The current entry in the navigation.
     pub(super) at: &'static str,
     goes_on: bool,
 }
 
-impl Visit {
+impl PageVisit {
     pub(super) fn new(caller: ApiCaller, at: &'static str, headers: &HeaderMap) -> Self {
         let accept = headers.get(header::ACCEPT);
         let accept = accept.and_then(|accept| accept.to_str().ok());
@@ -145,7 +145,7 @@ impl Visit {
         self,
         api: &Api,
         of: W,
-        mut make: impl FnMut(Api, Visit, W) -> F + Send + 'static,
+        mut make: impl FnMut(Api, PageVisit, W) -> F + Send + 'static,
     ) -> Response
     where
         W: Clone + Send + 'static,
@@ -173,7 +173,7 @@ impl Visit {
         self,
         api: &Api,
         which: Result<Query<Which>, Problem>,
-        mut make: impl FnMut(Api, Visit, Query<Which>) -> F + Send + 'static,
+        mut make: impl FnMut(Api, PageVisit, Query<Which>) -> F + Send + 'static,
     ) -> Response
     where
         F: Future<Output = Result<ConsolePage, Problem>> + Send,
@@ -208,7 +208,7 @@ pub(super) fn problem(caller: Option<&ApiCaller>, problem: &Problem) -> Response
         },
         ..ConsolePage::default()
     };
-    let visit = caller.map(|caller| Visit {
+    let visit = caller.map(|caller| PageVisit {
         caller: caller.clone(),
         at: "",
         goes_on: false,
@@ -216,7 +216,12 @@ pub(super) fn problem(caller: Option<&ApiCaller>, problem: &Problem) -> Response
     document(visit.as_ref(), &page, false, status)
 }
 
-fn document(visit: Option<&Visit>, page: &ConsolePage, live: bool, status: StatusCode) -> Response {
+fn document(
+    visit: Option<&PageVisit>,
+    page: &ConsolePage,
+    live: bool,
+    status: StatusCode,
+) -> Response {
     let html = html! {
         (DOCTYPE)
         html lang="en" {
@@ -255,7 +260,7 @@ fn document(visit: Option<&Visit>, page: &ConsolePage, live: bool, status: Statu
 }
 
 /// The menu: always there on wide screens, behind its button on phones.
-fn menu(visit: &Visit) -> Markup {
+fn menu(visit: &PageVisit) -> Markup {
     html! {
         nav #menu popover aria-label="Pages" {
             @for (group, pages) in MENU {
@@ -274,7 +279,7 @@ fn menu(visit: &Visit) -> Markup {
     }
 }
 
-fn account(visit: &Visit) -> Markup {
+fn account(visit: &PageVisit) -> Markup {
     html! {
         form.account method="post" action="/logout" {
             (visit.csrf())
@@ -299,13 +304,13 @@ pub(super) fn further(path: &str, next: Option<&str>) -> Markup {
 
 /// The head of a column.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Column {
+pub(super) enum ConsoleColumn {
     Text(&'static str),
     /// Aligned to the right.
     Number(&'static str),
 }
 
-impl Column {
+impl ConsoleColumn {
     fn name(self) -> &'static str {
         match self {
             Self::Text(name) | Self::Number(name) => name,
@@ -320,7 +325,7 @@ impl Column {
 /// A table with a caption; on phones each row is a card. Without rows it says what `empty` says.
 pub(super) fn table<const N: usize>(
     caption: &str,
-    columns: [Column; N],
+    columns: [ConsoleColumn; N],
     rows: impl IntoIterator<Item = [Markup; N]>,
     empty: &Markup,
 ) -> Markup {
@@ -354,7 +359,7 @@ pub(super) fn table<const N: usize>(
 
 /// The severity of a state, which selects its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tone {
+pub(super) enum BadgeTone {
     Good,
     Busy,
     Warning,
@@ -363,13 +368,13 @@ pub(super) enum Tone {
 }
 
 /// A state in words and colour.
-pub(super) fn badge(tone: Tone, words: &str) -> Markup {
+pub(super) fn badge(tone: BadgeTone, words: &str) -> Markup {
     let class = match tone {
-        Tone::Good => "badge good",
-        Tone::Busy => "badge busy",
-        Tone::Warning => "badge warning",
-        Tone::Bad => "badge bad",
-        Tone::Calm => "badge calm",
+        BadgeTone::Good => "badge good",
+        BadgeTone::Busy => "badge busy",
+        BadgeTone::Warning => "badge warning",
+        BadgeTone::Bad => "badge bad",
+        BadgeTone::Calm => "badge calm",
     };
     html! { span class=(class) { (words) } }
 }

@@ -8,10 +8,10 @@ use darner_proto::id::{HostId, Role as MemberRole};
 use maud::{Markup, html};
 
 use super::confirm;
-use super::form::{Field, Form};
-use super::gate::Filled;
+use super::form::{ConsoleForm, FormField};
+use super::gate::SubmittedForm;
 use super::layout::{
-    self, Column, ConsolePage, Tone, Visit, action, badge, figures, further, table,
+    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, further, table,
 };
 use super::search::{Filter, FilterKind, ListQuery};
 use super::{overview, text};
@@ -56,7 +56,7 @@ pub(super) async fn list(
     headers: HeaderMap,
     asked: Result<ListQuery<NodeQuery>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/nodes", &headers);
+    let visit = PageVisit::new(caller, "/nodes", &headers);
     let asked = match asked {
         Ok(asked) => asked,
         Err(problem) => return visit.problem(&problem),
@@ -89,15 +89,15 @@ pub(super) async fn list(
         .await
 }
 
-const COLUMNS: [Column; 8] = [
-    Column::Text("Node"),
-    Column::Text("State"),
-    Column::Text("Role"),
-    Column::Text("Cluster"),
-    Column::Text("Address"),
-    Column::Text("Labels"),
-    Column::Text("Version"),
-    Column::Number("Last heard"),
+const COLUMNS: [ConsoleColumn; 8] = [
+    ConsoleColumn::Text("Node"),
+    ConsoleColumn::Text("State"),
+    ConsoleColumn::Text("Role"),
+    ConsoleColumn::Text("Cluster"),
+    ConsoleColumn::Text("Address"),
+    ConsoleColumn::Text("Labels"),
+    ConsoleColumn::Text("Version"),
+    ConsoleColumn::Number("Last heard"),
 ];
 
 /// The schedulers that match the search; none if the search is for mirrors or seeds.
@@ -152,7 +152,7 @@ fn row_of_former(node: &FormerMember) -> [Markup; 8] {
     let unknown = || html! { "–" };
     [
         html! { a href={ "/nodes/" (node.key.id) } { (node.key.id) } },
-        badge(Tone::Bad, "down"),
+        badge(BadgeTone::Bad, "down"),
         html! { (node.key.role) },
         unknown(),
         unknown(),
@@ -164,8 +164,8 @@ fn row_of_former(node: &FormerMember) -> [Markup; 8] {
 
 fn state(node: &MemberInfo) -> Markup {
     match node.degraded.is_empty() {
-        true => badge(Tone::Good, "up"),
-        false => badge(Tone::Warning, "degraded"),
+        true => badge(BadgeTone::Good, "up"),
+        false => badge(BadgeTone::Warning, "degraded"),
     }
 }
 
@@ -192,7 +192,7 @@ pub(super) async fn show(
     headers: HeaderMap,
     which: Result<Query<PastQuery>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/nodes", &headers);
+    let visit = PageVisit::new(caller, "/nodes", &headers);
     let span = match which {
         Ok(Query(which)) => which.span,
         Err(problem) => return visit.problem(&problem),
@@ -276,7 +276,7 @@ fn of_former(api: &Api, node: &FormerMember, span: PastSpan) -> Markup {
         .tallies
         .look(|board| board.past_of(&node.key, span.into()));
     html! {
-        p { (badge(Tone::Bad, "down")) " since " (text::time(node.since_ms.unsigned_abs())) }
+        p { (badge(BadgeTone::Bad, "down")) " since " (text::time(node.since_ms.unsigned_abs())) }
         p { "The manager hears nothing from it. Check that its machine runs, and the service: " code { "systemctl status darner@mirror" } }
         (overview::spans(&format!("/nodes/{}", node.key.id), span))
         (overview::of_node(&past, span.into()))
@@ -284,14 +284,14 @@ fn of_former(api: &Api, node: &FormerMember, span: PastSpan) -> Markup {
 }
 
 /// The form to revoke certificates by a node's id: a node that is away may have no page.
-fn revoking(visit: &Visit) -> Markup {
-    let form = Form::new("/revocations", "Revoke certificates")
-        .with([Field::text("id", "Node id").required()]);
+fn revoking(visit: &PageVisit) -> Markup {
+    let form = ConsoleForm::new("/revocations", "Revoke certificates")
+        .with([FormField::text("id", "Node id").required()]);
     html! {
         @if visit.may(Role::Admin) {
             details {
                 summary { "Revoke the certificates of a node that is not listed" }
-                (form.show(visit, &Filled::default()))
+                (form.show(visit, &SubmittedForm::default()))
             }
         }
     }
@@ -300,9 +300,9 @@ fn revoking(visit: &Visit) -> Markup {
 pub(super) async fn revoke(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, "/nodes", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/nodes", &HeaderMap::new());
     let id = ["id", "what"].map(|name| filled.get(name));
     let id = id.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
     match join::revoke_node(State(api), visit.extension(), Path(id.to_owned())).await {

@@ -12,7 +12,7 @@ use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::problem::Problem;
 use crate::api::session::session_cookie;
-use crate::oidc::{LOGIN_TIMEOUT, LoginCallback, Oidc, OidcError};
+use crate::oidc::{LOGIN_TIMEOUT, LoginCallback, OidcError, OidcLogin};
 
 /// The cookie of a login in progress. Unlike the session's cookie, it is also sent when another
 /// site, the provider, leads here.
@@ -28,7 +28,7 @@ pub(super) struct OidcLoginParams {
 /// The parameters with which the provider redirects browsers back.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Back {
+pub(super) struct OidcCallbackParams {
     code: String,
     state: String,
     error: String,
@@ -59,9 +59,9 @@ pub(super) async fn begin(
 pub(super) async fn end(
     State(api): State<Api>,
     headers: HeaderMap,
-    back: Result<Query<Back>, Problem>,
+    back: Result<Query<OidcCallbackParams>, Problem>,
 ) -> Response {
-    let Query(back) = back.unwrap_or(Query(Back::default()));
+    let Query(back) = back.unwrap_or(Query(OidcCallbackParams::default()));
     let ended = async {
         if !back.error.is_empty() {
             // The text comes from the URL, which anyone can write into a link.
@@ -99,7 +99,7 @@ fn onward(to: &str) -> Response {
     page
 }
 
-fn way(api: &Api) -> Result<&Oidc, Problem> {
+fn way(api: &Api) -> Result<&OidcLogin, Problem> {
     let none = || Problem::not_found("OpenID Connect: [oidc] is not set");
     api.oidc.as_ref().ok_or_else(none)
 }

@@ -6,7 +6,9 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::layout::{self, Column, ConsolePage, Tone, Visit, action, badge, figures, table};
+use super::layout::{
+    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, table,
+};
 use super::picture::{self, BarPart};
 use super::{jobs, tasks, text};
 use crate::api::Api;
@@ -16,7 +18,7 @@ use crate::api::jobs::{self as api_jobs, JobQuery};
 use crate::api::overview::{self, Overview, PastQuery, PastSpan, ServedBytes};
 use crate::api::problem::Problem;
 use crate::api::tasks::{self as api_tasks, TaskList, TaskQuery};
-use crate::figures::history::{Point, Span};
+use crate::figures::history::{ChartSpan, Point};
 use crate::jobs::job::{JobPhase, JobSummary};
 use crate::users::Role;
 use crate::users::credentials::ApiCaller;
@@ -30,7 +32,7 @@ pub(super) async fn show(
     headers: HeaderMap,
     which: Result<Query<PastQuery>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/", &headers);
+    let visit = PageVisit::new(caller, "/", &headers);
     let span = match which {
         Ok(Query(which)) => which.span,
         Err(problem) => return visit.problem(&problem),
@@ -137,9 +139,9 @@ fn running(tasks: &TaskList, jobs: &[JobSummary]) -> Markup {
 fn attention(problems: &[HealthProblem]) -> Markup {
     let rows = problems.iter().map(|problem| {
         let (tone, word) = match problem.severity {
-            Severity::Down => (Tone::Bad, "down"),
-            Severity::Degraded => (Tone::Warning, "degraded"),
-            Severity::Note => (Tone::Calm, "note"),
+            Severity::Down => (BadgeTone::Bad, "down"),
+            Severity::Degraded => (BadgeTone::Warning, "degraded"),
+            Severity::Note => (BadgeTone::Calm, "note"),
         };
         [
             html! {
@@ -153,7 +155,7 @@ fn attention(problems: &[HealthProblem]) -> Markup {
         div #attention {
             (table(
                 "Needs attention",
-                [Column::Text("What"), Column::Text("State"), Column::Text("What to do")],
+                [ConsoleColumn::Text("What"), ConsoleColumn::Text("State"), ConsoleColumn::Text("What to do")],
                 rows,
                 &html! { "Nothing." },
             ))
@@ -211,7 +213,7 @@ pub(super) fn served(name: &str, bytes: ServedBytes) -> Markup {
 }
 
 /// The chart of one node.
-pub(super) fn of_node(points: &[Point<3>], span: Span) -> Markup {
+pub(super) fn of_node(points: &[Point<3>], span: ChartSpan) -> Markup {
     let lines = [
         "Sent to clients",
         "Sent to other nodes",

@@ -7,9 +7,9 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::confirm::danger;
-use super::form::{Field, Form};
-use super::gate::Filled;
-use super::layout::{self, Column, ConsolePage, Visit, action, see, table};
+use super::form::{ConsoleForm, FormField};
+use super::gate::SubmittedForm;
+use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see, table};
 use super::search::{Filter, FilterKind, ListQuery};
 use super::text;
 use crate::api::Api;
@@ -32,7 +32,7 @@ pub(super) async fn list(
     Extension(caller): Extension<ApiCaller>,
     asked: Result<ListQuery<UserQuery>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/users", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let listed = async {
         let asked = asked?;
         let users = api_people::list(State(api), Query(asked.which.clone()));
@@ -53,9 +53,9 @@ pub(super) async fn list(
 
 fn shown(users: &List<Account>, path: &str) -> Markup {
     let columns = [
-        Column::Text("Name"),
-        Column::Text("Role"),
-        Column::Number("Created"),
+        ConsoleColumn::Text("Name"),
+        ConsoleColumn::Text("Role"),
+        ConsoleColumn::Number("Created"),
     ];
     let rows = users.items.iter().map(|user| {
         [
@@ -70,22 +70,22 @@ fn shown(users: &List<Account>, path: &str) -> Markup {
     }
 }
 
-fn role(chosen: Role) -> Field {
+fn role(chosen: Role) -> FormField {
     let roles = Role::ALL.map(|role| (role.as_str(), role.as_str()));
-    Field::choice("role", "Role", roles)
+    FormField::choice("role", "Role", roles)
         .value(chosen.as_str())
         .hint("viewers see everything but private images; operators also start jobs; admins may do everything")
 }
 
-fn password(label: &'static str) -> Field {
-    Field::new_password("password", label)
+fn password(label: &'static str) -> FormField {
+    FormField::new_password("password", label)
         .longest(256)
         .hint("at least 12 characters")
 }
 
-fn creating(visit: &Visit, filled: &Filled) -> ConsolePage {
-    let form = Form::new("/users", "Create the account").with([
-        Field::text("name", "Name").required().longest(64),
+fn creating(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+    let form = ConsoleForm::new("/users", "Create the account").with([
+        FormField::text("name", "Name").required().longest(64),
         role(Role::Viewer),
         password("First password").required(),
     ]);
@@ -97,16 +97,16 @@ fn creating(visit: &Visit, filled: &Filled) -> ConsolePage {
 }
 
 pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = Visit::new(caller, "/users", &HeaderMap::new());
-    visit.page(&creating(&visit, &Filled::default()))
+    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
+    visit.page(&creating(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, "/users", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let made = async {
         let new = NewUser {
             name: filled.parse("name")?,
@@ -123,14 +123,14 @@ pub(super) async fn create(
 
 async fn page_of(
     api: &Api,
-    visit: &Visit,
+    visit: &PageVisit,
     name: &str,
-    filled: &Filled,
+    filled: &SubmittedForm,
 ) -> Result<ConsolePage, Problem> {
     let absent = || Problem::not_found(name);
     let found = accounts::get(&api.database, &name.parse().map_err(|_| absent())?).await?;
     let user = found.ok_or_else(absent)?;
-    let form = Form::new(format!("/users/{name}"), "Save")
+    let form = ConsoleForm::new(format!("/users/{name}"), "Save")
         .hidden("version", user.version)
         .with([role(user.role), password("New password")]);
     Ok(ConsolePage {
@@ -149,8 +149,8 @@ pub(super) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, "/users", &HeaderMap::new());
-    match page_of(&api, &visit, &name, &Filled::default()).await {
+    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
+    match page_of(&api, &visit, &name, &SubmittedForm::default()).await {
         Ok(page) => visit.page(&page),
         Err(problem) => visit.problem(&problem),
     }
@@ -160,9 +160,9 @@ pub(super) async fn change(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Path(name): Path<String>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, "/users", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let changed = async {
         let version: u64 = filled.number("version")?;
         let mut headers = HeaderMap::new();
@@ -190,7 +190,7 @@ pub(super) async fn remove(
     Extension(caller): Extension<ApiCaller>,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, "/users", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let headers = HeaderMap::new();
     match api_people::remove(State(api), visit.extension(), Path(name), headers).await {
         Ok(_) => see("/users"),

@@ -4,7 +4,7 @@
 use maud::{Markup, html};
 
 use super::text;
-use crate::figures::history::{Point, Span, rate};
+use crate::figures::history::{ChartSpan, Point, rate};
 
 pub(super) mod heat;
 pub(super) mod pieces;
@@ -65,7 +65,7 @@ pub(super) fn bar(name: &str, parts: &[BarPart]) -> Markup {
 pub(super) fn chart<const N: usize>(
     name: &str,
     lines: [&str; N],
-    span: Span,
+    span: ChartSpan,
     points: &[Point<N>],
 ) -> Markup {
     let to = points.last().map_or_else(crate::users::now, |(at, _)| *at);
@@ -158,14 +158,14 @@ fn axis(value: u64) -> String {
 /// The averages of equal parts of the time, the latest first.
 fn data<const N: usize>(
     lines: [&str; N],
-    span: Span,
+    span: ChartSpan,
     points: &[Point<N>],
     (from, to): (i64, i64),
 ) -> Markup {
     let part = match span {
-        Span::HalfHour => 2 * 60_000,
-        Span::SixHours => 30 * 60_000,
-        Span::Day => 2 * 3_600_000,
+        ChartSpan::HalfHour => 2 * 60_000,
+        ChartSpan::SixHours => 30 * 60_000,
+        ChartSpan::Day => 2 * 3_600_000,
     };
     let first = points.first().map_or(to, |(at, _)| (*at).max(from));
     let ends = std::iter::successors(Some(to), |end| Some(end - part));
@@ -283,13 +283,13 @@ mod tests {
     #[test]
     fn a_chart_has_the_scale_of_its_span() {
         let points = short();
-        let (from, to) = (points[2].0 - Span::HalfHour.ms(), points[2].0);
+        let (from, to) = (points[2].0 - ChartSpan::HalfHour.ms(), points[2].0);
         let steps = steps(&points, from);
         assert_eq!(steps[1].2, [MIB]);
         // Two of thirty minutes are the last fifteenth of the width.
-        let path = path(&steps, 0, (from, Span::HalfHour.ms()), MIB);
+        let path = path(&steps, 0, (from, ChartSpan::HalfHour.ms()), MIB);
         assert_eq!(path, "M560.0 160.0H580.0L580.0 0.0H600.0");
-        let drawn = chart("Traffic", ["Sent"], Span::HalfHour, &points).into_string();
+        let drawn = chart("Traffic", ["Sent"], ChartSpan::HalfHour, &points).into_string();
         for part in ["<li>1 MiB/s</li>", "<li>512 KiB/s</li>", "<li>0</li>"] {
             assert!(drawn.contains(part), "{part}: {drawn}");
         }
@@ -302,11 +302,11 @@ mod tests {
 
     #[test]
     fn the_table_has_the_busy_minute() {
-        let drawn = chart("Traffic", ["Sent"], Span::HalfHour, &short()).into_string();
+        let drawn = chart("Traffic", ["Sent"], ChartSpan::HalfHour, &short()).into_string();
         // A row for the two minutes that there are, with their average.
         assert_eq!(drawn.matches("512.0 KiB/s").count(), 1, "{drawn}");
         assert_eq!(drawn.matches("<tr>").count(), 2, "{drawn}");
-        let none = chart::<1>("Traffic", ["Sent"], Span::Day, &[]).into_string();
+        let none = chart::<1>("Traffic", ["Sent"], ChartSpan::Day, &[]).into_string();
         assert_eq!(none.matches("<tr>").count(), 1);
     }
 

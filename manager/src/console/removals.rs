@@ -7,7 +7,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::confirm;
-use super::layout::{Column, ConsolePage, Visit, further, see, table};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, further, see, table};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
@@ -18,7 +18,7 @@ use crate::users::Role;
 use crate::users::credentials::ApiCaller;
 
 /// The button on an image's page that removes the image.
-pub(super) fn asking(visit: &Visit, digest: &str, name: &str) -> Markup {
+pub(super) fn asking(visit: &PageVisit, digest: &str, name: &str) -> Markup {
     let path = format!("/images/{digest}/remove");
     html! {
         @if visit.may(Role::Operator) { (confirm::danger(visit, &path, "Remove everywhere", name)) }
@@ -30,7 +30,7 @@ pub(super) async fn remove(
     Extension(caller): Extension<ApiCaller>,
     Path(digest): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, "/images", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/images", &HeaderMap::new());
     match look::begin(&api, &visit.caller, &digest).await {
         Ok(shown) => see(&format!("/removals/{}", shown.number)),
         Err(problem) => visit.problem(&problem),
@@ -43,7 +43,7 @@ pub(super) async fn list(
     headers: HeaderMap,
     which: Result<Query<Which>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/images", &headers);
+    let visit = PageVisit::new(caller, "/images", &headers);
     visit
         .list(&api, which, move |api, _, which| async move {
             let removals = look::list(State(api), which).await?.0;
@@ -58,11 +58,11 @@ pub(super) async fn list(
 
 fn all(removals: &List<ShownRemoval>) -> Markup {
     let columns = [
-        Column::Text("Removal"),
-        Column::Text("Image"),
-        Column::Number("Done by"),
-        Column::Text("By"),
-        Column::Number("Created"),
+        ConsoleColumn::Text("Removal"),
+        ConsoleColumn::Text("Image"),
+        ConsoleColumn::Number("Done by"),
+        ConsoleColumn::Text("By"),
+        ConsoleColumn::Number("Created"),
     ];
     let rows = removals.items.iter().map(|removal| {
         [
@@ -86,7 +86,7 @@ pub(super) async fn show(
     Path(number): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    let visit = Visit::new(caller, "/images", &headers);
+    let visit = PageVisit::new(caller, "/images", &headers);
     visit
         .live(&api, number, move |api, _, number| async move {
             let removal = look::show(State(api), Path(number)).await?.0;

@@ -6,7 +6,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::html;
 
-use super::layout::{ConsolePage, Visit};
+use super::layout::{ConsolePage, PageVisit};
 use crate::api::Api;
 use crate::api::members;
 use crate::users::credentials::ApiCaller;
@@ -15,7 +15,7 @@ pub(super) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
 ) -> Response {
-    let visit = Visit::new(caller, "/settings", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/settings", &HeaderMap::new());
     let database = api.database.name();
     let told = members::configuration(State(api)).await.0;
     let between = match told.insecure {

@@ -6,7 +6,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::layout::{Column, ConsolePage, Visit, further, second_action, table};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, further, second_action, table};
 use super::picture::pieces::{Bar, piece_map};
 use super::picture::topology::{self, TopologyLink, topology};
 use super::search::{Filter, FilterKind, ListQuery};
@@ -48,7 +48,7 @@ pub(super) async fn list(
     headers: HeaderMap,
     asked: Result<ListQuery<TaskQuery>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/tasks", &headers);
+    let visit = PageVisit::new(caller, "/tasks", &headers);
     let asked = match asked {
         Ok(asked) => asked,
         Err(problem) => return visit.problem(&problem),
@@ -73,13 +73,13 @@ pub(super) async fn list(
 /// The downloads, or why none are known.
 pub(super) fn downloads(caption: &str, tasks: &TaskList) -> Markup {
     let columns = [
-        Column::Text("Content"),
-        Column::Text("From"),
-        Column::Number("Size"),
-        Column::Number("Nodes"),
-        Column::Text("Progress"),
-        Column::Number("Speed"),
-        Column::Number("Read by"),
+        ConsoleColumn::Text("Content"),
+        ConsoleColumn::Text("From"),
+        ConsoleColumn::Number("Size"),
+        ConsoleColumn::Number("Nodes"),
+        ConsoleColumn::Text("Progress"),
+        ConsoleColumn::Number("Speed"),
+        ConsoleColumn::Number("Read by"),
     ];
     let rows = tasks.items.iter().map(|task| {
         [
@@ -127,7 +127,7 @@ pub(super) async fn show(
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    let visit = Visit::new(caller, "/tasks", &headers);
+    let visit = PageVisit::new(caller, "/tasks", &headers);
     visit
         .live(&api, id, move |api, _, id| async move {
             let task = look::show(State(api), Path(id)).await?.0;
@@ -155,7 +155,7 @@ fn one(shown: &ShownTask) -> Markup {
         (piece_map("Pieces on nodes", task.pieces, &bars(shown)))
         (table(
             "Nodes that take part",
-            [Column::Text("Node"), Column::Number("Has"), Column::Number("Speed"), Column::Text("Fetches from")],
+            [ConsoleColumn::Text("Node"), ConsoleColumn::Number("Has"), ConsoleColumn::Number("Speed"), ConsoleColumn::Text("Fetches from")],
             shown.participants.iter().map(participant),
             &html! { "The download has ended." },
         ))
@@ -197,7 +197,7 @@ pub(super) async fn swarm(
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
 ) -> Response {
-    let visit = Visit::new(caller, "/tasks", &headers);
+    let visit = PageVisit::new(caller, "/tasks", &headers);
     visit
         .live(&api, (), move |api, _, _| async move {
             let shape = look::swarm(State(api)).await.0;
@@ -229,7 +229,7 @@ fn whole(shape: &Topology) -> Markup {
             summary { "Data" }
             (table(
                 "Links",
-                [Column::Text("From"), Column::Text("To"), Column::Number("Downloads")],
+                [ConsoleColumn::Text("From"), ConsoleColumn::Text("To"), ConsoleColumn::Number("Downloads")],
                 shape.links.iter().take(LINKS).map(|link| {
                     [html! { (link.from) }, html! { (link.to) }, html! { (link.tasks) }]
                 }),

@@ -5,13 +5,13 @@ use darner_proto::id::Role as MemberRole;
 use url::form_urlencoded;
 
 use super::ROUTES;
-use crate::api::access::Need;
-use crate::api::tests::{PASSWORD, Scene};
+use crate::api::access::AccessRequirement;
+use crate::api::tests::{ApiFixture, PASSWORD};
 use crate::users::{Name, Role};
 
 /// A page: its status, where it redirects to, and its text.
 #[derive(Debug)]
-struct Shown {
+struct RenderedPage {
     status: u16,
     to: String,
     cookie: String,
@@ -20,12 +20,12 @@ struct Shown {
 }
 
 async fn send(
-    scene: &Scene,
+    scene: &ApiFixture,
     method: &str,
     uri: &str,
     headers: &[(&str, &str)],
     fields: &[(&str, &str)],
-) -> Shown {
+) -> RenderedPage {
     let mut form = form_urlencoded::Serializer::new(String::new());
     form.extend_pairs(fields);
     let (head, text) = scene.send(method, uri, headers, form.finish()).await;
@@ -34,7 +34,7 @@ async fn send(
         let value = value.and_then(|value| value.to_str().ok());
         value.unwrap_or_default().to_owned()
     };
-    Shown {
+    RenderedPage {
         status: head.status().as_u16(),
         to: told(header::LOCATION),
         cookie: told(header::SET_COOKIE),
@@ -45,12 +45,12 @@ async fn send(
 
 /// A browser with a session.
 struct Browser<'a> {
-    scene: &'a Scene,
+    scene: &'a ApiFixture,
     cookie: String,
 }
 
 impl<'a> Browser<'a> {
-    async fn of(scene: &'a Scene, name: &str) -> Self {
+    async fn of(scene: &'a ApiFixture, name: &str) -> Self {
         let fields = [("name", name), ("password", PASSWORD)];
         let shown = send(scene, "POST", "/login", &[], &fields).await;
         assert_eq!(
@@ -67,7 +67,7 @@ impl<'a> Browser<'a> {
         browser
     }
 
-    async fn get(&self, uri: &str) -> Shown {
+    async fn get(&self, uri: &str) -> RenderedPage {
         send(self.scene, "GET", uri, &[("cookie", &self.cookie)], &[]).await
     }
 
@@ -78,7 +78,7 @@ impl<'a> Browser<'a> {
     }
 
     /// Submits a form that asks whether to do it, and confirms it.
-    async fn confirm(&self, page: &str, action: &str, fields: &[(&str, &str)]) -> Shown {
+    async fn confirm(&self, page: &str, action: &str, fields: &[(&str, &str)]) -> RenderedPage {
         let asked = self.fill(page, action, fields).await;
         assert_eq!(asked.status, 200, "{asked:?}");
         let again = hidden(&asked.text, action);
@@ -97,7 +97,7 @@ impl<'a> Browser<'a> {
     }
 
     /// Submits a form on `page` with its hidden fields.
-    async fn fill(&self, page: &str, action: &str, fields: &[(&str, &str)]) -> Shown {
+    async fn fill(&self, page: &str, action: &str, fields: &[(&str, &str)]) -> RenderedPage {
         let text = self.page(page).await;
         let hidden = hidden(&text, action);
         let mut all: Vec<_> = hidden
@@ -138,7 +138,7 @@ fn hidden(text: &str, action: &str) -> Vec<(String, String)> {
 
 #[tokio::test]
 async fn every_page_is_shown_only_to_authorised_users() {
-    let scene = Scene::with(&[("node", MemberRole::Seed)]).await;
+    let scene = ApiFixture::with(&[("node", MemberRole::Seed)]).await;
     for (method, path, need) in ROUTES {
         let uri = path
             .replace("{id}", "node")
@@ -146,7 +146,7 @@ async fn every_page_is_shown_only_to_authorised_users() {
             .replace("{digest}", "none")
             .replace("{number}", "none");
         let anonymous = send(&scene, method, &uri, &[], &[]).await;
-        let is_open = *need == Need::Nothing;
+        let is_open = *need == AccessRequirement::Nothing;
         assert_eq!(
             anonymous.to.starts_with("/login"),
             !is_open,
@@ -162,8 +162,8 @@ async fn every_page_is_shown_only_to_authorised_users() {
             let headers = [("authorization", token.as_str())];
             let shown = send(&scene, method, &uri, &headers, &[]).await;
             let may = match need {
-                Need::Nothing | Need::Secret => true,
-                Need::Role(least) => role >= *least,
+                AccessRequirement::Nothing | AccessRequirement::Secret => true,
+                AccessRequirement::Role(least) => role >= *least,
             };
             let refused = shown.status == 403 && shown.text.contains("needs the role");
             assert_eq!(refused, !may, "{method} {uri} as {role:?}: {shown:?}");
@@ -180,7 +180,7 @@ async fn every_page_is_shown_only_to_authorised_users() {
 
 #[tokio::test]
 async fn a_token_is_made_and_revoked_with_forms() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let browser = Browser::of(&scene, "operator").await;
     let fields = [
         ("label", "<ci> & co"),
@@ -212,7 +212,7 @@ async fn a_token_is_made_and_revoked_with_forms() {
 
 #[tokio::test]
 async fn the_certificates_of_an_absent_node_are_revoked_by_its_id() {
-    let mut scene = Scene::with(&[("node", MemberRole::Seed)]).await;
+    let mut scene = ApiFixture::with(&[("node", MemberRole::Seed)]).await;
     let authority = crate::authority::tests::over(scene.api.database.clone()).await;
     crate::authority::tests::admit(&authority, "away").await;
     scene.api.authority = Some(authority);
@@ -238,7 +238,7 @@ async fn the_certificates_of_an_absent_node_are_revoked_by_its_id() {
 
 #[tokio::test]
 async fn a_degraded_node_is_marked_with_what_to_do() {
-    let scene = Scene::with(&[("node", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("node", MemberRole::Mirror)]).await;
     let key = crate::membership::MemberKey {
         role: MemberRole::Mirror,
         id: "node".parse().unwrap(),
@@ -257,7 +257,7 @@ async fn a_degraded_node_is_marked_with_what_to_do() {
 
 #[tokio::test]
 async fn forms_are_accepted_only_from_pages_of_this_session() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let browser = Browser::of(&scene, "admin").await;
     let other = Browser::of(&scene, "admin").await;
     let fields = [("label", "x"), ("role", "viewer"), ("life", "86400")];
@@ -301,7 +301,7 @@ async fn forms_are_accepted_only_from_pages_of_this_session() {
 
 #[tokio::test]
 async fn a_resubmitted_form_creates_one_job() {
-    let scene = Scene::with(&[("seed", MemberRole::Seed)]).await;
+    let scene = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
     let browser = Browser::of(&scene, "operator").await;
     let key = hidden(&browser.page("/new/job").await, "/jobs");
     let mut fields: Vec<_> = key
@@ -344,7 +344,7 @@ async fn a_resubmitted_form_creates_one_job() {
 
 #[tokio::test]
 async fn accounts_are_managed_by_administrators() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let browser = Browser::of(&scene, "admin").await;
     let new = [
         ("name", "bob"),
@@ -377,7 +377,7 @@ async fn accounts_are_managed_by_administrators() {
 
 #[tokio::test]
 async fn pages_name_what_they_show_and_load_nothing_from_elsewhere() {
-    let scene = Scene::with(&[("seed", MemberRole::Seed), ("m", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("seed", MemberRole::Seed), ("m", MemberRole::Mirror)]).await;
     let browser = Browser::of(&scene, "admin").await;
     let pages = ROUTES.iter().filter(|(method, ..)| *method == "GET");
     for (_, path, _) in pages.filter(|(_, path, _)| !path.contains('.')) {
@@ -428,7 +428,7 @@ async fn pages_name_what_they_show_and_load_nothing_from_elsewhere() {
 
 #[tokio::test]
 async fn password_guesses_are_throttled_as_in_the_api() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let guess = [("name", "viewer"), ("password", "wrong")];
     let mut guesses = 0;
     loop {
@@ -444,7 +444,7 @@ async fn password_guesses_are_throttled_as_in_the_api() {
 
 #[tokio::test]
 async fn cluster_settings_are_changed_part_by_part() {
-    let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     let browser = Browser::of(&scene, "admin").await;
     let page = "/clusters/default";
     let fill = async |part: &str, fields: &[(&str, &str)]| {
@@ -522,7 +522,7 @@ async fn lists_are_filtered_by_forms_and_keep_filters_across_pages() {
         ("m-seed", MemberRole::Seed),
         ("m-sched", MemberRole::Scheduler),
     ]);
-    let scene = Scene::with(&hosts).await;
+    let scene = ApiFixture::with(&hosts).await;
     let browser = Browser::of(&scene, "admin").await;
     // As a browser sends it, with empty fields.
     let uri = "/nodes?id=m-&role=mirror&cluster=&label=zone%3Da";
@@ -566,7 +566,7 @@ async fn lists_are_filtered_by_forms_and_keep_filters_across_pages() {
 
 #[tokio::test]
 async fn people_change_their_own_passwords_and_stay_logged_in() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let mut browser = Browser::of(&scene, "viewer").await;
     let new = "another good password";
     let wrong = [("current", "a wrong guess"), ("new", new)];
@@ -587,7 +587,7 @@ async fn people_change_their_own_passwords_and_stay_logged_in() {
 
 #[tokio::test]
 async fn a_page_without_a_scheduler_says_that_it_does_not_know() {
-    let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     let browser = Browser::of(&scene, "viewer").await;
     for page in ["/", "/tasks"] {
         let text = browser.page(page).await;
@@ -600,7 +600,7 @@ async fn a_page_without_a_scheduler_says_that_it_does_not_know() {
 
 #[tokio::test]
 async fn a_node_that_vanished_stays_in_the_list_and_is_marked() {
-    let scene = Scene::with(&[("m", MemberRole::Mirror), ("n", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("m", MemberRole::Mirror), ("n", MemberRole::Mirror)]).await;
     let key = |id: &str| crate::membership::MemberKey {
         role: MemberRole::Mirror,
         id: id.parse().unwrap(),

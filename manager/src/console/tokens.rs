@@ -7,9 +7,9 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::confirm::danger;
-use super::form::{Field, Form};
-use super::gate::Filled;
-use super::layout::{self, Column, ConsolePage, Visit, action, rows, see, table};
+use super::form::{ConsoleForm, FormField};
+use super::gate::SubmittedForm;
+use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, rows, see, table};
 use super::text;
 use crate::api::Api;
 use crate::api::body::{Json, Query};
@@ -37,7 +37,7 @@ pub(super) async fn list(
     Extension(caller): Extension<ApiCaller>,
     which: Result<Query<Which>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/tokens", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
     let listed = async { api_tokens::list(State(api), visit.extension(), rows(which)?).await };
     match listed.await {
         Ok(tokens) => visit.page(&ConsolePage {
@@ -50,14 +50,14 @@ pub(super) async fn list(
     }
 }
 
-fn shown(visit: &Visit, tokens: &List<TokenInfo>) -> Markup {
+fn shown(visit: &PageVisit, tokens: &List<TokenInfo>) -> Markup {
     let columns = [
-        Column::Text("Token"),
-        Column::Text("Account"),
-        Column::Text("Role"),
-        Column::Number("Created"),
-        Column::Number("Expires"),
-        Column::Text("Revoke"),
+        ConsoleColumn::Text("Token"),
+        ConsoleColumn::Text("Account"),
+        ConsoleColumn::Text("Role"),
+        ConsoleColumn::Number("Created"),
+        ConsoleColumn::Number("Expires"),
+        ConsoleColumn::Text("Revoke"),
     ];
     let rows = tokens.items.iter().map(|token| {
         let revoke = format!("/tokens/{}/revoke", token.id);
@@ -78,18 +78,18 @@ fn shown(visit: &Visit, tokens: &List<TokenInfo>) -> Markup {
     }
 }
 
-fn making(visit: &Visit, filled: &Filled) -> ConsolePage {
+fn making(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
     let roles = Role::ALL.into_iter().filter(|role| visit.may(*role));
-    let form = Form::new("/tokens", "Create the token").with([
-        Field::text("label", "What it is for")
+    let form = ConsoleForm::new("/tokens", "Create the token").with([
+        FormField::text("label", "What it is for")
             .required()
             .longest(128),
-        Field::choice(
+        FormField::choice(
             "role",
             "Role",
             roles.map(|role| (role.as_str(), role.as_str())),
         ),
-        Field::choice("life", "Lifetime", LIVES.iter().copied()),
+        FormField::choice("life", "Lifetime", LIVES.iter().copied()),
     ]);
     ConsolePage {
         title: "Create a token".to_owned(),
@@ -99,23 +99,23 @@ fn making(visit: &Visit, filled: &Filled) -> ConsolePage {
 }
 
 pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = Visit::new(caller, "/tokens", &HeaderMap::new());
-    visit.page(&making(&visit, &Filled::default()))
+    let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
+    visit.page(&making(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, "/tokens", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
     match make(api, &visit, &filled).await {
         Ok(made) => visit.form_result(&once("/tokens", "Token created", &made.token)),
         Err(problem) => visit.rejected(&problem, making(&visit, &filled)),
     }
 }
 
-async fn make(api: Api, visit: &Visit, filled: &Filled) -> Result<MadeToken, Problem> {
+async fn make(api: Api, visit: &PageVisit, filled: &SubmittedForm) -> Result<MadeToken, Problem> {
     let new = NewToken {
         label: filled.get("label").to_owned(),
         role: filled.parse("role")?,
@@ -143,7 +143,7 @@ pub(super) async fn revoke(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, "/tokens", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
     match api_tokens::revoke(State(api), visit.extension(), Path(id)).await {
         Ok(_) => see("/tokens"),
         Err(problem) => visit.problem(&problem),
@@ -155,7 +155,7 @@ pub(super) async fn list_join(
     Extension(caller): Extension<ApiCaller>,
     which: Result<Query<Which>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/join-tokens", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
     let listed = async { join::list(State(api), rows(which)?).await };
     match listed.await {
         Ok(tokens) => visit.page(&ConsolePage {
@@ -168,13 +168,13 @@ pub(super) async fn list_join(
     }
 }
 
-fn shown_join(visit: &Visit, tokens: &List<JoinTokenInfo>) -> Markup {
+fn shown_join(visit: &PageVisit, tokens: &List<JoinTokenInfo>) -> Markup {
     let columns = [
-        Column::Text("Token"),
-        Column::Text("Role"),
-        Column::Number("Used"),
-        Column::Number("Expires"),
-        Column::Text("Revoke"),
+        ConsoleColumn::Text("Token"),
+        ConsoleColumn::Text("Role"),
+        ConsoleColumn::Number("Used"),
+        ConsoleColumn::Number("Expires"),
+        ConsoleColumn::Text("Revoke"),
     ];
     let rows = tokens.items.iter().map(|token| {
         let uses = token.uses.map_or("any".to_owned(), |uses| uses.to_string());
@@ -194,14 +194,14 @@ fn shown_join(visit: &Visit, tokens: &List<JoinTokenInfo>) -> Markup {
     }
 }
 
-fn making_join(visit: &Visit, filled: &Filled) -> ConsolePage {
+fn making_join(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
     let roles = ["mirror", "seed", "scheduler"];
-    let form = Form::new("/join-tokens", "Create the join token").with([
-        Field::choice("role", "Role", roles.map(|role| (role, role))),
-        Field::number("uses", "Processes that may join with it", "1", "10000")
+    let form = ConsoleForm::new("/join-tokens", "Create the join token").with([
+        FormField::choice("role", "Role", roles.map(|role| (role, role))),
+        FormField::number("uses", "Processes that may join with it", "1", "10000")
             .value(1)
             .required(),
-        Field::choice("life", "Lifetime", JOIN_LIVES.iter().copied()),
+        FormField::choice("life", "Lifetime", JOIN_LIVES.iter().copied()),
     ]);
     ConsolePage {
         title: "Create a join token".to_owned(),
@@ -214,23 +214,27 @@ fn making_join(visit: &Visit, filled: &Filled) -> ConsolePage {
 }
 
 pub(super) async fn new_join(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = Visit::new(caller, "/join-tokens", &HeaderMap::new());
-    visit.page(&making_join(&visit, &Filled::default()))
+    let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
+    visit.page(&making_join(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create_join(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, "/join-tokens", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
     match make_join(api, &visit, &filled).await {
         Ok(made) => visit.form_result(&once("/join-tokens", "Join token created", &made.token)),
         Err(problem) => visit.rejected(&problem, making_join(&visit, &filled)),
     }
 }
 
-async fn make_join(api: Api, visit: &Visit, filled: &Filled) -> Result<MadeJoinToken, Problem> {
+async fn make_join(
+    api: Api,
+    visit: &PageVisit,
+    filled: &SubmittedForm,
+) -> Result<MadeJoinToken, Problem> {
     let new = NewJoinToken {
         role: filled.parse("role")?,
         uses: filled.number("uses")?,
@@ -245,7 +249,7 @@ pub(super) async fn revoke_join(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, "/join-tokens", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
     match join::revoke(State(api), visit.extension(), Path(id)).await {
         Ok(_) => see("/join-tokens"),
         Err(problem) => visit.problem(&problem),

@@ -7,10 +7,10 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::confirm::danger;
-use super::form::{Field, Form};
-use super::gate::Filled;
+use super::form::{ConsoleForm, FormField};
+use super::gate::SubmittedForm;
 use super::jobs::{content, plan, rate, where_to};
-use super::layout::{Column, ConsolePage, Visit, action, second_action, see, table};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, second_action, see, table};
 use super::text;
 use crate::api::Api;
 use crate::api::body::{Json, Query};
@@ -33,7 +33,7 @@ pub(super) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
 ) -> Response {
-    let visit = Visit::new(caller, "/schedules", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let listed = async {
         let all = || Query(Which::default());
         let schedules = api_schedules::list(State(api.clone()), all()).await?.0;
@@ -54,16 +54,16 @@ pub(super) async fn show(
     }
 }
 
-fn scheduled(visit: &Visit, schedules: &[Schedule]) -> Markup {
+fn scheduled(visit: &PageVisit, schedules: &[Schedule]) -> Markup {
     let columns = [
-        Column::Text("Name"),
-        Column::Text("When (UTC)"),
-        Column::Text("Next"),
-        Column::Text("Last job"),
-        Column::Text("To"),
-        Column::Text("Images and files"),
-        Column::Text("By"),
-        Column::Text("Remove"),
+        ConsoleColumn::Text("Name"),
+        ConsoleColumn::Text("When (UTC)"),
+        ConsoleColumn::Text("Next"),
+        ConsoleColumn::Text("Last job"),
+        ConsoleColumn::Text("To"),
+        ConsoleColumn::Text("Images and files"),
+        ConsoleColumn::Text("By"),
+        ConsoleColumn::Text("Remove"),
     ];
     let rows = schedules.iter().map(|schedule| {
         [
@@ -84,15 +84,15 @@ fn scheduled(visit: &Visit, schedules: &[Schedule]) -> Markup {
     table("Schedules", columns, rows, &empty)
 }
 
-fn hooked(visit: &Visit, hooks: &[Hook]) -> Markup {
+fn hooked(visit: &PageVisit, hooks: &[Hook]) -> Markup {
     let columns = [
-        Column::Text("Name"),
-        Column::Text("Kind"),
-        Column::Text("Registry"),
-        Column::Text("Repositories"),
-        Column::Text("To"),
-        Column::Text("By"),
-        Column::Text("Remove"),
+        ConsoleColumn::Text("Name"),
+        ConsoleColumn::Text("Kind"),
+        ConsoleColumn::Text("Registry"),
+        ConsoleColumn::Text("Repositories"),
+        ConsoleColumn::Text("To"),
+        ConsoleColumn::Text("By"),
+        ConsoleColumn::Text("Remove"),
     ];
     let rows = hooks.iter().map(|hook| {
         [
@@ -109,17 +109,17 @@ fn hooked(visit: &Visit, hooks: &[Hook]) -> Markup {
     table("Webhooks", columns, rows, &empty)
 }
 
-fn removing(visit: &Visit, needs: Role, path: &str, name: &str) -> Markup {
+fn removing(visit: &PageVisit, needs: Role, path: &str, name: &str) -> Markup {
     html! {
         @if visit.may(needs) { (danger(visit, &format!("{path}/{name}/remove"), "Remove", name)) }
     }
 }
 
-fn scheduling(visit: &Visit, filled: &Filled) -> ConsolePage {
-    let form = Form::new("/schedules", "Create the schedule")
+fn scheduling(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+    let form = ConsoleForm::new("/schedules", "Create the schedule")
         .with([
-            Field::text("name", "Name").required().longest(64),
-            Field::text("cron", "When").required().hint(
+            FormField::text("name", "Name").required().longest(64),
+            FormField::text("cron", "When").required().hint(
                 "minute, hour, day of the month, month and day of the week, in UTC, such as 30 3 * * MON-FRI",
             ),
             content(),
@@ -133,19 +133,19 @@ fn scheduling(visit: &Visit, filled: &Filled) -> ConsolePage {
 }
 
 pub(super) async fn new_schedule(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = Visit::new(caller, "/schedules", &HeaderMap::new());
-    visit.page(&scheduling(&visit, &Filled::default()))
+    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
+    visit.page(&scheduling(&visit, &SubmittedForm::default()))
 }
 
-fn hooking(visit: &Visit, filled: &Filled) -> ConsolePage {
-    let form = Form::new("/webhooks", "Create the webhook")
+fn hooking(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+    let form = ConsoleForm::new("/webhooks", "Create the webhook")
         .with([
-            Field::text("name", "Name").required().longest(64),
-            Field::choice("kind", "Kind of registry", KINDS.iter().copied()),
-            Field::text("registry", "Registry")
+            FormField::text("name", "Name").required().longest(64),
+            FormField::choice("kind", "Kind of registry", KINDS.iter().copied()),
+            FormField::text("registry", "Registry")
                 .required()
                 .hint("the name that nodes use"),
-            Field::lines("repositories", "Repositories, one per line")
+            FormField::lines("repositories", "Repositories, one per line")
                 .required()
                 .hint("by name, team/* for all below, or * for all"),
         ])
@@ -161,16 +161,16 @@ fn hooking(visit: &Visit, filled: &Filled) -> ConsolePage {
 }
 
 pub(super) async fn new_hook(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = Visit::new(caller, "/schedules", &HeaderMap::new());
-    visit.page(&hooking(&visit, &Filled::default()))
+    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
+    visit.page(&hooking(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create_schedule(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, "/schedules", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let made = async {
         let new = NewSchedule {
             name: filled.parse("name")?,
@@ -188,9 +188,9 @@ pub(super) async fn create_schedule(
 pub(super) async fn create_hook(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<Filled>,
+    Extension(filled): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = Visit::new(caller, "/schedules", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let made = async {
         let job = plan(&filled)?;
         let repositories = filled.get("repositories").split_whitespace();
@@ -228,7 +228,7 @@ pub(super) async fn remove_schedule(
     Extension(caller): Extension<ApiCaller>,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, "/schedules", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let (extension, headers) = (visit.extension(), HeaderMap::new());
     let removed = api_schedules::remove(State(api), extension, Path(name), headers).await;
     after(&visit, removed.map(drop))
@@ -239,13 +239,13 @@ pub(super) async fn remove_hook(
     Extension(caller): Extension<ApiCaller>,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = Visit::new(caller, "/schedules", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let (extension, headers) = (visit.extension(), HeaderMap::new());
     let removed = api_webhooks::remove(State(api), extension, Path(name), headers).await;
     after(&visit, removed.map(drop))
 }
 
-fn after(visit: &Visit, changed: Result<(), Problem>) -> Response {
+fn after(visit: &PageVisit, changed: Result<(), Problem>) -> Response {
     match changed {
         Ok(()) => see("/schedules"),
         Err(problem) => visit.problem(&problem),

@@ -6,7 +6,9 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::layout::{Column, ConsolePage, Tone, Visit, badge, second_action, table};
+use super::layout::{
+    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, second_action, table,
+};
 use super::{overview as first_page, picture, text};
 use crate::api::Api;
 use crate::api::body::Query;
@@ -24,7 +26,7 @@ pub(super) async fn show(
     headers: HeaderMap,
     which: Result<Query<PastQuery>, Problem>,
 ) -> Response {
-    let visit = Visit::new(caller, "/upstreams", &headers);
+    let visit = PageVisit::new(caller, "/upstreams", &headers);
     let span = match which {
         Ok(Query(which)) => which.span,
         Err(problem) => return visit.problem(&problem),
@@ -47,14 +49,14 @@ pub(super) async fn show(
 
 fn registries(upstreams: &[UpstreamInfo]) -> Markup {
     let columns = [
-        Column::Text("Registry"),
-        Column::Text("State"),
-        Column::Number("Rate limit left"),
-        Column::Number("Waits until"),
-        Column::Number("Requests"),
-        Column::Number("Read"),
-        Column::Number("Failed reads"),
-        Column::Number("Nodes"),
+        ConsoleColumn::Text("Registry"),
+        ConsoleColumn::Text("State"),
+        ConsoleColumn::Number("Rate limit left"),
+        ConsoleColumn::Number("Waits until"),
+        ConsoleColumn::Number("Requests"),
+        ConsoleColumn::Number("Read"),
+        ConsoleColumn::Number("Failed reads"),
+        ConsoleColumn::Number("Nodes"),
     ];
     let now = crate::users::now().unsigned_abs();
     let rows = upstreams.iter().map(|upstream| {
@@ -81,7 +83,7 @@ fn registries(upstreams: &[UpstreamInfo]) -> Markup {
 fn state(upstream: &UpstreamInfo, waits: bool) -> Markup {
     if let Some(failing) = &upstream.failing {
         return html! {
-            (badge(Tone::Bad, "reads fail"))
+            (badge(BadgeTone::Bad, "reads fail"))
             p.reason {
                 "The last " (failing.reads) " reads failed, since " (text::time(failing.since_ms))
                 ". " code { "darner doctor" } " on a node says why."
@@ -89,8 +91,8 @@ fn state(upstream: &UpstreamInfo, waits: bool) -> Markup {
         };
     }
     match (waits, upstream.remaining) {
-        (true, _) | (_, Some(0)) => badge(Tone::Warning, "rate limited"),
-        _ => badge(Tone::Good, "answers"),
+        (true, _) | (_, Some(0)) => badge(BadgeTone::Warning, "rate limited"),
+        _ => badge(BadgeTone::Good, "answers"),
     }
 }
 

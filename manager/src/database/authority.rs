@@ -3,11 +3,11 @@
 
 use sqlx::Row as _;
 
-use super::{Database, DatabaseError};
+use super::{DatabaseError, ManagerDatabase};
 use crate::users::audit::{self, AuditEntry};
 
 /// The document and its revision.
-pub(crate) async fn read(database: &Database) -> Result<(i64, String), DatabaseError> {
+pub(crate) async fn read(database: &ManagerDatabase) -> Result<(i64, String), DatabaseError> {
     let mut connection = database.read().await?;
     let row = sqlx::query("SELECT revision, document FROM authority WHERE id = 1")
         .fetch_one(&mut *connection)
@@ -20,7 +20,7 @@ pub(crate) async fn read(database: &Database) -> Result<(i64, String), DatabaseE
 /// Replaces the document and adds its line to the audit log, if its revision is still `revision`
 /// (compare and swap); returns whether it was.
 pub(crate) async fn replace(
-    database: &Database,
+    database: &ManagerDatabase,
     revision: i64,
     document: String,
     entry: Option<AuditEntry<'_>>,

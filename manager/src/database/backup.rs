@@ -8,7 +8,7 @@ use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{ConnectOptions as _, Connection as _};
 use tokio::fs;
 
-use super::{DatabaseError, Location};
+use super::{DatabaseError, DatabaseLocation};
 
 /// Copies the database to the file `to`, which must not exist and will be readable by its owner
 /// only. The copy has everything committed so far, and blocks no writer. Returns its size in bytes.
@@ -16,8 +16,8 @@ use super::{DatabaseError, Location};
 /// # Errors
 /// There is no database, it cannot be read, or the copy cannot be written, which leaves no file.
 /// PostgreSQL has its own tools for backups.
-pub async fn backup(from: &Location, to: &Path) -> Result<u64, DatabaseError> {
-    let Location::File(path) = from else {
+pub async fn backup(from: &DatabaseLocation, to: &Path) -> Result<u64, DatabaseError> {
+    let DatabaseLocation::File(path) = from else {
         return Err(DatabaseError::Backup(
             "the manager's database is in PostgreSQL: copy it with pg_dump".to_owned(),
         ));

@@ -5,32 +5,32 @@ use sqlx::{AnyConnection, AssertSqlSafe};
 
 /// Conditions that must all hold.
 #[derive(Debug, Default)]
-pub(crate) struct Conditions {
+pub(crate) struct SqlConditions {
     terms: Vec<String>,
-    bound: Vec<Bound>,
+    bound: Vec<SqlValue>,
 }
 
 #[derive(Debug)]
-pub(crate) enum Bound {
+pub(crate) enum SqlValue {
     Text(String),
     Number(i64),
 }
 
-impl From<&str> for Bound {
+impl From<&str> for SqlValue {
     fn from(text: &str) -> Self {
         Self::Text(text.to_owned())
     }
 }
 
-impl From<i64> for Bound {
+impl From<i64> for SqlValue {
     fn from(number: i64) -> Self {
         Self::Number(number)
     }
 }
 
-impl Conditions {
+impl SqlConditions {
     /// Adds the condition `left value`, such as `seq < 7`, if there is a `value`.
-    pub(crate) fn and(mut self, left: &'static str, value: Option<impl Into<Bound>>) -> Self {
+    pub(crate) fn and(mut self, left: &'static str, value: Option<impl Into<SqlValue>>) -> Self {
         if let Some(value) = value {
             let place = self.bind(value);
             self.terms.push(format!("{left} {place}"));
@@ -72,14 +72,14 @@ impl Conditions {
         let mut query = sqlx::query(AssertSqlSafe(sql));
         for value in self.bound {
             query = match value {
-                Bound::Text(text) => query.bind(text),
-                Bound::Number(number) => query.bind(number),
+                SqlValue::Text(text) => query.bind(text),
+                SqlValue::Number(number) => query.bind(number),
             };
         }
         query.fetch_all(connection).await
     }
 
-    fn bind(&mut self, value: impl Into<Bound>) -> String {
+    fn bind(&mut self, value: impl Into<SqlValue>) -> String {
         self.bound.push(value.into());
         format!("${}", self.bound.len())
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use darner_proto::id::HostId;
 use sqlx::{AnyConnection, Row as _};
 
-use super::{Database, DatabaseError, WriteTransaction};
+use super::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::membership::{MemberKey, MemberRecord, MembershipSnapshot, RemoteMembers};
 use crate::users::now;
 
@@ -79,7 +79,9 @@ impl StoredMembers {
     ///
     /// # Errors
     /// The database cannot be read.
-    pub async fn read(database: &Database) -> Result<(Self, MembershipSnapshot), DatabaseError> {
+    pub async fn read(
+        database: &ManagerDatabase,
+    ) -> Result<(Self, MembershipSnapshot), DatabaseError> {
         let remembered = Self {
             replica: Replica::new(database.is_shared()),
             stored: None,
@@ -117,7 +119,7 @@ impl StoredMembers {
     /// The database fails, and is unchanged.
     pub async fn write(
         &mut self,
-        database: &Database,
+        database: &ManagerDatabase,
         wanted: &MembershipSnapshot,
     ) -> Result<Option<RemoteMembers>, DatabaseError> {
         let shared = database.is_shared();
@@ -141,7 +143,7 @@ impl StoredMembers {
 
     async fn try_write(
         &mut self,
-        database: &Database,
+        database: &ManagerDatabase,
         wanted: &MembershipSnapshot,
     ) -> Result<RemoteMembers, DatabaseError> {
         let failed = |error| database.failed(error);
@@ -334,7 +336,10 @@ fn is_up_to_date(stored: &MemberRecord, wanted: &MemberRecord) -> bool {
 }
 
 /// Whether a host of this id is a member in any role, at any manager.
-pub(crate) async fn is_member(database: &Database, id: &HostId) -> Result<bool, DatabaseError> {
+pub(crate) async fn is_member(
+    database: &ManagerDatabase,
+    id: &HostId,
+) -> Result<bool, DatabaseError> {
     let mut connection = database.read().await?;
     let found = sqlx::query("SELECT id FROM host WHERE id = $1")
         .bind(id.as_str().to_owned())

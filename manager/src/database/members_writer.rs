@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use darner_service::health::Part;
-use darner_service::shutdown::Shutdown;
+use darner_service::health::HealthPart;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::members::StoredMembers;
-use super::{Database, DatabaseError};
+use super::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
 
 #[cfg(test)]
@@ -31,9 +31,9 @@ const SLOW_WRITE: Duration = Duration::from_secs(5);
 /// The task that writes members to the database.
 #[derive(Debug)]
 pub struct MembersWriter {
-    database: Database,
+    database: ManagerDatabase,
     remembered: StoredMembers,
-    part: Part,
+    part: HealthPart,
     failing: bool,
     /// A statement has failed, here or in another task: test the database before trusting it.
     doubted: bool,
@@ -41,7 +41,7 @@ pub struct MembersWriter {
 
 impl MembersWriter {
     /// Uses an open database and reports its health to `part`.
-    pub fn new(database: Database, remembered: StoredMembers, part: Part) -> Self {
+    pub fn new(database: ManagerDatabase, remembered: StoredMembers, part: HealthPart) -> Self {
         part.ready();
         Self {
             database,
@@ -54,7 +54,12 @@ impl MembersWriter {
 
     /// Writes changes until `served` says that the listeners have ended, then once more; but not
     /// beyond the process's end.
-    pub async fn run(mut self, members: Members, served: CancellationToken, shutdown: Shutdown) {
+    pub async fn run(
+        mut self,
+        members: Members,
+        served: CancellationToken,
+        shutdown: ProcessShutdown,
+    ) {
         let cancelled = shutdown.cancellation();
         let kept = cancelled.run_until_cancelled(async {
             served.run_until_cancelled(self.follow(&members)).await;

@@ -4,7 +4,7 @@
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, AssertSqlSafe};
 
-use super::{Database, DatabaseError, WriteTransaction};
+use super::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::users::{Name, audit};
 
 /// A table of named rows.
@@ -43,7 +43,7 @@ impl NamedTable {
     /// Lists at most `most` rows by name, starting behind `after`.
     pub(crate) async fn list<T>(
         self,
-        database: &Database,
+        database: &ManagerDatabase,
         after: &str,
         most: i64,
         parse: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
@@ -62,7 +62,7 @@ impl NamedTable {
 
     pub(crate) async fn get<T>(
         self,
-        database: &Database,
+        database: &ManagerDatabase,
         name: &Name,
         parse: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
     ) -> Result<Option<T>, DatabaseError> {
@@ -75,7 +75,7 @@ impl NamedTable {
     /// Creates a row with `insert`, unless it exists or the table is full.
     pub(crate) async fn create(
         self,
-        database: &Database,
+        database: &ManagerDatabase,
         change: NamedChange<'_>,
         detail: &str,
         insert: impl AsyncFnOnce(&mut WriteTransaction) -> Result<(), sqlx::Error>,
@@ -107,7 +107,7 @@ impl NamedTable {
     /// Changes the row with `update` if it has the expected version, and increments the version.
     pub(crate) async fn change(
         self,
-        database: &Database,
+        database: &ManagerDatabase,
         change: NamedChange<'_>,
         detail: &str,
         update: impl AsyncFnOnce(&mut WriteTransaction) -> Result<(), sqlx::Error>,
@@ -138,7 +138,7 @@ impl NamedTable {
     /// Removes the row if it has the expected version.
     pub(crate) async fn remove(
         self,
-        database: &Database,
+        database: &ManagerDatabase,
         change: NamedChange<'_>,
     ) -> Result<ChangeOutcome, DatabaseError> {
         let mut step = database.begin().await?;
@@ -199,7 +199,7 @@ impl NamedTable {
 }
 
 async fn end(
-    database: &Database,
+    database: &ManagerDatabase,
     step: WriteTransaction,
     made: Result<ChangeOutcome, DatabaseError>,
 ) -> Result<ChangeOutcome, DatabaseError> {

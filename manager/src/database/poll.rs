@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{Database, DatabaseError};
+use super::{DatabaseError, ManagerDatabase};
 
 /// Calls `look` every `step` until the process drains. `trouble` is logged when it starts to fail,
 /// not on every failure.
 pub(crate) async fn poll_every<Looked, Failed>(
-    database: &Database,
+    database: &ManagerDatabase,
     step: Duration,
-    shutdown: &Shutdown,
+    shutdown: &ProcessShutdown,
     trouble: &str,
     look: impl Fn() -> Looked,
 ) where

@@ -6,40 +6,40 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use darner_service::secret::Secret;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use prometheus_client::metrics::counter::Counter;
 use sqlx::AnyConnection;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, UnixStream};
 use tokio::sync::watch;
 
-use super::{Database, Location};
+use super::{DatabaseLocation, ManagerDatabase};
 
 /// A database for one test.
-pub(crate) struct Place {
-    pub(crate) location: Location,
+pub(crate) struct TestDatabase {
+    pub(crate) location: DatabaseLocation,
     /// The directory of a SQLite file.
     _directory: Option<tempfile::TempDir>,
 }
 
-impl Place {
+impl TestDatabase {
     pub(crate) fn file() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new/manager.db");
         Self {
-            location: Location::File(path),
+            location: DatabaseLocation::File(path),
             _directory: Some(directory),
         }
     }
 
     pub(crate) fn postgres() -> Self {
-        let server = Server::of_process();
+        let server = TestPostgresServer::of_process();
         Self::of_url(server.url(&server.new_database()))
     }
 
     fn of_url(url: String) -> Self {
         Self {
-            location: Location::Postgres(Secret::new(url)),
+            location: DatabaseLocation::Postgres(Secret::new(url)),
             _directory: None,
         }
     }
@@ -49,40 +49,42 @@ impl Place {
         [Self::file(), Self::postgres()]
     }
 
-    pub(crate) async fn open(&self) -> Database {
-        Database::open(self.location.clone(), Counter::default())
+    pub(crate) async fn open(&self) -> ManagerDatabase {
+        ManagerDatabase::open(self.location.clone(), Counter::default())
             .await
             .unwrap()
     }
 }
 
 /// A PostgreSQL database behind a proxy that can stop answering, as when a host dies.
-pub(crate) struct Far {
-    pub(crate) near: Place,
-    pub(crate) far: Place,
+pub(crate) struct ProxiedDatabase {
+    pub(crate) near: TestDatabase,
+    pub(crate) far: TestDatabase,
     lost: watch::Sender<()>,
 }
 
-impl Far {
+impl ProxiedDatabase {
     pub(crate) async fn new() -> Self {
-        let server = Server::of_process();
+        let server = TestPostgresServer::of_process();
         let name = server.new_database();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let lost = watch::Sender::new(());
-        let tasks = Shutdown::default();
+        let tasks = ProcessShutdown::default();
         tasks.spawn(Self::lead(listener, lost.clone(), tasks.clone()));
         Self {
-            near: Place::of_url(server.url(&name)),
-            far: Place::of_url(format!("postgres://darner@{address}/{name}")),
+            near: TestDatabase::of_url(server.url(&name)),
+            far: TestDatabase::of_url(format!("postgres://darner@{address}/{name}")),
             lost,
         }
     }
 
-    async fn lead(listener: TcpListener, lost: watch::Sender<()>, tasks: Shutdown) {
+    async fn lead(listener: TcpListener, lost: watch::Sender<()>, tasks: ProcessShutdown) {
         loop {
             let (mut client, _) = listener.accept().await.unwrap();
-            let socket = Server::of_process().directory.join(".s.PGSQL.5432");
+            let socket = TestPostgresServer::of_process()
+                .directory
+                .join(".s.PGSQL.5432");
             let mut server = UnixStream::connect(socket).await.unwrap();
             let mut lost = lost.subscribe();
             tasks.spawn(async move {
@@ -117,15 +119,15 @@ pub(crate) async fn wait_for_blocked_statement(connection: &mut AnyConnection) {
 }
 
 /// A PostgreSQL server on a socket in a directory of its own.
-struct Server {
+struct TestPostgresServer {
     directory: PathBuf,
     programs: PathBuf,
 }
 
-impl Server {
+impl TestPostgresServer {
     /// The server of this process, started on first use. It ends with the process.
     fn of_process() -> &'static Self {
-        static SERVER: OnceLock<Server> = OnceLock::new();
+        static SERVER: OnceLock<TestPostgresServer> = OnceLock::new();
         SERVER.get_or_init(|| {
             let (tell, hear) = std::sync::mpsc::channel();
             // The server gets a signal when the thread that started it ends, so that thread never

@@ -2,8 +2,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use darner_proto::id::{Host, Role, SigningKey};
-use darner_service::health::Health;
-use darner_service::shutdown::Shutdown;
+use darner_service::health::ProcessHealth;
+use darner_service::shutdown::ProcessShutdown;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{ConnectOptions as _, Connection as _};
 use tokio_util::sync::CancellationToken;
@@ -12,7 +12,7 @@ use super::backup::backup;
 use super::members::{MemberChanges, StoredMembers};
 use super::members_writer::MembersWriter;
 use super::poll::poll_every;
-use super::testing::{Far, Place, wait_for_blocked_statement};
+use super::testing::{ProxiedDatabase, TestDatabase, wait_for_blocked_statement};
 use super::*;
 use crate::members::Members;
 use crate::membership::{MemberKey, MemberRecord, MembershipSnapshot, RemoteMembers, Timing};
@@ -40,22 +40,22 @@ fn snapshot(version: u64, hosts: &[(MemberKey, MemberRecord)]) -> MembershipSnap
     }
 }
 
-fn path(place: &Place) -> &Path {
+fn path(place: &TestDatabase) -> &Path {
     match &place.location {
-        Location::File(path) => path,
-        Location::Postgres(_) => panic!("not a file"),
+        DatabaseLocation::File(path) => path,
+        DatabaseLocation::Postgres(_) => panic!("not a file"),
     }
 }
 
-async fn open(path: &Path) -> Result<Database, DatabaseError> {
-    Database::open(Location::File(path.to_owned()), Counter::default()).await
+async fn open(path: &Path) -> Result<ManagerDatabase, DatabaseError> {
+    ManagerDatabase::open(DatabaseLocation::File(path.to_owned()), Counter::default()).await
 }
 
-async fn stored(database: &Database) -> MembershipSnapshot {
+async fn stored(database: &ManagerDatabase) -> MembershipSnapshot {
     StoredMembers::read(database).await.unwrap().1
 }
 
-async fn write(database: &Database, wanted: &MembershipSnapshot) {
+async fn write(database: &ManagerDatabase, wanted: &MembershipSnapshot) {
     let (mut remembered, _) = StoredMembers::read(database).await.unwrap();
     remembered.write(database, wanted).await.unwrap();
 }
@@ -69,7 +69,7 @@ async fn execute(path: &Path, sql: &'static str) {
 
 #[tokio::test]
 async fn written_members_are_read_back() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let (mut remembered, empty) = StoredMembers::read(&database).await.unwrap();
         assert_eq!(empty, MembershipSnapshot::default());
@@ -95,7 +95,7 @@ async fn written_members_are_read_back() {
 
 #[tokio::test]
 async fn an_uncommitted_transaction_is_rolled_back() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let sql = "UPDATE configuration SET version = 7";
         let mut step = database.begin().await.unwrap();
@@ -111,7 +111,7 @@ async fn an_uncommitted_transaction_is_rolled_back() {
 
 #[tokio::test]
 async fn concurrent_opens_of_a_new_database_all_find_the_full_schema() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let opened = futures_util::future::join_all((0..8).map(|_| place.open())).await;
         for database in opened {
             assert_eq!(stored(&database).await.version, 0);
@@ -121,7 +121,7 @@ async fn concurrent_opens_of_a_new_database_all_find_the_full_schema() {
 
 #[tokio::test]
 async fn several_managers_see_each_others_hosts() {
-    let place = Place::postgres();
+    let place = TestDatabase::postgres();
     let (one, other) = (place.open().await, place.open().await);
     let (mut at_one, _) = StoredMembers::read(&one).await.unwrap();
     let (mut at_other, _) = StoredMembers::read(&other).await.unwrap();
@@ -160,7 +160,7 @@ async fn several_managers_see_each_others_hosts() {
 #[tokio::test]
 async fn a_host_that_moves_between_managers_with_other_clocks_is_not_lost() {
     for (early, late) in [(3600, 0), (0, 3600)] {
-        let place = Place::postgres();
+        let place = TestDatabase::postgres();
         let (one, other) = (place.open().await, place.open().await);
         let (mut at_one, _) = StoredMembers::read(&one).await.unwrap();
         let (mut at_other, _) = StoredMembers::read(&other).await.unwrap();
@@ -184,7 +184,7 @@ async fn a_host_that_moves_between_managers_with_other_clocks_is_not_lost() {
 
 #[tokio::test]
 async fn a_host_that_comes_back_to_its_manager_is_not_lost() {
-    let place = Place::postgres();
+    let place = TestDatabase::postgres();
     let (one, other) = (place.open().await, place.open().await);
     let (mut at_one, _) = StoredMembers::read(&one).await.unwrap();
     let (mut at_other, _) = StoredMembers::read(&other).await.unwrap();
@@ -205,7 +205,7 @@ async fn a_host_that_comes_back_to_its_manager_is_not_lost() {
 /// The slower writer continues when the other one has released the lock.
 #[tokio::test]
 async fn a_host_that_another_manager_has_heard_later_is_written_when_that_one_drops_it() {
-    let place = Place::postgres();
+    let place = TestDatabase::postgres();
     let (one, other) = (place.open().await, place.open().await);
     let (mut at_one, _) = StoredMembers::read(&one).await.unwrap();
     let (mut at_other, _) = StoredMembers::read(&other).await.unwrap();
@@ -222,7 +222,7 @@ async fn a_host_that_another_manager_has_heard_later_is_written_when_that_one_dr
 
 #[tokio::test]
 async fn only_its_owner_can_read_it() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
     write(&database, &snapshot(1, &[record("node", Role::Mirror, 5)])).await;
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
@@ -235,7 +235,7 @@ async fn only_its_owner_can_read_it() {
 
 #[tokio::test]
 async fn a_crash_leaves_what_was_committed() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
     let before = snapshot(7, &[record("node", Role::Mirror, 5)]);
     write(&database, &before).await;
@@ -259,7 +259,7 @@ async fn a_crash_leaves_what_was_committed() {
 /// else.
 #[tokio::test]
 async fn a_crash_with_a_rollback_journal_leaves_what_was_there_before() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
     let before = snapshot(7, &[record("node", Role::Mirror, 5)]);
     write(&database, &before).await;
@@ -292,7 +292,7 @@ async fn keep_alives_are_written_once_a_minute() {
 
 #[tokio::test]
 async fn a_database_of_a_later_version_is_left_as_it_is() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     place.open().await.close().await;
     execute(
         path(&place),
@@ -310,7 +310,7 @@ async fn a_database_of_a_later_version_is_left_as_it_is() {
     );
     assert_eq!(std::fs::read(path(&place)).unwrap(), before);
 
-    let place = Place::postgres();
+    let place = TestDatabase::postgres();
     let database = place.open().await;
     let sql =
         "INSERT INTO _sqlx_migrations (version, description, success, checksum, execution_time)
@@ -318,7 +318,7 @@ async fn a_database_of_a_later_version_is_left_as_it_is() {
     let mut step = database.begin().await.unwrap();
     sqlx::query(sql).execute(&mut *step).await.unwrap();
     step.commit(&database).await.unwrap();
-    let refused = Database::open(place.location.clone(), Counter::default()).await;
+    let refused = ManagerDatabase::open(place.location.clone(), Counter::default()).await;
     let refused = refused.unwrap_err();
     assert!(
         matches!(refused, DatabaseError::Newer { found: 900, .. }),
@@ -352,7 +352,7 @@ async fn a_file_that_is_no_database_is_refused_and_left_unchanged() {
 #[tokio::test]
 async fn an_unreachable_server_is_named_without_its_password() {
     let url = Secret::new("postgres://darner:hunter2@127.0.0.1:1/darner");
-    let refused = Database::open(Location::Postgres(url), Counter::default()).await;
+    let refused = ManagerDatabase::open(DatabaseLocation::Postgres(url), Counter::default()).await;
     let said = format!("{:?} {}", refused, refused.as_ref().unwrap_err());
     assert!(
         said.contains("127.0.0.1:1, darner cannot be opened"),
@@ -364,7 +364,7 @@ async fn an_unreachable_server_is_named_without_its_password() {
 /// Connections to a dead host stay open, so a running statement would wait for minutes.
 #[tokio::test]
 async fn members_are_written_again_after_a_connection_is_lost_mid_write() {
-    let place = Far::new().await;
+    let place = ProxiedDatabase::new().await;
     let (near, far) = (place.near.open().await, place.far.open().await);
     let (remembered, known) = StoredMembers::read(&far).await.unwrap();
     let members = Members::new(known, true, Timing::default(), ManagerMetrics::default());
@@ -374,9 +374,9 @@ async fn members_are_written_again_after_a_connection_is_lost_mid_write() {
     let mut others = near.begin().await.unwrap();
     let sql = "UPDATE configuration SET version = 1";
     sqlx::query(sql).execute(&mut *others).await.unwrap();
-    let health = Health::default();
+    let health = ProcessHealth::default();
     let keeper = MembersWriter::new(far, remembered, health.part("database"));
-    let (served, shutdown) = (CancellationToken::new(), Shutdown::default());
+    let (served, shutdown) = (CancellationToken::new(), ProcessShutdown::default());
     shutdown.spawn(keeper.run(members, served, shutdown.clone()));
     wait_for_blocked_statement(&mut near.read().await.unwrap()).await;
     place.lose();
@@ -392,7 +392,7 @@ async fn members_are_written_again_after_a_connection_is_lost_mid_write() {
 
 #[tokio::test]
 async fn dead_connections_do_not_exhaust_the_pool() {
-    let place = Far::new().await;
+    let place = ProxiedDatabase::new().await;
     let database = place.far.open().await;
     let mut begun = Vec::new();
     for _ in 0..CONNECTIONS {
@@ -408,8 +408,8 @@ async fn dead_connections_do_not_exhaust_the_pool() {
 
 #[tokio::test]
 async fn polling_is_not_blocked_by_one_stuck_poll() {
-    let database = Place::file().open().await;
-    let shutdown = Shutdown::default();
+    let database = TestDatabase::file().open().await;
+    let shutdown = ProcessShutdown::default();
     let looks = std::cell::Cell::new(0);
     let look = async || {
         looks.set(looks.get() + 1);
@@ -433,7 +433,7 @@ async fn polling_is_not_blocked_by_one_stuck_poll() {
 
 #[tokio::test]
 async fn a_deleted_file_is_noticed_and_recreated() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
     let wanted = snapshot(3, &[record("node", Role::Mirror, 5)]);
     let (mut remembered, _) = StoredMembers::read(&database).await.unwrap();
@@ -447,7 +447,7 @@ async fn a_deleted_file_is_noticed_and_recreated() {
 
 #[tokio::test]
 async fn an_invalid_row_is_skipped() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let hosts = [record("a", Role::Seed, 5), record("b", Role::Seed, 5)];
         write(&database, &snapshot(9, &hosts)).await;
@@ -461,7 +461,7 @@ async fn an_invalid_row_is_skipped() {
 
 #[tokio::test]
 async fn writes_succeed_again_after_the_disk_was_full() {
-    let database = Place::file().open().await;
+    let database = TestDatabase::file().open().await;
     for _ in 0..2 * CONNECTIONS {
         let mut step = database.begin().await.unwrap();
         // SQLite rolls back by itself when the disk is full.
@@ -471,7 +471,7 @@ async fn writes_succeed_again_after_the_disk_was_full() {
 
 #[tokio::test]
 async fn a_backup_is_whole_and_private_and_overwrites_nothing() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
     let wanted = snapshot(3, &[record("node", Role::Mirror, 5)]);
     write(&database, &wanted).await;
@@ -494,7 +494,7 @@ async fn a_backup_is_whole_and_private_and_overwrites_nothing() {
     let copy = open(&to).await.unwrap();
     assert_eq!(stored(&copy).await, wanted);
 
-    let nowhere = Location::File(dir.path().join("nowhere.db"));
+    let nowhere = DatabaseLocation::File(dir.path().join("nowhere.db"));
     let refused = backup(&nowhere, &dir.path().join("b")).await.unwrap_err();
     assert!(refused.to_string().contains("there is no database"));
     assert!(!dir.path().join("nowhere.db").exists());

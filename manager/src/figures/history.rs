@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 /// How far back a chart goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Span {
+pub enum ChartSpan {
     #[default]
     HalfHour,
     SixHours,
@@ -23,7 +23,7 @@ pub struct History<const N: usize> {
     levels: [VecDeque<Point<N>>; 3],
 }
 
-impl Span {
+impl ChartSpan {
     /// All spans, the shortest first.
     pub const ALL: [Self; 3] = [Self::HalfHour, Self::SixHours, Self::Day];
 
@@ -49,7 +49,7 @@ impl<const N: usize> History<N> {
 
     /// Adds the totals at `at`.
     pub fn push(&mut self, at: i64, totals: [u64; N]) {
-        for (span, level) in Span::ALL.into_iter().zip(&mut self.levels) {
+        for (span, level) in ChartSpan::ALL.into_iter().zip(&mut self.levels) {
             // Less than a whole step, as the clock that calls this is not exact.
             let step = span.ms() / self.steps * 3 / 4;
             let mut latest = level.iter().rev();
@@ -70,14 +70,14 @@ impl<const N: usize> History<N> {
     }
 
     /// The points of a span, oldest first.
-    pub fn points(&self, span: Span) -> impl DoubleEndedIterator<Item = Point<N>> + '_ {
-        let at = Span::ALL.iter().position(|other| *other == span);
+    pub fn points(&self, span: ChartSpan) -> impl DoubleEndedIterator<Item = Point<N>> + '_ {
+        let at = ChartSpan::ALL.iter().position(|other| *other == span);
         self.levels[at.unwrap_or(0)].iter().copied()
     }
 
     /// What was added per second over the last `ms`.
     pub fn rate(&self, ms: i64) -> [u64; N] {
-        let points: Vec<_> = self.points(Span::HalfHour).collect();
+        let points: Vec<_> = self.points(ChartSpan::HalfHour).collect();
         match points.last() {
             Some((now, _)) => rate(&points, now - ms, *now),
             None => [0; N],
@@ -120,12 +120,12 @@ mod tests {
     #[test]
     fn a_day_is_kept_in_few_points() {
         let mut history = History::<1>::new(360);
-        let day = Span::Day.ms() / STEP;
+        let day = ChartSpan::Day.ms() / STEP;
         for at in 0..2 * day {
             history.push(at * STEP, [u64::try_from(at).unwrap()]);
         }
         let now = (2 * day - 1) * STEP;
-        for span in Span::ALL {
+        for span in ChartSpan::ALL {
             let points: Vec<_> = history.points(span).collect();
             assert!((350..500).contains(&points.len()), "{}", points.len());
             assert_eq!(points.last().unwrap().0, now, "the latest is never late");
@@ -145,7 +145,7 @@ mod tests {
         for at in 0..300 {
             history.push(at * STEP, [7, 9]);
         }
-        assert_eq!(history.points(Span::HalfHour).count(), 2);
+        assert_eq!(history.points(ChartSpan::HalfHour).count(), 2);
         assert_eq!(history.rate(10_000), [0, 0]);
         history.push(300 * STEP, [100_007, 9]);
         assert_eq!(history.rate(10_000), [10_000, 0]);

@@ -7,14 +7,14 @@ use http::HeaderMap;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::database::testing::Place;
+use crate::database::testing::TestDatabase;
 use crate::jobs::JobFilter;
 use crate::members::Members;
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
 use crate::users::audit;
 
-fn jobs(database: &Database) -> Jobs {
+fn jobs(database: &ManagerDatabase) -> Jobs {
     let metrics = ManagerMetrics::default();
     let members = Members::new(
         MembershipSnapshot::default(),
@@ -69,7 +69,7 @@ fn named(name: &Name) -> NamedChange<'_> {
 
 #[tokio::test]
 async fn a_repeated_push_notification_creates_one_job() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let jobs = jobs(&database);
         let hooks = Hooks::new(database.clone(), jobs.clone(), None);
@@ -119,7 +119,7 @@ async fn a_repeated_push_notification_creates_one_job() {
     }
 }
 
-async fn audit(database: &Database) -> Vec<String> {
+async fn audit(database: &ManagerDatabase) -> Vec<String> {
     let lines = audit::read(database, audit::AuditFilter::default(), None, 100)
         .await
         .unwrap();
@@ -131,7 +131,7 @@ async fn audit(database: &Database) -> Vec<String> {
 
 #[tokio::test]
 async fn unauthenticated_senders_learn_nothing() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
     let hooks = Hooks::new(database.clone(), jobs(&database), None);
     let name: Name = "harbor".parse().unwrap();
@@ -185,7 +185,7 @@ async fn unauthenticated_senders_learn_nothing() {
 /// The database reveals no secret.
 #[tokio::test]
 async fn secrets_are_hashed_or_sealed() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
     let digits = "17".repeat(32);
     let seal = |digits: &str| Some(Arc::new(Seal::new(&Secret::new(digits)).unwrap()));

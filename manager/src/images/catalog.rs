@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
-    HeldImage, HeldImageName, HoldingsReply, HoldingsReport, ImageFacts, ImageKey, MAX_FACTS,
-    MAX_IMAGES, Share,
+    HeldBlobMask, HeldImage, HeldImageName, HoldingsReply, HoldingsReport, ImageFacts, ImageKey,
+    MAX_FACTS, MAX_IMAGES,
 };
 use darner_proto::name::{Source, Tag};
 
@@ -35,7 +35,7 @@ pub struct Catalog {
     /// Images by name, in the order of lists.
     pub(super) by_name: BTreeMap<(Source, ImageKey), ImageId>,
     /// What each tag pointed to when the registry was last asked.
-    tags: HashMap<(Source, Tag), TagMeaning>,
+    tags: HashMap<(Source, Tag), CatalogTagTarget>,
     pub(super) node_ids: BTreeMap<MemberKey, NodeId>,
     pub(super) nodes: HashMap<NodeId, CatalogNode>,
     last_image: ImageId,
@@ -54,17 +54,17 @@ pub(super) struct CatalogNode {
 pub(super) struct CatalogImage {
     pub(super) key: ImageKey,
     pub(super) facts: Option<Arc<ImageFacts>>,
-    pub(super) names: BTreeMap<Source, BTreeMap<Tag, TagMeaning>>,
+    pub(super) names: BTreeMap<Source, BTreeMap<Tag, CatalogTagTarget>>,
     /// The digests of the indexes that contain it, directly or nested.
     pub(super) indexes: BTreeSet<Digest>,
-    pub(super) holders: BTreeMap<NodeId, Share>,
+    pub(super) holders: BTreeMap<NodeId, HeldBlobMask>,
     /// How many of the holders have all of it.
     pub(super) complete: usize,
 }
 
 /// What a tag points to, and when the registry said so.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TagMeaning {
+pub(super) struct CatalogTagTarget {
     pub(super) named: Digest,
     checked_ms: u64,
 }
@@ -133,7 +133,12 @@ impl Catalog {
     }
 
     /// Whether this is the latest known meaning of the tag.
-    pub(super) fn is_current(&self, source: &Source, tag: &Tag, meaning: &TagMeaning) -> bool {
+    pub(super) fn is_current(
+        &self,
+        source: &Source,
+        tag: &Tag,
+        meaning: &CatalogTagTarget,
+    ) -> bool {
         let last = self.tags.get(&(source.clone(), tag.clone()));
         last.is_none_or(|last| last.named == meaning.named)
     }
@@ -236,7 +241,7 @@ impl Catalog {
         }
         let known = image.names.entry(source.clone()).or_default();
         for told in tags {
-            let new = TagMeaning {
+            let new = CatalogTagTarget {
                 named: told.named,
                 checked_ms: told.checked_ms,
             };
@@ -306,7 +311,7 @@ impl Catalog {
     }
 }
 
-fn later(known: &mut TagMeaning, new: TagMeaning) {
+fn later(known: &mut CatalogTagTarget, new: CatalogTagTarget) {
     if new.checked_ms >= known.checked_ms {
         *known = new;
     }

@@ -3,8 +3,8 @@ use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
-    HeldImage, HeldImageBlob, HeldImageName, HoldingsReport, ImageFacts, ImageKey, MAX_FACTS,
-    MAX_IMAGES, Share, TagName,
+    HeldBlobMask, HeldImage, HeldImageBlob, HeldImageName, HoldingsReport, ImageFacts, ImageKey,
+    MAX_FACTS, MAX_IMAGES, TagName,
 };
 use darner_proto::id::Role;
 use darner_proto::name::Source;
@@ -47,7 +47,7 @@ pub(crate) fn held(image: &str, repository: &str, private: bool, blobs: &[bool])
             }],
             indexes: Vec::new(),
         }],
-        blobs: Share::of(blobs.iter().copied()),
+        blobs: HeldBlobMask::of(blobs.iter().copied()),
     })
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use darner_proto::digest::Digest;
-use darner_proto::holdings::{HeldImageBlob, ImageFacts, ImageKey, Share};
+use darner_proto::holdings::{HeldBlobMask, HeldImageBlob, ImageFacts, ImageKey};
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::{RegistryName, RepositoryName, Source};
 
@@ -53,16 +53,16 @@ pub struct ImageRow {
 
 /// An image with all its names.
 #[derive(Debug, Clone)]
-pub struct ImageSeen {
+pub struct CatalogImageView {
     /// The digest of its manifest.
     pub digest: Digest,
     /// Whether it is private in every repository.
     pub private: bool,
-    pub names: Vec<NameSeen>,
+    pub names: Vec<CatalogNameView>,
     /// `os/architecture[/variant]`, or empty if not known.
     pub platform: String,
     /// Its blobs, if known.
-    pub blobs: Vec<BlobSeen>,
+    pub blobs: Vec<CatalogBlobView>,
     /// Number of nodes that hold at least a part of it.
     pub nodes: usize,
     /// Number of nodes that hold all of it.
@@ -71,7 +71,7 @@ pub struct ImageSeen {
 
 /// The name of an image in one repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NameSeen {
+pub struct CatalogNameView {
     pub source: Source,
     pub tags: Vec<String>,
     /// Whether the repository is private.
@@ -80,7 +80,7 @@ pub struct NameSeen {
 
 /// A blob and the number of nodes that hold it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlobSeen {
+pub struct CatalogBlobView {
     pub blob: HeldImageBlob,
     /// The number of nodes.
     pub nodes: usize,
@@ -88,7 +88,7 @@ pub struct BlobSeen {
 
 /// A node that holds at least a part of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HolderSeen {
+pub struct CatalogHolderView {
     pub node: HostId,
     /// Whether it is a seed.
     pub seed: bool,
@@ -137,11 +137,11 @@ impl Catalog {
     }
 
     /// Finds an image by the digest of its manifest.
-    pub fn image(&self, visibility: Visibility, digest: &Digest) -> Option<ImageSeen> {
+    pub fn image(&self, visibility: Visibility, digest: &Digest) -> Option<CatalogImageView> {
         let images = self.both(visibility, digest);
         let first = images.first()?;
         let names = images.iter().flat_map(|image| {
-            image.names.keys().map(|source| NameSeen {
+            image.names.keys().map(|source| CatalogNameView {
                 source: source.clone(),
                 tags: self.tags_of(image, source),
                 private: image.key.private,
@@ -151,7 +151,7 @@ impl Catalog {
         let holders = self.holders(visibility, digest);
         let blobs = facts.map_or(&[][..], |facts| &facts.blobs);
         let held = |at: usize| holders.iter().filter(|one| one.share[at]).count();
-        Some(ImageSeen {
+        Some(CatalogImageView {
             digest: *digest,
             private: first.key.private,
             names: names.collect(),
@@ -160,7 +160,7 @@ impl Catalog {
                 .unwrap_or_default(),
             blobs: (0..)
                 .zip(blobs)
-                .map(|(at, blob)| BlobSeen {
+                .map(|(at, blob)| CatalogBlobView {
                     blob: *blob,
                     nodes: held(at),
                 })
@@ -171,7 +171,7 @@ impl Catalog {
     }
 
     /// The images of an index that nodes hold.
-    pub fn of_index(&self, visibility: Visibility, index: &Digest) -> Vec<ImageSeen> {
+    pub fn of_index(&self, visibility: Visibility, index: &Digest) -> Vec<CatalogImageView> {
         let images = self.images.values();
         let listed =
             images.filter(|image| visibility.includes(image) && image.indexes.contains(index));
@@ -181,7 +181,7 @@ impl Catalog {
     }
 
     /// The nodes that hold an image, by name.
-    pub fn holders(&self, visibility: Visibility, digest: &Digest) -> Vec<HolderSeen> {
+    pub fn holders(&self, visibility: Visibility, digest: &Digest) -> Vec<CatalogHolderView> {
         let mut holders = std::collections::BTreeMap::new();
         for image in self.both(visibility, digest) {
             let blobs = image.facts.as_ref().map_or(0, |facts| facts.blobs.len());
@@ -189,11 +189,13 @@ impl Catalog {
                 let Some(node) = self.nodes.get(id) else {
                     continue;
                 };
-                let holder = holders.entry(&node.key).or_insert_with(|| HolderSeen {
-                    node: node.key.id.clone(),
-                    seed: node.key.role == Role::Seed,
-                    share: vec![false; blobs],
-                });
+                let holder = holders
+                    .entry(&node.key)
+                    .or_insert_with(|| CatalogHolderView {
+                        node: node.key.id.clone(),
+                        seed: node.key.role == Role::Seed,
+                        share: vec![false; blobs],
+                    });
                 holder.add(share);
             }
         }
@@ -246,13 +248,13 @@ impl Catalog {
     }
 }
 
-impl HolderSeen {
+impl CatalogHolderView {
     /// Whether it holds all blobs.
     pub fn is_complete(&self) -> bool {
         self.share.iter().all(|held| *held)
     }
 
-    fn add(&mut self, share: &Share) {
+    fn add(&mut self, share: &HeldBlobMask) {
         for (at, held) in self.share.iter_mut().enumerate() {
             *held |= share.has(at);
         }

@@ -10,7 +10,7 @@ use darner_proto::digest::Digest;
 use darner_proto::file::shown;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
-use darner_proto::preheat::{Coming, Image, OrderProgress, Target};
+use darner_proto::preheat::{BlobInTransfer, Image, OrderProgress, OrderTarget};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -196,8 +196,8 @@ pub struct JobSummary {
     pub why: Option<String>,
 }
 
-impl From<&Coming> for ComingLayer {
-    fn from(coming: &Coming) -> Self {
+impl From<&BlobInTransfer> for ComingLayer {
+    fn from(coming: &BlobInTransfer) -> Self {
         Self {
             digest: coming.digest.to_string(),
             bytes: coming.bytes,
@@ -322,11 +322,11 @@ impl Job {
 
     /// The image or file that an item's node has to load. `None` if another version wrote something
     /// that this one cannot parse.
-    pub fn target(&self, image: u32) -> Option<Target> {
+    pub fn target(&self, image: u32) -> Option<OrderTarget> {
         let at = usize::try_from(image).ok()?;
         let Some(named) = self.images.get(at) else {
             let url = self.files.get(at - self.images.len())?;
-            return Some(Target::File(url.parse().ok()?));
+            return Some(OrderTarget::File(url.parse().ok()?));
         };
         let platform = self.platform.as_ref().map(|platform| platform.parse());
         let mut image: Image = named.parse().ok()?;
@@ -335,7 +335,7 @@ impl Job {
             tag = Some(named.clone());
             image.reference = Reference::Digest(digest.parse().ok()?);
         }
-        Some(Target::Image {
+        Some(OrderTarget::Image {
             image,
             platform: platform.transpose().ok()?,
             tag,

@@ -6,8 +6,8 @@ use sqlx::{AnyConnection, Row as _};
 
 use super::JobFilter;
 use super::job::{Job, JobPhase, JobSummary};
-use crate::database::conditions::Conditions;
-use crate::database::{Database, DatabaseError, WriteTransaction};
+use crate::database::conditions::SqlConditions;
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::users::audit;
 
 /// How many ended jobs are kept.
@@ -15,23 +15,23 @@ const MAX_KEPT: i64 = 1000;
 
 /// The line in the audit log for a change.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Audited<'a> {
+pub(super) struct JobAuditEntry<'a> {
     pub(super) actor: &'a str,
     pub(super) action: &'a str,
 }
 
 /// A change to a job with its line in the audit log.
-type AuditedChange<'a> = (Audited<'a>, fn(&mut Job));
+type AuditedChange<'a> = (JobAuditEntry<'a>, fn(&mut Job));
 
 /// Adds a job. `request` is the hashed idempotency key of its request.
 ///
 /// # Errors
 /// The request has created a job already ([`DatabaseError::is_duplicate`]), or the database cannot be used.
 pub(super) async fn create(
-    database: &Database,
+    database: &ManagerDatabase,
     job: &Job,
     request: Option<&str>,
-    audited: Audited<'_>,
+    audited: JobAuditEntry<'_>,
 ) -> Result<(), DatabaseError> {
     let failed = |error| database.failed(error);
     let mut step = database.begin().await?;
@@ -54,7 +54,7 @@ pub(super) async fn create(
             .await?;
         let named = [summary.images, summary.files].concat();
         let what = format!("{} to {}", named.join(" "), job.to);
-        let Audited { actor, action } = audited;
+        let JobAuditEntry { actor, action } = audited;
         audit::add(&mut step, actor, action, &job.id, &what).await
     };
     made.await.map_err(failed)?;
@@ -64,7 +64,7 @@ pub(super) async fn create(
 /// Merges `known` into the stored job, applies `change` and writes the result. Returns the written
 /// job; `None` if there is none of that id.
 pub(super) async fn write(
-    database: &Database,
+    database: &ManagerDatabase,
     id: &str,
     known: Option<&Job>,
     change: Option<AuditedChange<'_>>,
@@ -111,13 +111,13 @@ async fn merge_into(
         .bind(id.to_owned())
         .execute(&mut **step)
         .await?;
-    if let Some((Audited { actor, action }, _)) = change {
+    if let Some((JobAuditEntry { actor, action }, _)) = change {
         audit::add(step, actor, action, id, "").await?;
     }
     Ok(Some(job))
 }
 
-pub(super) async fn running(database: &Database) -> Result<Vec<Job>, DatabaseError> {
+pub(super) async fn running(database: &ManagerDatabase) -> Result<Vec<Job>, DatabaseError> {
     let failed = |error| database.failed(error);
     let mut connection = database.read().await?;
     let rows = sqlx::query("SELECT document FROM job WHERE ended = 0 ORDER BY id")
@@ -128,7 +128,10 @@ pub(super) async fn running(database: &Database) -> Result<Vec<Job>, DatabaseErr
     jobs.collect::<Result<_, _>>().map_err(failed)
 }
 
-pub(super) async fn get(database: &Database, id: &str) -> Result<Option<Job>, DatabaseError> {
+pub(super) async fn get(
+    database: &ManagerDatabase,
+    id: &str,
+) -> Result<Option<Job>, DatabaseError> {
     let mut connection = database.read().await?;
     let found = row(&mut connection, id).await;
     let found = found.and_then(|row| row.as_ref().map(document).transpose());
@@ -137,7 +140,7 @@ pub(super) async fn get(database: &Database, id: &str) -> Result<Option<Job>, Da
 
 /// The job that was created with this idempotency key.
 pub(super) async fn by_request(
-    database: &Database,
+    database: &ManagerDatabase,
     request: &str,
 ) -> Result<Option<Job>, DatabaseError> {
     let mut connection = database.read().await?;
@@ -151,14 +154,14 @@ pub(super) async fn by_request(
 
 /// The summaries of the selected jobs, latest first, starting behind `before`.
 pub(super) async fn list(
-    database: &Database,
+    database: &ManagerDatabase,
     filter: JobFilter<'_>,
     before: Option<&str>,
     most: i64,
 ) -> Result<Vec<JobSummary>, DatabaseError> {
     let failed = |error| database.failed(error);
     let mut connection = database.read().await?;
-    let rows = Conditions::default()
+    let rows = SqlConditions::default()
         .and("id <", before)
         .and("phase =", filter.phase.map(JobPhase::as_str))
         .and_by("made_by", filter.by)

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use serde::Serialize;
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
@@ -19,7 +19,7 @@ use super::plan::JobPlan;
 use super::{IdempotencyKey, JobError, Jobs, Requester};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
-use crate::database::{Database, DatabaseError, WriteTransaction};
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::users::accounts::decode;
 use crate::users::{Name, now};
 
@@ -36,7 +36,7 @@ const AT_ONCE: i64 = 64;
 /// The schedules. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Schedules {
-    database: Database,
+    database: ManagerDatabase,
     jobs: Jobs,
 }
 
@@ -74,7 +74,7 @@ pub struct Schedule {
 
 impl Schedules {
     /// The schedules in `database`, which create their jobs with `jobs`.
-    pub fn new(database: Database, jobs: Jobs) -> Self {
+    pub fn new(database: ManagerDatabase, jobs: Jobs) -> Self {
         Self { database, jobs }
     }
 
@@ -154,7 +154,7 @@ impl Schedules {
     }
 
     /// Creates the jobs of due schedules until the process drains.
-    pub async fn run(self, shutdown: Shutdown) {
+    pub async fn run(self, shutdown: ProcessShutdown) {
         let trouble = "schedules cannot be read; those that are due fire later";
         let look = || self.fire(now());
         poll_every(&self.database, POLL_INTERVAL, &shutdown, trouble, look).await;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use darner_proto::preheat::OrderReport;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 
 use super::board::BoardEvent;
@@ -17,7 +17,7 @@ const TICK: Duration = Duration::from_secs(1);
 
 impl Jobs {
     /// Keeps board and database in step until the process drains, with a last round at the end.
-    pub async fn run(self, shutdown: Shutdown) {
+    pub async fn run(self, shutdown: ProcessShutdown) {
         let trouble = "jobs cannot be stored; nodes continue with their orders and report the results until they are stored";
         let database = &self.shared.database;
         poll_every(database, TICK, &shutdown, trouble, || self.step()).await;

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
-use darner_proto::preheat::{Coming, MAX_ORDERS, OrderId, OrderOutcome, OrderProgress, Target};
+use darner_proto::preheat::{
+    BlobInTransfer, MAX_ORDERS, OrderId, OrderOutcome, OrderProgress, OrderTarget,
+};
 use proptest::prelude::*;
 
 use super::board::{ABSENT_MS, AT_ONCE, PAUSE_MS, SILENT_MS};
 use super::job::{ATTEMPTS, ItemState, JobLimits, MIN_RATE};
 use super::*;
-use crate::database::testing::{Place, wait_for_blocked_statement};
+use crate::database::testing::{TestDatabase, wait_for_blocked_statement};
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
 use crate::users::{Name, audit};
@@ -60,7 +62,7 @@ fn report(id: &OrderId, bytes: u64, outcome: OrderOutcome) -> OrderReport {
         total_bytes: 10,
         blobs: 0,
         total_blobs: 1,
-        coming: vec![Coming {
+        coming: vec![BlobInTransfer {
             digest: Digest::sha256(b"a"),
             bytes,
             total_bytes: 10,

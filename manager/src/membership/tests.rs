@@ -43,8 +43,8 @@ fn remembered(version: u64, hosts: &[Host]) -> MembershipSnapshot {
     }
 }
 
-fn started(snapshot: MembershipSnapshot) -> Membership {
-    Membership::new(snapshot, false, Timing::default(), at(0.0))
+fn started(snapshot: MembershipSnapshot) -> MembershipState {
+    MembershipState::new(snapshot, false, Timing::default(), at(0.0))
 }
 
 fn published(actions: &[MembershipAction]) -> Option<Arc<Configuration>> {
@@ -360,32 +360,36 @@ fn a_role_that_is_full_is_refused_but_its_members_may_come_again() {
 }
 
 #[derive(Debug, Clone)]
-enum Step {
+enum MembershipTestStep {
     MembershipEvent(MembershipEvent),
     Wait(u64),
     Restart,
     ClockBack(u64),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<MembershipTestStep>> {
     let role = prop_oneof![Just(Role::Mirror), Just(Role::Seed), Just(Role::Scheduler)];
     let host = (0..4u8, role).prop_map(|(id, role)| host(&format!("h{id}"), role));
     let step = prop_oneof![
         host.clone()
-            .prop_map(|host| Step::MembershipEvent(MembershipEvent::Register(host))),
+            .prop_map(|host| MembershipTestStep::MembershipEvent(MembershipEvent::Register(host))),
         host.clone()
             .prop_map(
-                |host| Step::MembershipEvent(MembershipEvent::KeepAlive(MemberKey::of(&host)))
+                |host| MembershipTestStep::MembershipEvent(MembershipEvent::KeepAlive(
+                    MemberKey::of(&host)
+                ))
             ),
         host.prop_map(
-            |host| Step::MembershipEvent(MembershipEvent::Deregister(MemberKey::of(&host)))
+            |host| MembershipTestStep::MembershipEvent(MembershipEvent::Deregister(MemberKey::of(
+                &host
+            )))
         ),
-        (0..NOW_MS * 2).prop_map(
-            |known_version| Step::MembershipEvent(MembershipEvent::Watch { known_version })
-        ),
-        (0..4000u64).prop_map(Step::Wait),
-        Just(Step::Restart),
-        (0..NOW_MS).prop_map(Step::ClockBack),
+        (0..NOW_MS * 2).prop_map(|known_version| MembershipTestStep::MembershipEvent(
+            MembershipEvent::Watch { known_version }
+        )),
+        (0..4000u64).prop_map(MembershipTestStep::Wait),
+        Just(MembershipTestStep::Restart),
+        (0..NOW_MS).prop_map(MembershipTestStep::ClockBack),
     ];
     proptest::collection::vec(step, 1..60)
 }
@@ -399,24 +403,24 @@ proptest! {
         for step in steps {
             let before = members.published().clone();
             let actions = match step {
-                Step::MembershipEvent(event) => {
+                MembershipTestStep::MembershipEvent(event) => {
                     if let MembershipEvent::Watch { known_version } = &event {
                         asked = asked.max(*known_version);
                     }
                     members.apply(time, event)
                 }
-                Step::Wait(ms) => {
+                MembershipTestStep::Wait(ms) => {
                     time.up += Duration::from_millis(ms);
                     time.unix_ms += ms;
                     members.apply(time, MembershipEvent::Tick)
                 }
-                Step::Restart => {
-                    members = Membership::new(members.snapshot(), false, Timing::default(), time);
+                MembershipTestStep::Restart => {
+                    members = MembershipState::new(members.snapshot(), false, Timing::default(), time);
                     asked = 0;
                     prop_assert_eq!(&before, members.published(), "a restart tells the same");
                     continue;
                 }
-                Step::ClockBack(to) => {
+                MembershipTestStep::ClockBack(to) => {
                     time.unix_ms = to;
                     Vec::new()
                 }

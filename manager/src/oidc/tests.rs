@@ -9,22 +9,22 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use darner_service::listener::Listener;
 use darner_service::secret::Secret;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use url::Url;
 
 use super::token::tests::Signer;
 use super::*;
-use crate::database::testing::Place;
+use crate::database::testing::TestDatabase;
 use crate::users::audit;
 use crate::users::credentials::by_session;
 
 /// The mock provider: the next user, and the requests that it received.
 #[derive(Clone)]
-struct Fake(Arc<Inner>);
+struct MockOidcProvider(Arc<MockOidcState>);
 
-struct Inner {
+struct MockOidcState {
     issuer: String,
     signer: Mutex<Arc<Signer>>,
     /// The claims of the next token.
@@ -35,11 +35,11 @@ struct Inner {
     codes: Mutex<BTreeMap<String, String>>,
 }
 
-impl Fake {
-    async fn start(shutdown: &Shutdown) -> Self {
+impl MockOidcProvider {
+    async fn start(shutdown: &ProcessShutdown) -> Self {
         let anywhere = "127.0.0.1:0".parse().unwrap();
         let listener = Listener::bind(anywhere, 16).await.unwrap();
-        let fake = Self(Arc::new(Inner {
+        let fake = Self(Arc::new(MockOidcState {
             issuer: format!("http://{}", listener.address()),
             signer: Mutex::new(Arc::new(Signer::new())),
             says: Mutex::default(),
@@ -76,7 +76,7 @@ impl Fake {
     }
 }
 
-async fn about(State(fake): State<Fake>) -> Json<Value> {
+async fn about(State(fake): State<MockOidcProvider>) -> Json<Value> {
     let issuer = &fake.0.issuer;
     let mut told = json!({
         "issuer": issuer, "authorization_endpoint": format!("{issuer}/login?tenant=1"),
@@ -88,20 +88,23 @@ async fn about(State(fake): State<Fake>) -> Json<Value> {
     Json(told)
 }
 
-async fn user_info(State(fake): State<Fake>, headers: HeaderMap) -> axum::response::Response {
+async fn user_info(
+    State(fake): State<MockOidcProvider>,
+    headers: HeaderMap,
+) -> axum::response::Response {
     match headers.get("authorization") {
         Some(given) if given == "Bearer x" => Json(fake.0.info.lock().clone()).into_response(),
         _ => StatusCode::UNAUTHORIZED.into_response(),
     }
 }
 
-async fn keys(State(fake): State<Fake>) -> Json<Value> {
+async fn keys(State(fake): State<MockOidcProvider>) -> Json<Value> {
     let signer = fake.0.signer.lock().clone();
     Json(signer.keys())
 }
 
 async fn grant(
-    State(fake): State<Fake>,
+    State(fake): State<MockOidcProvider>,
     headers: HeaderMap,
     body: String,
 ) -> axum::response::Response {
@@ -122,9 +125,9 @@ async fn grant(
     Json(json!({ "access_token": "x", "token_type": "Bearer", "id_token": token })).into_response()
 }
 
-fn oidc(fake: &Fake, database: &Database) -> Oidc {
+fn oidc(fake: &MockOidcProvider, database: &ManagerDatabase) -> OidcLogin {
     let groups = |name: &str| vec![name.to_owned()];
-    let settings = settings::Oidc {
+    let settings = settings::OidcSettings {
         issuer: fake.0.issuer.clone(),
         client_id: "darner".to_owned(),
         client_secret: Some(Secret::new("pass+word")),
@@ -136,14 +139,14 @@ fn oidc(fake: &Fake, database: &Database) -> Oidc {
         operator_groups: groups("operators"),
         viewer_groups: groups("staff"),
     };
-    Oidc::new(settings, database.clone()).unwrap()
+    OidcLogin::new(settings, database.clone()).unwrap()
 }
 
 /// Completes a login; returns the account and its role.
 async fn logged_in(
-    oidc: &Oidc,
-    fake: &Fake,
-    database: &Database,
+    oidc: &OidcLogin,
+    fake: &MockOidcProvider,
+    database: &ManagerDatabase,
     who: &str,
     groups: &[&str],
 ) -> Result<(String, Role), OidcError> {
@@ -163,10 +166,10 @@ async fn logged_in(
 
 #[tokio::test]
 async fn a_users_role_follows_its_current_groups() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
-        let shutdown = Shutdown::default();
-        let fake = Fake::start(&shutdown).await;
+        let shutdown = ProcessShutdown::default();
+        let fake = MockOidcProvider::start(&shutdown).await;
         let oidc = oidc(&fake, &database);
         let log_in = async |who: &str, groups: &[&str]| {
             logged_in(&oidc, &fake, &database, who, groups).await
@@ -211,10 +214,10 @@ async fn a_users_role_follows_its_current_groups() {
 /// As Authelia and GitLab do it.
 #[tokio::test]
 async fn groups_and_names_may_come_from_the_userinfo_endpoint_only() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
-    let shutdown = Shutdown::default();
-    let fake = Fake::start(&shutdown).await;
+    let shutdown = ProcessShutdown::default();
+    let fake = MockOidcProvider::start(&shutdown).await;
     let info = |sub: &str| {
         let claims = json!({ "sub": sub, "preferred_username": "eve", "groups": ["admins"] });
         *fake.0.info.lock() = Some(claims);
@@ -254,10 +257,10 @@ async fn groups_and_names_may_come_from_the_userinfo_endpoint_only() {
 
 #[tokio::test]
 async fn a_provider_login_cannot_take_over_a_local_account() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
-    let shutdown = Shutdown::default();
-    let fake = Fake::start(&shutdown).await;
+    let shutdown = ProcessShutdown::default();
+    let fake = MockOidcProvider::start(&shutdown).await;
     let oidc = oidc(&fake, &database);
     let ann: Name = "ann".parse().unwrap();
     let made = crate::users::accounts::create(&database, "test", &ann, Role::Admin, "hash");
@@ -286,10 +289,10 @@ async fn a_provider_login_cannot_take_over_a_local_account() {
 
 #[tokio::test]
 async fn a_login_completes_once_and_only_in_the_browser_that_started_it() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
-        let shutdown = Shutdown::default();
-        let fake = Fake::start(&shutdown).await;
+        let shutdown = ProcessShutdown::default();
+        let fake = MockOidcProvider::start(&shutdown).await;
         let oidc = oidc(&fake, &database);
         let begun = oidc.begin("").await.unwrap();
         let (code, state) = fake.log_in(&begun.url, "eve", &["staff"]);
@@ -330,13 +333,13 @@ async fn a_login_completes_once_and_only_in_the_browser_that_started_it() {
 
 #[tokio::test]
 async fn login_fails_with_a_wrong_or_unreachable_provider() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
-    let shutdown = Shutdown::default();
-    let fake = Fake::start(&shutdown).await;
+    let shutdown = ProcessShutdown::default();
+    let fake = MockOidcProvider::start(&shutdown).await;
     let mut other = oidc(&fake, &database).shared.settings.clone();
     other.issuer += "/";
-    let other = Oidc::new(other, database.clone()).unwrap();
+    let other = OidcLogin::new(other, database.clone()).unwrap();
     let refused = other.begin("").await.unwrap_err();
     assert!(refused.to_string().contains("issuer"), "{refused}");
     // The provider has a new signing key; keys are not reloaded with every attempt.

@@ -5,7 +5,7 @@ use sqlx::Row as _;
 use sqlx::any::AnyRow;
 
 use super::{RETENTION, RemovalRequest, RequestedRemoval};
-use crate::database::{Database, DatabaseError};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::users::audit;
 
 /// Stores a removal at `now` under the next free number above `above`, with its line in the audit
@@ -14,7 +14,7 @@ use crate::users::audit;
 /// # Errors
 /// Another manager has taken the number ([`DatabaseError::is_duplicate`]), or the database cannot be used.
 pub(super) async fn add(
-    database: &Database,
+    database: &ManagerDatabase,
     wanted: &RemovalRequest,
     actor: &str,
     (now, above): (i64, u64),
@@ -58,7 +58,7 @@ pub(super) async fn add(
 
 /// The removals that were requested since `since_ms`, in order.
 pub(super) async fn read(
-    database: &Database,
+    database: &ManagerDatabase,
     since_ms: i64,
 ) -> Result<Vec<RequestedRemoval>, DatabaseError> {
     let failed = |error| database.failed(error);

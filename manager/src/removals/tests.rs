@@ -1,5 +1,5 @@
 use super::*;
-use crate::database::testing::Place;
+use crate::database::testing::TestDatabase;
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
 use darner_proto::id::Host;
@@ -41,7 +41,7 @@ fn wanted(name: &str) -> RemovalRequest {
 
 #[tokio::test]
 async fn a_removal_is_repeated_until_each_node_has_carried_it_out() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let removals = Removals::new(place.open().await, members(&["a", "b"]));
         let first = removals.ask(&wanted("x"), "ann").await.unwrap();
         let second = removals.ask(&wanted("y"), "ann").await.unwrap();
@@ -71,7 +71,7 @@ async fn a_removal_is_repeated_until_each_node_has_carried_it_out() {
 
 #[tokio::test]
 async fn removals_are_shared_between_managers_and_numbers_are_unique() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
     let one = Removals::new(database.clone(), members(&["a"]));
     let other = Removals::new(database, members(&["a"]));

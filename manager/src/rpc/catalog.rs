@@ -5,15 +5,15 @@ use darner_proto::holdings::{HoldingsReport, MAX_REPORT};
 use darner_proto::id::Role;
 use darner_proto::wire;
 use darner_proto::wire::catalog_server::{Catalog, CatalogServer};
-use darner_service::identity::{Caller, PeerRole};
+use darner_service::identity::{PeerCaller, PeerRole};
 use tonic::{Request, Response, Status};
 
-use crate::images::Images;
+use crate::images::ImageCatalogHandle;
 use crate::members::Members;
 
 #[derive(Debug)]
 pub(super) struct CatalogService {
-    pub(super) images: Images,
+    pub(super) images: ImageCatalogHandle,
     pub(super) members: Members,
 }
 
@@ -29,7 +29,7 @@ impl Catalog for CatalogService {
         &self,
         request: Request<wire::HoldingsReport>,
     ) -> Result<Response<wire::HoldingsReply>, Status> {
-        let caller = Caller::of(&request);
+        let caller = PeerCaller::of(&request);
         caller.require(PeerRole::NODES)?;
         let request = request.into_inner();
         let key = super::key(&request.id, request.role())?;

@@ -11,19 +11,19 @@ use darner_proto::id::{Host, Role};
 use darner_proto::wire::manager_client::ManagerClient;
 use darner_proto::wire::{self, KeepAliveRequest, RegisterRequest, WatchRequest};
 use darner_service::config::{self, Flag, Sources};
-use darner_service::directory::{Directory, Membership};
-use darner_service::health::Health;
-use darner_service::identity::{Identity, IdentityMetrics};
-use darner_service::metrics::Metrics;
+use darner_service::directory::{ClusterView, Directory};
+use darner_service::health::ProcessHealth;
+use darner_service::identity::{IdentityMetrics, ProcessIdentity};
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use sqlx::{ConnectOptions as _, Connection as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{Manager, StartError};
+use super::{ManagerInstance, ManagerStartError};
 use crate::clusters::Clusters;
 use crate::clusters::passwords::RegistryPasswords;
 use crate::clusters::settings::{ClusterSettings, MemberRule, NodeRules};
@@ -48,25 +48,25 @@ fn settings(data_dir: &Path, listen: SocketAddr) -> Settings {
         flags: flags.iter().map(|flag| Flag::set(flag)).collect(),
         ..Sources::default()
     };
-    config::load(config::Command::Manager, &sources).unwrap()
+    config::load(config::ProcessCommand::Manager, &sources).unwrap()
 }
 
-struct Running {
+struct RunningManager {
     /// The cookie of the first administrator's session.
     cookie: String,
     grpc: SocketAddr,
     api: SocketAddr,
-    health: Health,
-    metrics: Metrics,
+    health: ProcessHealth,
+    metrics: MetricsRegistry,
     clusters: Clusters,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
-impl Running {
+impl RunningManager {
     async fn start(data_dir: &Path, listen: SocketAddr) -> Self {
-        let (health, shutdown) = (Health::default(), Shutdown::default());
-        let (settings, metrics) = (settings(data_dir, listen), Metrics::default());
-        let manager = Manager::bind(
+        let (health, shutdown) = (ProcessHealth::default(), ProcessShutdown::default());
+        let (settings, metrics) = (settings(data_dir, listen), MetricsRegistry::default());
+        let manager = ManagerInstance::bind(
             &settings,
             &metrics,
             &health,
@@ -155,22 +155,22 @@ async fn first_administrator(api: SocketAddr, secret: &str) -> String {
 }
 
 /// A member process: its configuration, and its shutdown.
-struct Member {
-    known: watch::Receiver<Arc<Membership>>,
-    shutdown: Shutdown,
+struct TestMemberProcess {
+    known: watch::Receiver<Arc<ClusterView>>,
+    shutdown: ProcessShutdown,
     _data: tempfile::TempDir,
     _directory: Directory,
 }
 
-impl Member {
+impl TestMemberProcess {
     fn join(url: &str, id: &str, role: Role) -> Self {
         let data = tempfile::tempdir().unwrap();
-        let shutdown = Shutdown::default();
+        let shutdown = ProcessShutdown::default();
         let directory = Directory::managed(
             url,
             host(id, role),
             data.path(),
-            &Identity::insecure(&IdentityMetrics::default()),
+            &ProcessIdentity::insecure(&IdentityMetrics::default()),
             &shutdown,
         )
         .unwrap();
@@ -182,7 +182,7 @@ impl Member {
         }
     }
 
-    async fn sees(&mut self, what: impl Fn(&Membership) -> bool) -> Arc<Membership> {
+    async fn sees(&mut self, what: impl Fn(&ClusterView) -> bool) -> Arc<ClusterView> {
         let seen = self.known.wait_for(|known| what(known));
         let seen = timeout(STEP_TIMEOUT, seen)
             .await
@@ -193,7 +193,7 @@ impl Member {
         panic!("still {:?}", self.known.borrow());
     }
 
-    async fn sees_members(&mut self, schedulers: &[&str], seeds: &[&str]) -> Arc<Membership> {
+    async fn sees_members(&mut self, schedulers: &[&str], seeds: &[&str]) -> Arc<ClusterView> {
         self.sees(|known| scheduler_ids(known) == schedulers && seed_ids(known) == seeds)
             .await
     }
@@ -214,11 +214,11 @@ fn host(id: &str, role: Role) -> Host {
     }
 }
 
-fn scheduler_ids(known: &Membership) -> Vec<&str> {
+fn scheduler_ids(known: &ClusterView) -> Vec<&str> {
     known.schedulers.iter().map(|s| s.id.as_str()).collect()
 }
 
-fn seed_ids(known: &Membership) -> Vec<&str> {
+fn seed_ids(known: &ClusterView) -> Vec<&str> {
     known.seeds.iter().map(|seed| seed.id.as_str()).collect()
 }
 
@@ -230,11 +230,11 @@ fn item_ids(list: &serde_json::Value) -> Vec<&str> {
 #[tokio::test]
 async fn members_find_each_other_and_deregister() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Running::start(dir.path(), loopback(0)).await;
+    let manager = RunningManager::start(dir.path(), loopback(0)).await;
     assert_eq!(manager.health.waiting_for(), []);
-    let scheduler = Member::join(&manager.url(), "s", Role::Scheduler);
-    let seed = Member::join(&manager.url(), "seed", Role::Seed);
-    let mut mirror = Member::join(&manager.url(), "m", Role::Mirror);
+    let scheduler = TestMemberProcess::join(&manager.url(), "s", Role::Scheduler);
+    let seed = TestMemberProcess::join(&manager.url(), "seed", Role::Seed);
+    let mut mirror = TestMemberProcess::join(&manager.url(), "m", Role::Mirror);
     let both = mirror.sees_members(&["s"], &["seed"]).await;
     assert_eq!(both.schedulers[0].url, "http://s.example:7421");
     assert_eq!(both.seeds[0], host("seed", Role::Seed));
@@ -277,8 +277,8 @@ async fn members_find_each_other_and_deregister() {
 #[tokio::test]
 async fn hosts_receive_their_cluster_as_soon_as_it_exists() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Running::start(dir.path(), loopback(0)).await;
-    let join = |id, role| Member::join(&manager.url(), id, role);
+    let manager = RunningManager::start(dir.path(), loopback(0)).await;
+    let join = |id, role| TestMemberProcess::join(&manager.url(), id, role);
     let servers = [
         join("s-e", Role::Scheduler),
         join("s-w", Role::Scheduler),
@@ -322,8 +322,8 @@ async fn hosts_receive_their_cluster_as_soon_as_it_exists() {
 #[tokio::test]
 async fn nodes_receive_their_rules_and_every_change() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Running::start(dir.path(), loopback(0)).await;
-    let mut early = Member::join(&manager.url(), "m", Role::Mirror);
+    let manager = RunningManager::start(dir.path(), loopback(0)).await;
+    let mut early = TestMemberProcess::join(&manager.url(), "m", Role::Mirror);
     let name = "default".parse().unwrap();
     let change = NamedChange {
         actor: "ann",
@@ -341,10 +341,10 @@ async fn nodes_receive_their_rules_and_every_change() {
     let some = blocking("docker.io/evil/*");
     clusters.change(change, &some, none.clone()).await.unwrap();
     let blocks = |pattern: &'static str| {
-        move |known: &Membership| known.rules.blocked == [pattern.parse().unwrap()]
+        move |known: &ClusterView| known.rules.blocked == [pattern.parse().unwrap()]
     };
     let before = early.sees(blocks("docker.io/evil/*")).await;
-    let mut late = Member::join(&manager.url(), "late", Role::Seed);
+    let mut late = TestMemberProcess::join(&manager.url(), "late", Role::Seed);
     late.sees(blocks("docker.io/evil/*")).await;
     let other = blocking("quay.io/*");
     clusters.change(change, &other, none).await.unwrap();
@@ -360,8 +360,8 @@ async fn nodes_receive_their_rules_and_every_change() {
 #[tokio::test]
 async fn a_silent_host_is_dropped_and_has_to_register_again() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Running::start(dir.path(), loopback(0)).await;
-    let mut mirror = Member::join(&manager.url(), "m", Role::Mirror);
+    let manager = RunningManager::start(dir.path(), loopback(0)).await;
+    let mut mirror = TestMemberProcess::join(&manager.url(), "m", Role::Mirror);
     let mut client = manager.client().await;
     let register = RegisterRequest {
         protocol: PROTOCOL,
@@ -386,7 +386,7 @@ async fn a_silent_host_is_dropped_and_has_to_register_again() {
 #[tokio::test]
 async fn invalid_requests_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Running::start(dir.path(), loopback(0)).await;
+    let manager = RunningManager::start(dir.path(), loopback(0)).await;
     let mut client = manager.client().await;
     let register = |protocol, host: Option<wire::Host>| RegisterRequest { protocol, host };
     let watch = |protocol, id: &str, known_version| WatchRequest {
@@ -438,23 +438,23 @@ async fn invalid_requests_are_refused() {
 #[tokio::test]
 async fn a_restart_with_its_database_is_not_noticed() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Running::start(dir.path(), loopback(0)).await;
+    let manager = RunningManager::start(dir.path(), loopback(0)).await;
     let url = manager.url();
-    let _scheduler = Member::join(&url, "s", Role::Scheduler);
-    let _seed = Member::join(&url, "seed", Role::Seed);
-    let mut mirror = Member::join(&url, "m", Role::Mirror);
+    let _scheduler = TestMemberProcess::join(&url, "s", Role::Scheduler);
+    let _seed = TestMemberProcess::join(&url, "seed", Role::Seed);
+    let mut mirror = TestMemberProcess::join(&url, "m", Role::Mirror);
     let before = mirror.sees_members(&["s"], &["seed"]).await;
     let listen = manager.grpc;
     manager.stop().await;
 
-    let manager = Running::start(dir.path(), listen).await;
+    let manager = RunningManager::start(dir.path(), listen).await;
     // After a restart the configuration is the same, also for new members.
-    let mut late = Member::join(&url, "late", Role::Mirror);
+    let mut late = TestMemberProcess::join(&url, "late", Role::Mirror);
     let known = late.sees(|known| known.version > 0).await;
     assert_eq!(known, before);
     assert_eq!(*mirror.known.borrow(), before);
 
-    let _more = Member::join(&url, "seed-2", Role::Seed);
+    let _more = TestMemberProcess::join(&url, "seed-2", Role::Seed);
     let after = mirror.sees_members(&["s"], &["seed", "seed-2"]).await;
     assert!(after.version > before.version);
     manager.stop().await;
@@ -463,14 +463,14 @@ async fn a_restart_with_its_database_is_not_noticed() {
 #[tokio::test]
 async fn members_keep_their_configuration_after_a_database_loss() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Running::start(dir.path(), loopback(0)).await;
+    let manager = RunningManager::start(dir.path(), loopback(0)).await;
     let url = manager.url();
     let _members = [
-        Member::join(&url, "s", Role::Scheduler),
-        Member::join(&url, "seed-1", Role::Seed),
-        Member::join(&url, "seed-2", Role::Seed),
+        TestMemberProcess::join(&url, "s", Role::Scheduler),
+        TestMemberProcess::join(&url, "seed-1", Role::Seed),
+        TestMemberProcess::join(&url, "seed-2", Role::Seed),
     ];
-    let mut mirror = Member::join(&url, "m", Role::Mirror);
+    let mut mirror = TestMemberProcess::join(&url, "m", Role::Mirror);
     let before = mirror.sees_members(&["s"], &["seed-1", "seed-2"]).await;
     let listen = manager.grpc;
     manager.stop().await;
@@ -478,7 +478,7 @@ async fn members_keep_their_configuration_after_a_database_loss() {
         std::fs::remove_file(file.unwrap().path()).unwrap();
     }
 
-    let manager = Running::start(dir.path(), listen).await;
+    let manager = RunningManager::start(dir.path(), listen).await;
     assert_eq!(manager.get("/api/v1/configuration").await["version"], 0);
     // The next configuration is complete, with a version above the one that members hold.
     mirror.known.borrow_and_update();
@@ -496,14 +496,14 @@ async fn members_keep_their_configuration_after_a_database_loss() {
 #[tokio::test]
 async fn a_failing_database_blocks_no_member_and_catches_up() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Running::start(dir.path(), loopback(0)).await;
+    let manager = RunningManager::start(dir.path(), loopback(0)).await;
     let path = dir.path().join("manager.db");
     let options = sqlx::sqlite::SqliteConnectOptions::new().filename(&path);
     let mut other = options.connect().await.unwrap();
     let locked = other.begin_with("BEGIN IMMEDIATE").await.unwrap();
 
-    let _seed = Member::join(&manager.url(), "seed", Role::Seed);
-    let mut mirror = Member::join(&manager.url(), "m", Role::Mirror);
+    let _seed = TestMemberProcess::join(&manager.url(), "seed", Role::Seed);
+    let mut mirror = TestMemberProcess::join(&manager.url(), "m", Role::Mirror);
     let told = mirror.sees_members(&[], &["seed"]).await;
     degrades_to(
         &manager.health,
@@ -521,17 +521,17 @@ async fn a_failing_database_blocks_no_member_and_catches_up() {
 
     // The file is deleted while in use: it is written again completely.
     std::fs::remove_file(&path).unwrap();
-    let _more = Member::join(&manager.url(), "seed-2", Role::Seed);
+    let _more = TestMemberProcess::join(&manager.url(), "seed-2", Role::Seed);
     let told = mirror.sees_members(&[], &["seed", "seed-2"]).await;
     let listen = manager.grpc;
     manager.stop().await;
-    let manager = Running::start(dir.path(), listen).await;
+    let manager = RunningManager::start(dir.path(), listen).await;
     let version = manager.get("/api/v1/configuration").await["version"].clone();
     assert_eq!(version, told.version);
     manager.stop().await;
 }
 
-async fn degrades_to(health: &Health, what: impl Fn(&[(&'static str, String)]) -> bool) {
+async fn degrades_to(health: &ProcessHealth, what: impl Fn(&[(&'static str, String)]) -> bool) {
     let reached = timeout(STEP_TIMEOUT, async {
         while !what(&health.degraded()) {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -548,11 +548,11 @@ async fn start_errors_name_their_cause() {
     let taken = std::net::TcpListener::bind(loopback(0)).unwrap();
     let taken = (taken.local_addr().unwrap(), taken);
     let start = async |settings: Settings| {
-        let shutdown = Shutdown::default();
-        Manager::bind(
+        let shutdown = ProcessShutdown::default();
+        ManagerInstance::bind(
             &settings,
-            &Metrics::default(),
-            &Health::default(),
+            &MetricsRegistry::default(),
+            &ProcessHealth::default(),
             &IdentityMetrics::default(),
             &shutdown,
         )
@@ -560,13 +560,22 @@ async fn start_errors_name_their_cause() {
         .unwrap_err()
     };
     let refused = start(settings(dir.path(), taken.0)).await;
-    assert!(matches!(refused, StartError::Listen { .. }), "{refused:?}");
+    assert!(
+        matches!(refused, ManagerStartError::Listen { .. }),
+        "{refused:?}"
+    );
     let mut api = settings(dir.path(), loopback(0));
     api.manager.api_listen = taken.0;
     let refused = start(api).await;
-    assert!(matches!(refused, StartError::Api { .. }), "{refused:?}");
+    assert!(
+        matches!(refused, ManagerStartError::Api { .. }),
+        "{refused:?}"
+    );
     let mut database = settings(dir.path(), loopback(0));
     database.manager.database = Some(dir.path().to_owned());
     let refused = start(database).await;
-    assert!(matches!(refused, StartError::Database(_)), "{refused:?}");
+    assert!(
+        matches!(refused, ManagerStartError::Database(_)),
+        "{refused:?}"
+    );
 }

@@ -34,7 +34,7 @@ pub struct RunningTask {
 
 /// A task with its participants.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TaskSeen {
+pub struct RunningTaskDetails {
     /// The scheduler's view.
     pub view: TaskView,
     /// The download speed of each node, as far as known.
@@ -96,7 +96,7 @@ impl SwarmsView {
     }
 }
 
-impl TaskSeen {
+impl RunningTaskDetails {
     /// Finds the task, if any scheduler knows it.
     pub fn of(
         id: &TaskId,
@@ -246,7 +246,7 @@ mod tests {
             part("m-1", Role::Mirror, &[]),
             part("seed", Role::Seed, &[0, 1, 2, 3]),
         ];
-        let first = TaskSeen::of(&id, vec![scheduler_reply(parts, 2)], None).unwrap();
+        let first = RunningTaskDetails::of(&id, vec![scheduler_reply(parts, 2)], None).unwrap();
         assert!(first.rates.is_empty());
         let copies = first.copies();
         assert_eq!(copies.least, 2, "the seed, and a holder that takes no part");
@@ -262,13 +262,13 @@ mod tests {
             part("new", Role::Mirror, &[3]),
         ];
         let since = Some((Duration::from_secs(1), &first));
-        let then = TaskSeen::of(&id, vec![scheduler_reply(later, 0)], since).unwrap();
+        let then = RunningTaskDetails::of(&id, vec![scheduler_reply(later, 0)], since).unwrap();
         assert_eq!(
             then.rates,
             [("m-1".parse().unwrap(), 2 * MIN_PIECE_LENGTH)].into()
         );
         assert!(
-            TaskSeen::of(
+            RunningTaskDetails::of(
                 &Digest::sha256(b"y"),
                 vec![scheduler_reply(Vec::new(), 0)],
                 None

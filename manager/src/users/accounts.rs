@@ -6,8 +6,8 @@ use sqlx::{AnyConnection, Row as _};
 use utoipa::ToSchema;
 
 use super::{Name, Role, audit};
-use crate::database::conditions::Conditions;
-use crate::database::{Database, DatabaseError, WriteTransaction};
+use crate::database::conditions::SqlConditions;
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 
 /// An account of the API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
@@ -47,7 +47,7 @@ pub struct AccountChange {
 /// # Errors
 /// The name is taken ([`DatabaseError::is_duplicate`]), or the database cannot be used.
 pub async fn create(
-    database: &Database,
+    database: &ManagerDatabase,
     actor: &str,
     name: &Name,
     role: Role,
@@ -82,7 +82,7 @@ pub(super) async fn add(
 ///
 /// # Errors
 /// The database cannot be read.
-pub async fn any(database: &Database) -> Result<bool, DatabaseError> {
+pub async fn any(database: &ManagerDatabase) -> Result<bool, DatabaseError> {
     let mut connection = database.read().await?;
     let counted = count(&mut connection).await;
     Ok(counted.map_err(|error| database.failed(error))? > 0)
@@ -99,14 +99,14 @@ pub(super) async fn count(connection: &mut AnyConnection) -> Result<i64, sqlx::E
 /// # Errors
 /// The database cannot be read.
 pub async fn list(
-    database: &Database,
+    database: &ManagerDatabase,
     role: Option<Role>,
     after: &str,
     most: i64,
 ) -> Result<Vec<Account>, DatabaseError> {
     let failed = |error| database.failed(error);
     let mut connection = database.read().await?;
-    let rows = Conditions::default()
+    let rows = SqlConditions::default()
         .and("name >", Some(after))
         .and("role =", role.map(Role::as_str))
         .rows(
@@ -127,7 +127,10 @@ pub async fn list(
 ///
 /// # Errors
 /// The database cannot be read.
-pub async fn get(database: &Database, name: &Name) -> Result<Option<Account>, DatabaseError> {
+pub async fn get(
+    database: &ManagerDatabase,
+    name: &Name,
+) -> Result<Option<Account>, DatabaseError> {
     let mut connection = database.read().await?;
     let found = row(&mut connection, name).await;
     let found = found.and_then(|row| row.as_ref().map(account).transpose());
@@ -142,7 +145,7 @@ pub(super) const NO_PASSWORD: &str = "-";
 /// # Errors
 /// The database cannot be read.
 pub async fn with_password(
-    database: &Database,
+    database: &ManagerDatabase,
     name: &Name,
 ) -> Result<Option<(Account, String)>, DatabaseError> {
     let mut connection = database.read().await?;
@@ -166,7 +169,7 @@ pub async fn with_password(
 /// # Errors
 /// The database fails, and nothing is changed.
 pub async fn change(
-    database: &Database,
+    database: &ManagerDatabase,
     actor: &str,
     name: &Name,
     expected: Option<i64>,
@@ -214,7 +217,7 @@ pub async fn change(
 /// # Errors
 /// The database fails, and nothing is changed.
 pub async fn remove(
-    database: &Database,
+    database: &ManagerDatabase,
     actor: &str,
     name: &Name,
     expected: Option<i64>,
@@ -241,7 +244,7 @@ pub async fn remove(
 /// Checks the expected version, and that an administrator remains if the account gets `role`.
 async fn check(
     step: &mut WriteTransaction,
-    database: &Database,
+    database: &ManagerDatabase,
     name: &Name,
     expected: Option<i64>,
     role: Option<Role>,

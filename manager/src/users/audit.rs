@@ -4,8 +4,8 @@ use serde::Serialize;
 use sqlx::{AnyConnection, Row as _};
 use utoipa::ToSchema;
 
-use crate::database::conditions::Conditions;
-use crate::database::{Database, DatabaseError, WriteTransaction};
+use crate::database::conditions::SqlConditions;
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 
 /// A line of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
@@ -78,7 +78,7 @@ pub(crate) async fn add(
 /// # Errors
 /// The database cannot be read.
 pub async fn read(
-    database: &Database,
+    database: &ManagerDatabase,
     filter: AuditFilter<'_>,
     before: Option<i64>,
     most: i64,
@@ -86,7 +86,7 @@ pub async fn read(
     let failed = |error| database.failed(error);
     let mut connection = database.read().await?;
     let select = "SELECT seq, at, actor, action, object, detail FROM audit";
-    let rows = Conditions::default()
+    let rows = SqlConditions::default()
         .and("seq <", before)
         .and_by("actor", filter.actor)
         .and("action =", filter.action)

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use super::accounts::{self, decode};
 use super::{INVITATION, Name, Role, SESSION, TOKEN_PREFIX, audit, hash_of, milliseconds, now};
-use crate::database::{Database, DatabaseError};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::random;
 
 /// Maximum number of tokens of one account.
@@ -76,7 +76,7 @@ impl ApiCaller {
 /// # Errors
 /// The database cannot be read.
 pub async fn by_token(
-    database: &Database,
+    database: &ManagerDatabase,
     token: &str,
 ) -> Result<Option<ApiCaller>, DatabaseError> {
     let sql = "SELECT account.name, account.role, token.id, token.role AS most FROM token
@@ -98,7 +98,7 @@ pub async fn by_token(
 /// # Errors
 /// The database cannot be read.
 pub async fn by_session(
-    database: &Database,
+    database: &ManagerDatabase,
     secret: &str,
 ) -> Result<Option<ApiCaller>, DatabaseError> {
     let sql = "SELECT account.name, account.role, session.csrf FROM session
@@ -114,7 +114,7 @@ pub async fn by_session(
 }
 
 async fn shown(
-    database: &Database,
+    database: &ManagerDatabase,
     sql: &'static str,
     secret: &str,
 ) -> Result<Option<AnyRow>, DatabaseError> {
@@ -144,7 +144,7 @@ fn text(row: &AnyRow, column: &str) -> Result<String, sqlx::Error> {
 /// # Errors
 /// The database fails, and no token is created.
 pub async fn create_token(
-    database: &Database,
+    database: &ManagerDatabase,
     caller: &ApiCaller,
     label: &str,
     role: Role,
@@ -204,7 +204,7 @@ pub async fn create_token(
 /// # Errors
 /// The database cannot be read.
 pub async fn tokens(
-    database: &Database,
+    database: &ManagerDatabase,
     of: Option<&Name>,
     after: &str,
     most: i64,
@@ -242,7 +242,7 @@ pub async fn tokens(
 /// # Errors
 /// The database fails, and the token stays valid.
 pub async fn revoke(
-    database: &Database,
+    database: &ManagerDatabase,
     caller: &ApiCaller,
     id: &str,
 ) -> Result<bool, DatabaseError> {
@@ -272,7 +272,10 @@ pub async fn revoke(
 ///
 /// # Errors
 /// The database fails, and no session is created.
-pub async fn begin(database: &Database, account: &Name) -> Result<NewSession, DatabaseError> {
+pub async fn begin(
+    database: &ManagerDatabase,
+    account: &Name,
+) -> Result<NewSession, DatabaseError> {
     let mut step = database.begin().await?;
     let begun = insert_session(&mut step, account).await;
     let session = begun.map_err(|error| database.failed(error))?;
@@ -307,7 +310,7 @@ pub(super) async fn insert_session(
 ///
 /// # Errors
 /// The database fails, and the session stays valid.
-pub async fn end(database: &Database, secret: &str) -> Result<(), DatabaseError> {
+pub async fn end(database: &ManagerDatabase, secret: &str) -> Result<(), DatabaseError> {
     let mut step = database.begin().await?;
     let ended = sqlx::query("DELETE FROM session WHERE hash = $1")
         .bind(hash_of(secret))
@@ -321,7 +324,7 @@ pub async fn end(database: &Database, secret: &str) -> Result<(), DatabaseError>
 ///
 /// # Errors
 /// The database fails.
-pub async fn invite(database: &Database) -> Result<Option<Secret>, DatabaseError> {
+pub async fn invite(database: &ManagerDatabase) -> Result<Option<Secret>, DatabaseError> {
     if accounts::any(database).await? {
         return Ok(None);
     }
@@ -349,7 +352,7 @@ pub async fn invite(database: &Database) -> Result<Option<Secret>, DatabaseError
 /// # Errors
 /// The database fails, and the link stays valid.
 pub async fn accept(
-    database: &Database,
+    database: &ManagerDatabase,
     secret: &str,
     name: &Name,
     password: &str,

@@ -10,7 +10,7 @@ use sqlx::{AnyConnection, Row as _};
 use super::accounts::{NO_PASSWORD, decode};
 use super::credentials::{NewSession, insert_session};
 use super::{Name, Role, audit, hash_of, milliseconds, now};
-use crate::database::{Database, DatabaseError, WriteTransaction};
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 
 /// Maximum number of logins in progress; beyond it the oldest are dropped.
 const MAX_PENDING: i64 = 1000;
@@ -52,7 +52,7 @@ pub enum LoginOutcome {
 /// # Errors
 /// The database fails.
 pub async fn begin(
-    database: &Database,
+    database: &ManagerDatabase,
     state: &str,
     browser: &str,
     pending: &PendingLogin,
@@ -88,7 +88,7 @@ pub async fn begin(
 /// # Errors
 /// The database fails.
 pub async fn end(
-    database: &Database,
+    database: &ManagerDatabase,
     state: &str,
     browser: &str,
 ) -> Result<Option<PendingLogin>, DatabaseError> {
@@ -116,7 +116,7 @@ pub async fn end(
 /// # Errors
 /// The database fails, and nothing is changed.
 pub async fn log_in(
-    database: &Database,
+    database: &ManagerDatabase,
     person: &ExternalUser,
     role: Role,
 ) -> Result<LoginOutcome, DatabaseError> {
@@ -181,7 +181,7 @@ async fn account(
 /// # Errors
 /// The database fails, and they stay valid.
 pub async fn revoke_access(
-    database: &Database,
+    database: &ManagerDatabase,
     person: &ExternalUser,
 ) -> Result<(), DatabaseError> {
     let mut step = database.begin().await?;

@@ -32,13 +32,13 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::content::store::{Store, StoreError};
+use crate::content::store::{ContentStore, StoreError};
 use challenges::Challenges;
 use credentials::CredentialCache;
 use grants::{
     AccessAttempt, AccessStep, GRANT_LIFETIME, GrantCaller, GrantKey, Grants, UpstreamVerdict,
 };
-use links::Links;
+use links::PrivateLinks;
 
 /// The grants, and the private content that they give access to. `Debug` shows neither keys nor
 /// credentials.
@@ -47,26 +47,28 @@ pub struct PrivateAccess {
     grants: Mutex<Grants>,
     key: hmac::Key,
     began: Instant,
-    store: Store,
-    links: Links,
+    store: ContentStore,
+    links: PrivateLinks,
     credentials: CredentialCache,
     challenges: Challenges,
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot create a key for grants: the system returns no random bytes")]
-pub struct NoRandom;
+pub struct RandomKeyError;
 
 impl PrivateAccess {
     /// `store` must hold private content only.
-    pub fn new(store: Store) -> Result<Self, NoRandom> {
+    pub fn new(store: ContentStore) -> Result<Self, RandomKeyError> {
         let mut key = [0; 32];
-        SystemRandom::new().fill(&mut key).map_err(|_| NoRandom)?;
+        SystemRandom::new()
+            .fill(&mut key)
+            .map_err(|_| RandomKeyError)?;
         Ok(Self {
             grants: Mutex::default(),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             began: Instant::now(),
-            links: Links::new(store.clone()),
+            links: PrivateLinks::new(store.clone()),
             store,
             credentials: CredentialCache::default(),
             challenges: Challenges::default(),
@@ -83,12 +85,12 @@ impl PrivateAccess {
         &self.challenges
     }
 
-    pub fn store(&self) -> &Store {
+    pub fn store(&self) -> &ContentStore {
         &self.store
     }
 
     /// Which content is readable through which repository.
-    pub fn links(&self) -> &Links {
+    pub fn links(&self) -> &PrivateLinks {
         &self.links
     }
 
@@ -199,16 +201,16 @@ mod tests {
 
     use super::proof::AccessChecker;
     use super::*;
-    use crate::content::store::Options;
+    use crate::content::store::StoreOptions;
     use crate::sources::upstream::Upstreams;
-    use darner_service::metrics::Metrics;
-    use darner_service::settings::Upstream;
-    use darner_service::shutdown::Shutdown;
+    use darner_service::metrics::MetricsRegistry;
+    use darner_service::settings::UpstreamSettings;
+    use darner_service::shutdown::ProcessShutdown;
 
     fn access() -> (PrivateAccess, tempfile::TempDir) {
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new(directory.path().join("private"), Some(1 << 20));
-        let store = Store::open(options, &Metrics::default()).unwrap();
+        let options = StoreOptions::new(directory.path().join("private"), Some(1 << 20));
+        let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
         (PrivateAccess::new(store).unwrap(), directory)
     }
 
@@ -232,7 +234,7 @@ mod tests {
         assert_ne!(me, caller(source("b.test", "b/c"), &canary));
         let ask = AccessAttempt {
             caller: me,
-            target: grants::Target::Unlinked,
+            target: grants::AccessTarget::Unlinked,
         };
         let life = GRANT_LIFETIME;
         access.proved(&ask, UpstreamVerdict::Granted { life });
@@ -268,9 +270,10 @@ mod tests {
         let (access, source) = (Arc::new(access), source("a.test", "b"));
         let [password, token] = ["Basic YTpi", "Bearer t"].map(HeaderValue::from_static);
         for (is_set, seeds_proved) in [(true, true), (true, false), (false, true)] {
-            let mut settings = Upstream::new("a.test".parse().unwrap(), "https://a.test", 1);
+            let mut settings =
+                UpstreamSettings::new("a.test".parse().unwrap(), "https://a.test", 1);
             settings.seeds_see_passwords = is_set;
-            let (metrics, shutdown) = (Metrics::default(), Shutdown::default());
+            let (metrics, shutdown) = (MetricsRegistry::default(), ProcessShutdown::default());
             let upstreams = Upstreams::new(&[settings], &metrics, &shutdown).unwrap();
             let with = (&metrics, &shutdown);
             let checker = AccessChecker::new(access.clone(), upstreams, seeds_proved, with);

@@ -9,9 +9,9 @@ use parking_lot::RwLock;
 
 /// What this node refuses to serve. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Blocked(Arc<RwLock<Arc<Rules>>>);
+pub struct Blocklist(Arc<RwLock<Arc<Rules>>>);
 
-impl Blocked {
+impl Blocklist {
     /// Whether a whole repository is blocked.
     pub fn repository(&self, source: &Source) -> bool {
         self.rules().blocks_repository(source)

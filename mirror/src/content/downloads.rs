@@ -1,6 +1,6 @@
 //! Downloads each blob to this node once, however many clients request it.
 //!
-//! [`Tasks::open`] finds the content in the store, joins a running download, or starts one. [`state`] (pure) makes the
+//! [`Downloads::open`] finds the content in the store, joins a running download, or starts one. [`state`] (pure) makes the
 //! decisions, `driver` carries them out, and [`shared`] exposes the progress; clients read through [`follower`]. This
 //! is the only module that connects the swarm, the upstream registries and the store.
 
@@ -25,32 +25,32 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use darner_proto::digest::Digest;
-use darner_proto::file::Supply;
+use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::name::Source;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeLabelValue, LabelValueEncoder};
 use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
 
 use crate::content::access::credentials::CredentialCache;
-use crate::content::store::{Content, Partial, Store, StoreError};
-use crate::sources::bandwidth::{Bandwidth, Limit, Urgency};
-use crate::sources::swarm::sessions::{Input, TaskEvent};
-use crate::sources::swarm::{Peers, Swarm};
+use crate::content::store::{ContentStore, PartialContent, StoreError, StoredContent};
+use crate::sources::bandwidth::{Bandwidth, BandwidthLimit, Urgency};
+use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
+use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
 use buffers::Buffers;
-use driver::{Beginning, Context};
-pub use follower::Arriving;
-use intake::Intake;
+use driver::{DownloadContext, DownloadStart};
+pub use follower::DownloadFollower;
+use intake::UpstreamIntake;
 use metrics::TaskMetrics;
-use precedence::Precedence;
-pub use shared::Ended;
-use shared::{Phase, Shared};
-use state::Event;
+use precedence::AwaitedDownloads;
+pub use shared::DownloadFailure;
+use shared::{SharedDownload, SharedDownloadPhase};
+use state::DownloadEvent;
 
 /// Where bytes came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -93,11 +93,11 @@ impl EncodeLabelValue for ServedFrom {
 
 /// A way to read content.
 #[derive(Debug)]
-pub enum Reading {
+pub enum OpenedContent {
     /// It is in the store.
-    Stored(Content),
+    Stored(StoredContent),
     /// It is being downloaded.
-    Arriving(Arriving),
+    Arriving(DownloadFollower),
     /// The store cannot take it, so it can only be passed through: see [`passing`].
     Bypass,
 }
@@ -107,7 +107,7 @@ pub enum Reading {
 pub enum TaskError {
     /// The download has ended without it.
     #[error("the download ended without the content ({0:?})")]
-    Ended(Ended),
+    Ended(DownloadFailure),
     /// The store failed for a reason other than lack of space.
     #[error("the store cannot hold the content")]
     Store(#[source] StoreError),
@@ -115,19 +115,19 @@ pub enum TaskError {
 
 /// All downloads of this node. Clones share them.
 #[derive(Debug, Clone)]
-pub struct Tasks {
-    inner: Arc<Inner>,
+pub struct Downloads {
+    inner: Arc<DownloadsInner>,
 }
 
 /// The dependencies of downloads.
 #[derive(Debug)]
-pub struct Parts {
+pub struct DownloadDependencies {
     /// Stores the downloaded content.
-    pub store: Store,
+    pub store: ContentStore,
     /// The upstream registries.
     pub upstreams: Upstreams,
     /// Finds other nodes that hold the content.
-    pub swarm: Swarm,
+    pub swarm: SwarmHandle,
     /// The client for requests to other nodes.
     pub peers: Peers,
     /// The pool of buffers for incoming pieces.
@@ -141,46 +141,51 @@ pub struct Parts {
     /// Download metrics.
     pub metrics: TaskMetrics,
     /// The process's shutdown signal.
-    pub shutdown: Shutdown,
+    pub shutdown: ProcessShutdown,
 }
 
 #[derive(Debug)]
-struct Inner {
-    parts: Parts,
-    live: Mutex<HashMap<Digest, Arc<OnceCell<Live>>>>,
+struct DownloadsInner {
+    parts: DownloadDependencies,
+    live: Mutex<HashMap<Digest, Arc<OnceCell<RunningDownload>>>>,
     next_reader: AtomicU64,
     tracker: TaskTracker,
-    precedence: Precedence,
-    intake: Intake,
+    precedence: AwaitedDownloads,
+    intake: UpstreamIntake,
     /// Limits concurrent pass-through transfers.
     passing: Arc<Semaphore>,
 }
 
 /// A running download.
 #[derive(Debug, Clone)]
-struct Live {
-    shared: Arc<Shared>,
-    events: mpsc::Sender<Event>,
+struct RunningDownload {
+    shared: Arc<SharedDownload>,
+    events: mpsc::Sender<DownloadEvent>,
 }
 
-type Prepared = (Live, Context, mpsc::Receiver<Event>, mpsc::Receiver<Ended>);
+type PreparedDownload = (
+    RunningDownload,
+    DownloadContext,
+    mpsc::Receiver<DownloadEvent>,
+    mpsc::Receiver<DownloadFailure>,
+);
 
-impl Tasks {
-    pub fn new(parts: Parts) -> Self {
+impl Downloads {
+    pub fn new(parts: DownloadDependencies) -> Self {
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(DownloadsInner {
                 parts,
                 live: Mutex::default(),
                 next_reader: AtomicU64::new(1),
                 tracker: TaskTracker::new(),
-                precedence: Precedence::default(),
-                intake: Intake::default(),
+                precedence: AwaitedDownloads::default(),
+                intake: UpstreamIntake::default(),
                 passing: Arc::new(Semaphore::new(passing::MAX_PASSING)),
             }),
         }
     }
 
-    pub(crate) fn parts(&self) -> &Parts {
+    pub(crate) fn parts(&self) -> &DownloadDependencies {
         &self.inner.parts
     }
 
@@ -190,30 +195,30 @@ impl Tasks {
         digest: &Digest,
         size: u64,
         source: &Source,
-    ) -> Result<Reading, TaskError> {
+    ) -> Result<OpenedContent, TaskError> {
         let sources = vec![source.clone().into()];
         self.open_from(digest, size, sources).await
     }
 
-    /// Like [`Tasks::open_from`], for background downloads: throttled to `limit` unless a client wants the same
+    /// Like [`Downloads::open_from`], for background downloads: throttled to `limit` unless a client wants the same
     /// content.
     pub async fn open_slowly(
         &self,
         digest: &Digest,
         size: u64,
-        sources: Vec<Supply>,
-        limit: Limit,
-    ) -> Result<Reading, TaskError> {
+        sources: Vec<ContentOrigin>,
+        limit: BandwidthLimit,
+    ) -> Result<OpenedContent, TaskError> {
         self.open_at(digest, size, sources, Some(limit)).await
     }
 
-    /// Like [`Tasks::open`], with several possible `sources`. If there are none, only other nodes are asked.
+    /// Like [`Downloads::open`], with several possible `sources`. If there are none, only other nodes are asked.
     pub async fn open_from(
         &self,
         digest: &Digest,
         size: u64,
-        sources: Vec<Supply>,
-    ) -> Result<Reading, TaskError> {
+        sources: Vec<ContentOrigin>,
+    ) -> Result<OpenedContent, TaskError> {
         self.open_at(digest, size, sources, None).await
     }
 
@@ -221,16 +226,16 @@ impl Tasks {
         &self,
         digest: &Digest,
         size: u64,
-        sources: Vec<Supply>,
-        limit: Option<Limit>,
-    ) -> Result<Reading, TaskError> {
+        sources: Vec<ContentOrigin>,
+        limit: Option<BandwidthLimit>,
+    ) -> Result<OpenedContent, TaskError> {
         if let Some(content) = self.inner.parts.store.get(digest) {
-            return Ok(Reading::Stored(content));
+            return Ok(OpenedContent::Stored(content));
         }
         if size == 0 {
             return self.empty(digest).await;
         }
-        let start = Beginning {
+        let start = DownloadStart {
             sources: sources.clone(),
             lease: None,
             clean: false,
@@ -240,14 +245,14 @@ impl Tasks {
             Ok(live) => {
                 // The running download may have started with worse sources.
                 for source in sources.into_iter().filter(|_| joins) {
-                    let _ = live.events.send(Event::Supplied(source)).await;
+                    let _ = live.events.send(DownloadEvent::Supplied(source)).await;
                 }
                 match limit {
                     Some(limit) => live.shared.pace.slow_down(limit),
                     None => live.shared.pace.hurry(),
                 }
                 let reader = self.inner.next_reader.fetch_add(1, Ordering::Relaxed);
-                Ok(Reading::Arriving(Arriving::new(
+                Ok(OpenedContent::Arriving(DownloadFollower::new(
                     live.shared,
                     live.events,
                     reader,
@@ -255,51 +260,51 @@ impl Tasks {
             }
             // The content may have been committed since the store lookup above.
             Err(error) => match self.inner.parts.store.get(digest) {
-                Some(content) => Ok(Reading::Stored(content)),
+                Some(content) => Ok(OpenedContent::Stored(content)),
                 None if matches!(error, StoreError::Full { .. }) => {
                     tracing::warn!(%digest, %error, "cannot store the content; passing it through");
-                    Ok(Reading::Bypass)
+                    Ok(OpenedContent::Bypass)
                 }
                 None => {
                     tracing::error!(%digest, %error, "cannot store the content; passing it through");
-                    Ok(Reading::Bypass)
+                    Ok(OpenedContent::Bypass)
                 }
             },
         }
     }
 
     /// The progress of a running download.
-    pub fn running(&self, digest: &Digest) -> Option<Arc<Shared>> {
+    pub fn running(&self, digest: &Digest) -> Option<Arc<SharedDownload>> {
         let cell = self.inner.live.lock().get(digest).cloned()?;
         Some(cell.get()?.shared.clone())
     }
 
     /// Records that these pieces were uploaded to children.
     pub fn copied(&self, digest: &Digest, pieces: Range<u32>) {
-        self.note(digest, Event::Copied { pieces });
+        self.note(digest, DownloadEvent::Copied { pieces });
     }
 
     /// Records that a child requested pieces that a client is waiting for.
     pub fn wanted(&self, digest: &Digest) {
-        self.note(digest, Event::Wanted);
+        self.note(digest, DownloadEvent::Wanted);
     }
 
     /// Records how many children follow this download.
     pub fn followed(&self, digest: &Digest, children: u32) {
-        self.note(digest, Event::Followed { children });
+        self.note(digest, DownloadEvent::Followed { children });
     }
 
     /// Adds a source to a running download.
-    pub async fn supply(&self, digest: &Digest, supply: Supply) {
+    pub async fn supply(&self, digest: &Digest, supply: ContentOrigin) {
         let cell = self.inner.live.lock().get(digest).cloned();
         if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
             // Fails only if the download has ended.
-            let _ = live.events.send(Event::Supplied(supply)).await;
+            let _ = live.events.send(DownloadEvent::Supplied(supply)).await;
         }
     }
 
     /// Sends a hint to a download. It is dropped if the queue is full, which is harmless.
-    fn note(&self, digest: &Digest, event: Event) {
+    fn note(&self, digest: &Digest, event: DownloadEvent) {
         let cell = self.inner.live.lock().get(digest).cloned();
         if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
             let _ = live.events.try_send(event);
@@ -324,11 +329,11 @@ impl Tasks {
     }
 
     async fn take_lease(&self, scheduler: HostId, lease: Lease) {
-        let Parts { store, swarm, .. } = &self.inner.parts;
+        let DownloadDependencies { store, swarm, .. } = &self.inner.parts;
         if store.size_of(&lease.task).is_some() {
-            return swarm.tell(Input::Held(vec![lease.task])).await;
+            return swarm.tell(SessionInput::Held(vec![lease.task])).await;
         }
-        let start = Beginning {
+        let start = DownloadStart {
             sources: lease.sources.iter().cloned().map(Into::into).collect(),
             // A lease without ranges only invites this node to join the download.
             lease: (!lease.ranges.is_empty()).then(|| (scheduler.clone(), lease.clone())),
@@ -339,27 +344,34 @@ impl Tasks {
             Ok(live) if !fresh && !lease.ranges.is_empty() => {
                 let _ = live
                     .events
-                    .send(Event::Scheduler(TaskEvent::Lease(lease)))
+                    .send(DownloadEvent::Scheduler(TaskEvent::Lease(lease)))
                     .await;
             }
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(task = %lease.task, %error, "returning a lease: the store cannot take the content");
-                swarm.tell(Input::Declined(scheduler, lease)).await;
+                swarm.tell(SessionInput::Declined(scheduler, lease)).await;
             }
         }
     }
 
-    async fn empty(&self, digest: &Digest) -> Result<Reading, TaskError> {
+    async fn empty(&self, digest: &Digest) -> Result<OpenedContent, TaskError> {
         let store = &self.inner.parts.store;
         store
             .put(digest, bytes::Bytes::new())
             .await
             .map_err(TaskError::Store)?;
-        Ok(store.get(digest).map_or(Reading::Bypass, Reading::Stored))
+        Ok(store
+            .get(digest)
+            .map_or(OpenedContent::Bypass, OpenedContent::Stored))
     }
 
-    async fn live(&self, digest: &Digest, size: u64, start: Beginning) -> Result<Live, StoreError> {
+    async fn live(
+        &self,
+        digest: &Digest,
+        size: u64,
+        start: DownloadStart,
+    ) -> Result<RunningDownload, StoreError> {
         let cell = self.inner.live.lock().entry(*digest).or_default().clone();
         let live = cell
             .get_or_try_init(|| self.begin(digest, size, start))
@@ -373,7 +385,7 @@ impl Tasks {
 
     /// Removes `cell` after a failed start. It stays while another caller waits on it: that caller retries, and later
     /// ones must find its download.
-    fn forget(&self, digest: &Digest, cell: &Arc<OnceCell<Live>>) {
+    fn forget(&self, digest: &Digest, cell: &Arc<OnceCell<RunningDownload>>) {
         /// The references held by the map and by the caller.
         const OURS: usize = 2;
         let mut live = self.inner.live.lock();
@@ -389,8 +401,8 @@ impl Tasks {
         &self,
         digest: &Digest,
         size: u64,
-        start: Beginning,
-    ) -> Result<Live, StoreError> {
+        start: DownloadStart,
+    ) -> Result<RunningDownload, StoreError> {
         let partial = self.inner.parts.store.begin(digest, size).await?;
         let (live, context, events, stops) = self.prepare(digest, partial);
         self.inner.parts.metrics.began();
@@ -410,7 +422,7 @@ impl Tasks {
     }
 
     /// Retries from upstream only, after a digest mismatch whose cause is unknown.
-    async fn read_clean(&self, digest: &Digest, size: u64, sources: Vec<Supply>) {
+    async fn read_clean(&self, digest: &Digest, size: u64, sources: Vec<ContentOrigin>) {
         let Ok(partial) = self.inner.parts.store.begin(digest, size).await else {
             return;
         };
@@ -421,7 +433,7 @@ impl Tasks {
             Entry::Vacant(place) => place.insert(Arc::new(OnceCell::new_with(Some(live)))),
         };
         self.inner.parts.metrics.began();
-        let start = Beginning {
+        let start = DownloadStart {
             sources,
             lease: None,
             clean: true,
@@ -431,18 +443,18 @@ impl Tasks {
     }
 
     /// Builds the shared progress and the driver's context for a download into `partial`.
-    fn prepare(&self, digest: &Digest, partial: Partial) -> Prepared {
+    fn prepare(&self, digest: &Digest, partial: PartialContent) -> PreparedDownload {
         let parts = &self.inner.parts;
-        let shared = Arc::new(Shared::new(*digest, partial));
+        let shared = Arc::new(SharedDownload::new(*digest, partial));
         let (events, incoming) = mpsc::channel(driver::EVENTS);
         let (stops, stopped) = mpsc::channel(1);
-        let live = Live {
+        let live = RunningDownload {
             shared: shared.clone(),
             events: events.clone(),
         };
         let urgency = Urgency::default();
         let bandwidth = parts.bandwidth.for_urgency(&urgency);
-        let context = Context {
+        let context = DownloadContext {
             shared,
             events,
             stops,
@@ -467,9 +479,15 @@ impl Tasks {
 }
 
 /// The sources for a retry after a digest mismatch, with those already read last; `None` if there was no mismatch.
-fn retry_sources(shared: &Shared, sources: Vec<Supply>) -> Option<Vec<Supply>> {
+fn retry_sources(
+    shared: &SharedDownload,
+    sources: Vec<ContentOrigin>,
+) -> Option<Vec<ContentOrigin>> {
     let view = shared.view();
-    if !matches!(view.phase, Phase::Failed(Ended::Mismatch)) {
+    if !matches!(
+        view.phase,
+        SharedDownloadPhase::Failed(DownloadFailure::Mismatch)
+    ) {
         return None;
     }
     let (read, mut others): (Vec<_>, Vec<_>) = sources

@@ -13,18 +13,18 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
-    HeldImage, HeldImageName, ImageFacts, ImageKey, MAX_IMAGES, MAX_INDEXES, MAX_NAMES, MAX_TAGS,
-    Share, TagName,
+    HeldBlobMask, HeldImage, HeldImageName, ImageFacts, ImageKey, MAX_IMAGES, MAX_INDEXES,
+    MAX_NAMES, MAX_TAGS, TagName,
 };
-use darner_service::directory::holdings::{Holdings, HoldingsSnapshot};
-use darner_service::shutdown::Shutdown;
+use darner_service::directory::holdings::{HoldingsSnapshot, ReportedHoldings};
+use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::content::names::MAX_MANIFEST;
-use crate::content::store::{RepositoryRecords, Store, StoreEvent};
-pub(crate) use manifest::Manifest;
+use crate::content::store::{ContentStore, RepositoryRecords, StoreEvent};
+pub(crate) use manifest::HeldManifest;
 use manifest::platform_of;
 
 /// Debounces changes, so that a pull causes only a few scans.
@@ -35,17 +35,21 @@ const OF_NO_PLATFORM: &str = "unknown/unknown";
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
-pub(crate) struct Shelf {
-    store: Store,
-    private: Option<Store>,
-    holdings: Holdings,
+pub(crate) struct HeldImagesReporter {
+    store: ContentStore,
+    private: Option<ContentStore>,
+    holdings: ReportedHoldings,
 }
 
 /// Parsed manifests by digest; they never change.
-type Known = HashMap<Digest, Manifest>;
+type ParsedManifests = HashMap<Digest, HeldManifest>;
 
-impl Shelf {
-    pub(crate) fn new(store: Store, private: Option<Store>, holdings: Holdings) -> Self {
+impl HeldImagesReporter {
+    pub(crate) fn new(
+        store: ContentStore,
+        private: Option<ContentStore>,
+        holdings: ReportedHoldings,
+    ) -> Self {
         Self {
             store,
             private,
@@ -54,12 +58,12 @@ impl Shelf {
     }
 
     /// Scans whenever a store has changed, until the process drains.
-    pub(crate) async fn tell(self, shutdown: Shutdown) {
+    pub(crate) async fn tell(self, shutdown: ProcessShutdown) {
         let mut public = self.store.events();
-        let mut private = self.private.as_ref().map(Store::events);
+        let mut private = self.private.as_ref().map(ContentStore::events);
         let mut looks = interval(SCAN_INTERVAL);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut known = Known::new();
+        let mut known = ParsedManifests::new();
         loop {
             tokio::select! {
                 _ = looks.tick() => {}
@@ -98,10 +102,13 @@ async fn changed(events: &mut Receiver<StoreEvent>) {
 }
 
 /// Lists the held images. `known` caches parsed manifests between scans.
-fn look((store, private): &(Store, Option<Store>), known: &mut Known) -> HoldingsSnapshot {
-    let mut scan = Looking {
+fn look(
+    (store, private): &(ContentStore, Option<ContentStore>),
+    known: &mut ParsedManifests,
+) -> HoldingsSnapshot {
+    let mut scan = HeldImagesScan {
         before: std::mem::take(known),
-        known: Known::new(),
+        known: ParsedManifests::new(),
         snapshot: HoldingsSnapshot::default(),
     };
     for repository in store.repositories() {
@@ -116,28 +123,28 @@ fn look((store, private): &(Store, Option<Store>), known: &mut Known) -> Holding
     scan.snapshot
 }
 
-struct Looking {
-    before: Known,
-    known: Known,
+struct HeldImagesScan {
+    before: ParsedManifests,
+    known: ParsedManifests,
     snapshot: HoldingsSnapshot,
 }
 
-impl Looking {
-    fn add(&mut self, store: &Store, repository: &RepositoryRecords, private: bool) {
+impl HeldImagesScan {
+    fn add(&mut self, store: &ContentStore, repository: &RepositoryRecords, private: bool) {
         let mut platforms: HashMap<Digest, String> = HashMap::new();
         // The indexes that list each manifest: their tags name it too.
         let mut listed: BTreeMap<Digest, Vec<Digest>> = BTreeMap::new();
         let mut images = Vec::new();
         for digest in &repository.manifests {
             match self.manifest(store, digest) {
-                Some(Manifest::Image(facts)) => images.push(facts),
-                Some(Manifest::Index(entries)) => {
+                Some(HeldManifest::Image(facts)) => images.push(facts),
+                Some(HeldManifest::Index(entries)) => {
                     for (child, platform) in entries {
                         listed.entry(child).or_default().push(*digest);
                         platforms.insert(child, platform);
                     }
                 }
-                Some(Manifest::Other) | None => {}
+                Some(HeldManifest::Other) | None => {}
             }
         }
         for facts in images {
@@ -156,12 +163,17 @@ impl Looking {
         }
     }
 
-    fn manifest(&mut self, store: &Store, digest: &Digest) -> Option<Manifest> {
+    fn manifest(&mut self, store: &ContentStore, digest: &Digest) -> Option<HeldManifest> {
         if let Some(known) = self.known.get(digest) {
             store.size_of(digest)?;
             return Some(known.clone());
         }
-        let read = || Some(Manifest::read(digest, &store.peek(digest, MAX_MANIFEST)?));
+        let read = || {
+            Some(HeldManifest::read(
+                digest,
+                &store.peek(digest, MAX_MANIFEST)?,
+            ))
+        };
         let manifest = match self.before.remove(digest) {
             Some(known) => store.size_of(digest).map(|_| known),
             None => read(),
@@ -174,7 +186,7 @@ impl Looking {
     /// Takes the platform from an index, or else from the image's configuration.
     fn with_platform(
         &mut self,
-        store: &Store,
+        store: &ContentStore,
         facts: Arc<ImageFacts>,
         listed: Option<&str>,
     ) -> Arc<ImageFacts> {
@@ -194,11 +206,17 @@ impl Looking {
             ..(*facts).clone()
         });
         self.known
-            .insert(facts.digest, Manifest::Image(facts.clone()));
+            .insert(facts.digest, HeldManifest::Image(facts.clone()));
         facts
     }
 
-    fn image(&mut self, store: &Store, key: ImageKey, name: HeldImageName, facts: Arc<ImageFacts>) {
+    fn image(
+        &mut self,
+        store: &ContentStore,
+        key: ImageKey,
+        name: HeldImageName,
+        facts: Arc<ImageFacts>,
+    ) {
         let snapshot = &mut self.snapshot;
         if let Some(held) = snapshot.images.get_mut(&key) {
             let held = Arc::make_mut(held);
@@ -217,7 +235,7 @@ impl Looking {
         let held = HeldImage {
             key,
             names: vec![name],
-            blobs: Share::of(blobs.map(|blob| store.size_of(&blob.digest).is_some())),
+            blobs: HeldBlobMask::of(blobs.map(|blob| store.size_of(&blob.digest).is_some())),
         };
         snapshot.images.insert(key, Arc::new(held));
         snapshot.facts.insert(facts.digest, facts);

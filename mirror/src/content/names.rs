@@ -4,7 +4,7 @@
 //! upstream decide for each client. One node, the repository's *owner*, asks upstream for the whole cluster. The other
 //! nodes cache its answers, so that each can answer alone during an outage.
 //!
-//! A look-up uses this node's record if it is fresh, or else tries other sources in turn: [`plan::Search`] decides the
+//! A look-up uses this node's record if it is fresh, or else tries other sources in turn: [`plan::LookupPlan`] decides the
 //! order and this file sends the requests, through [`nodes`] to other nodes and through [`upstream`] to the registry.
 //! With `keep_removed`, content that upstream has removed is answered from the old records.
 //!
@@ -31,21 +31,23 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Role, repository_key};
 use darner_proto::name::{Reference, Source, Tag};
-use darner_proto::peer::{ANSWERS_WITHIN, Ask, ResolveReply, ResolveRequest, SILENT_AFTER, Target};
-use darner_service::shutdown::Shutdown;
+use darner_proto::peer::{
+    ANSWERS_WITHIN, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, SILENT_AFTER,
+};
+use darner_service::shutdown::ProcessShutdown;
 use tokio::time::{Instant, timeout};
 
-pub use answer::{Answer, Found};
+pub use answer::{LookupAnswer, PublicContent};
 pub(crate) use children::links;
 use flights::{Flight, Flights};
 use freshness::PUBLIC_FOR;
 pub(crate) use freshness::{STRETCHED_FOR, now_ms};
-use plan::{Place, Search};
-use records::{Limit, Lives, Records};
+use plan::{LookupPlan, LookupStep};
+use records::{RecordLifetimes, Records, StalenessLimit};
 
 use crate::cache::{LazyCache, expiring_cache};
-use crate::content::store::Store;
-use crate::sources::swarm::{Peers, Swarm};
+use crate::content::store::ContentStore;
+use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::{Upstreams, written_type};
 
 /// No registry takes larger manifests (OCI distribution specification: at least 4 MiB).
@@ -62,34 +64,34 @@ const MISSING: u64 = 10_000;
 /// The node's resolver. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Resolver {
-    inner: Arc<Inner>,
+    inner: Arc<ResolverInner>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct ResolverInner {
     records: Records,
     upstreams: Upstreams,
-    swarm: Swarm,
+    swarm: SwarmHandle,
     peers: Peers,
-    flights: Flights<Lookup, Answer>,
+    flights: Flights<Lookup, LookupAnswer>,
     /// When upstream last answered "not found" for content that may be kept.
-    missing: LazyCache<(Source, Target), Instant>,
-    out_of_order: outage_probe::OutOfOrder,
+    missing: LazyCache<(Source, ResolveTarget), Instant>,
+    out_of_order: outage_probe::RegistryOutages,
     started: Instant,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 /// The key by which concurrent look-ups are coalesced.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Lookup {
     source: Source,
-    target: Target,
-    by: By,
+    target: ResolveTarget,
+    by: LookupVia,
 }
 
 /// The result of [`Resolver::learn_image`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Learned {
+pub(crate) enum LearnImageOutcome {
     /// No request was needed: it is no image, or its registry is not mirrored.
     Known,
     /// The registry says whether the image is public.
@@ -100,7 +102,7 @@ pub(crate) enum Learned {
 
 /// What answers a look-up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum By {
+enum LookupVia {
     /// The repository's owners, for clients of this node.
     Owners,
     /// This node as an owner, for the cluster.
@@ -112,14 +114,14 @@ enum By {
 impl Resolver {
     /// A resolver over the store's records.
     pub fn new(
-        store: &Store,
+        store: &ContentStore,
         upstreams: &Upstreams,
-        swarm: &Swarm,
+        swarm: &SwarmHandle,
         peers: Peers,
-        shutdown: &Shutdown,
+        shutdown: &ProcessShutdown,
     ) -> Self {
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(ResolverInner {
                 records: Records::new(store.clone()),
                 upstreams: upstreams.clone(),
                 swarm: swarm.clone(),
@@ -135,22 +137,22 @@ impl Resolver {
 
     /// A manifest, with its bytes.
     pub async fn manifest(&self, source: &Source, reference: &Reference) -> ResolveReply {
-        let target = Target::Manifest(reference.clone());
+        let target = ResolveTarget::Manifest(reference.clone());
         self.look_up(source, target).await.into()
     }
 
     /// The manifest that a tag means right now, as the manager's orders need it: cached and stale answers are not used.
     /// A mirror asks the seeds if there are any, since it may be unable to reach upstream itself.
     pub async fn manifest_now(&self, source: &Source, tag: &Tag) -> ResolveReply {
-        let target = Target::Manifest(Reference::Tag(tag.clone()));
+        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
         let swarm = &self.inner.swarm;
         let seeds = plan::trusted(&target, swarm.owners());
         let answer = match seeds.is_empty() || swarm.me().role == Role::Seed {
             true => upstream::ask(self, source, &target).await,
-            false => self.search(source, &target, By::Owners).await,
+            false => self.search(source, &target, LookupVia::Owners).await,
         };
         match answer {
-            Answer::Found(found) if found.stale => Answer::Unavailable {
+            LookupAnswer::Found(found) if found.stale => LookupAnswer::Unavailable {
                 detail: "upstream cannot be asked what the tag means now".to_owned(),
             },
             answer => answer,
@@ -160,7 +162,9 @@ impl Resolver {
 
     /// A blob: its size, and that it belongs to the public repository.
     pub async fn blob(&self, source: &Source, digest: &Digest) -> ResolveReply {
-        self.look_up(source, Target::Blob(*digest)).await.into()
+        self.look_up(source, ResolveTarget::Blob(*digest))
+            .await
+            .into()
     }
 
     /// Asks upstream for a blob's size, since a manifest may be wrong about it. `None` if upstream cannot be asked or
@@ -171,11 +175,11 @@ impl Resolver {
 
     /// Resolves a tag in the background before a client asks, if this node is a seed or knows one.
     pub fn learn(&self, source: &Source, tag: &Tag) {
-        let target = Target::Manifest(Reference::Tag(tag.clone()));
+        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
         let swarm = &self.inner.swarm;
         let has_seeds = !plan::trusted(&target, swarm.owners()).is_empty();
         if has_seeds || swarm.me().role == Role::Seed {
-            drop(self.join(source, &target, By::Owners));
+            drop(self.join(source, &target, LookupVia::Owners));
         }
     }
 
@@ -193,16 +197,22 @@ impl Resolver {
             upstream.hear_quiet(quiet);
         }
         let answer = match ask {
-            Ask::Owner => {
-                let answer = self.join(&source, &target, By::Owner);
+            ResolveMode::Owner => {
+                let answer = self.join(&source, &target, LookupVia::Owner);
                 let answer = timeout(ANSWERS_WITHIN, answer).await;
-                answer.unwrap_or(Answer::Pending)
+                answer.unwrap_or(LookupAnswer::Pending)
             }
-            Ask::Held => self.held_only(&source, &target, Limit::Stretched).await,
-            Ask::Removed => self.held_only(&source, &target, Limit::Removed).await,
-            Ask::Learn => {
-                drop(self.join(&source, &target, By::Owners));
-                Answer::Pending
+            ResolveMode::Held => {
+                self.held_only(&source, &target, StalenessLimit::Stretched)
+                    .await
+            }
+            ResolveMode::Removed => {
+                self.held_only(&source, &target, StalenessLimit::Removed)
+                    .await
+            }
+            ResolveMode::Learn => {
+                drop(self.join(&source, &target, LookupVia::Owners));
+                LookupAnswer::Pending
             }
         };
         let mut reply = answer.into();
@@ -212,13 +222,18 @@ impl Resolver {
         reply
     }
 
-    async fn held_only(&self, source: &Source, target: &Target, limit: Limit) -> Answer {
+    async fn held_only(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+        limit: StalenessLimit,
+    ) -> LookupAnswer {
         let held = self.held(source, target, limit).await;
         held.map_or_else(
-            || Answer::Unavailable {
+            || LookupAnswer::Unavailable {
                 detail: "nothing is held here".to_owned(),
             },
-            Answer::Found,
+            LookupAnswer::Found,
         )
     }
 
@@ -229,41 +244,52 @@ impl Resolver {
         source: &Source,
         digest: &Digest,
         manifest: &Bytes,
-    ) -> Learned {
+    ) -> LearnImageOutcome {
         let records = &self.inner.records;
         let is_mirrored = self.inner.upstreams.has(&source.registry);
         let Some(config) = children::config(manifest).filter(|_| is_mirrored) else {
-            return Learned::Known;
+            return LearnImageOutcome::Known;
         };
-        match self.look_up(source, Target::Blob(config)).await {
-            Answer::Found(_) => {
+        match self.look_up(source, ResolveTarget::Blob(config)).await {
+            LookupAnswer::Found(_) => {
                 let media_type = written_type(manifest).unwrap_or_default();
                 records
                     .keep_manifest(source, digest, &media_type, manifest)
                     .await;
-                Learned::Answered
+                LearnImageOutcome::Answered
             }
-            Answer::Unavailable { .. } | Answer::Pending => Learned::Unanswered,
-            Answer::NotPublic | Answer::NotFound | Answer::Removed(_) => Learned::Answered,
+            LookupAnswer::Unavailable { .. } | LookupAnswer::Pending => {
+                LearnImageOutcome::Unanswered
+            }
+            LookupAnswer::NotPublic | LookupAnswer::NotFound | LookupAnswer::Removed(_) => {
+                LearnImageOutcome::Answered
+            }
         }
     }
 
     /// Resolves `target` in `source`. The answer includes where it came from.
-    pub async fn look_up(&self, source: &Source, target: Target) -> Answer {
-        match self.held(source, &target, Limit::Fresh).await {
-            Some(found) => Answer::Found(found),
-            None => self.join(source, &target, By::Owners).await,
+    pub async fn look_up(&self, source: &Source, target: ResolveTarget) -> LookupAnswer {
+        match self.held(source, &target, StalenessLimit::Fresh).await {
+            Some(found) => LookupAnswer::Found(found),
+            None => self.join(source, &target, LookupVia::Owners).await,
         }
     }
 
-    async fn held(&self, source: &Source, target: &Target, limit: Limit) -> Option<Found> {
+    async fn held(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+        limit: StalenessLimit,
+    ) -> Option<PublicContent> {
         let upstream = self.inner.upstreams.get(&source.registry)?;
         let records = &self.inner.records;
         let (tag, public) = match limit {
-            Limit::Removed => (upstream.keep_removed(), upstream.keep_removed()),
-            Limit::Fresh | Limit::Stretched => (upstream.tag_stale(), STRETCHED_FOR),
+            StalenessLimit::Removed => (upstream.keep_removed(), upstream.keep_removed()),
+            StalenessLimit::Fresh | StalenessLimit::Stretched => {
+                (upstream.tag_stale(), STRETCHED_FOR)
+            }
         };
-        let lives = Lives {
+        let lives = RecordLifetimes {
             tag: (upstream.tag_ttl(), tag),
             public: (PUBLIC_FOR, public),
         };
@@ -271,7 +297,7 @@ impl Resolver {
     }
 
     /// Joins the look-up in progress, or starts one.
-    fn join(&self, source: &Source, target: &Target, by: By) -> Flight<Answer> {
+    fn join(&self, source: &Source, target: &ResolveTarget, by: LookupVia) -> Flight<LookupAnswer> {
         let lookup = Lookup {
             source: source.clone(),
             target: target.clone(),
@@ -281,51 +307,59 @@ impl Resolver {
         self.inner.flights.join(lookup.clone(), || async move {
             let Lookup { source, target, .. } = &lookup;
             match by {
-                By::Upstream => upstream::ask(&resolver, source, target).await,
-                By::Owner | By::Owners => resolver.find_out(source, target, by).await,
+                LookupVia::Upstream => upstream::ask(&resolver, source, target).await,
+                LookupVia::Owner | LookupVia::Owners => resolver.find_out(source, target, by).await,
             }
         })
     }
 
-    async fn find_out(&self, source: &Source, target: &Target, by: By) -> Answer {
+    async fn find_out(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+        by: LookupVia,
+    ) -> LookupAnswer {
         // Another look-up may just have ended.
-        if let Some(found) = self.held(source, target, Limit::Fresh).await {
-            return Answer::Found(found);
+        if let Some(found) = self.held(source, target, StalenessLimit::Fresh).await {
+            return LookupAnswer::Found(found);
         }
         let answer = self.search(source, target, by).await;
         match answer {
-            Answer::NotFound if by == By::Owners => {
+            LookupAnswer::NotFound if by == LookupVia::Owners => {
                 let removed = self.removed(source, target).await;
-                removed.map_or(Answer::NotFound, Answer::Removed)
+                removed.map_or(LookupAnswer::NotFound, LookupAnswer::Removed)
             }
             answer => answer,
         }
     }
 
     /// Tries the sources in turn until one has an answer.
-    async fn search(&self, source: &Source, target: &Target, by: By) -> Answer {
+    async fn search(&self, source: &Source, target: &ResolveTarget, by: LookupVia) -> LookupAnswer {
         let swarm = &self.inner.swarm;
         let owners = match by {
-            By::Owners => {
+            LookupVia::Owners => {
                 let trusted = plan::trusted(target, swarm.owners());
                 plan::owners(source, &trusted, &swarm.me().id)
             }
-            By::Owner | By::Upstream => Vec::new(),
+            LookupVia::Owner | LookupVia::Upstream => Vec::new(),
         };
-        let mut search = Search::new(owners);
+        let mut search = LookupPlan::new(owners);
         while let Some(place) = search.next(self.is_out_of_reach(source)) {
             let answer = match &place {
-                Place::Owner(host) => {
-                    let request = self.request(source, target, Ask::Owner);
+                LookupStep::Owner(host) => {
+                    let request = self.request(source, target, ResolveMode::Owner);
                     self.ask_node(host, &request, SILENT_AFTER).await
                 }
-                Place::Upstream => Some(self.ask_upstream(source, target).await),
-                Place::LastKnown => self.last_known(source, target).await.map(Answer::Found),
+                LookupStep::Upstream => Some(self.ask_upstream(source, target).await),
+                LookupStep::LastKnown => self
+                    .last_known(source, target)
+                    .await
+                    .map(LookupAnswer::Found),
             };
             match answer {
                 None => {}
-                Some(Answer::Pending) => search.pending(place),
-                Some(Answer::Unavailable { detail }) => search.unavailable(detail),
+                Some(LookupAnswer::Pending) => search.pending(place),
+                Some(LookupAnswer::Unavailable { detail }) => search.unavailable(detail),
                 Some(answer) => return answer,
             }
         }
@@ -333,22 +367,26 @@ impl Resolver {
         if Instant::now() < started {
             tokio::time::sleep_until(started).await;
             if let Some(found) = self.last_known(source, target).await {
-                return Answer::Found(found);
+                return LookupAnswer::Found(found);
             }
         }
-        Answer::Unavailable {
+        LookupAnswer::Unavailable {
             detail: search.detail,
         }
     }
 
-    async fn ask_upstream(&self, source: &Source, target: &Target) -> Answer {
+    async fn ask_upstream(&self, source: &Source, target: &ResolveTarget) -> LookupAnswer {
         let began = Instant::now();
-        let answer = timeout(UPSTREAM_TIMEOUT, self.join(source, target, By::Upstream)).await;
+        let answer = timeout(
+            UPSTREAM_TIMEOUT,
+            self.join(source, target, LookupVia::Upstream),
+        )
+        .await;
         answer.unwrap_or_else(|_| {
             if let Some(upstream) = self.inner.upstreams.get(&source.registry) {
                 upstream.given_up(began);
             }
-            Answer::Pending
+            LookupAnswer::Pending
         })
     }
 

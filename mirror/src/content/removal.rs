@@ -10,11 +10,11 @@ use std::time::{Duration, SystemTime};
 use darner_proto::digest::Digest;
 use darner_proto::removal::Removal;
 use darner_service::directory::orders::Orders;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 
-use crate::content::holdings::Manifest;
+use crate::content::holdings::HeldManifest;
 use crate::content::names::MAX_MANIFEST;
-use crate::content::store::{Forgotten, RepositoryRecords, Store, StoreError};
+use crate::content::store::{ContentStore, RecordsToRemove, RepositoryRecords, StoreError};
 
 #[cfg(test)]
 mod tests;
@@ -25,19 +25,19 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// Applies removal orders to the stores.
 #[derive(Debug)]
 pub(crate) struct Remover {
-    stores: Vec<Store>,
+    stores: Vec<ContentStore>,
     orders: Orders,
 }
 
 /// The contents and records to remove.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Plan {
+struct RemovalPlan {
     contents: Vec<Digest>,
-    records: Forgotten,
+    records: RecordsToRemove,
 }
 
 impl Remover {
-    pub(crate) fn new(store: Store, private: Option<Store>, orders: Orders) -> Self {
+    pub(crate) fn new(store: ContentStore, private: Option<ContentStore>, orders: Orders) -> Self {
         Self {
             stores: [store].into_iter().chain(private).collect(),
             orders,
@@ -45,7 +45,7 @@ impl Remover {
     }
 
     /// Carries out what is ordered until the process drains.
-    pub(crate) async fn carry_out(self, shutdown: Shutdown) {
+    pub(crate) async fn carry_out(self, shutdown: ProcessShutdown) {
         let mut ordered = self.orders.removals();
         let mut done = 0;
         loop {
@@ -100,7 +100,7 @@ impl Remover {
 }
 
 /// Removes `key` if it was written no later than `before`. Returns the bytes freed. Blocks.
-fn remove(store: &Store, key: &Digest, before: SystemTime) -> Result<u64, StoreError> {
+fn remove(store: &ContentStore, key: &Digest, before: SystemTime) -> Result<u64, StoreError> {
     match store.written_at(key) {
         Some(written) if written <= before => {}
         _ => return Ok(0),
@@ -111,14 +111,14 @@ fn remove(store: &Store, key: &Digest, before: SystemTime) -> Result<u64, StoreE
     Ok(store.remove(&plan.contents))
 }
 
-fn plan(store: &Store, key: &Digest) -> Plan {
+fn plan(store: &ContentStore, key: &Digest) -> RemovalPlan {
     let repositories = store.repositories();
     let manifests = manifests(store, &repositories);
     let Some(manifest) = manifests.get(key) else {
         return with_records(&repositories, [*key].into(), &BTreeSet::new());
     };
     let mut images = BTreeSet::from([*key]);
-    if let Manifest::Index(listed) = manifest {
+    if let HeldManifest::Index(listed) = manifest {
         let listed_elsewhere = |child: &Digest| {
             let mut others = manifests.iter().filter(|(digest, _)| *digest != key);
             others.any(|(_, other)| lists(other, child))
@@ -145,27 +145,30 @@ fn plan(store: &Store, key: &Digest) -> Plan {
 }
 
 /// Every manifest that is held.
-fn manifests(store: &Store, repositories: &[RepositoryRecords]) -> BTreeMap<Digest, Manifest> {
+fn manifests(
+    store: &ContentStore,
+    repositories: &[RepositoryRecords],
+) -> BTreeMap<Digest, HeldManifest> {
     let all = repositories.iter().flat_map(|known| &known.manifests);
     let all: BTreeSet<_> = all.collect();
     let read = all.into_iter().filter_map(|digest| {
         let bytes = store.peek(digest, MAX_MANIFEST)?;
-        Some((*digest, Manifest::read(digest, &bytes)))
+        Some((*digest, HeldManifest::read(digest, &bytes)))
     });
     read.collect()
 }
 
-fn lists(manifest: &Manifest, child: &Digest) -> bool {
+fn lists(manifest: &HeldManifest, child: &Digest) -> bool {
     match manifest {
-        Manifest::Index(listed) => listed.iter().any(|(digest, _)| digest == child),
-        Manifest::Image(_) | Manifest::Other => false,
+        HeldManifest::Index(listed) => listed.iter().any(|(digest, _)| digest == child),
+        HeldManifest::Image(_) | HeldManifest::Other => false,
     }
 }
 
-fn blobs(manifest: &Manifest) -> Vec<Digest> {
+fn blobs(manifest: &HeldManifest) -> Vec<Digest> {
     match manifest {
-        Manifest::Image(facts) => facts.blobs.iter().map(|blob| blob.digest).collect(),
-        Manifest::Index(_) | Manifest::Other => Vec::new(),
+        HeldManifest::Image(facts) => facts.blobs.iter().map(|blob| blob.digest).collect(),
+        HeldManifest::Index(_) | HeldManifest::Other => Vec::new(),
     }
 }
 
@@ -174,8 +177,8 @@ fn with_records(
     repositories: &[RepositoryRecords],
     manifests: BTreeSet<Digest>,
     blobs: &BTreeSet<Digest>,
-) -> Plan {
-    let mut records = Forgotten::default();
+) -> RemovalPlan {
+    let mut records = RecordsToRemove::default();
     for repository in repositories {
         let source = &repository.source;
         let tags = repository.tags.iter();
@@ -188,7 +191,7 @@ fn with_records(
             .links
             .extend(links.map(|digest| (source.clone(), *digest)));
     }
-    Plan {
+    RemovalPlan {
         contents: manifests.into_iter().chain(blobs.iter().copied()).collect(),
         records,
     }

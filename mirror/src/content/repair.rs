@@ -6,17 +6,17 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source};
 use darner_proto::peer::ResolveReply;
-use darner_service::metrics::Metrics;
-use darner_service::shutdown::Shutdown;
+use darner_service::metrics::MetricsRegistry;
+use darner_service::shutdown::ProcessShutdown;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 
-use crate::content::downloads::{Reading, Tasks};
+use crate::content::downloads::{Downloads, OpenedContent};
 use crate::content::names::Resolver;
-use crate::content::store::{LinkRecord, Store, StoreEvent};
+use crate::content::store::{ContentStore, LinkRecord, StoreEvent};
 
 /// The length of the repair queue; further damaged content is fetched on demand.
 const WAITING: usize = 1024;
@@ -28,24 +28,29 @@ const PAUSES: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(120)
 /// Fetches damaged content again.
 #[derive(Debug)]
 pub(crate) struct Repair {
-    store: Store,
-    tasks: Tasks,
+    store: ContentStore,
+    tasks: Downloads,
     resolver: Resolver,
-    repairs: Family<Label, Counter>,
+    repairs: Family<RepairOutcomeLabel, Counter>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Label {
+struct RepairOutcomeLabel {
     outcome: &'static str,
 }
 
 impl Repair {
     /// Repairs `store`, fetching blobs through `tasks` and manifests through `resolver`.
-    pub(crate) fn new(store: Store, tasks: Tasks, resolver: Resolver, metrics: &Metrics) -> Self {
-        let repairs = Family::<Label, Counter>::default();
+    pub(crate) fn new(
+        store: ContentStore,
+        tasks: Downloads,
+        resolver: Resolver,
+        metrics: &MetricsRegistry,
+    ) -> Self {
+        let repairs = Family::<RepairOutcomeLabel, Counter>::default();
         // Both are there from the start, so that a first failure shows as a change.
         for outcome in ["repaired", "failed"] {
-            drop(repairs.get_or_create(&Label { outcome }));
+            drop(repairs.get_or_create(&RepairOutcomeLabel { outcome }));
         }
         metrics.register(|registry| {
             registry.register(
@@ -63,7 +68,7 @@ impl Repair {
     }
 
     /// Repairs until the process drains.
-    pub(crate) async fn run(self, shutdown: Shutdown) {
+    pub(crate) async fn run(self, shutdown: ProcessShutdown) {
         let (lost, waiting) = mpsc::channel(WAITING);
         let listening = listen(self.store.clone(), lost);
         tokio::select! {
@@ -77,7 +82,9 @@ impl Repair {
         while let Some((digest, size)) = waiting.recv().await {
             let repaired = self.repair(&digest, size).await;
             let outcome = if repaired { "repaired" } else { "failed" };
-            self.repairs.get_or_create(&Label { outcome }).inc();
+            self.repairs
+                .get_or_create(&RepairOutcomeLabel { outcome })
+                .inc();
             if repaired {
                 tracing::info!(%digest, size, "fetched corrupt or missing content again");
             } else {
@@ -122,8 +129,8 @@ impl Repair {
             return;
         }
         let came = match self.tasks.open(digest, size, source).await {
-            Ok(Reading::Arriving(arriving)) => arriving.stored().await,
-            Ok(Reading::Stored(_) | Reading::Bypass) => Ok(()),
+            Ok(OpenedContent::Arriving(arriving)) => arriving.stored().await,
+            Ok(OpenedContent::Stored(_) | OpenedContent::Bypass) => Ok(()),
             Err(error) => Err(error),
         };
         if let Err(error) = came {
@@ -133,7 +140,7 @@ impl Repair {
 }
 
 /// Queues damaged content, also while a repair is running.
-async fn listen(store: Store, lost: mpsc::Sender<(Digest, u64)>) {
+async fn listen(store: ContentStore, lost: mpsc::Sender<(Digest, u64)>) {
     let mut events = store.events();
     loop {
         match events.recv().await {

@@ -15,12 +15,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 
 use crate::content::names::{STRETCHED_FOR, now_ms};
-use crate::content::store::Store;
+use crate::content::store::ContentStore;
 
 const BLOBS: &str = "blobs/sha256";
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -33,8 +33,8 @@ const SHARE_OF_FILES: u64 = 4;
 #[derive(Debug)]
 pub(crate) struct RuntimeContent {
     folder: PathBuf,
-    public: Store,
-    private: Option<Store>,
+    public: ContentStore,
+    private: Option<ContentStore>,
     files: HashMap<Digest, RuntimeFile>,
     most: usize,
 }
@@ -49,7 +49,7 @@ enum RuntimeFile {
 
 impl RuntimeContent {
     /// `folder` is `io.containerd.content.v1.content`, or one like it.
-    pub(crate) fn new(folder: &Path, public: Store, private: Option<Store>) -> Self {
+    pub(crate) fn new(folder: &Path, public: ContentStore, private: Option<ContentStore>) -> Self {
         let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARE_OF_FILES;
         Self {
             folder: folder.join(BLOBS),
@@ -61,7 +61,7 @@ impl RuntimeContent {
     }
 
     /// Lists the folder every few seconds until the process drains.
-    pub(crate) async fn follow(mut self, shutdown: Shutdown) {
+    pub(crate) async fn follow(mut self, shutdown: ProcessShutdown) {
         let mut trouble = None;
         loop {
             let looked = tokio::task::spawn_blocking(move || {
@@ -118,7 +118,7 @@ impl RuntimeContent {
         Ok(())
     }
 
-    fn stores(&self) -> impl Iterator<Item = &Store> {
+    fn stores(&self) -> impl Iterator<Item = &ContentStore> {
         std::iter::once(&self.public).chain(&self.private)
     }
 
@@ -133,7 +133,7 @@ impl RuntimeContent {
     }
 
     /// The store that has a copy.
-    fn holder(&self, digest: &Digest) -> Option<&Store> {
+    fn holder(&self, digest: &Digest) -> Option<&ContentStore> {
         self.stores().find(|store| store.size_of(digest).is_some())
     }
 
@@ -178,10 +178,10 @@ fn open(path: &Path) -> io::Result<File> {
 mod tests {
     use bytes::Bytes;
     use darner_proto::name::Source;
-    use darner_service::metrics::Metrics;
+    use darner_service::metrics::MetricsRegistry;
 
     use super::*;
-    use crate::content::store::{LinkRecord, Options};
+    use crate::content::store::{LinkRecord, StoreOptions};
 
     struct Fixture {
         content: RuntimeContent,
@@ -194,8 +194,8 @@ mod tests {
         let folder = directory.path().join("content");
         std::fs::create_dir_all(folder.join("blobs/sha256")).unwrap();
         let store = |name| {
-            let options = Options::new(directory.path().join(name), Some(1 << 20));
-            Store::open(options, &Metrics::default()).unwrap()
+            let options = StoreOptions::new(directory.path().join(name), Some(1 << 20));
+            ContentStore::open(options, &MetricsRegistry::default()).unwrap()
         };
         let content = RuntimeContent::new(&folder, store("public"), Some(store("private")));
         Fixture {
@@ -221,7 +221,7 @@ mod tests {
         }
     }
 
-    fn publish(store: &Store, digest: &Digest) {
+    fn publish(store: &ContentStore, digest: &Digest) {
         let source: Source = Source {
             registry: "r.example".parse().unwrap(),
             repository: "team/app".parse().unwrap(),

@@ -48,30 +48,30 @@ use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::name::{Source, Tag};
 use darner_proto::piece_map::PieceRun;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use tokio::sync::broadcast;
 
 pub use catalog::RepositoryRecords;
-pub use content::Content;
+pub use content::StoredContent;
 pub use error::StoreError;
 pub(crate) use hot::MAX_HOT;
-use index::{Change, IndexTable};
+use index::{IndexChange, IndexTable};
 use inner::StoreInner;
-pub use partial::{Partial, WrittenPieces};
-pub use removal::Forgotten;
+pub use partial::{PartialContent, WrittenPieces};
+pub use removal::RecordsToRemove;
 pub use scrub::ScrubSchedule;
-pub use span::{MAX_SPAN, Span};
-pub use terms::Term;
+pub use span::{FileSpan, MAX_SPAN};
+pub use terms::RetentionTerm;
 
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct StoreOptions {
     path: PathBuf,
     capacity: Option<u64>,
     reserve: Option<u64>,
     scrub: Option<ScrubSchedule>,
 }
 
-impl Options {
+impl StoreOptions {
     /// A store in the directory `path` with room for `capacity` bytes. The default is half of the
     /// free space on its disk, counting the store's own files as free, and at most 100 GiB.
     pub fn new(path: PathBuf, capacity: Option<u64>) -> Self {
@@ -103,7 +103,7 @@ impl Options {
 
 /// Clones share the store.
 #[derive(Debug, Clone)]
-pub struct Store {
+pub struct ContentStore {
     inner: Arc<StoreInner>,
 }
 
@@ -136,10 +136,10 @@ pub struct LinkRecord {
     pub size: u64,
 }
 
-impl Store {
+impl ContentStore {
     /// Opens the store. Blocks; files that need hashing are hashed later. A directory that belongs
     /// to another user or program, or has a newer format, is left untouched.
-    pub fn open(options: Options, metrics: &Metrics) -> Result<Self, StoreError> {
+    pub fn open(options: StoreOptions, metrics: &MetricsRegistry) -> Result<Self, StoreError> {
         let inner = StoreInner::open(&options, metrics)?;
         Ok(Self { inner })
     }
@@ -162,7 +162,7 @@ impl Store {
     }
 
     /// Opens content for reading, which counts as a use.
-    pub fn get(&self, digest: &Digest) -> Option<Content> {
+    pub fn get(&self, digest: &Digest) -> Option<StoredContent> {
         self.inner.open_content(digest)
     }
 
@@ -191,7 +191,7 @@ impl Store {
 
     /// Starts the download of `size` bytes, joins one in progress, or continues one that was
     /// interrupted. Fails with [`StoreError::Held`] if the content is stored already.
-    pub async fn begin(&self, digest: &Digest, size: u64) -> Result<Partial, StoreError> {
+    pub async fn begin(&self, digest: &Digest, size: u64) -> Result<PartialContent, StoreError> {
         let (inner, digest) = (self.inner.clone(), *digest);
         blocking(move || begin::begin(&inner, &digest, size)).await?
     }
@@ -212,7 +212,7 @@ impl Store {
             return Err(StoreError::Gone(*digest));
         }
         let value = encoding::encode_runs(runs);
-        let change = Change::set(IndexTable::PieceMaps, digest.to_wire(), value);
+        let change = IndexChange::set(IndexTable::PieceMaps, digest.to_wire(), value);
         self.inner.submit(vec![change])
     }
 
@@ -262,7 +262,7 @@ impl Store {
         self.inner.records.lock().link(source, digest, now_ms())
     }
 
-    /// Records that contents are part of a repository. Fails like [`Store::set_tag`].
+    /// Records that contents are part of a repository. Fails like [`ContentStore::set_tag`].
     pub fn add_links(
         &self,
         source: &Source,
@@ -277,13 +277,13 @@ impl Store {
         self.inner.records.lock().public_since(source)
     }
 
-    /// Records that upstream allows anonymous access. Fails like [`Store::set_tag`].
+    /// Records that upstream allows anonymous access. Fails like [`ContentStore::set_tag`].
     pub fn set_public(&self, source: &Source, unix_ms: u64) -> Result<(), StoreError> {
         self.inner
             .record(|records| records.set_public(source, Some(unix_ms), now_ms()))
     }
 
-    /// Removes the record that upstream allows anonymous access. Fails like [`Store::set_tag`].
+    /// Removes the record that upstream allows anonymous access. Fails like [`ContentStore::set_tag`].
     pub fn forget_public(&self, source: &Source) -> Result<(), StoreError> {
         self.inner
             .record(|records| records.set_public(source, None, now_ms()))

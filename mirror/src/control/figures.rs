@@ -5,11 +5,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use darner_proto::figures::{BytesBySource, Figures, MAX_UPSTREAMS, UpstreamFigures};
 use darner_service::directory::orders::Orders;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::metrics::samples::{samples, sum};
 
 /// Adds the current values of `metrics` to each keep-alive of `orders`.
-pub(crate) fn tell(orders: &Orders, metrics: &Metrics) {
+pub(crate) fn tell(orders: &Orders, metrics: &MetricsRegistry) {
     let metrics = metrics.clone();
     // Two processes of one node never start in the same millisecond.
     let now = SystemTime::now().duration_since(UNIX_EPOCH);

@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::preheat::{
-    MAX_COMING, Order, OrderId, OrderOutcome, OrderProgress, OrderReport, Target,
+    MAX_COMING, Order, OrderId, OrderOutcome, OrderProgress, OrderReport, OrderTarget,
 };
 use darner_service::directory::orders::Orders;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use failure::PreheatError;
 use futures_util::{StreamExt as _, stream};
@@ -30,11 +30,11 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use wanted::not_kept;
 
-use crate::content::blocked::Blocked;
-use crate::content::downloads::Tasks;
+use crate::content::blocked::Blocklist;
+use crate::content::downloads::Downloads;
 use crate::content::names::Resolver;
 use crate::frontends::registry::PrivateImages;
-use crate::sources::bandwidth::Limit;
+use crate::sources::bandwidth::BandwidthLimit;
 use crate::sources::upstream::Upstreams;
 
 /// Blobs of one image that are downloaded at the same time: as many as containerd fetches, so that
@@ -46,13 +46,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
-pub(crate) struct Preheat {
+pub(crate) struct Preheater {
     pub resolver: Resolver,
-    pub tasks: Tasks,
+    pub tasks: Downloads,
     /// Downloads private content; `None` if such content is not kept.
     pub private: Option<PrivateImages>,
     pub upstreams: Upstreams,
-    pub blocked: Blocked,
+    pub blocked: Blocklist,
 }
 
 /// The reports on all orders, and the running ones.
@@ -61,12 +61,12 @@ struct OrderBoard {
     reports: BTreeMap<OrderId, OrderReport>,
     running: HashMap<OrderId, AbortHandle>,
     /// Bandwidth limits by job.
-    limits: HashMap<String, (NonZeroU64, Limit)>,
+    limits: HashMap<String, (NonZeroU64, BandwidthLimit)>,
 }
 
-impl Preheat {
+impl Preheater {
     /// Follows the changes of `orders` until the process drains.
-    pub(crate) async fn carry_out(self, orders: Orders, shutdown: Shutdown) {
+    pub(crate) async fn carry_out(self, orders: Orders, shutdown: ProcessShutdown) {
         let board = Arc::new(Mutex::new(OrderBoard::default()));
         let mut given = orders.watch();
         // Handle the orders that are there already.
@@ -94,10 +94,10 @@ impl Preheat {
 
     fn begin(
         &self,
-        (order, limit): (Order, Option<Limit>),
+        (order, limit): (Order, Option<BandwidthLimit>),
         board: Arc<Mutex<OrderBoard>>,
         orders: Orders,
-        shutdown: &Shutdown,
+        shutdown: &ProcessShutdown,
     ) -> AbortHandle {
         let (job, attempt) = (&order.id.job, order.id.attempt);
         tracing::info!(job, what = %order.target, attempt, "preheating");
@@ -116,7 +116,7 @@ impl Preheat {
     async fn one(
         &self,
         order: &Order,
-        limit: Option<Limit>,
+        limit: Option<BandwidthLimit>,
         note: impl Fn(OrderProgress, OrderOutcome),
     ) {
         let held = self.hold(order, limit, |progress| {
@@ -142,11 +142,11 @@ impl Preheat {
     async fn hold(
         &self,
         order: &Order,
-        limit: Option<Limit>,
+        limit: Option<BandwidthLimit>,
         note: impl Fn(OrderProgress),
     ) -> Result<OrderProgress, PreheatError> {
         let wanted = match &order.target {
-            Target::Image {
+            OrderTarget::Image {
                 image,
                 platform,
                 tag,
@@ -154,7 +154,7 @@ impl Preheat {
                 let platform = platform.as_ref();
                 self.image(image, platform, tag.as_ref()).await?
             }
-            Target::File(url) => self.file(url).await?,
+            OrderTarget::File(url) => self.file(url).await?,
         };
         let wanted = Arc::new(wanted);
         let blobs: Vec<_> = wanted.blobs.clone().into_iter().collect();
@@ -225,12 +225,12 @@ impl OrderBoard {
     }
 
     /// The limit that all orders of one job share.
-    fn limit(&mut self, order: &Order) -> Option<Limit> {
+    fn limit(&mut self, order: &Order) -> Option<BandwidthLimit> {
         let rate = order.bytes_per_second?;
         let job = self.limits.entry(order.id.job.clone());
-        let (of, limit) = job.or_insert_with(|| (rate, Limit::of(rate.get())));
+        let (of, limit) = job.or_insert_with(|| (rate, BandwidthLimit::of(rate.get())));
         if *of != rate {
-            (*of, *limit) = (rate, Limit::of(rate.get()));
+            (*of, *limit) = (rate, BandwidthLimit::of(rate.get()));
         }
         Some(limit.clone())
     }
@@ -247,7 +247,7 @@ impl OrderBoard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use darner_proto::preheat::Target;
+    use darner_proto::preheat::OrderTarget;
 
     #[test]
     fn order_starts_once_and_is_dropped_when_withdrawn() {
@@ -257,7 +257,7 @@ mod tests {
                 image: 0,
                 attempt,
             },
-            target: Target::Image {
+            target: OrderTarget::Image {
                 image: "r.test/a:b".parse().unwrap(),
                 platform: None,
                 tag: None,

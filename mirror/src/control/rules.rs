@@ -8,13 +8,13 @@ use std::sync::Arc;
 use darner_proto::id::Role;
 use darner_proto::name::RegistryName;
 use darner_proto::rules::Rules;
-use darner_service::directory::{Directory, Membership};
+use darner_service::directory::{ClusterView, Directory};
 use darner_service::settings::{self, Settings};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use tokio::sync::watch;
 
-use crate::content::blocked::Blocked;
+use crate::content::blocked::Blocklist;
 use crate::sources::bandwidth::Bandwidth;
 use crate::sources::upstream::Upstreams;
 
@@ -25,13 +25,13 @@ use merge::{limits, setups};
 #[derive(Debug)]
 pub(crate) struct AppliedRules {
     role: Role,
-    own: (Vec<settings::Upstream>, settings::Limits),
+    own: (Vec<settings::UpstreamSettings>, settings::LimitsSettings),
     /// Registries for which clients may send accounts.
     logins: Vec<RegistryName>,
     upstreams: Upstreams,
     bandwidth: Bandwidth,
-    blocked: Blocked,
-    membership: watch::Receiver<Arc<Membership>>,
+    blocked: Blocklist,
+    membership: watch::Receiver<Arc<ClusterView>>,
     rules: Arc<Rules>,
 }
 
@@ -49,7 +49,7 @@ impl AppliedRules {
             logins: settings.registry.logins.clone(),
             upstreams: upstreams.clone(),
             bandwidth: bandwidth.clone(),
-            blocked: Blocked::default(),
+            blocked: Blocklist::default(),
             membership: directory.watch(),
             rules: Arc::default(),
         };
@@ -59,12 +59,12 @@ impl AppliedRules {
     }
 
     /// The current blocks, which change with the rules.
-    pub(crate) fn blocked(&self) -> &Blocked {
+    pub(crate) fn blocked(&self) -> &Blocklist {
         &self.blocked
     }
 
     /// Applies changes until the process drains.
-    pub(crate) async fn follow(mut self, shutdown: Shutdown) {
+    pub(crate) async fn follow(mut self, shutdown: ProcessShutdown) {
         loop {
             tokio::select! {
                 changed = self.membership.changed() => match changed {

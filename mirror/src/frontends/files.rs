@@ -31,18 +31,18 @@ use std::ops::Range;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use darner_proto::digest::Digest;
-use darner_proto::file::Supply;
-use darner_service::metrics::Metrics;
+use darner_proto::file::ContentOrigin;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::RouteTo;
 use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 use url::Url;
 
-use crate::content::downloads::{Reading, ServedFrom, Tasks};
-use crate::content::store::Span;
+use crate::content::downloads::{Downloads, OpenedContent, ServedFrom};
+use crate::content::store::FileSpan;
 use crate::frontends::registry::range::{WantedRange, wanted};
-use crate::http_server::Outlet;
+use crate::http_server::BodyOutlet;
 use crate::sources::upstream::files::{Files, shows_credentials};
 pub(crate) use conditions::is_known;
 use conditions::wants_another;
@@ -56,9 +56,9 @@ const SOURCE: HeaderName = HeaderName::from_static("x-darner-source");
 /// Clones share the state.
 #[derive(Debug, Clone)]
 pub struct FileFront {
-    tasks: Tasks,
+    tasks: Downloads,
     /// Downloads of files that need credentials; `None` if such files are not cached.
-    own: Option<Tasks>,
+    own: Option<Downloads>,
     metrics: FileMetrics,
 }
 
@@ -101,7 +101,7 @@ impl FileRefusal {
 
 impl FileFront {
     /// Files that need credentials are downloaded with `own`.
-    pub fn new(tasks: &Tasks, own: Option<Tasks>, metrics: &Metrics) -> Self {
+    pub fn new(tasks: &Downloads, own: Option<Downloads>, metrics: &MetricsRegistry) -> Self {
         Self {
             tasks: tasks.clone(),
             own,
@@ -120,7 +120,7 @@ impl FileFront {
         request: &FileRequest<'_>,
         otherwise: RouteTo,
         body: Option<Body>,
-        outlet: &Outlet,
+        outlet: &BodyOutlet,
     ) -> Response<Body> {
         let answered = self.answered(request, otherwise, body, outlet).await;
         answered.unwrap_or_else(|refusal| self.refused(request, refusal))
@@ -131,7 +131,7 @@ impl FileFront {
         &self,
         request: &FileRequest<'_>,
         version: FileVersion,
-        outlet: &Outlet,
+        outlet: &BodyOutlet,
     ) -> Response<Body> {
         let shared = self.shared(request, (version, &self.tasks), outlet).await;
         shared.unwrap_or_else(|refusal| self.refused(request, refusal))
@@ -160,7 +160,7 @@ impl FileFront {
         request: &FileRequest<'_>,
         otherwise: RouteTo,
         body: Option<Body>,
-        outlet: &Outlet,
+        outlet: &BodyOutlet,
     ) -> Result<Response<Body>, FileRefusal> {
         let checked = self.hosts().check(request.url);
         checked.map_err(|error| FileRefusal::new(StatusCode::FORBIDDEN, error.to_string()))?;
@@ -217,8 +217,8 @@ impl FileFront {
     async fn shared(
         &self,
         request: &FileRequest<'_>,
-        (version, tasks): (FileVersion, &Tasks),
-        outlet: &Outlet,
+        (version, tasks): (FileVersion, &Downloads),
+        outlet: &BodyOutlet,
     ) -> Result<Response<Body>, FileRefusal> {
         let FileVersion { key, size, .. } = version;
         // Let the host answer, in the form that its clients expect.
@@ -265,7 +265,7 @@ impl FileFront {
         Ok(response)
     }
 
-    fn body(&self, outlet: &Outlet, spans: Spans, from: ServedFrom) -> Body {
+    fn body(&self, outlet: &BodyOutlet, spans: Spans, from: ServedFrom) -> Body {
         let sent = self.metrics.bytes(from);
         Body::from_stream(outlet.clone().body(spans).inspect(move |chunk| {
             if let Ok(chunk) = chunk {
@@ -277,16 +277,16 @@ impl FileFront {
 
 /// Opens content at its first byte; `None` if no source delivers it.
 async fn open(
-    tasks: &Tasks,
+    tasks: &Downloads,
     (key, size): (&Digest, u64),
-    sources: Vec<Supply>,
+    sources: Vec<ContentOrigin>,
     range: Range<u64>,
 ) -> Option<(ServedFrom, Spans)> {
     match tasks.open_from(key, size, sources).await {
-        Ok(Reading::Stored(content)) if content.size() == size => {
+        Ok(OpenedContent::Stored(content)) if content.size() == size => {
             Some((ServedFrom::Store, content.spans(range).boxed()))
         }
-        Ok(Reading::Arriving(mut arriving)) if arriving.size() == size => {
+        Ok(OpenedContent::Arriving(mut arriving)) if arriving.size() == size => {
             match arriving.first_source(range.clone()).await {
                 Ok(from) => Some((from, arriving.spans(vec![range]).boxed())),
                 Err(error) => {
@@ -303,7 +303,7 @@ async fn open(
     }
 }
 
-type Spans = futures_util::stream::BoxStream<'static, std::io::Result<Span>>;
+type Spans = futures_util::stream::BoxStream<'static, std::io::Result<FileSpan>>;
 
 /// A response with all of the content, or a part of it. `told` are its other headers.
 fn part_of(body: Body, size: u64, part: Option<Range<u64>>, told: HeaderMap) -> Response<Body> {

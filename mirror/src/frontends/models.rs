@@ -29,10 +29,10 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, 
 use darner_proto::digest::Digest;
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_proto::name::{Reference, Source};
-use darner_proto::peer::Target;
+use darner_proto::peer::ResolveTarget;
 use darner_service::listener;
 use darner_service::settings::RouteTo;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use hyper::body::Incoming;
 use moka::future::Cache;
 use tokio::net::TcpListener;
@@ -42,14 +42,14 @@ use url::Url;
 use crate::cache::{LazyCache, expiring_cache, lazy_cache};
 use crate::content::access::grants::AccessStep;
 use crate::content::access::proof;
-use crate::content::names::Answer;
+use crate::content::names::LookupAnswer;
 use crate::frontends::files::version::FileVersion;
 use crate::frontends::files::{FileRefusal, FileRequest, is_known};
-use crate::frontends::registry::{Images, Registry};
-use crate::http_server::{self, ListenMetrics, Outlet};
+use crate::frontends::registry::{RegistryFrontHandle, RegistryListener};
+use crate::http_server::{self, BodyOutlet, ListenMetrics};
 use crate::sources::upstream::Upstream;
 use crate::sources::upstream::files::{FILE_HEADERS_TIMEOUT, Files};
-use crate::sources::upstream::hub::listing::{File, Listing};
+use crate::sources::upstream::hub::listing::{File, HubListing};
 use request::{ModelObject, ModelRequest};
 
 const PATH: &str = "/hf";
@@ -85,10 +85,10 @@ struct KnownRevision {
 
 struct ModelCall<'a> {
     models: &'a ModelsFront,
-    images: &'a Images,
+    images: &'a RegistryFrontHandle,
     hub: &'a Upstream,
     head: &'a Parts,
-    outlet: &'a Outlet,
+    outlet: &'a BodyOutlet,
     deadline: Instant,
 }
 
@@ -98,12 +98,12 @@ pub struct ModelsListener {
     listener: TcpListener,
     address: SocketAddr,
     front: ModelsOnlyFront,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 #[derive(Debug)]
 struct ModelsOnlyFront {
-    images: Images,
+    images: RegistryFrontHandle,
     models: ModelsFront,
 }
 
@@ -111,8 +111,8 @@ impl ModelsListener {
     /// Binds the listener. Connections wait until [`ModelsListener::serve`].
     pub(crate) async fn bind(
         listen: SocketAddr,
-        registry: &Registry,
-        shutdown: &Shutdown,
+        registry: &RegistryListener,
+        shutdown: &ProcessShutdown,
     ) -> io::Result<Self> {
         let listener = listener::bind(listen).await?;
         Ok(Self {
@@ -143,7 +143,7 @@ impl http_server::Front for ModelsOnlyFront {
     const MAX_CONNECTIONS: usize = 2048;
     const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-    async fn answer(&self, request: Request<Incoming>, outlet: Outlet) -> Response<Body> {
+    async fn answer(&self, request: Request<Incoming>, outlet: BodyOutlet) -> Response<Body> {
         if !is_ours(request.uri().path()) {
             let message = format!("this address serves only models and datasets, below {PATH}");
             return FileRefusal::new(StatusCode::NOT_FOUND, message).into_response();
@@ -175,9 +175,9 @@ impl Default for ModelsFront {
 impl ModelsFront {
     pub(crate) async fn answer(
         &self,
-        images: &Images,
+        images: &RegistryFrontHandle,
         request: Request<Incoming>,
-        outlet: &Outlet,
+        outlet: &BodyOutlet,
     ) -> Response<Body> {
         let (head, body) = request.into_parts();
         let hub = REGISTRY.parse().ok();
@@ -249,7 +249,7 @@ impl ModelCall<'_> {
                 None => Ok(Some(answers::no_entry(&known.commit))),
             };
         }
-        let Ok(listing) = serde_json::from_slice::<Listing>(&known.manifest) else {
+        let Ok(listing) = serde_json::from_slice::<HubListing>(&known.manifest) else {
             return Ok(None);
         };
         let found = match object {
@@ -308,7 +308,7 @@ impl ModelCall<'_> {
 
     /// The manifest of a public revision.
     async fn public(&self, source: &Source) -> Option<Bytes> {
-        let target = Target::Manifest(TAG.parse().ok()?);
+        let target = ResolveTarget::Manifest(TAG.parse().ok()?);
         let left = self.deadline.saturating_duration_since(Instant::now());
         let until = match self.shown() {
             // Leaves time to ask again with the client's token.
@@ -317,8 +317,8 @@ impl ModelCall<'_> {
         };
         let answer = self.images.resolver().look_up(source, target);
         match timeout_at(until, answer).await {
-            Ok(Answer::Found(found) | Answer::Removed(found)) => Some(found.content),
-            Ok(Answer::NotPublic) => {
+            Ok(LookupAnswer::Found(found) | LookupAnswer::Removed(found)) => Some(found.content),
+            Ok(LookupAnswer::NotPublic) => {
                 self.models.not_public.insert(source.clone(), ()).await;
                 None
             }
@@ -332,7 +332,7 @@ impl ModelCall<'_> {
     /// The manifest of a revision that the hub lets this client read.
     async fn own(&self, source: &Source, shown: &HeaderValue) -> Option<Bytes> {
         let private = self.images.private()?;
-        let target = Target::Manifest(TAG.parse::<Reference>().ok()?);
+        let target = ResolveTarget::Manifest(TAG.parse::<Reference>().ok()?);
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, shown.clone())]);
         let asked = proof::AccessRequest {
             source,
@@ -473,7 +473,7 @@ impl ModelCall<'_> {
 
 impl KnownRevision {
     fn read(source: &Source, manifest: Bytes, is_public: bool) -> Option<Self> {
-        let listing: Listing = serde_json::from_slice(&manifest).ok()?;
+        let listing: HubListing = serde_json::from_slice(&manifest).ok()?;
         Some(Self {
             source: source.clone(),
             commit: listing.commit()?.into(),
@@ -492,7 +492,7 @@ pub(crate) fn small_files(
     commit: &Revision,
     manifest: &[u8],
 ) -> Vec<FileVersion> {
-    let Ok(listing) = serde_json::from_slice::<Listing>(manifest) else {
+    let Ok(listing) = serde_json::from_slice::<HubListing>(manifest) else {
         return Vec::new();
     };
     let files = listing.files().into_iter();

@@ -37,10 +37,10 @@ use darner_proto::peer::{
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
-use darner_service::gossip::Gossip;
-use darner_service::identity::{Caller, Identity, PeerRole};
-use darner_service::metrics::Metrics;
-use darner_service::shutdown::Shutdown;
+use darner_service::gossip::GossipHandle;
+use darner_service::identity::{PeerCaller, PeerRole, ProcessIdentity};
+use darner_service::metrics::MetricsRegistry;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
 use hyper::body::Incoming;
 use prometheus_client::metrics::counter::Counter;
@@ -51,17 +51,17 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 
-use crate::content::downloads::Tasks;
-use crate::content::downloads::shared::Shared;
+use crate::content::downloads::Downloads;
+use crate::content::downloads::shared::SharedDownload;
 use crate::content::names::Resolver;
-use crate::content::store::{Content, Span, Store};
-use crate::http_server::{self, ListenMetrics, Outlet, UntilSent};
+use crate::content::store::{ContentStore, FileSpan, StoredContent};
+use crate::http_server::{self, BodyOutlet, ListenMetrics, UntilSent};
 use crate::sources::bandwidth::{Bandwidth, Urgency};
 use crate::sources::upstream::files::Files;
-pub use complete_content::Maps;
+pub use complete_content::PieceMapRebuilds;
 use paced::paced;
 use upload_queue::{NotSent, UploadQueue, UploadSlot};
-use uploads::{Child, Holding};
+use uploads::{Holding, UploadChildId};
 
 /// Longer look-ups are refused: each names one repository and one reference.
 const MAX_REQUEST: usize = 16 << 10;
@@ -71,26 +71,26 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The listener for other nodes.
 #[derive(Debug)]
-pub struct Pieces {
+pub struct PeerListener {
     listener: TcpListener,
-    identity: Identity,
-    serving: Serving,
+    identity: ProcessIdentity,
+    serving: PeerServerState,
     private: Option<private::PrivatePieces>,
 }
 
 /// Clones share the state.
 #[derive(Debug, Clone)]
-pub struct Serving {
-    pub store: Store,
+pub struct PeerServerState {
+    pub store: ContentStore,
     /// Downloads in progress.
-    pub tasks: Tasks,
+    pub tasks: Downloads,
     pub resolver: Resolver,
     /// Decides which files may be read for other nodes.
     pub files: Files,
     /// Signs new piece maps for content that has lost its own.
     pub signer: Arc<PieceSigner>,
     /// Piece maps that are being recreated.
-    pub maps: Maps,
+    pub maps: PieceMapRebuilds,
     /// A seed downloads content that it is asked for and does not have.
     pub role: Role,
     /// Queues requests for pieces.
@@ -101,8 +101,8 @@ pub struct Serving {
     pub bandwidth: Bandwidth,
     pub metrics: PiecesMetrics,
     /// `None` unless the cluster works without servers.
-    pub gossip: Option<Gossip>,
-    pub shutdown: Shutdown,
+    pub gossip: Option<GossipHandle>,
+    pub shutdown: ProcessShutdown,
 }
 
 /// Clones share the counters.
@@ -123,7 +123,7 @@ impl PiecesMetrics {
         (running, self.uploaded_bytes.get())
     }
 
-    pub fn new(metrics: &Metrics) -> Self {
+    pub fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
             registry.register(
@@ -161,12 +161,12 @@ impl PiecesMetrics {
     }
 }
 
-impl Pieces {
+impl PeerListener {
     /// Serves private content too if `private` is given, as on seeds.
     pub fn new(
         listener: TcpListener,
-        identity: Identity,
-        serving: Serving,
+        identity: ProcessIdentity,
+        serving: PeerServerState,
         private: Option<private::PrivatePieces>,
     ) -> Self {
         Self {
@@ -208,7 +208,7 @@ impl Pieces {
 
 struct PeersFront {
     routes: Router,
-    identity: Identity,
+    identity: ProcessIdentity,
 }
 
 impl http_server::Front for PeersFront {
@@ -224,11 +224,11 @@ impl http_server::Front for PeersFront {
     /// link is, and a piece that is chosen so early may reach the child from another node first.
     const AHEAD: Option<u32> = Some(256 << 10);
 
-    fn members(&self) -> Option<&Identity> {
+    fn members(&self) -> Option<&ProcessIdentity> {
         Some(&self.identity)
     }
 
-    async fn answer(&self, request: Request<Incoming>, outlet: Outlet) -> Response {
+    async fn answer(&self, request: Request<Incoming>, outlet: BodyOutlet) -> Response {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(outlet);
         let Ok(response) = self.routes.clone().oneshot(request).await;
@@ -283,11 +283,11 @@ impl axum::response::IntoResponse for PieceRefusal {
 }
 
 async fn send_run(
-    State(serving): State<Serving>,
+    State(serving): State<PeerServerState>,
     Path(task): Path<String>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
-    Extension(outlet): Extension<Outlet>,
+    Extension(outlet): Extension<BodyOutlet>,
 ) -> Result<Response, PieceRefusal> {
     let task = Digest::parse_key(&task)?;
     let query = query.unwrap_or_default();
@@ -334,13 +334,13 @@ async fn send_run(
 }
 
 /// The child's own claim of its id. It only affects the child's share of the queue.
-fn child(headers: &HeaderMap) -> Child {
+fn child(headers: &HeaderMap) -> UploadChildId {
     let name = headers.get(CHILD).map(|value| value.as_bytes());
-    Child::named(name.unwrap_or_default())
+    UploadChildId::named(name.unwrap_or_default())
 }
 
 async fn doubt(
-    State(serving): State<Serving>,
+    State(serving): State<PeerServerState>,
     Path(task): Path<String>,
 ) -> Result<StatusCode, PieceRefusal> {
     let task = Digest::parse_key(&task)?;
@@ -353,8 +353,8 @@ async fn doubt(
 }
 
 async fn resolve(
-    State(serving): State<Serving>,
-    Extension(caller): Extension<Caller>,
+    State(serving): State<PeerServerState>,
+    Extension(caller): Extension<PeerCaller>,
     body: Body,
 ) -> Result<Response, PieceRefusal> {
     let request: wire::ResolveRequest = message(body, MAX_REQUEST).await?;
@@ -381,11 +381,11 @@ async fn message<M: prost::Message + Default>(body: Body, limit: usize) -> Resul
 
 /// Content that this node holds completely or in part.
 enum ServedContent {
-    Stored(Content),
-    Running(Arc<Shared>),
+    Stored(StoredContent),
+    Running(Arc<SharedDownload>),
 }
 
-impl Serving {
+impl PeerServerState {
     fn held(&self, task: &Digest) -> Option<ServedContent> {
         let stored = || self.store.get(task).map(ServedContent::Stored);
         let running = || self.tasks.running(task).map(ServedContent::Running);
@@ -413,7 +413,7 @@ impl ServedContent {
         }
     }
 
-    fn spans(self, bytes: Range<u64>) -> BoxStream<'static, io::Result<Span>> {
+    fn spans(self, bytes: Range<u64>) -> BoxStream<'static, io::Result<FileSpan>> {
         match self {
             Self::Stored(content) => content.spans(bytes).boxed(),
             Self::Running(shared) => shared.partial.clone().spans(bytes).boxed(),
@@ -425,7 +425,7 @@ impl ServedContent {
 struct Upload {
     metrics: PiecesMetrics,
     slot: UploadSlot,
-    tasks: Tasks,
+    tasks: Downloads,
     task: Digest,
 }
 
@@ -439,7 +439,7 @@ impl Drop for Upload {
 }
 
 impl Upload {
-    fn new(slot: UploadSlot, task: Digest, serving: &Serving) -> Self {
+    fn new(slot: UploadSlot, task: Digest, serving: &PeerServerState) -> Self {
         let metrics = serving.metrics.clone();
         metrics.uploads.inc();
         metrics.uploading.inc();

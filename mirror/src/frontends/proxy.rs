@@ -24,7 +24,7 @@ use axum::body::Body;
 use axum::http::{Method, Request, Response, StatusCode};
 use darner_service::listener;
 use darner_service::settings::{self, RouteTo};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use intercept::{InterceptError, Interceptor};
@@ -34,10 +34,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use url::Url;
 
-use crate::content::downloads::Tasks;
+use crate::content::downloads::Downloads;
 use crate::frontends::files::{FileFront, FileRefusal, FileRequest};
-use crate::frontends::registry::{Images, Registry};
-use crate::http_server::{self, KeptOpen, ListenMetrics, Outlet};
+use crate::frontends::registry::{RegistryFrontHandle, RegistryListener};
+use crate::http_server::{self, BodyOutlet, KeptOpen, ListenMetrics};
 use crate::sources::upstream::Upstreams;
 use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
 
@@ -47,7 +47,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_TUNNELS: usize = 2048;
 
 #[derive(Debug)]
-pub struct Proxy {
+pub struct ForwardProxyListener {
     listener: TcpListener,
     address: SocketAddr,
     front: Arc<ProxyFront>,
@@ -56,11 +56,11 @@ pub struct Proxy {
 #[derive(Debug)]
 struct ProxyFront {
     files: FileFront,
-    images: Images,
+    images: RegistryFrontHandle,
     upstreams: Upstreams,
     tunnels: Arc<Semaphore>,
     interceptor: Option<Interceptor>,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 /// Requests within an intercepted connection.
@@ -80,17 +80,17 @@ pub enum ProxyError {
 }
 
 /// Checks the operator's certificate authority, if there is one.
-pub(crate) fn check_authority(settings: &settings::Proxy) -> Result<(), InterceptError> {
+pub(crate) fn check_authority(settings: &settings::ProxySettings) -> Result<(), InterceptError> {
     let authority = settings.listen.and(settings.authority.as_ref());
     authority.map(Interceptor::new).transpose().map(drop)
 }
 
-impl Proxy {
-    /// Binds the listener. Connections wait until [`Proxy::serve`].
+impl ForwardProxyListener {
+    /// Binds the listener. Connections wait until [`ForwardProxyListener::serve`].
     pub(crate) async fn bind(
-        (listen, settings): (SocketAddr, &settings::Proxy),
-        registry: &Registry,
-        tasks: &Tasks,
+        (listen, settings): (SocketAddr, &settings::ProxySettings),
+        registry: &RegistryListener,
+        tasks: &Downloads,
     ) -> Result<Self, ProxyError> {
         let parts = tasks.parts();
         let failed = |error| ProxyError::Bind(listen, error);
@@ -128,7 +128,7 @@ impl http_server::Front for Arc<ProxyFront> {
     const MAX_CONNECTIONS: usize = 2048;
     const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-    async fn answer(&self, request: Request<Incoming>, outlet: Outlet) -> Response<Body> {
+    async fn answer(&self, request: Request<Incoming>, outlet: BodyOutlet) -> Response<Body> {
         let answered = if request.method() == Method::CONNECT {
             self.connect(request).await
         } else {
@@ -148,7 +148,7 @@ impl http_server::Front for InterceptedFront {
     const MAX_CONNECTIONS: usize = <Arc<ProxyFront> as http_server::Front>::MAX_CONNECTIONS;
     const STALL_TIMEOUT: Duration = <Arc<ProxyFront> as http_server::Front>::STALL_TIMEOUT;
 
-    async fn answer(&self, request: Request<Incoming>, outlet: Outlet) -> Response<Body> {
+    async fn answer(&self, request: Request<Incoming>, outlet: BodyOutlet) -> Response<Body> {
         let answered = match target::within(&self.base, request.uri()) {
             Ok(url) => self.front.forward(url, request, &outlet).await,
             Err(refusal) => Err(refusal),
@@ -168,7 +168,7 @@ impl ProxyFront {
         &self,
         url: Url,
         request: Request<Incoming>,
-        outlet: &Outlet,
+        outlet: &BodyOutlet,
     ) -> Result<Response<Body>, FileRefusal> {
         let url = self.upstreams.own_url(&url).unwrap_or(url);
         self.check(&url)?;

@@ -7,7 +7,7 @@
 //!
 //! The responses are chosen by how clients were observed to react. What cannot be served is refused
 //! so that the client falls back to the registry (404 for a blob, 503 for anything else, never 429)
-//! within [`settings::Registry::first_byte_timeout`]. A later failure breaks the connection.
+//! within [`settings::RegistrySettings::first_byte_timeout`]. A later failure breaks the connection.
 
 mod access_log;
 mod admission;
@@ -40,22 +40,22 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::Response;
 use axum::http::request::Parts as Head;
-use darner_service::identity::local::Local;
+use darner_service::identity::local::LocalTlsServer;
 use darner_service::listener;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::cache::expiring_cache;
-use crate::content::access::NoRandom;
-use crate::content::blocked::Blocked;
-use crate::content::downloads::Tasks;
+use crate::content::access::RandomKeyError;
+use crate::content::blocked::Blocklist;
+use crate::content::downloads::Downloads;
 use crate::content::names::Resolver;
 use crate::frontends::files::FileFront;
 use crate::frontends::models::ModelsFront;
-use crate::http_server::{self, ListenMetrics, Outlet};
+use crate::http_server::{self, BodyOutlet, ListenMetrics};
 use crate::sources::upstream::Upstreams;
 use admission::Admission;
 use logins::Logins;
@@ -72,32 +72,32 @@ const NOT_PUBLIC: u64 = 10_000;
 #[derive(Debug)]
 pub struct RegistryParts {
     pub resolver: Resolver,
-    pub tasks: Tasks,
+    pub tasks: Downloads,
     pub upstreams: Upstreams,
     /// Serves private content; without it, private requests are passed on to the registry and not
     /// cached.
     pub private: Option<PrivateImages>,
-    pub blocked: Blocked,
+    pub blocked: Blocklist,
     pub files: FileFront,
     /// Set if clients can use TLS.
-    pub tls: Option<Local>,
+    pub tls: Option<LocalTlsServer>,
 }
 
 #[derive(Debug)]
-pub struct Registry {
+pub struct RegistryListener {
     listener: TcpListener,
     address: SocketAddr,
     front: Arc<RegistryFront>,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 /// The front end for requests that arrive at other listeners. Clones share the state.
 #[derive(Debug, Clone)]
-pub(crate) struct Images(Arc<RegistryFront>);
+pub(crate) struct RegistryFrontHandle(Arc<RegistryFront>);
 
-impl Images {
+impl RegistryFrontHandle {
     /// Answers a request as the front end's own listener would.
-    pub(crate) async fn answer(&self, parts: Head, outlet: &Outlet) -> Response<Body> {
+    pub(crate) async fn answer(&self, parts: Head, outlet: &BodyOutlet) -> Response<Body> {
         self.0.respond(parts, outlet).await.map(Body::new)
     }
 
@@ -113,7 +113,7 @@ impl Images {
         self.0.private.as_ref()
     }
 
-    pub(crate) fn blocked(&self) -> &Blocked {
+    pub(crate) fn blocked(&self) -> &Blocklist {
         &self.0.blocked
     }
 
@@ -130,7 +130,7 @@ impl Images {
     }
 
     /// Holds a request permit until the response is sent; `None` if no permit is available in time.
-    pub(crate) async fn hold<F>(&self, answer: F, outlet: &Outlet) -> Option<Response<Body>>
+    pub(crate) async fn hold<F>(&self, answer: F, outlet: &BodyOutlet) -> Option<Response<Body>>
     where
         F: Future<Output = Response<Body>>,
     {
@@ -152,18 +152,18 @@ pub enum RegistryError {
     },
     /// No random key for clients' credentials.
     #[error("credentials that clients store for this mirror cannot be encrypted")]
-    Logins(#[source] NoRandom),
+    Logins(#[source] RandomKeyError),
     /// Requests without a registry need one.
     #[error("the default upstream {0} is not configured; add an [[upstream]] of that name")]
     DefaultUpstream(darner_proto::name::RegistryName),
 }
 
-impl Registry {
-    /// Binds the listener. Connections wait until [`Registry::serve`].
+impl RegistryListener {
+    /// Binds the listener. Connections wait until [`RegistryListener::serve`].
     pub async fn bind(
-        settings: &settings::Registry,
-        metrics: &Metrics,
-        shutdown: &Shutdown,
+        settings: &settings::RegistrySettings,
+        metrics: &MetricsRegistry,
+        shutdown: &ProcessShutdown,
         parts: RegistryParts,
     ) -> Result<Self, RegistryError> {
         let RegistryParts {
@@ -193,7 +193,7 @@ impl Registry {
             first_byte_timeout: settings.first_byte_timeout,
             admission: Admission::new(settings.max_requests),
             lists: Admission::new(tags::AT_ONCE),
-            last_lists: lists::Lists::default(),
+            last_lists: lists::PublicListCache::default(),
             metrics: RegistryMetrics::new(metrics),
             private,
             blocked,
@@ -219,8 +219,8 @@ impl Registry {
         self.front.files.clone()
     }
 
-    pub(crate) fn images(&self) -> Images {
-        Images(self.front.clone())
+    pub(crate) fn images(&self) -> RegistryFrontHandle {
+        RegistryFrontHandle(self.front.clone())
     }
 
     /// Serves until the process drains; requests in progress continue as tasks of the process.

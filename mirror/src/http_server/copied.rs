@@ -10,7 +10,7 @@ use futures_util::{Stream, TryStreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use crate::content::store::Span;
+use crate::content::store::FileSpan;
 
 /// Small enough to stay in the processor's cache until it is encrypted.
 const PART: usize = 128 << 10;
@@ -43,7 +43,7 @@ impl BufferPool {
     /// Reads the spans in parts.
     pub(super) fn bytes(
         self,
-        spans: impl Stream<Item = io::Result<Span>> + Send + 'static,
+        spans: impl Stream<Item = io::Result<FileSpan>> + Send + 'static,
     ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
         spans
             .map_ok(move |span| {
@@ -60,7 +60,7 @@ impl BufferPool {
     }
 
     /// Reads without waiting if the bytes are in the page cache, as they usually are.
-    async fn read(&self, part: Span) -> io::Result<Bytes> {
+    async fn read(&self, part: FileSpan) -> io::Result<Bytes> {
         let mut lent = self.lend();
         // At most PART, which fits.
         let length = usize::try_from(part.len()).unwrap_or(PART).min(PART);
@@ -72,7 +72,7 @@ impl BufferPool {
 }
 
 /// Fills `bytes` from the page cache; `false` if that would need to wait for the disk.
-fn read_resident(part: &Span, bytes: &mut [u8]) -> io::Result<bool> {
+fn read_resident(part: &FileSpan, bytes: &mut [u8]) -> io::Result<bool> {
     let mut got = 0;
     while got < bytes.len() {
         let at = part.start() + got as u64;
@@ -111,16 +111,16 @@ impl Drop for PooledBuffer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::store::{Options, Store};
+    use crate::content::store::{ContentStore, StoreOptions};
     use darner_proto::digest::Digest;
-    use darner_service::metrics::Metrics;
+    use darner_service::metrics::MetricsRegistry;
     use futures_util::StreamExt as _;
 
     #[tokio::test]
     async fn bytes_come_whole_and_in_order_through_few_buffers() {
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new(directory.path().join("store"), Some(1 << 30));
-        let store = Store::open(options, &Metrics::default()).unwrap();
+        let options = StoreOptions::new(directory.path().join("store"), Some(1 << 30));
+        let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
         let length = 3 * (1 << 20) + 77;
         let whole: Bytes = (0..length).map(|at| (at % 251) as u8).collect();
         let digest = Digest::sha256(&whole);

@@ -1,4 +1,4 @@
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -44,7 +44,7 @@ struct RefusalLabels {
 }
 
 impl ListenMetrics {
-    pub fn new(metrics: &Metrics) -> Self {
+    pub fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
             registry.register("connections", "Open connections", new.open.clone());
@@ -65,17 +65,17 @@ impl ListenMetrics {
     }
 
     /// Counts an open connection until the result is dropped.
-    pub(super) fn connection(&self, listener: &'static str) -> Connected {
+    pub(super) fn connection(&self, listener: &'static str) -> OpenConnectionGuard {
         let open = self.open.get_or_create(&ListenerLabel { listener }).clone();
         open.inc();
-        Connected(open)
+        OpenConnectionGuard(open)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Connected(Gauge);
+pub(super) struct OpenConnectionGuard(Gauge);
 
-impl Drop for Connected {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn counts_open_and_refused_connections() {
-        let metrics = Metrics::default();
+        let metrics = MetricsRegistry::default();
         let counted = ListenMetrics::new(&metrics);
         let text = || {
             let mut text = String::new();

@@ -3,7 +3,7 @@
 //!
 //! The HTTP server takes a body as [`Bytes`] and passes slices of them to the connection. Here
 //! these slices are *blanks*: regions of one buffer whose contents are never read. A queue beside
-//! the HTTP server records which bytes of which file each blank stands for. An [`Outlet`] fills it,
+//! the HTTP server records which bytes of which file each blank stands for. An [`BodyOutlet`] fills it,
 //! and the [`PlainConnection`] connection takes from it.
 //!
 //! These conditions must hold:
@@ -19,9 +19,9 @@
 //! - *The length is as announced.* If a file ends early, the connection is closed. If a body is
 //!   longer than its `Content-Length`, a span is left in the queue, on which the next one fails.
 //! - *The bytes do not change while they are sent.* The kernel refers to the file's own pages until
-//!   the client has them. [`Span`]s are of bytes that are never written again.
+//!   the client has them. [`FileSpan`]s are of bytes that are never written again.
 //! - *Sending does not wait for the disk.* Spans are in the page cache when they are created (see
-//!   [`Span::warm`]); if one was evicted since, a thread waits for the disk once.
+//!   [`FileSpan::warm`]); if one was evicted since, a thread waits for the disk once.
 //!
 //! A client that reads slowly costs an open file and a queue entry, but no buffer.
 
@@ -41,7 +41,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
 use super::copied::BufferPool;
-use crate::content::store::{MAX_SPAN, Span};
+use crate::content::store::{FileSpan, MAX_SPAN};
 
 /// The size of all blanks of one connection. The server takes a new frame only when most of the
 /// last one was sent, so there are at most two spans at a time.
@@ -55,26 +55,26 @@ static BLANKS: LazyLock<&'static [u8]> = LazyLock::new(|| Vec::leak(vec![0; BLAN
 
 /// Where the body of a response goes. Clones are for the same response.
 #[derive(Debug, Clone)]
-pub(crate) struct Outlet {
-    kind: OutletKind,
+pub(crate) struct BodyOutlet {
+    kind: BodyOutletKind,
     used: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone)]
-enum OutletKind {
+enum BodyOutletKind {
     /// Sent from the file by the kernel.
     File(Arc<Mutex<SpanQueue>>),
     /// Read into buffers.
     Copied(BufferPool),
 }
 
-impl Outlet {
+impl BodyOutlet {
     /// For connections that need the bytes, which are read into buffers of `pool`.
     pub(super) fn of_bytes(pool: BufferPool) -> Self {
-        Self::new(OutletKind::Copied(pool))
+        Self::new(BodyOutletKind::Copied(pool))
     }
 
-    fn new(kind: OutletKind) -> Self {
+    fn new(kind: BodyOutletKind) -> Self {
         Self {
             kind,
             used: Arc::default(),
@@ -95,12 +95,12 @@ impl Outlet {
     /// Converts spans to the body of a response on this connection.
     pub(crate) fn body(
         self,
-        spans: impl Stream<Item = io::Result<Span>> + Send + 'static,
+        spans: impl Stream<Item = io::Result<FileSpan>> + Send + 'static,
     ) -> BoxStream<'static, io::Result<Bytes>> {
         self.used.store(true, Ordering::Relaxed);
         match self.kind {
-            OutletKind::File(queue) => spans.map(move |span| queue.lock().push(span?)).boxed(),
-            OutletKind::Copied(pool) => pool.bytes(spans).boxed(),
+            BodyOutletKind::File(queue) => spans.map(move |span| queue.lock().push(span?)).boxed(),
+            BodyOutletKind::Copied(pool) => pool.bytes(spans).boxed(),
         }
     }
 }
@@ -108,7 +108,7 @@ impl Outlet {
 /// Spans whose blanks were handed out and that are not sent yet, in order.
 #[derive(Debug, Default)]
 struct SpanQueue {
-    promised: VecDeque<Promised>,
+    promised: VecDeque<QueuedSpan>,
     /// The position of the next blank.
     next: usize,
     /// The total length of the queued spans.
@@ -116,15 +116,15 @@ struct SpanQueue {
 }
 
 #[derive(Debug)]
-struct Promised {
-    span: Span,
+struct QueuedSpan {
+    span: FileSpan,
     /// The position of its next byte in the blanks.
     place: usize,
 }
 
 impl SpanQueue {
     /// Queues a span and returns its blank.
-    fn push(&mut self, span: Span) -> io::Result<Bytes> {
+    fn push(&mut self, span: FileSpan) -> io::Result<Bytes> {
         let length = usize::try_from(span.len()).unwrap_or(usize::MAX);
         // Less than one span is skipped at the end of the blanks.
         if span.len() > MAX_SPAN || self.bytes + length > BLANK - 2 * MAX_SPAN as usize {
@@ -137,13 +137,13 @@ impl SpanQueue {
         self.next += length;
         if length > 0 {
             self.bytes += length;
-            self.promised.push_back(Promised { span, place });
+            self.promised.push_back(QueuedSpan { span, place });
         }
         Ok(Bytes::from_static(&BLANKS[place..place + length]))
     }
 
     /// The span of the blank at `place`.
-    fn front(&mut self, place: usize, length: usize) -> io::Result<&mut Promised> {
+    fn front(&mut self, place: usize, length: usize) -> io::Result<&mut QueuedSpan> {
         let front = self.promised.front_mut();
         front
             .filter(|front| front.place == place && length as u64 <= front.span.len())
@@ -191,8 +191,8 @@ impl PlainConnection {
         }
     }
 
-    pub(crate) fn outlet(&self) -> Outlet {
-        Outlet::new(OutletKind::File(self.queue.clone()))
+    pub(crate) fn outlet(&self) -> BodyOutlet {
+        BodyOutlet::new(BodyOutletKind::File(self.queue.clone()))
     }
 
     /// Sends as soon as the socket buffer has room.
@@ -314,17 +314,17 @@ impl AsyncRead for PlainConnection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::store::{Options, Store};
+    use crate::content::store::{ContentStore, StoreOptions};
     use darner_proto::digest::Digest;
-    use darner_service::metrics::Metrics;
+    use darner_service::metrics::MetricsRegistry;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     /// A connection, its client, and a span of a file.
-    async fn connection() -> (PlainConnection, TcpStream, Span, tempfile::TempDir) {
+    async fn connection() -> (PlainConnection, TcpStream, FileSpan, tempfile::TempDir) {
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new(directory.path().join("store"), Some(1 << 30));
-        let store = Store::open(options, &Metrics::default()).unwrap();
+        let options = StoreOptions::new(directory.path().join("store"), Some(1 << 30));
+        let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
         let bytes = Bytes::from_static(&[7; 5000]);
         let digest = Digest::sha256(&bytes);
         store.put(&digest, bytes).await.unwrap();

@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use darner_proto::digest::Digest;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody};
 use proptest::prelude::*;
 use tokio::sync::Notify;
 
 use super::*;
-use crate::content::store::{Content, Options, Store};
+use crate::content::store::{ContentStore, StoreOptions, StoredContent};
 
 mod tls;
 
@@ -20,7 +20,7 @@ const SIZE: u64 = (6 << 20) + 77;
 /// Serves `/START-END` of one content. With `?short`, the body is a byte shorter than announced.
 /// `/text` does not come from a file.
 struct Files {
-    content: Content,
+    content: StoredContent,
     as_bytes: bool,
     /// Held by every answer from the content until it is sent.
     until_sent: Arc<()>,
@@ -37,7 +37,7 @@ impl Front for Files {
     /// A small buffer, so that unread data stays in the server.
     const AHEAD: Option<u32> = Some(64 << 10);
 
-    async fn answer(&self, request: Request<Incoming>, outlet: Outlet) -> Response<Self::Body> {
+    async fn answer(&self, request: Request<Incoming>, outlet: BodyOutlet) -> Response<Self::Body> {
         if request.uri().path() == "/text" {
             return Response::new(
                 Full::from(TEXT)
@@ -51,12 +51,12 @@ impl Front for Files {
             length -= 1;
         }
         let outlet = if self.as_bytes {
-            Outlet::of_bytes(copied::BufferPool::default())
+            BodyOutlet::of_bytes(copied::BufferPool::default())
         } else {
             outlet
         };
         let frames = outlet.body(self.content.clone().spans(range));
-        let over = Over(self.over.clone());
+        let over = BodyDropSignal(self.over.clone());
         let body = StreamBody::new(frames.map(move |bytes| {
             let _until = &over;
             Ok(Frame::data(bytes?))
@@ -70,9 +70,9 @@ impl Front for Files {
 }
 
 /// Part of a body.
-struct Over(Arc<Notify>);
+struct BodyDropSignal(Arc<Notify>);
 
-impl Drop for Over {
+impl Drop for BodyDropSignal {
     fn drop(&mut self) {
         self.0.notify_one();
     }
@@ -85,21 +85,21 @@ fn range_of(path: &str) -> Range<u64> {
     start.parse().unwrap()..end.parse().unwrap()
 }
 
-struct Rig {
+struct HttpTestServer {
     address: SocketAddr,
     whole: Vec<u8>,
     file: std::path::PathBuf,
     until_sent: Arc<()>,
     over: Arc<Notify>,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
     _directory: tempfile::TempDir,
 }
 
-impl Rig {
+impl HttpTestServer {
     async fn start(as_bytes: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new(directory.path().join("store"), Some(1 << 30));
-        let store = Store::open(options, &Metrics::default()).unwrap();
+        let options = StoreOptions::new(directory.path().join("store"), Some(1 << 30));
+        let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
         let mut whole = vec![0; usize::try_from(SIZE).unwrap()];
         blake3::Hasher::new().finalize_xof().fill(&mut whole);
         let digest = Digest::sha256(&whole);
@@ -107,7 +107,7 @@ impl Rig {
         let content = store.get(&digest).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let shutdown = Shutdown::default();
+        let shutdown = ProcessShutdown::default();
         let (until_sent, over) = (Arc::default(), Arc::default());
         let front = Files {
             content,
@@ -142,7 +142,7 @@ impl Rig {
     }
 }
 
-impl Drop for Rig {
+impl Drop for HttpTestServer {
     fn drop(&mut self) {
         self.shutdown.drain();
     }
@@ -168,7 +168,7 @@ async fn answer(stream: &mut TcpStream) -> Vec<u8> {
 }
 
 /// Sends a request and reads until the server closes or resets the connection.
-async fn until_cut(rig: &Rig, path: &str) -> Vec<u8> {
+async fn until_cut(rig: &HttpTestServer, path: &str) -> Vec<u8> {
     let mut stream = rig.connect().await;
     stream.write_all(get(path).as_bytes()).await.unwrap();
     let mut got = Vec::new();
@@ -186,7 +186,7 @@ async fn until_cut(rig: &Rig, path: &str) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_in_a_row_get_their_bytes() {
     for as_bytes in [false, true] {
-        let rig = Rig::start(as_bytes).await;
+        let rig = HttpTestServer::start(as_bytes).await;
         let mut stream = rig.connect().await;
         for range in [
             0..SIZE,
@@ -211,7 +211,7 @@ async fn requests_in_a_row_get_their_bytes() {
 /// while the socket's buffer is full.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_sent_at_once_get_their_bytes_in_order() {
-    let rig = Rig::start(false).await;
+    let rig = HttpTestServer::start(false).await;
     let mut stream = rig.connect().await;
     let ranges: Vec<_> = (0..40)
         .map(|n| n * 150_001..n * 150_001 + n * 3000)
@@ -233,7 +233,7 @@ async fn requests_sent_at_once_get_their_bytes_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn response_resource_is_held_until_the_last_byte_is_sent() {
-    let rig = Rig::start(false).await;
+    let rig = HttpTestServer::start(false).await;
     let nobodys = Arc::strong_count(&rig.until_sent);
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(32 << 10).unwrap();
@@ -256,7 +256,7 @@ async fn response_resource_is_held_until_the_last_byte_is_sent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_ends_early_cuts_the_connection() {
-    let rig = Rig::start(false).await;
+    let rig = HttpTestServer::start(false).await;
     let kept = 3 << 20;
     // Files in the store are never truncated by the mirror itself.
     let file = std::fs::OpenOptions::new().write(true).open(&rig.file);
@@ -268,7 +268,7 @@ async fn a_file_that_ends_early_cuts_the_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_body_that_is_longer_than_promised_ends_the_connection() {
-    let rig = Rig::start(false).await;
+    let rig = HttpTestServer::start(false).await;
     let mut stream = rig.connect().await;
     let requests = get("/0-3000?short") + &get("/5000-6000");
     stream.write_all(requests.as_bytes()).await.unwrap();
@@ -283,7 +283,7 @@ async fn a_body_that_is_longer_than_promised_ends_the_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_on_a_plain_port_gets_an_http_error() {
-    let rig = Rig::start(false).await;
+    let rig = HttpTestServer::start(false).await;
     let mut stream = rig.connect().await;
     stream
         .write_all(&[TLS_HANDSHAKE, 3, 1, 0, 4])
@@ -296,7 +296,7 @@ async fn tls_on_a_plain_port_gets_an_http_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn beyond_the_bound_connections_are_closed_at_once() {
-    let rig = Rig::start(false).await;
+    let rig = HttpTestServer::start(false).await;
     let mut open = Vec::new();
     for _ in 0..Files::MAX_CONNECTIONS {
         let mut stream = rig.connect().await;
@@ -318,7 +318,7 @@ proptest! {
     ) {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let rig = Rig::start(false).await;
+            let rig = HttpTestServer::start(false).await;
             let asked = starts.iter().map(|(a, b)| async {
                 let range = *a.min(b)..*a.max(b);
                 let mut stream = rig.connect().await;

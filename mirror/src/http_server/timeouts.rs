@@ -33,12 +33,12 @@ pub(super) type HeldResource = Arc<dyn Any + Send + Sync>;
 
 /// Exists while a request is being answered.
 #[derive(Debug)]
-pub(super) struct Answering(ConnectionActivity);
+pub(super) struct ResponseInProgress(ConnectionActivity);
 
 impl ConnectionActivity {
-    pub(super) fn begin(&self) -> Answering {
+    pub(super) fn begin(&self) -> ResponseInProgress {
         self.0.answering.store(true, Ordering::Release);
-        Answering(self.clone())
+        ResponseInProgress(self.clone())
     }
 
     /// Holds the resource until everything written so far was passed to the operating system, or
@@ -58,7 +58,7 @@ impl ConnectionActivity {
     }
 }
 
-impl Drop for Answering {
+impl Drop for ResponseInProgress {
     fn drop(&mut self) {
         self.0.0.answering.store(false, Ordering::Release);
     }

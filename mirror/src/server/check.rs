@@ -2,17 +2,17 @@
 
 use darner_service::access::check_directory;
 use darner_service::config::StartFault;
-use darner_service::identity::local::{DIRECTORY, Local};
+use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
 use darner_service::identity::signer::kept_signer;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 
 use super::upstreams;
-use crate::content::store::Store;
+use crate::content::store::ContentStore;
 use crate::frontends::proxy::check_authority;
 
-/// The problems in this host's files and directories with which [`super::Mirror::bind`] would fail.
+/// The problems in this host's files and directories with which [`super::MirrorServer::bind`] would fail.
 pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
     let Settings {
         data_dir, registry, ..
@@ -23,13 +23,17 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
     let stores = stores.flat_map(|path| {
         [
             StartFault::of("data_dir", check_directory(&path)),
-            StartFault::of("data_dir", Store::check_format(&path)),
+            StartFault::of("data_dir", ContentStore::check_format(&path)),
         ]
     });
     let signer = kept_signer(data_dir, settings.node.id.clone());
-    let upstreams = upstreams(settings, &Metrics::default(), &Shutdown::default());
+    let upstreams = upstreams(
+        settings,
+        &MetricsRegistry::default(),
+        &ProcessShutdown::default(),
+    );
     let local = match registry.tls {
-        true => Local::check(&data_dir.join(DIRECTORY), registry.listen.ip()),
+        true => LocalTlsServer::check(&data_dir.join(DIRECTORY), registry.listen.ip()),
         false => Ok(()),
     };
     let faults = stores.chain([

@@ -4,33 +4,33 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use darner_proto::gossip::MemberPlace;
+use darner_proto::gossip::MemberDetails;
 use darner_proto::id::{DEFAULT_WEIGHT, Host, WEIGHT_LABEL, repository_key};
 use darner_proto::piece_map::PieceSigner;
 use darner_service::directory::Directory;
-use darner_service::gossip::{self, Gossip, GossipMetrics};
-use darner_service::health::Health;
-use darner_service::identity::Identity;
-use darner_service::metrics::Metrics;
+use darner_service::gossip::{self, GossipHandle, GossipMetrics};
+use darner_service::health::ProcessHealth;
+use darner_service::identity::ProcessIdentity;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::StartError;
-use crate::content::store::{Store, StoreEvent};
+use super::MirrorStartError;
+use crate::content::store::{ContentStore, StoreEvent};
 use crate::control::figures;
 use crate::frontends::peers::PiecesMetrics;
-use crate::sources::swarm::sessions::Input;
-use crate::sources::swarm::{Inventory, Schedulers, Swarm};
+use crate::sources::swarm::sessions::SessionInput;
+use crate::sources::swarm::{InventoryCallbacks, Schedulers, SwarmHandle};
 
 pub(super) fn host(
     settings: &Settings,
     bound: SocketAddr,
     signer: &PieceSigner,
-) -> Result<Host, StartError> {
+) -> Result<Host, MirrorStartError> {
     let address = match &settings.pieces.advertise {
         Some(advertise) => advertise.clone(),
-        None if bound.ip().is_unspecified() => return Err(StartError::Advertise(bound)),
+        None if bound.ip().is_unspecified() => return Err(MirrorStartError::Advertise(bound)),
         None => bound.to_string(),
     };
     let mut labels = settings.node.labels.clone();
@@ -39,7 +39,8 @@ pub(super) fn host(
     }
     Ok(Host {
         id: settings.node.id.clone(),
-        address: darner_proto::id::parse_address(address).map_err(StartError::BadAdvertise)?,
+        address: darner_proto::id::parse_address(address)
+            .map_err(MirrorStartError::BadAdvertise)?,
         role: settings.mirror.role,
         labels,
         signing_key: Some(signer.public()),
@@ -51,14 +52,14 @@ pub(super) fn host(
 pub(super) async fn directory(
     settings: &Settings,
     me: &Host,
-    identity: &Identity,
-    shutdown: &Shutdown,
-) -> Result<Directory, StartError> {
+    identity: &ProcessIdentity,
+    shutdown: &ProcessShutdown,
+) -> Result<Directory, MirrorStartError> {
     match &settings.manager.address {
         Some(manager) => {
             let me = me.clone();
             let directory = Directory::managed(manager, me, &settings.data_dir, identity, shutdown);
-            let directory = directory.map_err(StartError::Directory)?;
+            let directory = directory.map_err(MirrorStartError::Directory)?;
             directory.wait_until_complete().await;
             Ok(directory)
         }
@@ -70,10 +71,10 @@ pub(super) async fn directory(
 pub(super) fn gossip(
     settings: &Settings,
     me: &Host,
-    identity: &Identity,
-    metrics: &Metrics,
-    shutdown: &Shutdown,
-) -> Option<Gossip> {
+    identity: &ProcessIdentity,
+    metrics: &MetricsRegistry,
+    shutdown: &ProcessShutdown,
+) -> Option<GossipHandle> {
     if !settings.gossip.enabled {
         return None;
     }
@@ -82,7 +83,7 @@ pub(super) fn gossip(
     let advertised = advertised.and_then(|address| address.rsplit_once(':')?.1.parse().ok());
     let options = gossip::GossipOptions {
         id: me.id.clone(),
-        place: MemberPlace {
+        place: MemberDetails {
             address: me.address.clone(),
             scheduler_port: advertised.unwrap_or(scheduler.listen.port()),
             role: me.role,
@@ -92,25 +93,25 @@ pub(super) fn gossip(
         service: gossip::KubernetesService::of(&settings.gossip),
     };
     let metrics = GossipMetrics::new(metrics);
-    Some(Gossip::start(options, identity, metrics, shutdown))
+    Some(GossipHandle::start(options, identity, metrics, shutdown))
 }
 
 /// The configured schedulers, and those of mirrors in a cluster without servers.
-pub(super) fn schedulers(directory: &Directory, gossip: Option<&Gossip>) -> Schedulers {
+pub(super) fn schedulers(directory: &Directory, gossip: Option<&GossipHandle>) -> Schedulers {
     Schedulers {
         named: directory.watch(),
-        keepers: gossip.map(Gossip::keepers),
+        keepers: gossip.map(GossipHandle::keepers),
     }
 }
 
 /// Reports this node's counters to the manager, and its problems to the manager and the admin
 /// listener.
 pub(super) fn report_state(
-    (health, metrics): (&Health, &Metrics),
-    store: &Store,
+    (health, metrics): (&ProcessHealth, &MetricsRegistry),
+    store: &ContentStore,
     directory: &Directory,
-    gossip: &Option<Gossip>,
-    swarm: &Swarm,
+    gossip: &Option<GossipHandle>,
+    swarm: &SwarmHandle,
 ) {
     figures::tell(directory.orders(), metrics);
     directory.orders().tell_health(health);
@@ -124,9 +125,9 @@ pub(super) fn report_state(
     health.add_check("schedulers", move || asked.trouble());
 }
 
-pub(super) fn inventory(store: &Store, pieces: PiecesMetrics) -> Inventory {
+pub(super) fn inventory(store: &ContentStore, pieces: PiecesMetrics) -> InventoryCallbacks {
     let (listed, asked) = (store.clone(), store.clone());
-    Inventory {
+    InventoryCallbacks {
         sending: Arc::new(move || pieces.sending()),
         keys: Arc::new(move || {
             let mut keys = listed.keys();
@@ -145,7 +146,11 @@ pub(super) fn inventory(store: &Store, pieces: PiecesMetrics) -> Inventory {
 
 /// Announces content to the schedulers when the store gains or loses it. It follows the store's
 /// events, so that every way to fill the store is covered.
-pub(super) async fn announce(store: &Store, swarm: &Swarm, shutdown: &Shutdown) {
+pub(super) async fn announce(
+    store: &ContentStore,
+    swarm: &SwarmHandle,
+    shutdown: &ProcessShutdown,
+) {
     let mut events = store.events();
     loop {
         let event = tokio::select! {
@@ -153,15 +158,17 @@ pub(super) async fn announce(store: &Store, swarm: &Swarm, shutdown: &Shutdown) 
             () = shutdown.draining() => break,
         };
         match event {
-            Ok(StoreEvent::Held(digest)) => swarm.tell(Input::Held(vec![digest])).await,
-            Ok(StoreEvent::Withdrawn(digest)) => swarm.tell(Input::Withdrawn(vec![digest])).await,
+            Ok(StoreEvent::Held(digest)) => swarm.tell(SessionInput::Held(vec![digest])).await,
+            Ok(StoreEvent::Withdrawn(digest)) => {
+                swarm.tell(SessionInput::Withdrawn(vec![digest])).await
+            }
             // A separate event withdraws the content.
             Ok(StoreEvent::Damaged(..)) => {}
             // The missed events may have added or removed content.
-            Err(RecvError::Lagged(_)) => swarm.tell(Input::Inventory(Vec::new())).await,
+            Err(RecvError::Lagged(_)) => swarm.tell(SessionInput::Inventory(Vec::new())).await,
             Err(RecvError::Closed) => break,
         }
     }
     // The node is stopping: withdraw everything.
-    swarm.tell(Input::Withdrawn(store.keys())).await;
+    swarm.tell(SessionInput::Withdrawn(store.keys())).await;
 }

@@ -4,24 +4,24 @@
 use std::sync::Arc;
 
 use darner_proto::id::Role;
-use darner_service::identity::Identity;
-use darner_service::metrics::Metrics;
+use darner_service::identity::ProcessIdentity;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 
 use crate::content::access::PrivateAccess;
 use crate::content::access::proof::AccessChecker;
 use crate::content::access::tickets::Tickets;
-use crate::content::downloads::{Parts, Tasks};
-use crate::content::store::Store;
-use crate::frontends::peers::{self, Serving};
+use crate::content::downloads::{DownloadDependencies, Downloads};
+use crate::content::store::ContentStore;
+use crate::frontends::peers::{self, PeerServerState};
 use crate::frontends::registry;
-use crate::server::{StartError, open_at, options};
+use crate::server::{MirrorStartError, open_at, options};
 use crate::sources::swarm::{Credential, Peers, Seeds};
 
 #[derive(Debug)]
 pub(crate) struct PrivateServing {
     checker: AccessChecker,
-    tasks: Tasks,
+    tasks: Downloads,
     seeds: Seeds,
     peers: Peers,
 }
@@ -31,18 +31,22 @@ impl PrivateServing {
     /// content is kept.
     pub(crate) async fn open(
         settings: &Settings,
-        identity: &Identity,
-        public: &Parts,
-        metrics: &Metrics,
-    ) -> Result<Option<Self>, StartError> {
+        identity: &ProcessIdentity,
+        public: &DownloadDependencies,
+        metrics: &MetricsRegistry,
+    ) -> Result<Option<Self>, MirrorStartError> {
         if settings.store.private_capacity == 0 {
             return Ok(None);
         }
         let path = settings.data_dir.join("private");
         let capacity = Some(settings.store.private_capacity);
         // Its metrics would be mixed up with those of the public store.
-        let store = open_at(options(settings, path, capacity), Metrics::default()).await?;
-        let access = PrivateAccess::new(store.clone()).map_err(StartError::Access)?;
+        let store = open_at(
+            options(settings, path, capacity),
+            MetricsRegistry::default(),
+        )
+        .await?;
+        let access = PrivateAccess::new(store.clone()).map_err(MirrorStartError::Access)?;
         let credentials = access.credentials().clone();
         let checker = AccessChecker::new(
             Arc::new(access),
@@ -54,7 +58,7 @@ impl PrivateServing {
         let credential = for_seeds(identity, checker.clone());
         let seeds = Seeds::of(&public.swarm, credential.clone());
         let peers = Peers::private(&settings.node.id, identity, credential, &public.shutdown)?;
-        let tasks = Tasks::new(Parts {
+        let tasks = Downloads::new(DownloadDependencies {
             store,
             upstreams: public.upstreams.clone(),
             swarm: public.swarm.apart(seeds.clone(), &public.shutdown),
@@ -74,7 +78,7 @@ impl PrivateServing {
         }))
     }
 
-    pub(crate) fn tasks(&self) -> Tasks {
+    pub(crate) fn tasks(&self) -> Downloads {
         self.tasks.clone()
     }
 
@@ -90,25 +94,25 @@ impl PrivateServing {
     /// The parts with which a seed serves other nodes; the rest is the same as in `public`.
     pub(crate) fn for_nodes(
         private: Option<&Self>,
-        public: &Serving,
-    ) -> Result<Option<peers::private::PrivatePieces>, StartError> {
+        public: &PeerServerState,
+    ) -> Result<Option<peers::private::PrivatePieces>, MirrorStartError> {
         let Some(Self { checker, tasks, .. }) = private.filter(|_| public.role == Role::Seed)
         else {
             return Ok(None);
         };
-        let serving = Serving {
+        let serving = PeerServerState {
             store: checker.access().store().clone(),
             tasks: tasks.clone(),
             ..public.clone()
         };
-        let tickets = Tickets::new().map_err(StartError::Access)?;
+        let tickets = Tickets::new().map_err(MirrorStartError::Access)?;
         let checker = checker.clone();
         Ok(Some(peers::private::PrivatePieces::new(
             serving, checker, tickets,
         )))
     }
 
-    pub(crate) fn store(&self) -> &Store {
+    pub(crate) fn store(&self) -> &ContentStore {
         self.checker.access().store()
     }
 
@@ -121,7 +125,7 @@ impl PrivateServing {
 }
 
 /// The credentials for a repository that may be sent to a seed; none on unencrypted connections.
-fn for_seeds(identity: &Identity, checker: AccessChecker) -> Credential {
+fn for_seeds(identity: &ProcessIdentity, checker: AccessChecker) -> Credential {
     let secure = identity.is_secure();
     Arc::new(move |source| {
         let shown = checker.access().credentials().get(source)?;

@@ -1,4 +1,4 @@
-//! Bandwidth limits: one [`Limit`] for each direction, shared by all transfers of the node.
+//! Bandwidth limits: one [`BandwidthLimit`] for each direction, shared by all transfers of the node.
 //!
 //! A limit is a schedule of when the next byte is due. A transfer reserves a time slot and waits for it, so transfers
 //! are served in order. Each reserves a little at a time, so all get equal shares. A throttled transfer does not read
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings;
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -35,24 +35,24 @@ const SATURATED_FOR: Duration = Duration::from_secs(1);
 const BACKGROUND_DIVISOR: u32 = 10;
 
 /// Seconds that transfers have waited.
-type Waited = Counter<f64, AtomicU64>;
+type ThrottledSeconds = Counter<f64, AtomicU64>;
 
 /// The limits of a node. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Bandwidth {
     /// Pieces to other nodes.
-    pub upload: Limit,
+    pub upload: BandwidthLimit,
     /// Everything that comes to the node, from other nodes and from registries.
-    pub download: Limit,
+    pub download: BandwidthLimit,
     /// What comes from registries.
-    pub upstream: Limit,
-    limits: Family<Label, Gauge>,
+    pub upstream: BandwidthLimit,
+    limits: Family<BandwidthDirectionLabel, Gauge>,
 }
 
 /// A rate limit in bytes per second; unlimited by default. Clones share the schedule.
 #[derive(Debug, Clone, Default)]
-pub struct Limit {
-    shared: Arc<Shared>,
+pub struct BandwidthLimit {
+    shared: Arc<BandwidthLimitState>,
     urgency: Urgency,
 }
 
@@ -86,31 +86,31 @@ impl Urgency {
 }
 
 #[derive(Debug)]
-struct Shared {
+struct BandwidthLimitState {
     /// Bytes per second; 0 for unlimited.
     rate: AtomicU64,
     /// Notified when the rate changes.
     changed: Notify,
     began: Instant,
-    schedule: Mutex<Schedule>,
-    waited: Waited,
+    schedule: Mutex<BandwidthSchedule>,
+    waited: ThrottledSeconds,
 }
 
-impl Default for Shared {
+impl Default for BandwidthLimitState {
     fn default() -> Self {
         Self {
             rate: AtomicU64::new(0),
             changed: Notify::new(),
             began: Instant::now(),
             schedule: Mutex::default(),
-            waited: Waited::default(),
+            waited: ThrottledSeconds::default(),
         }
     }
 }
 
 /// When the next byte is due. Pure.
 #[derive(Debug, Default)]
-struct Schedule {
+struct BandwidthSchedule {
     free_at: Duration,
     /// The limit counts as saturated until this time.
     saturated_until: Duration,
@@ -119,15 +119,15 @@ struct Schedule {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Label {
+struct BandwidthDirectionLabel {
     direction: &'static str,
 }
 
 impl Bandwidth {
     /// Creates the limits from `settings`; unset ones are unlimited.
-    pub fn new(settings: &settings::Limits, metrics: &Metrics) -> Self {
-        let limits: Family<Label, Gauge> = Family::default();
-        let waits: Family<Label, Counter<f64, AtomicU64>> = Family::default();
+    pub fn new(settings: &settings::LimitsSettings, metrics: &MetricsRegistry) -> Self {
+        let limits: Family<BandwidthDirectionLabel, Gauge> = Family::default();
+        let waits: Family<BandwidthDirectionLabel, Counter<f64, AtomicU64>> = Family::default();
         metrics.register(|registry| {
             registry.register(
                 "bandwidth_limit_bytes_per_second",
@@ -140,7 +140,12 @@ impl Bandwidth {
                 waits.clone(),
             );
         });
-        let limit = |direction| Limit::new(0, waits.get_or_create_owned(&Label { direction }));
+        let limit = |direction| {
+            BandwidthLimit::new(
+                0,
+                waits.get_or_create_owned(&BandwidthDirectionLabel { direction }),
+            )
+        };
         let bandwidth = Self {
             upload: limit("upload"),
             download: limit("download"),
@@ -152,10 +157,10 @@ impl Bandwidth {
     }
 
     /// Changes the limits, also for running transfers.
-    pub fn set(&self, settings: &settings::Limits) {
-        let set = |direction, limit: &Limit, rate: Option<u64>| {
+    pub fn set(&self, settings: &settings::LimitsSettings) {
+        let set = |direction, limit: &BandwidthLimit, rate: Option<u64>| {
             limit.set(rate.map_or(0, |rate| rate.max(1)));
-            let label = Label { direction };
+            let label = BandwidthDirectionLabel { direction };
             match rate {
                 Some(rate) => {
                     let gauge = self.limits.get_or_create(&label);
@@ -180,10 +185,10 @@ impl Bandwidth {
     }
 }
 
-impl Limit {
+impl BandwidthLimit {
     /// A limit of `rate` bytes per second, without metrics.
     pub(crate) fn of(rate: u64) -> Self {
-        Self::new(rate.max(1), Waited::default())
+        Self::new(rate.max(1), ThrottledSeconds::default())
     }
 
     /// Changes the rate; 0 for unlimited.
@@ -193,19 +198,19 @@ impl Limit {
             return;
         }
         // Discard slots reserved at the old rate.
-        *shared.schedule() = Schedule {
+        *shared.schedule() = BandwidthSchedule {
             free_at: shared.began.elapsed(),
-            ..Schedule::default()
+            ..BandwidthSchedule::default()
         };
         shared.changed.notify_waiters();
     }
 
-    fn new(rate: u64, waited: Waited) -> Self {
+    fn new(rate: u64, waited: ThrottledSeconds) -> Self {
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(BandwidthLimitState {
                 rate: AtomicU64::new(rate),
                 waited,
-                ..Shared::default()
+                ..BandwidthLimitState::default()
             }),
             urgency: Urgency::default(),
         }
@@ -219,7 +224,7 @@ impl Limit {
         }
     }
 
-    /// How many bytes to transfer between two calls of [`Limit::take`]; at most `most`.
+    /// How many bytes to transfer between two calls of [`BandwidthLimit::take`]; at most `most`.
     pub fn turn(&self, most: u64) -> u64 {
         match self.shared.rate() {
             0 => most,
@@ -232,23 +237,23 @@ impl Limit {
         let shared = &self.shared;
         let awaited = self.urgency.is_awaited();
         if !awaited {
-            let until = |schedule: &mut Schedule, now, cost| {
+            let until = |schedule: &mut BandwidthSchedule, now, cost| {
                 let until = schedule.background_start(now, cost);
                 until.unwrap_or(now)
             };
             shared.wait(bytes, until).await;
         }
-        let due = |schedule: &mut Schedule, now, cost| schedule.take(now, cost, awaited);
+        let due = |schedule: &mut BandwidthSchedule, now, cost| schedule.take(now, cost, awaited);
         shared.wait(bytes, due).await;
     }
 }
 
-impl Shared {
+impl BandwidthLimitState {
     fn rate(&self) -> u64 {
         self.rate.load(Ordering::Acquire)
     }
 
-    fn schedule(&self) -> MutexGuard<'_, Schedule> {
+    fn schedule(&self) -> MutexGuard<'_, BandwidthSchedule> {
         self.schedule.lock()
     }
 
@@ -257,7 +262,7 @@ impl Shared {
     async fn wait(
         &self,
         bytes: u64,
-        mut find: impl FnMut(&mut Schedule, Duration, Duration) -> Duration,
+        mut find: impl FnMut(&mut BandwidthSchedule, Duration, Duration) -> Duration,
     ) {
         loop {
             // Subscribe before reading the rate, so that no change is missed.
@@ -288,7 +293,7 @@ fn cost(bytes: u64, rate: u64) -> Duration {
     Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(u64::MAX))
 }
 
-impl Schedule {
+impl BandwidthSchedule {
     /// Reserves a slot of length `cost` and returns its start. `awaited` is whether a client waits for the transfer.
     fn take(&mut self, now: Duration, cost: Duration, awaited: bool) -> Duration {
         let due = self.free_at.max(now.saturating_sub(CREDIT));
@@ -319,7 +324,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn every_second_has_its_bytes_and_no_more() {
-        let limit = Limit::of(10 * MIB);
+        let limit = BandwidthLimit::of(10 * MIB);
         let begun = Instant::now();
         let turn = limit.turn(MIB);
         let mut seconds = vec![0; 4];
@@ -335,8 +340,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn transfers_get_equal_shares() {
-        let limit = Limit::of(8 * MIB);
-        let transfer = |limit: Limit| async move {
+        let limit = BandwidthLimit::of(8 * MIB);
+        let transfer = |limit: BandwidthLimit| async move {
             let begun = Instant::now();
             let mut moved = 0;
             while begun.elapsed() < Duration::from_secs(3) {
@@ -354,10 +359,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn background_transfers_yield_when_saturated() {
-        let limit = Limit::of(8 * MIB);
+        let limit = BandwidthLimit::of(8 * MIB);
         let ahead = Urgency::new(false);
         let begun = Instant::now();
-        let transfer = |limit: Limit| async move {
+        let transfer = |limit: BandwidthLimit| async move {
             let mut moved = 0;
             while begun.elapsed() < Duration::from_secs(4) {
                 let turn = limit.turn(MIB);
@@ -388,7 +393,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_rate_change_applies_to_waiting_transfers() {
-        let limit = Limit::of(MIB);
+        let limit = BandwidthLimit::of(MIB);
         limit.take(100 * MIB).await;
         let begun = Instant::now();
         let waiting = async {
@@ -414,7 +419,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn limits_that_are_gone_are_not_shown() {
-        let metrics = Metrics::default();
+        let metrics = MetricsRegistry::default();
         let shown = || {
             let mut text = String::new();
             metrics
@@ -422,13 +427,13 @@ mod tests {
                 .unwrap();
             text.contains("bandwidth_limit_bytes_per_second{direction=\"upload\"} 7")
         };
-        let some = settings::Limits {
+        let some = settings::LimitsSettings {
             upload: Some(7),
-            ..settings::Limits::default()
+            ..settings::LimitsSettings::default()
         };
         let bandwidth = Bandwidth::new(&some, &metrics);
         assert!(shown());
-        bandwidth.set(&settings::Limits::default());
+        bandwidth.set(&settings::LimitsSettings::default());
         assert!(!shown());
         assert_eq!(bandwidth.upload.turn(MIB), MIB);
         bandwidth.set(&some);
@@ -437,7 +442,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_a_limit_nothing_waits() {
-        let limit = Limit::default();
+        let limit = BandwidthLimit::default();
         let begun = Instant::now();
         limit.take(u64::MAX).await;
         assert!(begun.elapsed().is_zero());
@@ -450,7 +455,7 @@ mod tests {
         fn no_burst_is_longer_than_the_credit(
             takes in prop::collection::vec((0u64..200, 1u64..40, any::<bool>()), 1..60)
         ) {
-            let mut schedule = Schedule::default();
+            let mut schedule = BandwidthSchedule::default();
             let mut now = Duration::from_secs(1);
             let mut let_through = Vec::new();
             for (pause, cost, awaited) in takes {

@@ -20,20 +20,20 @@ use darner_proto::digest::Digest;
 use darner_proto::gossip::Member;
 use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::scheduler::{Join, Lease, NodeMessage};
-use darner_service::directory::Membership;
-use darner_service::identity::{Connector, Identity, PeerRole, Protocol};
-use darner_service::shutdown::Shutdown;
+use darner_service::directory::ClusterView;
+use darner_service::identity::{Connector, PeerRole, ProcessIdentity, Protocol};
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use keepers::Table;
-use link::{LinkEvent, Session};
+use keepers::SchedulerSelector;
+use link::{SchedulerLinkEvent, SchedulerSession};
 pub use peers::{Credential, PeerError, Peers};
 pub use private::Seeds;
-use sessions::{Input, Output, Sessions, TaskEvent};
+use sessions::{SessionInput, SessionOutput, Sessions, TaskEvent};
 
 /// The length of the driver's input queue. It only routes, so a longer queue would only hide a stall.
 const INPUTS: usize = 4096;
@@ -47,7 +47,7 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Callbacks that tell the swarm what the node holds and sends.
 #[derive(Clone)]
-pub struct Inventory {
+pub struct InventoryCallbacks {
     /// Every key held.
     pub keys: Arc<dyn Fn() -> Vec<Digest> + Send + Sync>,
     /// Whether a key is held.
@@ -63,16 +63,16 @@ const DUPLICATE_ID_WARNING_FOR: Duration = Duration::from_secs(180);
 #[derive(Debug)]
 pub struct Schedulers {
     /// From the manager, or from a fixed list.
-    pub named: watch::Receiver<Arc<Membership>>,
+    pub named: watch::Receiver<Arc<ClusterView>>,
     /// The members that act as schedulers when no named one is reachable; `None` without gossip.
     pub keepers: Option<watch::Receiver<Vec<Arc<Member>>>>,
 }
 
 /// Handle to the node's part in the swarm. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Swarm {
+pub struct SwarmHandle {
     me: Arc<Host>,
-    inputs: mpsc::Sender<Input>,
+    inputs: mpsc::Sender<SessionInput>,
     owners: watch::Receiver<Vec<Host>>,
     tasks: Arc<Mutex<HashMap<TaskId, mpsc::Sender<TaskEvent>>>>,
     finds: Arc<Mutex<HashMap<u64, oneshot::Sender<Vec<Host>>>>>,
@@ -81,20 +81,20 @@ pub struct Swarm {
     /// The schedulers' URLs if none is connected; otherwise empty.
     silent: Arc<Mutex<Vec<String>>>,
     /// When a scheduler last reported that another machine has this node's id, and its message.
-    duplicate_id: Twin,
+    duplicate_id: DuplicateIdReport,
 }
 
-type Twin = Arc<Mutex<Option<(Instant, String)>>>;
+type DuplicateIdReport = Arc<Mutex<Option<(Instant, String)>>>;
 
-impl Swarm {
+impl SwarmHandle {
     /// Connects to the schedulers as `me`. The receiver yields leases for tasks that are not running, each with the
     /// scheduler that granted it.
     pub fn start(
         me: Host,
         schedulers: Schedulers,
-        inventory: Inventory,
-        identity: &Identity,
-        shutdown: &Shutdown,
+        inventory: InventoryCallbacks,
+        identity: &ProcessIdentity,
+        shutdown: &ProcessShutdown,
     ) -> (Self, mpsc::Receiver<(HostId, Lease)>) {
         let (inputs, incoming) = mpsc::channel(INPUTS);
         let (begin, new_leases) = mpsc::channel(NEW_LEASES);
@@ -111,11 +111,11 @@ impl Swarm {
             silent: Arc::default(),
             duplicate_id: Arc::default(),
         };
-        let driver = Driver {
+        let driver = SwarmDriver {
             swarm: swarm.clone(),
             sessions: Sessions::of(&swarm.me.id),
             links: HashMap::new(),
-            table: Table::new(identity.scheme()),
+            table: SchedulerSelector::new(identity.scheme()),
             owners,
             begin,
             inventory,
@@ -161,7 +161,7 @@ impl Swarm {
         let request = self.next_find.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         self.finds.lock().insert(request, answer);
-        self.tell(Input::Find { request, key: *key }).await;
+        self.tell(SessionInput::Find { request, key: *key }).await;
         let found = tokio::time::timeout(FIND_TIMEOUT, answered).await;
         self.finds.lock().remove(&request);
         found.ok().and_then(Result::ok).unwrap_or_default()
@@ -170,7 +170,7 @@ impl Swarm {
     /// Announces further keys that this node holds.
     pub fn announce(&self, keys: Vec<Digest>) {
         // Losing one announcement under overload is repaired by the next session's full listing.
-        if self.inputs.try_send(Input::Held(keys)).is_err() {
+        if self.inputs.try_send(SessionInput::Held(keys)).is_err() {
             tracing::warn!("an announcement was dropped: the swarm driver is overloaded");
         }
     }
@@ -179,13 +179,13 @@ impl Swarm {
     pub async fn join(&self, join: Join) -> mpsc::Receiver<TaskEvent> {
         let (events, received) = mpsc::channel(TASK_EVENTS);
         self.tasks.lock().insert(join.task, events);
-        self.tell(Input::Join(join)).await;
+        self.tell(SessionInput::Join(join)).await;
         received
     }
 
     /// Passes on what happened to a task.
-    pub async fn tell(&self, input: Input) {
-        if let Input::Leave(task, _) = &input {
+    pub async fn tell(&self, input: SessionInput) {
+        if let SessionInput::Leave(task, _) = &input {
             self.tasks.lock().remove(task);
         }
         // The driver ends only with the process.
@@ -193,28 +193,28 @@ impl Swarm {
     }
 }
 
-struct Driver {
-    swarm: Swarm,
+struct SwarmDriver {
+    swarm: SwarmHandle,
     sessions: Sessions,
-    links: HashMap<HostId, Connection>,
-    table: Table,
+    links: HashMap<HostId, SchedulerConnection>,
+    table: SchedulerSelector,
     owners: watch::Sender<Vec<Host>>,
     begin: mpsc::Sender<(HostId, Lease)>,
-    inventory: Inventory,
-    identity: Identity,
-    shutdown: Shutdown,
+    inventory: InventoryCallbacks,
+    identity: ProcessIdentity,
+    shutdown: ProcessShutdown,
     /// When the driver started.
     epoch: Instant,
 }
 
-struct Connection {
+struct SchedulerConnection {
     url: String,
     stop: CancellationToken,
-    session: Option<Session>,
+    session: Option<SchedulerSession>,
 }
 
-impl Driver {
-    async fn run(mut self, schedulers: Schedulers, mut inputs: mpsc::Receiver<Input>) {
+impl SwarmDriver {
+    async fn run(mut self, schedulers: Schedulers, mut inputs: mpsc::Receiver<SessionInput>) {
         let (events, mut heard) = mpsc::channel(INPUTS);
         let Schedulers { mut named, keepers } = schedulers;
         let known = named.borrow_and_update().clone();
@@ -228,7 +228,7 @@ impl Driver {
         let (mut named_open, mut keepers_open) = (true, true);
         let mut waited = false;
         // Tick immediately, so that the node knows its schedulers before its first client arrives.
-        self.take(Input::Turn, &events);
+        self.take(SessionInput::Turn, &events);
         loop {
             // Tick only while something is pending, so that an idle node sleeps.
             let waits = self.table.waits() || self.sessions.waits();
@@ -252,7 +252,7 @@ impl Driver {
                 }
                 Some(event) = heard.recv() => self.link_event(event),
                 Some(input) = inputs.recv() => input,
-                _ = turns.tick(), if waits => Input::Turn,
+                _ = turns.tick(), if waits => SessionInput::Turn,
             };
             self.take(input, &events);
         }
@@ -261,7 +261,7 @@ impl Driver {
         }
     }
 
-    fn take(&mut self, input: Input, events: &mpsc::Sender<LinkEvent>) {
+    fn take(&mut self, input: SessionInput, events: &mpsc::Sender<SchedulerLinkEvent>) {
         for input in self.table.apply(input) {
             let input = self.with_keys(input);
             for output in self.sessions.apply(input) {
@@ -281,15 +281,15 @@ impl Driver {
     }
 
     /// Fills in the held keys: for a newly connected scheduler, or for all after store events were missed.
-    fn with_keys(&self, mut input: Input) -> Input {
-        if let Input::Up { keys, .. } | Input::Inventory(keys) = &mut input {
+    fn with_keys(&self, mut input: SessionInput) -> SessionInput {
+        if let SessionInput::Up { keys, .. } | SessionInput::Inventory(keys) = &mut input {
             *keys = (self.inventory.keys)();
         }
         input
     }
 
     /// Uses the manager's list of seeds until a scheduler, which knows which are alive, sends its own.
-    fn members_changed(&mut self, membership: &Membership) {
+    fn members_changed(&mut self, membership: &ClusterView) {
         if self.owners.borrow().is_empty() && !membership.seeds.is_empty() {
             self.owners.send_replace(membership.seeds.clone());
         }
@@ -299,35 +299,37 @@ impl Driver {
         self.table.name(schedulers.collect());
     }
 
-    fn link_event(&mut self, event: LinkEvent) -> Input {
+    fn link_event(&mut self, event: SchedulerLinkEvent) -> SessionInput {
         match event {
-            LinkEvent::Up(scheduler, session) => {
+            SchedulerLinkEvent::Up(scheduler, session) => {
                 if let Some(link) = self.links.get_mut(&scheduler) {
                     link.session = Some(session);
                 }
                 self.update_unreachable();
-                Input::Up {
+                SessionInput::Up {
                     // Filled in by `with_keys`.
                     keys: Vec::new(),
                     scheduler,
                 }
             }
-            LinkEvent::Received(scheduler, message) => Input::Received(scheduler, message),
-            LinkEvent::Down(scheduler) => {
+            SchedulerLinkEvent::Received(scheduler, message) => {
+                SessionInput::Received(scheduler, message)
+            }
+            SchedulerLinkEvent::Down(scheduler) => {
                 if let Some(link) = self.links.get_mut(&scheduler) {
                     link.session = None;
                 }
                 self.update_unreachable();
-                Input::Down(scheduler)
+                SessionInput::Down(scheduler)
             }
         }
     }
 
-    fn carry_out(&mut self, output: Output, events: &mpsc::Sender<LinkEvent>) {
+    fn carry_out(&mut self, output: SessionOutput, events: &mpsc::Sender<SchedulerLinkEvent>) {
         match output {
-            Output::Connect(scheduler, url) => {
+            SessionOutput::Connect(scheduler, url) => {
                 let stop = self.shutdown.cancellation().child_token();
-                let me = link::Node {
+                let me = link::LinkLocalNode {
                     host: self.swarm.me.as_ref().clone(),
                     sending: self.inventory.sending.clone(),
                     connector: self.connector(&scheduler),
@@ -343,7 +345,7 @@ impl Driver {
                 ));
                 self.links.insert(
                     scheduler,
-                    Connection {
+                    SchedulerConnection {
                         url,
                         stop,
                         session: None,
@@ -351,23 +353,23 @@ impl Driver {
                 );
                 self.update_unreachable();
             }
-            Output::Disconnect(scheduler) => {
+            SessionOutput::Disconnect(scheduler) => {
                 if let Some(link) = self.links.remove(&scheduler) {
                     link.stop.cancel();
                 }
                 self.update_unreachable();
             }
-            Output::Send(scheduler, message) => self.send(&scheduler, message),
-            Output::Notify(task, event) => self.notify(&task, event),
-            Output::Begin(scheduler, lease) => {
+            SessionOutput::Send(scheduler, message) => self.send(&scheduler, message),
+            SessionOutput::Notify(task, event) => self.notify(&task, event),
+            SessionOutput::Begin(scheduler, lease) => {
                 if self.begin.try_send((scheduler, lease)).is_err() {
                     tracing::warn!("dropping a lease: too many tasks start at once");
                 }
             }
-            Output::Owners(owners) => {
+            SessionOutput::Owners(owners) => {
                 self.owners.send_replace(owners);
             }
-            Output::Check(scheduler, key) => {
+            SessionOutput::Check(scheduler, key) => {
                 let answer = if (self.inventory.holds)(&key) {
                     NodeMessage::Inventory {
                         keys: vec![key],
@@ -378,7 +380,7 @@ impl Driver {
                 };
                 self.send(&scheduler, answer);
             }
-            Output::Found(request, holders) => {
+            SessionOutput::Found(request, holders) => {
                 if let Some(answer) = self.swarm.finds.lock().remove(&request) {
                     let _ = answer.send(holders);
                 }
@@ -421,7 +423,7 @@ impl Driver {
     }
 }
 
-impl std::fmt::Debug for Inventory {
+impl std::fmt::Debug for InventoryCallbacks {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Inventory")
     }

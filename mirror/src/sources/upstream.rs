@@ -58,11 +58,11 @@ use std::time::Duration;
 use backon::{ConstantBuilder, Retryable as _};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::file::Supply;
+use darner_proto::file::ContentOrigin;
 use darner_proto::name::{Reference, RegistryName, RepositoryName};
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use http::HeaderValue;
 use parking_lot::RwLock;
 use url::Url;
@@ -72,17 +72,17 @@ use crate::sources::bandwidth::Bandwidth;
 pub(crate) use answer::written_type;
 pub use body::ByteStream;
 use endpoint::Endpoint;
-use error::Fault;
 pub(crate) use error::TOO_LARGE;
+use error::UpstreamFault;
 pub use error::{UpstreamError, UpstreamErrorKind};
 use files::Files;
-use health::Turns;
+use health::EndpointFailover;
 use metrics::UpstreamMetrics;
 pub use relay::{Relay, Relayed};
-pub use setup::Setup;
-pub use sign_in::{Account, SignedIn};
-use table::{Maker, Table};
-use timeouts::Patience;
+pub use setup::UpstreamSetup;
+pub use sign_in::{RegistryAccount, SignedIn};
+use table::{RegistryClientFactory, UpstreamTable};
+use timeouts::UpstreamRetryPolicy;
 
 /// The largest manifest or index. The specification lets registries refuse larger ones.
 pub const MAX_MANIFEST: usize = 4 << 20;
@@ -94,28 +94,28 @@ const MAX_PUBLIC: u64 = 10_000;
 /// The configured registries, which may change while the process runs. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Upstreams {
-    table: Arc<RwLock<Arc<Table>>>,
+    table: Arc<RwLock<Arc<UpstreamTable>>>,
     bandwidth: Bandwidth,
     files: Files,
-    maker: Maker,
+    maker: RegistryClientFactory,
 }
 
 /// One configured registry. Clones share its connections, tokens and limits.
 #[derive(Debug, Clone)]
 pub struct Upstream {
-    inner: Arc<Inner>,
+    inner: Arc<RegistryClient>,
     bandwidth: Bandwidth,
 }
 
 /// One registry, accessed with a client's credentials.
 #[derive(Debug)]
-pub struct AsCaller {
+pub struct UpstreamAsClient {
     upstream: Upstream,
     shown: HeaderValue,
 }
 
-struct Inner {
-    setup: Setup,
+struct RegistryClient {
+    setup: UpstreamSetup,
     name: RegistryName,
     registry: Endpoint,
     /// Asked before the registry itself, in this order.
@@ -146,7 +146,7 @@ pub struct ManifestHead {
 
 /// A manifest or index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Manifest {
+pub struct FetchedManifest {
     /// The digest of `bytes`: the one asked for, else their sha256.
     pub digest: Digest,
     /// `Content-Type` without parameters, or what the manifest says of itself.
@@ -165,7 +165,7 @@ pub struct BlobBody {
     pub stream: ByteStream,
 }
 
-impl fmt::Debug for Inner {
+impl fmt::Debug for RegistryClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Upstream").field(&self.name).finish()
     }
@@ -183,16 +183,16 @@ impl fmt::Debug for BlobBody {
 impl Upstreams {
     /// Creates a client for each registry and reads their `ca_file`s. Of duplicate names, the first wins.
     pub fn new(
-        settings: &[settings::Upstream],
-        metrics: &Metrics,
-        shutdown: &Shutdown,
+        settings: &[settings::UpstreamSettings],
+        metrics: &MetricsRegistry,
+        shutdown: &ProcessShutdown,
     ) -> Result<Self, UpstreamError> {
-        let maker = Maker {
+        let maker = RegistryClientFactory {
             metrics: UpstreamMetrics::new(metrics),
             shutdown: shutdown.clone(),
         };
-        let setups = settings.iter().map(Setup::from).collect();
-        let (table, faults) = Table::default().with(setups, &maker);
+        let setups = settings.iter().map(UpstreamSetup::from).collect();
+        let (table, faults) = UpstreamTable::default().with(setups, &maker);
         if let Some(fault) = faults.into_iter().next() {
             return Err(fault);
         }
@@ -205,8 +205,8 @@ impl Upstreams {
     }
 
     /// Sets the routes for hosts that are not registries.
-    pub fn routed(self, routes: &[settings::Route]) -> Result<Self, UpstreamError> {
-        let mut table = Table::clone(&self.table());
+    pub fn routed(self, routes: &[settings::RouteSettings]) -> Result<Self, UpstreamError> {
+        let mut table = UpstreamTable::clone(&self.table());
         table.routes = routes.to_vec();
         self.files.reroute(&table.ways())?;
         self.put(table);
@@ -215,18 +215,18 @@ impl Upstreams {
 
     /// Replaces the registries. Those that cannot be set up are left out, and their errors are returned. Requests in
     /// progress keep the old configuration.
-    pub fn replace(&self, setups: Vec<Setup>) -> Vec<UpstreamError> {
+    pub fn replace(&self, setups: Vec<UpstreamSetup>) -> Vec<UpstreamError> {
         let (table, mut faults) = self.table().with(setups, &self.maker);
         faults.extend(self.files.reroute(&table.ways()).err());
         self.put(table);
         faults
     }
 
-    fn table(&self) -> Arc<Table> {
+    fn table(&self) -> Arc<UpstreamTable> {
         self.table.read().clone()
     }
 
-    fn put(&self, table: Table) {
+    fn put(&self, table: UpstreamTable) {
         *self.table.write() = Arc::new(table);
     }
 
@@ -245,7 +245,7 @@ impl Upstreams {
     /// The registry that serves a URL's host, unless it is configured with a path prefix.
     pub fn registry_at(&self, url: &Url) -> Option<RegistryName> {
         let table = self.table();
-        let is_at = |inner: &&Arc<Inner>| inner.registry.asker.wire.origin.is_whole(url);
+        let is_at = |inner: &&Arc<RegistryClient>| inner.registry.asker.wire.origin.is_whole(url);
         if let Some(inner) = table.registries.values().find(is_at) {
             return Some(inner.name.clone());
         }
@@ -263,10 +263,10 @@ impl Upstreams {
     }
 
     /// Whether a download from `supply` could start without queueing on this node.
-    pub fn has_room(&self, supply: &Supply) -> bool {
+    pub fn has_room(&self, supply: &ContentOrigin) -> bool {
         match supply {
-            Supply::File(_) => self.files.has_room(),
-            Supply::Repository(source) => {
+            ContentOrigin::File(_) => self.files.has_room(),
+            ContentOrigin::Repository(source) => {
                 let upstream = self.get(&source.registry);
                 upstream.is_none_or(|upstream| upstream.has_room())
             }
@@ -310,7 +310,7 @@ impl Upstream {
         reference: &Reference,
         access: Access,
     ) -> Result<ManifestHead, UpstreamError> {
-        let mut turns = Turns::new(&self.inner);
+        let mut turns = EndpointFailover::new(&self.inner);
         loop {
             let (endpoint, retry_policy) = turns.next();
             let what = (repository, reference);
@@ -327,8 +327,8 @@ impl Upstream {
         repository: &RepositoryName,
         reference: &Reference,
         access: Access,
-    ) -> Result<Manifest, UpstreamError> {
-        let mut turns = Turns::new(&self.inner);
+    ) -> Result<FetchedManifest, UpstreamError> {
+        let mut turns = EndpointFailover::new(&self.inner);
         loop {
             let (endpoint, retry_policy) = turns.next();
             let what = (repository, reference);
@@ -336,9 +336,14 @@ impl Upstream {
             let again = ConstantBuilder::default().with_max_times(1);
             let manifest = (|| endpoint.manifest(what, (access, retry_policy)))
                 .retry(again.with_delay(Duration::ZERO))
-                .when(|fault| matches!(fault, Fault::Broken(_) | Fault::Short { .. }));
+                .when(|fault| {
+                    matches!(
+                        fault,
+                        UpstreamFault::Broken(_) | UpstreamFault::Short { .. }
+                    )
+                });
             let manifest = tokio::time::timeout(timeouts::MANIFEST, manifest).await;
-            let manifest = manifest.unwrap_or(Err(Fault::TimedOut(timeouts::MANIFEST)));
+            let manifest = manifest.unwrap_or(Err(UpstreamFault::TimedOut(timeouts::MANIFEST)));
             if let Some(settled) = turns.settle(endpoint, manifest) {
                 return settled.map_err(|fault| self.inner.blame(fault));
             }
@@ -357,7 +362,7 @@ impl Upstream {
         digest: &Digest,
         access: Access,
     ) -> Result<u64, UpstreamError> {
-        let mut turns = Turns::new(&self.inner);
+        let mut turns = EndpointFailover::new(&self.inner);
         loop {
             let (endpoint, retry_policy) = turns.next();
             let what = (repository, digest);
@@ -380,7 +385,7 @@ impl Upstream {
     ) -> Result<BlobBody, UpstreamError> {
         let public = self.inner.check_public(repository, digest).await;
         public.map_err(|fault| self.inner.blame(fault))?;
-        let mut turns = Turns::new(&self.inner);
+        let mut turns = EndpointFailover::new(&self.inner);
         let opened = loop {
             let (endpoint, retry_policy) = turns.next();
             let part = (&range, size);
@@ -405,15 +410,15 @@ impl Upstream {
     }
 
     /// The registry, accessed with a client's `Authorization` header.
-    pub fn as_caller(&self, shown: HeaderValue) -> AsCaller {
+    pub fn as_caller(&self, shown: HeaderValue) -> UpstreamAsClient {
         let upstream = self.clone();
-        AsCaller { upstream, shown }
+        UpstreamAsClient { upstream, shown }
     }
 
     /// `mirror` is the index of the mirror that sends the body. If it fails, the rest is read from another endpoint.
     fn body(
         &self,
-        (ranged, range, answer): (bool, Range<u64>, ask::Answer),
+        (ranged, range, answer): (bool, Range<u64>, ask::UpstreamResponse),
         mirror: Option<usize>,
     ) -> BlobBody {
         let body = answer.body.with_length(range.end - range.start);
@@ -423,7 +428,7 @@ impl Upstream {
             range,
             stream: body.into_stream(&self.bandwidth, move |fault| {
                 let mirror = mirror.and_then(|place| inner.mirrors.get(place));
-                if let Some(mirror) = mirror.filter(|_| !matches!(fault, Fault::Stopping)) {
+                if let Some(mirror) = mirror.filter(|_| !matches!(fault, UpstreamFault::Stopping)) {
                     mirror.note(true);
                 }
                 inner.blame(fault)
@@ -434,7 +439,7 @@ impl Upstream {
     /// Relays a client's request with its own credentials, which are dropped on redirects to other hosts. 429 and 5xx
     /// become errors, so that clients do not retry against an overloaded registry.
     pub async fn relay(&self, request: Relay) -> Result<Relayed, UpstreamError> {
-        let Inner { registry, .. } = &*self.inner;
+        let RegistryClient { registry, .. } = &*self.inner;
         let passed = relay::relay(&registry.asker, request).await;
         registry.heard(&passed);
         let passed = passed.map_err(|fault| self.inner.blame(fault))?;
@@ -449,7 +454,7 @@ impl Upstream {
     }
 }
 
-impl AsCaller {
+impl UpstreamAsClient {
     /// Reads `range` of a blob of `size` bytes from the registry itself, on the caller's credential.
     /// Redirects are followed without it.
     pub async fn blob(
@@ -459,11 +464,12 @@ impl AsCaller {
         range: Range<u64>,
         size: u64,
     ) -> Result<BlobBody, UpstreamError> {
-        let Inner { registry, .. } = &*self.upstream.inner;
+        let RegistryClient { registry, .. } = &*self.upstream.inner;
         let mut shown = self.shown.clone();
         shown.set_sensitive(true);
         let part = (&range, size);
-        let opened = match registry.ask_blob((repository, digest), part, Patience::LAST) {
+        let opened = match registry.ask_blob((repository, digest), part, UpstreamRetryPolicy::LAST)
+        {
             Ok(ask) => registry.blob(ask.with_client_auth(shown), part).await,
             Err(fault) => Err(fault),
         };
@@ -472,7 +478,7 @@ impl AsCaller {
     }
 }
 
-impl Inner {
+impl RegistryClient {
     /// Which of the mirrors this is; `None` for the registry itself.
     fn mirror_index(&self, endpoint: &Endpoint) -> Option<usize> {
         let mut mirrors = self.mirrors.iter();
@@ -484,18 +490,18 @@ impl Inner {
         &self,
         repository: &RepositoryName,
         digest: &Digest,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), UpstreamFault> {
         if !self.registry.asker.has_credentials() || self.public.contains_key(repository) {
             return Ok(());
         }
-        let anonymously = (Access::Anonymous, Patience::LAST);
+        let anonymously = (Access::Anonymous, UpstreamRetryPolicy::LAST);
         let what = (repository, digest);
         self.registry.head_blob(what, anonymously).await?;
         self.public.insert(repository.clone(), ()).await;
         Ok(())
     }
 
-    fn blame(&self, fault: Fault) -> UpstreamError {
+    fn blame(&self, fault: UpstreamFault) -> UpstreamError {
         self.registry.asker.wire.counts.error(fault.kind());
         UpstreamError::new(&self.name, fault)
     }

@@ -20,7 +20,7 @@ fn held() -> HeldImage {
             }],
             indexes: vec![Digest::sha256(b"index")],
         }],
-        blobs: Share::of([true, false, true]),
+        blobs: HeldBlobMask::of([true, false, true]),
     }
 }
 
@@ -86,7 +86,7 @@ fn a_revalidated_tag_is_not_a_change() {
     again.names[0].tags[0].named = Digest::sha256(b"another");
     assert!(!held().eq_ignoring_checked_ms(&again));
     let more = HeldImage {
-        blobs: Share::default(),
+        blobs: HeldBlobMask::default(),
         ..held()
     };
     assert!(!held().eq_ignoring_checked_ms(&more));
@@ -95,7 +95,7 @@ fn a_revalidated_tag_is_not_a_change() {
 proptest! {
     #[test]
     fn a_share_round_trips(bits in proptest::collection::vec(any::<bool>(), 0..MAX_BLOBS)) {
-        let share = Share::of(bits.iter().copied());
+        let share = HeldBlobMask::of(bits.iter().copied());
         for (at, bit) in bits.iter().enumerate() {
             prop_assert_eq!(share.has(at), *bit);
         }

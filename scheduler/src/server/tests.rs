@@ -20,8 +20,8 @@ use super::*;
 /// Enough for every step on a working machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn insecure() -> Identity {
-    Identity::insecure(&darner_service::identity::IdentityMetrics::default())
+fn insecure() -> ProcessIdentity {
+    ProcessIdentity::insecure(&darner_service::identity::IdentityMetrics::default())
 }
 
 fn id(name: &str) -> HostId {
@@ -40,7 +40,7 @@ fn settings(listen: &str) -> Settings {
         flags: flags.iter().map(|flag| Flag::set(flag)).collect(),
         ..Sources::default()
     };
-    config::load(config::Command::Scheduler, &sources).unwrap()
+    config::load(config::ProcessCommand::Scheduler, &sources).unwrap()
 }
 
 /// The node's end of a session.
@@ -121,9 +121,13 @@ impl Node {
     }
 }
 
-async fn started() -> (SocketAddr, Shutdown, Metrics, Health) {
-    let (shutdown, metrics, health) = (Shutdown::default(), Metrics::default(), Health::default());
-    let scheduler = Scheduler::bind(
+async fn started() -> (SocketAddr, ProcessShutdown, MetricsRegistry, ProcessHealth) {
+    let (shutdown, metrics, health) = (
+        ProcessShutdown::default(),
+        MetricsRegistry::default(),
+        ProcessHealth::default(),
+    );
+    let scheduler = BoundScheduler::bind(
         &settings("127.0.0.1:0"),
         &metrics,
         &health,
@@ -227,8 +231,8 @@ async fn another_protocol_version_and_a_session_without_hello_are_refused() {
 async fn a_wildcard_needs_an_address_to_advertise_when_there_is_a_manager() {
     let mut settings = settings("0.0.0.0:0");
     settings.manager.address = Some("http://127.0.0.1:1".to_owned());
-    let shutdown = Shutdown::default();
-    let (metrics, health) = (Metrics::default(), Health::default());
-    let bound = Scheduler::bind(&settings, &metrics, &health, insecure(), &shutdown).await;
-    assert!(matches!(bound, Err(StartError::Advertise(_))));
+    let shutdown = ProcessShutdown::default();
+    let (metrics, health) = (MetricsRegistry::default(), ProcessHealth::default());
+    let bound = BoundScheduler::bind(&settings, &metrics, &health, insecure(), &shutdown).await;
+    assert!(matches!(bound, Err(SchedulerStartError::Advertise(_))));
 }

@@ -13,7 +13,7 @@ use darner_proto::scheduler::Load;
 
 use super::numbers::{HostNumber, NumberMap, TaskNumber};
 use super::{MAX_HOSTS, SessionId};
-use rates::{Rates, Usual};
+use rates::{ClusterAverageRates, HostUploadRates};
 
 /// A node's base rate limit. It may fetch fifty small files a second, and sends four messages for each: join, progress,
 /// leave and inventory.
@@ -32,7 +32,7 @@ const MAX_NAMES: usize = 4 * MAX_HOSTS;
 
 /// A live session and its host.
 #[derive(Debug)]
-pub(super) struct Attendant {
+pub(super) struct ConnectedNode {
     pub(super) host: Host,
     pub(super) number: HostNumber,
     pub(super) since: Duration,
@@ -48,10 +48,10 @@ pub(super) struct Attendant {
     pub(super) children: u32,
     /// The rate limiter's tokens, in thousandths of a message.
     allowance: u64,
-    pub(super) rates: Rates,
+    pub(super) rates: HostUploadRates,
 }
 
-impl Attendant {
+impl ConnectedNode {
     pub(super) fn new(session: SessionId, host: Host, number: HostNumber, now: Duration) -> Self {
         Self {
             host,
@@ -64,7 +64,7 @@ impl Attendant {
             serves: Vec::new(),
             children: 0,
             allowance: MESSAGE_BURST * 1000,
-            rates: Rates::default(),
+            rates: HostUploadRates::default(),
         }
     }
 
@@ -143,7 +143,7 @@ impl Attendant {
 pub(super) struct Hosts {
     /// Where each session is in `slots`.
     index: NumberMap<SessionId, u32>,
-    slots: Vec<Option<Attendant>>,
+    slots: Vec<Option<ConnectedNode>>,
     free: Vec<u32>,
     by_id: HashMap<HostId, SessionId>,
     /// Where each live host is in `slots`.
@@ -153,7 +153,7 @@ pub(super) struct Hosts {
     seeds: BTreeSet<Ranked>,
     mirrors: BTreeSet<Ranked>,
     unlisted: BTreeSet<SessionId>,
-    usual: Usual,
+    usual: ClusterAverageRates,
 }
 
 /// Sorts by rendezvous rank, which stays stable when other hosts join or leave.
@@ -164,22 +164,22 @@ impl Hosts {
         self.index.len()
     }
 
-    pub(super) fn get(&self, session: SessionId) -> Option<&Attendant> {
+    pub(super) fn get(&self, session: SessionId) -> Option<&ConnectedNode> {
         let slot = self.index.get(&session)?;
         self.slots.get(*slot as usize)?.as_ref()
     }
 
-    pub(super) fn get_mut(&mut self, session: SessionId) -> Option<&mut Attendant> {
+    pub(super) fn get_mut(&mut self, session: SessionId) -> Option<&mut ConnectedNode> {
         of_session(&self.index, &mut self.slots, session)
     }
 
     /// The live host of this number.
-    pub(super) fn numbered(&self, number: HostNumber) -> Option<&Attendant> {
+    pub(super) fn numbered(&self, number: HostNumber) -> Option<&ConnectedNode> {
         let slot = self.by_number.get(&number)?;
         self.slots.get(*slot as usize)?.as_ref()
     }
 
-    pub(super) fn numbered_mut(&mut self, number: HostNumber) -> Option<&mut Attendant> {
+    pub(super) fn numbered_mut(&mut self, number: HostNumber) -> Option<&mut ConnectedNode> {
         let slot = self.by_number.get(&number)?;
         self.slots.get_mut(*slot as usize)?.as_mut()
     }
@@ -218,7 +218,7 @@ impl Hosts {
         self.live().map(|attendant| attendant.session)
     }
 
-    fn live(&self) -> impl Iterator<Item = &Attendant> {
+    fn live(&self) -> impl Iterator<Item = &ConnectedNode> {
         self.slots.iter().flatten()
     }
 
@@ -232,7 +232,7 @@ impl Hosts {
     }
 
     /// Live seeds and their hosts, in weighted rendezvous order for `task`.
-    pub(super) fn seeds_for(&self, task: &TaskId) -> Vec<&Attendant> {
+    pub(super) fn seeds_for(&self, task: &TaskId) -> Vec<&ConnectedNode> {
         let seeds: Vec<_> = self.seeds().filter_map(|seed| self.get(seed)).collect();
         rendezvous::order_by_weight(task, &seeds, |seed| &seed.host)
             .into_iter()
@@ -240,7 +240,7 @@ impl Hosts {
             .collect()
     }
 
-    pub(super) fn insert(&mut self, attendant: Attendant) {
+    pub(super) fn insert(&mut self, attendant: ConnectedNode) {
         let session = attendant.session;
         self.by_id.insert(attendant.host.id.clone(), session);
         self.of_role(attendant.host.role)
@@ -259,7 +259,7 @@ impl Hosts {
         self.slots[slot as usize] = Some(attendant);
     }
 
-    pub(super) fn remove(&mut self, session: SessionId) -> Option<Attendant> {
+    pub(super) fn remove(&mut self, session: SessionId) -> Option<ConnectedNode> {
         let slot = self.index.remove(&session)?;
         let attendant = self.slots[slot as usize].take()?;
         self.free.push(slot);
@@ -314,12 +314,12 @@ impl Hosts {
     }
 
     /// Whether its self-reported throughput is less than half the cluster average.
-    pub(super) fn is_slow(&self, attendant: &Attendant) -> bool {
+    pub(super) fn is_slow(&self, attendant: &ConnectedNode) -> bool {
         attendant.rates.is_slow(&self.usual)
     }
 
     /// Its throughput as children measure it, in percent of the cluster average.
-    pub(super) fn pace(&self, attendant: &Attendant, now: Duration) -> u32 {
+    pub(super) fn pace(&self, attendant: &ConnectedNode, now: Duration) -> u32 {
         attendant.rates.pace(now, &self.usual)
     }
 
@@ -351,9 +351,9 @@ impl Hosts {
 
 fn of_session<'a>(
     index: &NumberMap<SessionId, u32>,
-    slots: &'a mut [Option<Attendant>],
+    slots: &'a mut [Option<ConnectedNode>],
     session: SessionId,
-) -> Option<&'a mut Attendant> {
+) -> Option<&'a mut ConnectedNode> {
     slots.get_mut(*index.get(&session)? as usize)?.as_mut()
 }
 

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use darner_proto::digest::Digest;
 
 use super::numbers::NumberMap;
-use super::{SessionId, Swarm};
+use super::{SchedulerState, SessionId};
 
 /// Keys kept per host. Beyond this a new key evicts another. The host still serves the evicted key, but the scheduler
 /// finds it only by asking.
@@ -19,38 +19,38 @@ const MAX_KEYS: usize = 1_000_000;
 
 /// Holders by key, and the other way round.
 #[derive(Debug, Default)]
-pub(super) struct Inventory {
+pub(super) struct HolderIndex {
     numbers: HashMap<Digest, u32>,
-    keys: Vec<Key>,
+    keys: Vec<HeldKey>,
     free_keys: Vec<u32>,
     slots: NumberMap<SessionId, u32>,
-    sessions: Vec<Session>,
+    sessions: Vec<SessionHoldings>,
     free_slots: Vec<u32>,
     entries: usize,
 }
 
 /// A key and the slots of the sessions that hold it, ascending.
 #[derive(Debug)]
-struct Key {
+struct HeldKey {
     digest: Digest,
     holders: Vec<u32>,
 }
 
 /// A session and the numbers of the keys it holds, in no order.
 #[derive(Debug)]
-struct Session {
+struct SessionHoldings {
     id: SessionId,
     keys: Vec<u32>,
 }
 
 /// The holders of one key, in an order that is the same in every run.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Holders<'a> {
+pub(super) struct KeyHolders<'a> {
     slots: &'a [u32],
-    inventory: &'a Inventory,
+    inventory: &'a HolderIndex,
 }
 
-impl<'a> Holders<'a> {
+impl<'a> KeyHolders<'a> {
     pub(super) fn len(&self) -> usize {
         self.slots.len()
     }
@@ -82,11 +82,11 @@ impl<'a> Holders<'a> {
     }
 }
 
-impl Inventory {
+impl HolderIndex {
     /// The sessions whose hosts hold `key`.
-    pub(super) fn holders(&self, key: &Digest) -> Holders<'_> {
+    pub(super) fn holders(&self, key: &Digest) -> KeyHolders<'_> {
         let number = self.numbers.get(key);
-        Holders {
+        KeyHolders {
             slots: number.map_or(&[], |number| &self.keys[*number as usize].holders),
             inventory: self,
         }
@@ -186,7 +186,7 @@ impl Inventory {
             return None;
         }
         let holders = Vec::new();
-        let key = Key { digest, holders };
+        let key = HeldKey { digest, holders };
         let number = match self.free_keys.pop() {
             Some(number) => {
                 self.keys[number as usize] = key;
@@ -206,7 +206,7 @@ impl Inventory {
             return *slot;
         }
         let keys = Vec::new();
-        let new = Session { id: session, keys };
+        let new = SessionHoldings { id: session, keys };
         let slot = match self.free_slots.pop() {
             Some(slot) => {
                 self.sessions[slot as usize] = new;
@@ -241,7 +241,7 @@ impl Inventory {
     }
 }
 
-impl Swarm {
+impl SchedulerState {
     pub(super) fn holds(&mut self, session: SessionId, keys: &[Digest], listed: bool) {
         for key in keys {
             self.holder_found(session, key);
@@ -303,9 +303,9 @@ mod tests {
 
     #[test]
     fn new_keys_evict_old_ones_at_the_per_host_limit() {
-        let mut inventory = Inventory::default();
+        let mut inventory = HolderIndex::default();
         let (host, most) = (SessionId(1), MAX_KEYS_PER_HOST as u64);
-        let known = |inventory: &Inventory, keys: std::ops::Range<u64>| {
+        let known = |inventory: &HolderIndex, keys: std::ops::Range<u64>| {
             keys.filter(|n| inventory.holds(host, &key(*n))).count()
         };
         (0..most + 1000).for_each(|n| assert!(inventory.add(host, key(n))));
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn behaves_as_a_set_of_pairs() {
-        let mut inventory = Inventory::default();
+        let mut inventory = HolderIndex::default();
         let mut model: BTreeSet<(SessionId, u64)> = BTreeSet::new();
         for step in 0..5000 {
             let chance = mix(7, step);

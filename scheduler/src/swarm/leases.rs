@@ -20,7 +20,7 @@ use darner_proto::id::{HostId, TaskId};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{self, Progress, SchedulerMessage};
 
-use super::{Counted, SessionId, Swarm};
+use super::{SchedulerMetricEvent, SchedulerState, SessionId};
 pub(super) use sourcing::Sourcing;
 
 /// A lease expires after this long without progress. That is before waiting nodes fall back to upstream (five seconds),
@@ -36,7 +36,7 @@ const MAX_PAST_READERS: usize = 16;
 
 /// The right of one session to read some pieces.
 #[derive(Debug)]
-pub(super) struct Lease {
+pub(super) struct GrantedLease {
     pub(super) number: u64,
     pub(super) holder: SessionId,
     host: HostId,
@@ -45,7 +45,7 @@ pub(super) struct Lease {
     pub(super) missing: PieceSet,
     /// How many sources the lease was granted with.
     sources: usize,
-    state: Standing,
+    state: GrantedLeaseState,
 }
 
 /// The state of a lease. In either state it ends when it is completed, returned or revoked.
@@ -58,7 +58,7 @@ pub(super) struct Lease {
 ///             orphaned --(no reconnect in time)--> removed
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum GrantedLeaseState {
     /// The holder is reading. Progress extends the deadline.
     Reading {
         /// When the lease expires.
@@ -71,14 +71,14 @@ enum Standing {
     },
 }
 
-impl Lease {
+impl GrantedLease {
     fn is_orphaned(&self) -> bool {
-        matches!(self.state, Standing::Orphaned { .. })
+        matches!(self.state, GrantedLeaseState::Orphaned { .. })
     }
 
     /// Extends the deadline after progress.
     fn moved(&mut self, now: Duration) {
-        if let Standing::Reading { deadline } = &mut self.state {
+        if let GrantedLeaseState::Reading { deadline } = &mut self.state {
             *deadline = now + EXPIRY;
         }
     }
@@ -86,7 +86,7 @@ impl Lease {
     /// The holder's session has ended.
     fn orphan(&mut self, now: Duration) {
         let until = now + ORPHAN_GRACE;
-        self.state = Standing::Orphaned { until };
+        self.state = GrantedLeaseState::Orphaned { until };
     }
 
     /// Makes `session` the holder. Returns whether the lease was orphaned.
@@ -95,21 +95,21 @@ impl Lease {
         let waited = self.is_orphaned();
         if waited {
             let deadline = now + EXPIRY;
-            self.state = Standing::Reading { deadline };
+            self.state = GrantedLeaseState::Reading { deadline };
         }
         waited
     }
 
     fn is_late(&self, now: Duration) -> bool {
-        matches!(self.state, Standing::Reading { deadline } if now >= deadline)
+        matches!(self.state, GrantedLeaseState::Reading { deadline } if now >= deadline)
     }
 
     fn is_lost(&self, now: Duration) -> bool {
-        matches!(self.state, Standing::Orphaned { until } if now >= until)
+        matches!(self.state, GrantedLeaseState::Orphaned { until } if now >= until)
     }
 }
 
-impl Swarm {
+impl SchedulerState {
     fn grant(&mut self, id: &TaskId, reader: SessionId, granted: PieceSet) {
         let number = self.next_lease;
         let deadline = self.now + EXPIRY;
@@ -134,18 +134,18 @@ impl Swarm {
         }
         attendant.leases.insert(*id);
         let role = attendant.host.role;
-        task.leases.push(Lease {
+        task.leases.push(GrantedLease {
             number,
             holder: reader,
             host,
             granted,
             missing,
             sources: task.sources.len(),
-            state: Standing::Reading { deadline },
+            state: GrantedLeaseState::Reading { deadline },
         });
         self.searches.close(id);
         self.mark_due(id);
-        self.count(Counted::LeaseGranted(role));
+        self.count(SchedulerMetricEvent::LeaseGranted(role));
         self.send_lease(id, reader);
     }
 

@@ -11,13 +11,13 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use darner_proto::id::{Host, Role, TaskId};
 use darner_proto::scheduler::{FailureKind, Parent, SchedulerMessage};
 
-use super::hosts::Attendant;
-use super::inventory::Holders;
+use super::hosts::ConnectedNode;
+use super::inventory::KeyHolders;
 use super::numbers::HostNumber;
 use super::selection::{Candidate, MAX_PARENTS, choose};
-use super::tasks::{Participant, Task};
+use super::tasks::{Participant, ScheduledTask};
 use super::turns::{EARLY_EVALUATIONS, EARLY_UPDATE_INTERVAL, ENOUGH_PARENTS, UPDATE_INTERVAL};
-use super::{Counted, SessionId, Swarm, mix};
+use super::{SchedulerMetricEvent, SchedulerState, SessionId, mix};
 use signers::Signers;
 
 /// Children of one host in one task: at least this many, at most [`MOST_CHILDREN`], else twice its
@@ -56,7 +56,7 @@ fn room_for(host: &Host, complete: bool, poor: bool) -> u32 {
     }
 }
 
-impl Swarm {
+impl SchedulerState {
     /// Re-evaluates the child's parents, and sends them if they have changed.
     pub(super) fn refresh(&mut self, id: &TaskId, child: SessionId) {
         let Some(parents) = self.best_parents(id, child) else {
@@ -194,9 +194,9 @@ impl Swarm {
     /// and evaluation.
     fn pool(
         &self,
-        task: &Task,
+        task: &ScheduledTask,
         me: &Participant,
-        holders: Holders<'_>,
+        holders: KeyHolders<'_>,
         child: SessionId,
     ) -> Vec<SessionId> {
         let chance = mix(child.0, u64::from(me.evaluations));
@@ -212,10 +212,10 @@ impl Swarm {
 
     fn candidate<'a>(
         &'a self,
-        task: &Task,
+        task: &ScheduledTask,
         me: &Participant,
-        child: &Attendant,
-        holders: Holders<'_>,
+        child: &ConnectedNode,
+        holders: KeyHolders<'_>,
         session: SessionId,
     ) -> Option<Candidate<'a>> {
         let attendant = self.hosts.get(session)?;
@@ -290,7 +290,7 @@ impl Swarm {
         }
         if !new.is_empty() {
             let count = u32::try_from(new.len()).unwrap_or(u32::MAX);
-            self.count(Counted::ParentsAssigned(count));
+            self.count(SchedulerMetricEvent::ParentsAssigned(count));
         }
         new
     }
@@ -355,7 +355,7 @@ impl Swarm {
 /// so that a bad draw does not last.
 const EVALUATIONS_PER_DRAW: u32 = 8;
 
-fn is_complete(task: &Task, holders: Holders<'_>, session: SessionId) -> bool {
+fn is_complete(task: &ScheduledTask, holders: KeyHolders<'_>, session: SessionId) -> bool {
     let part = task.participants.get(&session);
     holders.contains(session) || part.is_some_and(|one| one.held.is_full())
 }

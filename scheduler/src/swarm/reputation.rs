@@ -8,7 +8,7 @@ use darner_proto::id::{HostId, TaskId};
 use darner_proto::scheduler::{FailureKind, Progress};
 
 use super::numbers::HostNumber;
-use super::{Counted, SessionId, Swarm};
+use super::{SchedulerMetricEvent, SchedulerState, SessionId};
 
 /// A failure counts against a host this long.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
@@ -28,12 +28,12 @@ const MAX_RECORDS: usize = 20_000;
 /// Failure records of hosts. They outlive sessions.
 #[derive(Debug, Default)]
 pub(super) struct Reputation {
-    records: HashMap<HostNumber, Record>,
+    records: HashMap<HostNumber, HostFailureRecord>,
     recent_bans: VecDeque<Duration>,
 }
 
 #[derive(Debug, Default)]
-struct Record {
+struct HostFailureRecord {
     failures: BTreeMap<HostNumber, Duration>,
     accusers: BTreeMap<HostNumber, Duration>,
     banned_until: Option<Duration>,
@@ -115,7 +115,7 @@ fn remember(reports: &mut BTreeMap<HostNumber, Duration>, by: HostNumber, now: D
     }
 }
 
-impl Swarm {
+impl SchedulerState {
     pub(super) fn is_banned(&self, session: SessionId) -> bool {
         self.hosts
             .get(session)
@@ -184,7 +184,7 @@ impl Swarm {
         let numbers = attendant.tasks.iter().copied().chain(serves);
         let mut tasks: BTreeSet<_> = self.numbers.of(numbers).into_iter().collect();
         tasks.extend(attendant.leases.iter().copied());
-        self.count(Counted::Banned);
+        self.count(SchedulerMetricEvent::Banned);
         for task in tasks {
             self.shun(&task, session);
             self.maintain_task(&task);

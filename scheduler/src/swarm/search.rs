@@ -15,7 +15,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use darner_proto::scheduler::SchedulerMessage;
 
-use super::{SessionId, Swarm, mix};
+use super::{SchedulerState, SessionId, mix};
 
 /// The timeout for nodes to answer a query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,26 +36,26 @@ const MAX_CONSIDERED: usize = 256;
 
 /// Open searches, and the lookups that wait for them.
 #[derive(Debug, Default)]
-pub(super) struct Searches {
-    open: BTreeMap<Digest, Search>,
-    finds: Vec<Find>,
+pub(super) struct HolderSearches {
+    open: BTreeMap<Digest, HolderSearch>,
+    finds: Vec<PendingHolderLookup>,
 }
 
 #[derive(Debug)]
-struct Search {
+struct HolderSearch {
     until: Duration,
     waiting: BTreeSet<SessionId>,
 }
 
 #[derive(Debug)]
-struct Find {
+struct PendingHolderLookup {
     session: SessionId,
     request: u64,
     key: Digest,
     deadline: Duration,
 }
 
-impl Searches {
+impl HolderSearches {
     /// Stops waiting for a session that has ended or has sent its whole inventory.
     pub(super) fn forget(&mut self, session: SessionId) {
         for search in self.open.values_mut() {
@@ -95,7 +95,7 @@ impl Searches {
     }
 }
 
-impl Swarm {
+impl SchedulerState {
     /// Whether all holders of `key` are known. If not, queries the nodes that may hold it.
     pub(super) fn all_asked(&mut self, key: &Digest) -> bool {
         let settling = self.now < self.settled;
@@ -124,7 +124,7 @@ impl Swarm {
                 self.send(session, SchedulerMessage::Ask(*key));
             }
         }
-        let search = Search {
+        let search = HolderSearch {
             until: self.now.max(self.settled) + ANSWER_TIMEOUT,
             waiting,
         };
@@ -148,7 +148,7 @@ impl Swarm {
         if !holders.is_empty() || is_full || self.all_asked(&key) {
             return self.send(session, SchedulerMessage::Found { request, holders });
         }
-        self.searches.finds.push(Find {
+        self.searches.finds.push(PendingHolderLookup {
             session,
             request,
             key,
@@ -204,7 +204,7 @@ impl Swarm {
         }
     }
 
-    fn answer(&mut self, find: &Find, holders: Vec<Host>) {
+    fn answer(&mut self, find: &PendingHolderLookup, holders: Vec<Host>) {
         let request = find.request;
         self.send(find.session, SchedulerMessage::Found { request, holders });
     }
@@ -227,7 +227,8 @@ impl Swarm {
             }
         }
         let settled = now >= self.settled;
-        let done = |search: &Search| settled && (search.waiting.is_empty() || now >= search.until);
+        let done =
+            |search: &HolderSearch| settled && (search.waiting.is_empty() || now >= search.until);
         let open = self.searches.open.iter();
         let answered: Vec<_> = open
             .filter(|(_, search)| done(search))

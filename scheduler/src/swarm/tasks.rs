@@ -15,12 +15,12 @@ use darner_proto::scheduler::{
     FailureKind, Join, MAX_SOURCES, Outcome, Progress, ReturnReason, SchedulerMessage,
 };
 
-use super::leases::{Lease, Sourcing};
+use super::leases::{GrantedLease, Sourcing};
 use super::numbers::{HostNumber, TaskNumber};
-use super::{SessionId, Swarm};
-use availability::Availability;
+use super::{SchedulerState, SessionId};
+use availability::PieceCopyCounts;
 pub(super) use participant::Participant;
-use size::Dissent;
+use size::ConflictingSizes;
 
 /// Tasks known at once; a task's piece counts take 16 KiB at most.
 const MAX_TASKS: usize = 50_000;
@@ -28,7 +28,7 @@ const MAX_TASKS: usize = 50_000;
 const MAX_TASKS_PER_HOST: usize = 4096;
 /// The download of one content by several nodes.
 #[derive(Debug)]
-pub(super) struct Task {
+pub(super) struct ScheduledTask {
     pub(super) number: TaskNumber,
     pub(super) size: u64,
     pub(super) sources: Vec<Source>,
@@ -36,7 +36,7 @@ pub(super) struct Task {
     pub(super) participants: BTreeMap<SessionId, Box<Participant>>,
     /// The participants in the order they joined.
     pub(super) order: Vec<SessionId>,
-    pub(super) leases: Vec<Lease>,
+    pub(super) leases: Vec<GrantedLease>,
     pub(super) sourcing: Sourcing,
     /// Whether upstream takes ranges, once a reader has said so.
     pub(super) ranged: Option<bool>,
@@ -48,11 +48,11 @@ pub(super) struct Task {
     pub(super) news: u32,
     /// How many seeds have been invited to replicate the content.
     pub(super) seeds_invited: usize,
-    availability: Availability,
-    dissent: Dissent,
+    availability: PieceCopyCounts,
+    dissent: ConflictingSizes,
 }
 
-impl Task {
+impl ScheduledTask {
     fn new(number: TaskNumber, size: u64) -> Self {
         let pieces = Geometry::of(size).pieces();
         Self {
@@ -68,8 +68,8 @@ impl Task {
             shunned: BTreeSet::new(),
             news: 0,
             seeds_invited: 0,
-            availability: Availability::new(pieces),
-            dissent: Dissent::new(),
+            availability: PieceCopyCounts::new(pieces),
+            dissent: ConflictingSizes::new(),
         }
     }
 
@@ -127,7 +127,7 @@ impl Task {
     }
 }
 
-impl Swarm {
+impl SchedulerState {
     pub(super) fn takes_part(&self, session: SessionId, id: &TaskId) -> bool {
         self.tasks
             .get(id)
@@ -152,7 +152,7 @@ impl Swarm {
         let task = self
             .tasks
             .entry(id)
-            .or_insert_with(|| Task::new(numbers.take(id), join.size));
+            .or_insert_with(|| ScheduledTask::new(numbers.take(id), join.size));
         let new_sources = task.learn_sources(join.sources);
         if shunned {
             task.discount(session);
@@ -310,7 +310,7 @@ impl Swarm {
 
     /// Maintains every task that has a timer which may have expired.
     pub(super) fn maintain_tasks(&mut self) {
-        let quiet = |task: &Task| {
+        let quiet = |task: &ScheduledTask| {
             task.is_all_held() && task.leases.is_empty() && !task.participants.is_empty()
         };
         let tasks = self.tasks.iter();

@@ -27,12 +27,12 @@ const FIRST_LEASE: u64 = 1000;
 
 /// A scheduler with connected nodes, and the messages that it sent to each.
 struct Cluster {
-    swarm: Swarm,
+    swarm: SchedulerState,
     now: Duration,
     next: u64,
     nodes: BTreeMap<String, SessionId>,
     heard: BTreeMap<SessionId, Vec<SchedulerMessage>>,
-    counted: Vec<Counted>,
+    counted: Vec<SchedulerMetricEvent>,
     closed: Vec<(SessionId, CloseReason)>,
 }
 
@@ -121,13 +121,13 @@ fn read(bytes: u64, upstream_ranges: Option<bool>) -> NodeMessage {
 
 impl Cluster {
     fn new(settle_ms: u64) -> Self {
-        let options = Options {
+        let options = SchedulerOptions {
             scheduler: id("scheduler"),
             settle: Duration::from_millis(settle_ms),
             first_lease: FIRST_LEASE,
         };
         Self {
-            swarm: Swarm::new(Duration::ZERO, options),
+            swarm: SchedulerState::new(Duration::ZERO, options),
             now: Duration::ZERO,
             next: 1,
             nodes: BTreeMap::new(),
@@ -152,14 +152,14 @@ impl Cluster {
         cluster
     }
 
-    fn apply(&mut self, event: Event) {
+    fn apply(&mut self, event: SchedulerEvent) {
         for action in self.swarm.apply(self.now, event) {
             match action {
-                Action::Send(session, message) => {
+                SchedulerAction::Send(session, message) => {
                     self.heard.entry(session).or_default().push(message);
                 }
-                Action::Count(counted) => self.counted.push(counted),
-                Action::Close(session, reason) => self.closed.push((session, reason)),
+                SchedulerAction::Count(counted) => self.counted.push(counted),
+                SchedulerAction::Close(session, reason) => self.closed.push((session, reason)),
             }
         }
     }
@@ -168,14 +168,14 @@ impl Cluster {
         let session = SessionId(self.next);
         self.next += 1;
         self.nodes.insert(name.to_owned(), session);
-        self.apply(Event::Message(
+        self.apply(SchedulerEvent::Message(
             session,
             NodeMessage::Hello(host(name, role)),
         ));
     }
 
     fn say(&mut self, name: &str, message: NodeMessage) {
-        self.apply(Event::Message(self.nodes[name], message));
+        self.apply(SchedulerEvent::Message(self.nodes[name], message));
     }
 
     fn join(&mut self, name: &str, join: Join) {
@@ -211,7 +211,7 @@ impl Cluster {
 
     fn die(&mut self, name: &str) {
         let session = self.nodes.remove(name).expect("attends");
-        self.apply(Event::Closed(session));
+        self.apply(SchedulerEvent::Closed(session));
     }
 
     /// Advances time in ticks, with heartbeats from all nodes.
@@ -223,7 +223,7 @@ impl Cluster {
             for name in names {
                 self.say(&name, NodeMessage::Heartbeat);
             }
-            self.apply(Event::Tick);
+            self.apply(SchedulerEvent::Tick);
         }
     }
 
@@ -318,7 +318,7 @@ fn the_newer_of_two_sessions_of_one_host_stays() {
         matches!(&cluster.closed[..], [(closed, CloseReason::Superseded(_))] if *closed == old)
     );
     assert_eq!(cluster.swarm.census().mirrors, 1);
-    cluster.apply(Event::Closed(old));
+    cluster.apply(SchedulerEvent::Closed(old));
     assert_eq!(cluster.swarm.census().mirrors, 1);
 }
 
@@ -338,7 +338,7 @@ fn lag_extends_the_keep_alive_timeout() {
     let mut cluster = Cluster::of(&[], &["m-1", "m-2"]);
     let silent = cluster.nodes.remove("m-2").expect("attends");
     for _ in 0..80 {
-        cluster.apply(Event::Lagged(Duration::from_secs(4)));
+        cluster.apply(SchedulerEvent::Lagged(Duration::from_secs(4)));
         cluster.pass(100);
     }
     assert_eq!(cluster.closed, []);
@@ -351,7 +351,7 @@ fn lag_extends_the_keep_alive_timeout() {
 fn a_scheduler_pause_times_out_no_node() {
     let mut cluster = Cluster::of(&[], &["m-1"]);
     cluster.now += Duration::from_secs(60);
-    cluster.apply(Event::Tick);
+    cluster.apply(SchedulerEvent::Tick);
     assert_eq!(cluster.closed, []);
 }
 
@@ -382,7 +382,10 @@ fn a_node_that_floods_is_ended_and_one_with_much_to_tell_is_not() {
 #[test]
 fn only_nodes_that_said_hello_are_heard() {
     let mut cluster = Cluster::new(0);
-    cluster.apply(Event::Message(SessionId(7), NodeMessage::Heartbeat));
+    cluster.apply(SchedulerEvent::Message(
+        SessionId(7),
+        NodeMessage::Heartbeat,
+    ));
     cluster.attend("other", Role::Scheduler);
     let reasons: Vec<_> = cluster
         .closed

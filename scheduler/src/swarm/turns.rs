@@ -21,8 +21,8 @@ use darner_proto::id::TaskId;
 
 use super::numbers::HostNumber;
 use super::parents::most_children;
-use super::tasks::{Participant, Task};
-use super::{SessionId, Swarm, mix};
+use super::tasks::{Participant, ScheduledTask};
+use super::{SchedulerState, SessionId, mix};
 
 /// The minimum interval between two `Parents` messages to a child.
 pub(super) const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
@@ -38,13 +38,13 @@ const REVIEW: Duration = Duration::from_secs(4);
 /// Urgent evaluations after each event: a quarter of a millisecond's work.
 const URGENT_PER_EVENT: usize = 16;
 /// The batch size after an ordinary event.
-const BATCH: Portion = Portion {
+const BATCH: EvaluationBatch = EvaluationBatch {
     looks: 64,
     evaluated: 4,
     notified: 6,
 };
 /// The batch size after a tick.
-const TICK_BATCH: Portion = Portion {
+const TICK_BATCH: EvaluationBatch = EvaluationBatch {
     looks: 1000,
     evaluated: 40,
     notified: 60,
@@ -60,11 +60,11 @@ const ROUND: Duration = EARLY_UPDATE_INTERVAL;
 const FEW_HOLDERS: usize = 4;
 
 /// A participant of a task.
-type Child = (TaskId, SessionId);
+type TaskChild = (TaskId, SessionId);
 
 /// The limits of one batch.
 #[derive(Debug, Clone, Copy)]
-struct Portion {
+struct EvaluationBatch {
     looks: usize,
     evaluated: usize,
     /// Children notified of a parent added for a mutual link. That costs a fifth of an evaluation.
@@ -73,48 +73,48 @@ struct Portion {
 
 /// The urgent queue and the position of each round.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
-    urgent: VecDeque<Child>,
-    starving: Round,
-    offered: Round,
-    all: Round,
+pub(super) struct EvaluationSchedule {
+    urgent: VecDeque<TaskChild>,
+    starving: EvaluationRound,
+    offered: EvaluationRound,
+    all: EvaluationRound,
     next_batch: Duration,
 }
 
 /// A walk over all children.
 #[derive(Debug, Default)]
-struct Round {
+struct EvaluationRound {
     /// The child visited last; `None` between rounds.
-    cursor: Option<Child>,
+    cursor: Option<TaskChild>,
     /// When the next one may begin.
     next: Duration,
 }
 
 /// Which children a round serves.
 #[derive(Debug, Clone, Copy)]
-enum Whom {
+enum EvaluationRoundKind {
     Starving,
     Offered,
     All,
 }
 
-impl Turns {
+impl EvaluationSchedule {
     /// Whether urgent work remains: queued children, or an unfinished round over starving or offered ones.
     pub(super) fn is_behind(&self) -> bool {
         let rounds = [&self.starving, &self.offered];
         !self.urgent.is_empty() || rounds.iter().any(|round| round.cursor.is_some())
     }
 
-    fn round(&mut self, round_kind: Whom) -> &mut Round {
+    fn round(&mut self, round_kind: EvaluationRoundKind) -> &mut EvaluationRound {
         match round_kind {
-            Whom::Starving => &mut self.starving,
-            Whom::Offered => &mut self.offered,
-            Whom::All => &mut self.all,
+            EvaluationRoundKind::Starving => &mut self.starving,
+            EvaluationRoundKind::Offered => &mut self.offered,
+            EvaluationRoundKind::All => &mut self.all,
         }
     }
 }
 
-impl Swarm {
+impl SchedulerState {
     /// A node has pieces of the task. Queues as many starving children as it has room for. If it is complete, also
     /// marks all other children for re-evaluation.
     pub(super) fn source_appeared(&mut self, id: &TaskId, session: SessionId) {
@@ -164,7 +164,7 @@ impl Swarm {
     }
 
     /// Whether none of its parents has anything for it.
-    pub(super) fn starves(&self, id: &TaskId, task: &Task, me: &Participant) -> bool {
+    pub(super) fn starves(&self, id: &TaskId, task: &ScheduledTask, me: &Participant) -> bool {
         let holders = self.inventory.holders(id);
         self.parents_of(me).all(|parent| {
             !holders.contains(parent)
@@ -224,26 +224,26 @@ impl Swarm {
     }
 
     /// Advances all rounds by one batch, and starts those that are due.
-    fn advance_rounds(&mut self, batch: Portion) {
-        let few = Portion {
+    fn advance_rounds(&mut self, batch: EvaluationBatch) {
+        let few = EvaluationBatch {
             evaluated: batch.evaluated * STARVING_QUARTERS / 4,
             ..batch
         };
-        let evaluated = self.advance_round(Whom::Starving, few);
-        let notified = Portion {
+        let evaluated = self.advance_round(EvaluationRoundKind::Starving, few);
+        let notified = EvaluationBatch {
             evaluated: batch.notified,
             ..batch
         };
-        self.advance_round(Whom::Offered, notified);
-        let rest = Portion {
+        self.advance_round(EvaluationRoundKind::Offered, notified);
+        let rest = EvaluationBatch {
             evaluated: batch.evaluated - evaluated,
             ..batch
         };
-        self.advance_round(Whom::All, rest);
+        self.advance_round(EvaluationRoundKind::All, rest);
     }
 
     /// Advances one round. Returns how many children it served.
-    fn advance_round(&mut self, round_kind: Whom, batch: Portion) -> usize {
+    fn advance_round(&mut self, round_kind: EvaluationRoundKind, batch: EvaluationBatch) -> usize {
         let now = self.now;
         let round = self.turns.round(round_kind);
         if round.cursor.is_none() {
@@ -260,9 +260,9 @@ impl Swarm {
             let me = me.and_then(|task| Some((task, task.participants.get(child)?)));
             let Some((task, me)) = me else { continue };
             let notify_only = match round_kind {
-                Whom::Starving => false,
-                Whom::Offered => true,
-                Whom::All => me.offered && !self.needs_evaluation(id, task, me),
+                EvaluationRoundKind::Starving => false,
+                EvaluationRoundKind::Offered => true,
+                EvaluationRoundKind::All => me.offered && !self.needs_evaluation(id, task, me),
             };
             if notify_only {
                 self.send_parents(id, *child);
@@ -276,10 +276,10 @@ impl Swarm {
     /// Scans a batch of children after `start`. Returns those that are due, and the cursor if the round is not over.
     fn look(
         &self,
-        round_kind: Whom,
-        batch: Portion,
-        start: Option<Child>,
-    ) -> (Vec<Child>, Option<Child>) {
+        round_kind: EvaluationRoundKind,
+        batch: EvaluationBatch,
+        start: Option<TaskChild>,
+    ) -> (Vec<TaskChild>, Option<TaskChild>) {
         let mut due = Vec::new();
         let mut looks = batch.looks;
         let mut cursor = start;
@@ -312,21 +312,27 @@ impl Swarm {
         (due, None)
     }
 
-    fn is_due(&self, round_kind: Whom, id: &TaskId, task: &Task, me: &Participant) -> bool {
+    fn is_due(
+        &self,
+        round_kind: EvaluationRoundKind,
+        id: &TaskId,
+        task: &ScheduledTask,
+        me: &Participant,
+    ) -> bool {
         self.now >= me.not_before()
             && !me.held.is_full()
             && match round_kind {
-                Whom::Starving => self.starves(id, task, me),
+                EvaluationRoundKind::Starving => self.starves(id, task, me),
                 // A child without pieces is notified of a new parent at once.
-                Whom::Offered if me.held.is_empty() => me.offered,
+                EvaluationRoundKind::Offered if me.held.is_empty() => me.offered,
                 // Leave time for the round over all children: in a small swarm it comes first, and also re-evaluates
                 // them.
-                Whom::Offered => me.offered && self.now >= me.not_before() + ROUND,
-                Whom::All => me.offered || self.needs_evaluation(id, task, me),
+                EvaluationRoundKind::Offered => me.offered && self.now >= me.not_before() + ROUND,
+                EvaluationRoundKind::All => me.offered || self.needs_evaluation(id, task, me),
             }
     }
 
-    fn needs_evaluation(&self, id: &TaskId, task: &Task, me: &Participant) -> bool {
+    fn needs_evaluation(&self, id: &TaskId, task: &ScheduledTask, me: &Participant) -> bool {
         me.seen != task.news
             || me.parents().len() < ENOUGH_PARENTS
             || (me.parents().len() + 1 < task.participants.len() && self.is_poor(me))

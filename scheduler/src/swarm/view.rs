@@ -7,13 +7,13 @@ use darner_proto::id::{HostId, TaskId};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::swarms::{LinkView, MAX_LINKS, MAX_PARTS, MAX_VIEWS, PartView, Swarms, TaskView};
 
-use super::tasks::Task;
-use super::{SessionId, Swarm};
+use super::tasks::ScheduledTask;
+use super::{SchedulerState, SessionId};
 
 /// Participants visited for one view: a few milliseconds of work.
 const MAX_VISITED: usize = 10_000;
 
-impl Swarm {
+impl SchedulerState {
     /// An overview of the largest tasks.
     pub fn view(&self) -> Swarms {
         let mut largest: Vec<_> = self.tasks.iter().collect();
@@ -60,7 +60,7 @@ impl Swarm {
         }
     }
 
-    fn task_view(&self, id: &TaskId, task: &Task, visited: usize) -> TaskView {
+    fn task_view(&self, id: &TaskId, task: &ScheduledTask, visited: usize) -> TaskView {
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let seen = || task.participants.values().take(visited);
         let complete = seen().filter(|one| one.held.is_full()).count();
@@ -77,7 +77,7 @@ impl Swarm {
         }
     }
 
-    fn part_view(&self, task: &Task, session: SessionId) -> Option<PartView> {
+    fn part_view(&self, task: &ScheduledTask, session: SessionId) -> Option<PartView> {
         let participant = task.participants.get(&session)?;
         let host = &self.hosts.get(session)?.host;
         let mut reading = PieceSet::empty(task.pieces());
@@ -97,7 +97,7 @@ impl Swarm {
 
     fn count_links(
         &self,
-        task: &Task,
+        task: &ScheduledTask,
         visited: usize,
         links: &mut BTreeMap<(SessionId, SessionId), u32>,
     ) {

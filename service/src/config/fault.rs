@@ -13,7 +13,7 @@ const SHOWN: usize = 50;
 
 /// Where a setting was given. The order is that in which faults are listed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Origin {
+pub enum SettingOrigin {
     /// In the settings file.
     File {
         /// The file, as given.
@@ -31,9 +31,9 @@ pub enum Origin {
 
 /// A fault in the settings.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Fault {
+pub struct SettingFault {
     /// The source and line to correct.
-    pub origin: Origin,
+    pub origin: SettingOrigin,
     /// The setting, such as `[registry] listen`; empty if the fault concerns none.
     pub setting: String,
     /// What is wrong, and what would be right.
@@ -85,10 +85,10 @@ fn is_temporary(error: &(dyn Error + 'static)) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
     /// At least one fault; sorted by origin.
-    pub faults: Vec<Fault>,
+    pub faults: Vec<SettingFault>,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SettingOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File { path, line: None } => write!(f, "{}", path.display()),
@@ -102,9 +102,12 @@ impl fmt::Display for Origin {
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for SettingFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named_by_origin = matches!(self.origin, Origin::Environment(_) | Origin::Flag(_));
+        let named_by_origin = matches!(
+            self.origin,
+            SettingOrigin::Environment(_) | SettingOrigin::Flag(_)
+        );
         write!(f, "{}: ", self.origin)?;
         if !self.setting.is_empty() && !named_by_origin {
             write!(f, "{}: ", self.setting)?;

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use toml::de::DeTable;
 
-use super::fault::Origin;
-use super::read::Reading;
-use super::value::{Item, Table, Value, nested, overlay, table};
+use super::fault::SettingOrigin;
+use super::read::SettingsReader;
+use super::value::{SettingItem, SettingValue, SettingsTable, nested, overlay, table};
 use super::{Flag, Sources};
 use crate::text_file;
 
@@ -17,8 +17,8 @@ const PREFIX: &str = "DARNER_";
 /// A short name for `DARNER_LOG__FILTER`, like `RUST_LOG`.
 const LOG_VARIABLE: &str = "DARNER_LOG";
 
-pub(super) fn read(sources: &Sources, reading: &Reading) -> Table {
-    let mut settings = Table::new();
+pub(super) fn read(sources: &Sources, reading: &SettingsReader) -> SettingsTable {
+    let mut settings = SettingsTable::new();
     if let Some(path) = &sources.file {
         settings = file(path, reading);
     }
@@ -34,8 +34,8 @@ pub(super) fn read(sources: &Sources, reading: &Reading) -> Table {
     settings
 }
 
-fn file(path: &Path, reading: &Reading) -> Table {
-    let whole = Origin::File {
+fn file(path: &Path, reading: &SettingsReader) -> SettingsTable {
+    let whole = SettingOrigin::File {
         path: path.to_owned(),
         line: None,
     };
@@ -43,11 +43,11 @@ fn file(path: &Path, reading: &Reading) -> Table {
         Ok(text) => text,
         Err(error) => {
             reading.fault(&whole, "", error.to_string());
-            return Table::new();
+            return SettingsTable::new();
         }
     };
     let starts = line_starts(&text);
-    let at = |offset: usize| Origin::File {
+    let at = |offset: usize| SettingOrigin::File {
         path: path.to_owned(),
         line: Some(starts.partition_point(|start| *start <= offset)),
     };
@@ -66,17 +66,17 @@ fn line_starts(text: &str) -> Vec<usize> {
     std::iter::once(0).chain(after).collect()
 }
 
-fn variable(name: &OsStr, value: &OsStr, reading: &Reading) -> Table {
+fn variable(name: &OsStr, value: &OsStr, reading: &SettingsReader) -> SettingsTable {
     let Some((name, rest)) = name
         .to_str()
         .and_then(|name| Some((name, name.strip_prefix(PREFIX)?)))
     else {
-        return Table::new();
+        return SettingsTable::new();
     };
-    let origin = Origin::Environment(name.to_owned());
+    let origin = SettingOrigin::Environment(name.to_owned());
     let Some(value) = value.to_str() else {
         reading.fault(&origin, "", "is not UTF-8".to_owned());
-        return Table::new();
+        return SettingsTable::new();
     };
     let path = match name {
         LOG_VARIABLE => "log__filter".to_owned(),
@@ -86,24 +86,29 @@ fn variable(name: &OsStr, value: &OsStr, reading: &Reading) -> Table {
     placed(&path, origin, value, reading)
 }
 
-fn flag(flag: &Flag, reading: &Reading) -> Table {
-    let origin = Origin::Flag(flag.name.clone());
+fn flag(flag: &Flag, reading: &SettingsReader) -> SettingsTable {
+    let origin = SettingOrigin::Flag(flag.name.clone());
     let Some(value) = &flag.value else {
         let message = "has no value: write --set section.key=value".to_owned();
         reading.fault(&origin, "", message);
-        return Table::new();
+        return SettingsTable::new();
     };
     let path: Vec<_> = flag.key.split('.').map(str::trim).collect();
     placed(&path, origin, value, reading)
 }
 
-fn placed(path: &[&str], origin: Origin, value: &str, reading: &Reading) -> Table {
+fn placed(
+    path: &[&str],
+    origin: SettingOrigin,
+    value: &str,
+    reading: &SettingsReader,
+) -> SettingsTable {
     if path.len() > MAX_DEPTH || path.iter().any(|part| part.is_empty()) {
         reading.fault(&origin, "", "names no setting".to_owned());
-        return Table::new();
+        return SettingsTable::new();
     }
-    let value = Value::Raw(bare(value).to_owned());
-    nested(path, Item { value, origin })
+    let value = SettingValue::Raw(bare(value).to_owned());
+    nested(path, SettingItem { value, origin })
 }
 
 /// Removes quotes and a carriage return around `value`, which some programs leave there when they read

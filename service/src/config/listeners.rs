@@ -3,18 +3,18 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use super::Command;
-use super::read::{Reading, title};
+use super::ProcessCommand;
+use super::read::{SettingsReader, title};
 use crate::settings::Settings;
 
 /// The listeners of a process of `command`: setting and address.
-pub fn listeners(command: Command, settings: &Settings) -> Vec<(&'static str, SocketAddr)> {
-    let serves = matches!(command, Command::Up | Command::Mirror);
-    let manages = matches!(command, Command::Up | Command::Manager);
+pub fn listeners(command: ProcessCommand, settings: &Settings) -> Vec<(&'static str, SocketAddr)> {
+    let serves = matches!(command, ProcessCommand::Up | ProcessCommand::Mirror);
+    let manages = matches!(command, ProcessCommand::Up | ProcessCommand::Manager);
     let schedules = match command {
-        Command::Up | Command::Scheduler => true,
-        Command::Mirror => settings.gossip.enabled,
-        Command::Manager => false,
+        ProcessCommand::Up | ProcessCommand::Scheduler => true,
+        ProcessCommand::Mirror => settings.gossip.enabled,
+        ProcessCommand::Manager => false,
     };
     let manager = &settings.manager;
     let all = [
@@ -38,7 +38,12 @@ pub fn listeners(command: Command, settings: &Settings) -> Vec<(&'static str, So
 }
 
 /// Notes a fault for each listener whose port another one uses.
-pub(super) fn check(command: Command, settings: &Settings, file: Option<&Path>, reading: &Reading) {
+pub(super) fn check(
+    command: ProcessCommand,
+    settings: &Settings,
+    file: Option<&Path>,
+    reading: &SettingsReader,
+) {
     let mut listeners = listeners(command, settings);
     listeners.retain(|(setting, _)| !reading.is_bad(setting));
     for (index, (setting, address)) in listeners.iter().enumerate() {

@@ -5,9 +5,9 @@ use std::path::Path;
 use url::Url;
 
 use super::parse;
-use super::read::{Reading, Section};
-use super::value::Item;
-use crate::settings::Oidc;
+use super::read::{Section, SettingsReader};
+use super::value::SettingItem;
+use crate::settings::OidcSettings;
 
 /// The most groups or scopes in one setting.
 const MAX_NAMES: usize = 64;
@@ -18,8 +18,8 @@ const MAX_NAME: usize = 256;
 pub(super) fn read(
     mut section: Section<'_>,
     file: Option<&Path>,
-    reading: &Reading,
-) -> Option<Oidc> {
+    reading: &SettingsReader,
+) -> Option<OidcSettings> {
     let issuer = section.read("issuer", issuer);
     let client_id = section.read("client_id", name);
     let client_secret = section.read("client_secret_file", parse::secret);
@@ -44,7 +44,7 @@ pub(super) fn read(
         need("public_url", public_url.is_some());
     }
     let scopes = scopes.unwrap_or_else(|| ["openid", "profile", "email"].map(str::to_owned).into());
-    Some(Oidc {
+    Some(OidcSettings {
         issuer: issuer?,
         client_id: client_id?,
         client_secret,
@@ -59,14 +59,14 @@ pub(super) fn read(
 }
 
 /// Kept as written, because it is compared with `iss` letter by letter.
-fn issuer(item: &Item) -> Result<String, String> {
+fn issuer(item: &SettingItem) -> Result<String, String> {
     let text = parse::text(item)?;
     secure(text)?;
     Ok(text.to_owned())
 }
 
 /// The address of the console for browsers, without a path.
-fn public_url(item: &Item) -> Result<String, String> {
+fn public_url(item: &SettingItem) -> Result<String, String> {
     let text = parse::text(item)?;
     let url = secure(text)?;
     match url.path() {
@@ -89,7 +89,7 @@ fn secure(text: &str) -> Result<Url, String> {
     }
 }
 
-fn name(item: &Item) -> Result<String, String> {
+fn name(item: &SettingItem) -> Result<String, String> {
     named(parse::text(item)?)
 }
 
@@ -100,7 +100,7 @@ fn named(text: &str) -> Result<String, String> {
     }
 }
 
-fn names(item: &Item) -> Result<Vec<String>, String> {
+fn names(item: &SettingItem) -> Result<Vec<String>, String> {
     let names: Result<Vec<_>, _> = parse::words(item)?.iter().map(|text| named(text)).collect();
     match names? {
         names if names.len() <= MAX_NAMES => Ok(names),

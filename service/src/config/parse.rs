@@ -15,8 +15,8 @@ use darner_proto::id::{Role, parse_address};
 use darner_proto::invalid::Invalid;
 use url::Url;
 
-use super::fault::Origin;
-use super::value::{Item, Value};
+use super::fault::SettingOrigin;
+use super::value::{SettingItem, SettingValue};
 use crate::kubernetes::is_key;
 use crate::rate::bytes_per_second;
 use crate::secret::Secret;
@@ -34,17 +34,17 @@ const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 /// A shorter one would expire before it is renewed.
 const SHORTEST_LIFETIME: Duration = Duration::from_secs(10);
 
-pub(super) fn text(item: &Item) -> Result<&str, String> {
+pub(super) fn text(item: &SettingItem) -> Result<&str, String> {
     match &item.value {
-        Value::Raw(text) | Value::Text(text) => Ok(text),
+        SettingValue::Raw(text) | SettingValue::Text(text) => Ok(text),
         _ => Err(format!("is {}, not a string", item.kind())),
     }
 }
 
-pub(super) fn boolean(item: &Item) -> Result<bool, String> {
+pub(super) fn boolean(item: &SettingItem) -> Result<bool, String> {
     match &item.value {
-        Value::Boolean(value) => Ok(*value),
-        Value::Raw(text) => text
+        SettingValue::Boolean(value) => Ok(*value),
+        SettingValue::Raw(text) => text
             .parse()
             .map_err(|_| format!("{text:?} is neither true nor false")),
         _ => Err(format!("is {}, not true or false", item.kind())),
@@ -52,14 +52,14 @@ pub(super) fn boolean(item: &Item) -> Result<bool, String> {
 }
 
 /// A whole number within `range`.
-pub(super) fn count(item: &Item, range: RangeInclusive<u32>) -> Result<u32, String> {
+pub(super) fn count(item: &SettingItem, range: RangeInclusive<u32>) -> Result<u32, String> {
     let bad = |given: &dyn std::fmt::Display| {
         let (low, high) = (range.start(), range.end());
         format!("{given} is not a whole number from {low} to {high}")
     };
     let number = match &item.value {
-        Value::Integer(number) => *number,
-        Value::Raw(text) => text.parse().map_err(|_| bad(&format!("{text:?}")))?,
+        SettingValue::Integer(number) => *number,
+        SettingValue::Raw(text) => text.parse().map_err(|_| bad(&format!("{text:?}")))?,
         _ => return Err(bad(&item.kind())),
     };
     let fits = u32::try_from(number).ok();
@@ -68,8 +68,8 @@ pub(super) fn count(item: &Item, range: RangeInclusive<u32>) -> Result<u32, Stri
 }
 
 /// Bytes per second, above zero.
-pub(super) fn rate(item: &Item) -> Result<u64, String> {
-    let (Value::Raw(text) | Value::Text(text)) = &item.value else {
+pub(super) fn rate(item: &SettingItem) -> Result<u64, String> {
+    let (SettingValue::Raw(text) | SettingValue::Text(text)) = &item.value else {
         return size(item);
     };
     match bytes_per_second(text)? {
@@ -79,7 +79,7 @@ pub(super) fn rate(item: &Item) -> Result<u64, String> {
 }
 
 /// A number of bytes, above zero.
-pub(super) fn size(item: &Item) -> Result<u64, String> {
+pub(super) fn size(item: &SettingItem) -> Result<u64, String> {
     match size_or_none(item)? {
         0 => Err("must be more than zero".to_owned()),
         bytes => Ok(bytes),
@@ -87,23 +87,23 @@ pub(super) fn size(item: &Item) -> Result<u64, String> {
 }
 
 /// A number of bytes, including zero.
-pub(super) fn size_or_none(item: &Item) -> Result<u64, String> {
+pub(super) fn size_or_none(item: &SettingItem) -> Result<u64, String> {
     let example = "a size such as \"20 GiB\" or a number of bytes";
     let bytes = match &item.value {
-        Value::Integer(bytes) => u64::try_from(*bytes).ok(),
-        Value::Raw(text) | Value::Text(text) => {
+        SettingValue::Integer(bytes) => u64::try_from(*bytes).ok(),
+        SettingValue::Raw(text) | SettingValue::Text(text) => {
             text.trim().parse::<ByteSize>().ok().map(|size| size.0)
         }
         _ => return Err(format!("is {}, not {example}", item.kind())),
     };
     bytes.ok_or_else(|| match &item.value {
-        Value::Raw(text) | Value::Text(text) => format!("{text:?} is not {example}"),
+        SettingValue::Raw(text) | SettingValue::Text(text) => format!("{text:?} is not {example}"),
         _ => format!("is not {example}"),
     })
 }
 
 /// A duration, including zero.
-pub(super) fn duration(item: &Item) -> Result<Duration, String> {
+pub(super) fn duration(item: &SettingItem) -> Result<Duration, String> {
     let example = "a span of time such as \"30s\" or \"1h 30m\"";
     let text = text(item).map_err(|_| format!("is {}, not {example}", item.kind()))?;
     let duration =
@@ -115,7 +115,7 @@ pub(super) fn duration(item: &Item) -> Result<Duration, String> {
 }
 
 /// A duration, above zero.
-pub(super) fn some_duration(item: &Item) -> Result<Duration, String> {
+pub(super) fn some_duration(item: &SettingItem) -> Result<Duration, String> {
     match duration(item)? {
         Duration::ZERO => Err("must be more than zero".to_owned()),
         duration => Ok(duration),
@@ -123,14 +123,14 @@ pub(super) fn some_duration(item: &Item) -> Result<Duration, String> {
 }
 
 /// The lifetime of certificates.
-pub(super) fn lifetime(item: &Item) -> Result<Duration, String> {
+pub(super) fn lifetime(item: &SettingItem) -> Result<Duration, String> {
     match duration(item)? {
         short if short < SHORTEST_LIFETIME => Err("must be at least 10s".to_owned()),
         lifetime => Ok(lifetime),
     }
 }
 
-pub(super) fn socket(item: &Item) -> Result<SocketAddr, String> {
+pub(super) fn socket(item: &SettingItem) -> Result<SocketAddr, String> {
     let text = text(item)?;
     without_needless_brackets(text).parse().map_err(|_| {
         format!(
@@ -150,10 +150,10 @@ fn without_needless_brackets(text: &str) -> Cow<'_, str> {
 }
 
 /// `["a:7421", "b:7421"]`, or the same without brackets and quotes in a variable or flag.
-pub(super) fn reached(item: &Item) -> Result<Vec<String>, String> {
+pub(super) fn reached(item: &SettingItem) -> Result<Vec<String>, String> {
     match &item.value {
-        Value::List(items) => items.iter().map(advertised).collect(),
-        Value::Raw(text) => text
+        SettingValue::List(items) => items.iter().map(advertised).collect(),
+        SettingValue::Raw(text) => text
             .split(',')
             .map(str::trim)
             .filter(|part| !part.is_empty())
@@ -165,7 +165,7 @@ pub(super) fn reached(item: &Item) -> Result<Vec<String>, String> {
 
 /// `service` or `namespace/service` of a Kubernetes cluster, by its rules for such names (RFC 1123
 /// labels).
-pub(super) fn kubernetes_service(item: &Item) -> Result<String, String> {
+pub(super) fn kubernetes_service(item: &SettingItem) -> Result<String, String> {
     kubernetes_name(
         item,
         "a service such as \"darner-mirrors\" or \"darner/darner-mirrors\"",
@@ -173,7 +173,7 @@ pub(super) fn kubernetes_service(item: &Item) -> Result<String, String> {
 }
 
 /// `name` or `namespace/name` of a Kubernetes DaemonSet.
-pub(super) fn kubernetes_daemon_set(item: &Item) -> Result<String, String> {
+pub(super) fn kubernetes_daemon_set(item: &SettingItem) -> Result<String, String> {
     kubernetes_name(
         item,
         "a DaemonSet such as \"darner-mirror\" or \"darner/darner-mirror\"",
@@ -181,14 +181,14 @@ pub(super) fn kubernetes_daemon_set(item: &Item) -> Result<String, String> {
 }
 
 /// `name` or `namespace/name` of a Kubernetes Secret.
-pub(super) fn kubernetes_secret(item: &Item) -> Result<String, String> {
+pub(super) fn kubernetes_secret(item: &SettingItem) -> Result<String, String> {
     kubernetes_name(
         item,
         "a Secret such as \"darner-tokens\" or \"darner/darner-tokens\"",
     )
 }
 
-fn kubernetes_name(item: &Item, what: &str) -> Result<String, String> {
+fn kubernetes_name(item: &SettingItem, what: &str) -> Result<String, String> {
     let text = text(item)?;
     let (namespace, name) = match text.split_once('/') {
         Some((namespace, name)) => (Some(namespace), name),
@@ -208,14 +208,14 @@ fn kubernetes_name(item: &Item, what: &str) -> Result<String, String> {
 }
 
 /// A list of names, such as registries.
-pub(super) fn names<T: FromStr<Err = Invalid>>(item: &Item) -> Result<Vec<T>, String> {
+pub(super) fn names<T: FromStr<Err = Invalid>>(item: &SettingItem) -> Result<Vec<T>, String> {
     let name = |text: &str| {
         let parsed = text.parse();
         parsed.map_err(|invalid: Invalid| format!("{text:?} is no name: {invalid}"))
     };
     match &item.value {
-        Value::List(items) => items.iter().map(|item| name(text(item)?)).collect(),
-        Value::Raw(given) => given
+        SettingValue::List(items) => items.iter().map(|item| name(text(item)?)).collect(),
+        SettingValue::Raw(given) => given
             .split(',')
             .map(str::trim)
             .filter(|part| !part.is_empty())
@@ -226,7 +226,7 @@ pub(super) fn names<T: FromStr<Err = Invalid>>(item: &Item) -> Result<Vec<T>, St
 }
 
 /// A loopback address and port.
-pub(super) fn loopback(item: &Item) -> Result<SocketAddr, String> {
+pub(super) fn loopback(item: &SettingItem) -> Result<SocketAddr, String> {
     let socket = socket(item)?;
     if !socket.ip().is_loopback() {
         return Err(format!(
@@ -237,7 +237,7 @@ pub(super) fn loopback(item: &Item) -> Result<SocketAddr, String> {
 }
 
 /// `host:port` at which other hosts connect.
-pub(super) fn advertised(item: &Item) -> Result<String, String> {
+pub(super) fn advertised(item: &SettingItem) -> Result<String, String> {
     reachable(text(item)?)
 }
 
@@ -256,14 +256,14 @@ fn reachable(text: &str) -> Result<String, String> {
 }
 
 /// A name that the wire format defines.
-pub(super) fn named<T: FromStr<Err = Invalid>>(item: &Item) -> Result<T, String> {
+pub(super) fn named<T: FromStr<Err = Invalid>>(item: &SettingItem) -> Result<T, String> {
     let text = text(item)?;
     text.parse()
         .map_err(|Invalid { what, why }| format!("{text:?} as {what} {why}"))
 }
 
 /// A path. One in a settings file is relative to that file.
-pub(super) fn path(item: &Item) -> Result<PathBuf, String> {
+pub(super) fn path(item: &SettingItem) -> Result<PathBuf, String> {
     let text = text(item)?;
     if text.is_empty() {
         return Err("is empty, not a path".to_owned());
@@ -279,9 +279,9 @@ pub(super) fn path(item: &Item) -> Result<PathBuf, String> {
     }
 }
 
-fn located(text: &str, origin: &Origin) -> PathBuf {
+fn located(text: &str, origin: &SettingOrigin) -> PathBuf {
     match origin {
-        Origin::File { path: file, .. } => match file.parent() {
+        SettingOrigin::File { path: file, .. } => match file.parent() {
             Some(directory) => directory.join(text),
             None => text.into(),
         },
@@ -306,22 +306,23 @@ fn unlikely(path: &str) -> Option<&'static str> {
 
 /// Replaces `~/` at the beginning with the home directory; only paths begin like this. A path that
 /// exists literally is kept, because older versions created directories named `~`.
-pub(super) fn at_home(item: Item, home: Option<&Path>) -> Item {
-    let (Value::Raw(text) | Value::Text(text), Some(home)) = (&item.value, home) else {
+pub(super) fn at_home(item: SettingItem, home: Option<&Path>) -> SettingItem {
+    let (SettingValue::Raw(text) | SettingValue::Text(text), Some(home)) = (&item.value, home)
+    else {
         return item;
     };
     let within = text.strip_prefix('~');
     let within = within.filter(|rest| rest.is_empty() || rest.starts_with('/'));
     match within {
-        Some(rest) if !located(text, &item.origin).exists() => Item {
-            value: Value::Text(format!("{}{rest}", home.display())),
+        Some(rest) if !located(text, &item.origin).exists() => SettingItem {
+            value: SettingValue::Text(format!("{}{rest}", home.display())),
             origin: item.origin,
         },
         _ => item,
     }
 }
 
-pub(super) fn mirror_role(item: &Item) -> Result<Role, String> {
+pub(super) fn mirror_role(item: &SettingItem) -> Result<Role, String> {
     match text(item)? {
         "mirror" => Ok(Role::Mirror),
         "seed" => Ok(Role::Seed),
@@ -329,7 +330,7 @@ pub(super) fn mirror_role(item: &Item) -> Result<Role, String> {
     }
 }
 
-pub(super) fn log_filter(item: &Item) -> Result<String, String> {
+pub(super) fn log_filter(item: &SettingItem) -> Result<String, String> {
     let text = text(item)?;
     telemetry::check_filter(text).map_err(|error| {
         format!("{text:?} is not a filter such as \"info,darner_mirror=debug\": {error}")
@@ -337,7 +338,7 @@ pub(super) fn log_filter(item: &Item) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-pub(super) fn log_format(item: &Item) -> Result<LogFormat, String> {
+pub(super) fn log_format(item: &SettingItem) -> Result<LogFormat, String> {
     match text(item)? {
         "auto" => Ok(LogFormat::Auto),
         "human" => Ok(LogFormat::Human),
@@ -348,16 +349,16 @@ pub(super) fn log_format(item: &Item) -> Result<LogFormat, String> {
 
 /// `{ zone = "a" }`, or `zone=a,rack=b` in a variable or flag. Labels without a value are dropped, so
 /// that a variable may be set from an unknown zone.
-pub(super) fn labels(item: &Item) -> Result<BTreeMap<String, String>, String> {
+pub(super) fn labels(item: &SettingItem) -> Result<BTreeMap<String, String>, String> {
     let mut labels: BTreeMap<_, _> = match &item.value {
-        Value::Table(entries) => entries
+        SettingValue::Table(entries) => entries
             .iter()
             .map(|(key, item)| match text(item) {
                 Ok(value) => Ok((key.clone(), value.to_owned())),
                 Err(why) => Err(format!("label {key:?} {why}")),
             })
             .collect::<Result<_, _>>()?,
-        Value::Raw(text) => text
+        SettingValue::Raw(text) => text
             .split(',')
             .filter(|pair| !pair.trim().is_empty())
             .map(|pair| match pair.split_once('=') {
@@ -388,10 +389,10 @@ pub(super) fn labels(item: &Item) -> Result<BTreeMap<String, String>, String> {
 }
 
 /// `["http://a:1", "http://b:1"]`, or the same without brackets and quotes in a variable or flag.
-pub(super) fn addresses(item: &Item) -> Result<Vec<String>, String> {
+pub(super) fn addresses(item: &SettingItem) -> Result<Vec<String>, String> {
     match &item.value {
-        Value::List(items) => items.iter().map(process_address).collect(),
-        Value::Raw(text) => text
+        SettingValue::List(items) => items.iter().map(process_address).collect(),
+        SettingValue::Raw(text) => text
             .split(',')
             .map(str::trim)
             .filter(|part| !part.is_empty())
@@ -402,7 +403,7 @@ pub(super) fn addresses(item: &Item) -> Result<Vec<String>, String> {
 }
 
 /// The URL of a manager or scheduler.
-pub(super) fn process_address(item: &Item) -> Result<String, String> {
+pub(super) fn process_address(item: &SettingItem) -> Result<String, String> {
     process_url(text(item)?)
 }
 
@@ -419,15 +420,15 @@ fn process_url(text: &str) -> Result<String, String> {
 }
 
 /// The URL of a registry, without a trailing slash.
-pub(super) fn registry_url(item: &Item) -> Result<String, String> {
+pub(super) fn registry_url(item: &SettingItem) -> Result<String, String> {
     registry(text(item)?)
 }
 
 /// `["a", "b"]`, or the same without brackets and quotes in a variable or flag.
-pub(super) fn words(item: &Item) -> Result<Vec<&str>, String> {
+pub(super) fn words(item: &SettingItem) -> Result<Vec<&str>, String> {
     match &item.value {
-        Value::List(items) => items.iter().map(text).collect(),
-        Value::Raw(raw) => {
+        SettingValue::List(items) => items.iter().map(text).collect(),
+        SettingValue::Raw(raw) => {
             let words = raw.split(',').map(str::trim);
             Ok(words.filter(|word| !word.is_empty()).collect())
         }
@@ -436,10 +437,10 @@ pub(super) fn words(item: &Item) -> Result<Vec<&str>, String> {
 }
 
 /// `["https://a", "https://b"]`, or the same without brackets and quotes in a variable or flag.
-pub(super) fn registry_urls(item: &Item) -> Result<Vec<String>, String> {
+pub(super) fn registry_urls(item: &SettingItem) -> Result<Vec<String>, String> {
     match &item.value {
-        Value::List(items) => items.iter().map(registry_url).collect(),
-        Value::Raw(text) => text
+        SettingValue::List(items) => items.iter().map(registry_url).collect(),
+        SettingValue::Raw(text) => text
             .split(',')
             .map(str::trim)
             .filter(|part| !part.is_empty())
@@ -472,13 +473,13 @@ fn plain_url(text: &str, expected: &str) -> Result<Url, String> {
 }
 
 /// The secret in a file.
-pub(super) fn secret(item: &Item) -> Result<Secret, String> {
+pub(super) fn secret(item: &SettingItem) -> Result<Secret, String> {
     let path = path(item)?;
     Secret::read(&path).map_err(|error| format!("{} {error}", path.display()))
 }
 
 /// An encryption key in a file.
-pub(super) fn seal_key(item: &Item) -> Result<Secret, String> {
+pub(super) fn seal_key(item: &SettingItem) -> Result<Secret, String> {
     let secret = secret(item)?;
     match is_key(secret.reveal()) {
         true => Ok(secret),
@@ -490,7 +491,7 @@ pub(super) fn seal_key(item: &Item) -> Result<Secret, String> {
 }
 
 /// The URL of a PostgreSQL database in a file, since it may contain a password.
-pub(super) fn postgres_url(item: &Item) -> Result<Secret, String> {
+pub(super) fn postgres_url(item: &SettingItem) -> Result<Secret, String> {
     let secret = secret(item)?;
     let url = Url::parse(secret.reveal());
     match url {

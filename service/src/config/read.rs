@@ -5,9 +5,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::fault::{ConfigError, Fault, Origin};
+use super::fault::{ConfigError, SettingFault, SettingOrigin};
 use super::parse::at_home;
-use super::value::{Item, Table, Value};
+use super::value::{SettingItem, SettingValue, SettingsTable};
 
 /// The least similarity (0 to 1) for suggesting a key.
 const MIN_SIMILARITY: f64 = 0.8;
@@ -16,18 +16,18 @@ const MAX_TYPOS: usize = 2;
 
 /// What has been found while reading the settings.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
-    faults: RefCell<BTreeSet<Fault>>,
+pub(super) struct SettingsReader {
+    faults: RefCell<BTreeSet<SettingFault>>,
     /// Settings with a fault, such as `registry.listen`.
     bad: RefCell<BTreeSet<String>>,
     /// The names of all settings.
     known: RefCell<BTreeSet<String>>,
     /// The origins of the settings that were given.
-    places: RefCell<BTreeMap<String, Origin>>,
+    places: RefCell<BTreeMap<String, SettingOrigin>>,
     /// Keys that were not read: section, key, origin.
-    unread: RefCell<Vec<(String, String, Origin)>>,
+    unread: RefCell<Vec<(String, String, SettingOrigin)>>,
     /// Places that are not TOML; further faults there are consequences.
-    broken: RefCell<BTreeSet<Origin>>,
+    broken: RefCell<BTreeSet<SettingOrigin>>,
     /// Whether all sources have been parsed.
     parsed: Cell<bool>,
     /// The home directory, for `~` in paths; `None` for a service without one.
@@ -39,12 +39,12 @@ pub(super) struct Reading {
 pub(super) struct Section<'a> {
     /// Such as `registry`; empty for keys outside any section.
     name: &'static str,
-    pub(super) origin: Origin,
-    table: Table,
-    reading: &'a Reading,
+    pub(super) origin: SettingOrigin,
+    table: SettingsTable,
+    reading: &'a SettingsReader,
 }
 
-impl Reading {
+impl SettingsReader {
     pub(super) fn new(home: Option<PathBuf>) -> Self {
         Self {
             home,
@@ -53,14 +53,14 @@ impl Reading {
     }
 
     /// Notes a fault. `setting` is a name such as `registry.listen`, or empty.
-    pub(super) fn fault(&self, origin: &Origin, setting: &str, message: String) {
+    pub(super) fn fault(&self, origin: &SettingOrigin, setting: &str, message: String) {
         if !self.parsed.get() {
             self.broken.borrow_mut().insert(origin.clone());
         } else if self.broken.borrow().contains(origin) {
             return;
         }
         self.bad.borrow_mut().insert(setting.to_owned());
-        self.faults.borrow_mut().insert(Fault {
+        self.faults.borrow_mut().insert(SettingFault {
             origin: origin.clone(),
             setting: title(setting),
             message,
@@ -71,11 +71,11 @@ impl Reading {
     pub(super) fn fault_of(&self, setting: &str, file: Option<&Path>, message: String) {
         let given = self.places.borrow().get(setting).cloned();
         let origin = given.unwrap_or_else(|| match file {
-            Some(path) => Origin::File {
+            Some(path) => SettingOrigin::File {
                 path: path.to_owned(),
                 line: None,
             },
-            None => Origin::Default,
+            None => SettingOrigin::Default,
         });
         self.fault(&origin, setting, message);
     }
@@ -99,22 +99,22 @@ impl Reading {
 
     /// The settings outside any section. Ends the parsing of sources: later faults concern single
     /// settings.
-    pub(super) fn top(&self, table: Table) -> Section<'_> {
+    pub(super) fn top(&self, table: SettingsTable) -> Section<'_> {
         self.parsed.set(true);
         Section {
             name: "",
-            origin: Origin::Default,
+            origin: SettingOrigin::Default,
             table,
             reading: self,
         }
     }
 
     /// Reads `item` as a table of settings.
-    pub(super) fn section(&self, name: &'static str, item: Item) -> Option<Section<'_>> {
+    pub(super) fn section(&self, name: &'static str, item: SettingItem) -> Option<Section<'_>> {
         let origin = item.origin.clone();
         let wrong = match item.expanded() {
-            Ok(Item {
-                value: Value::Table(table),
+            Ok(SettingItem {
+                value: SettingValue::Table(table),
                 origin,
             }) => {
                 return Some(Section {
@@ -143,15 +143,17 @@ impl Reading {
         }
     }
 
-    fn unknown(&self, section: &str, key: &str, origin: &Origin) {
+    fn unknown(&self, section: &str, key: &str, origin: &SettingOrigin) {
         let name = joined(section, key);
         let suggestion = match origin {
             // Variables that resemble no setting are ignored: Kubernetes creates some for services
             // whose names begin with `darner`.
-            Origin::Environment(_) if section.is_empty() => match self.suggest_for_variable(key) {
-                Some(meant) => Some(meant),
-                None => return,
-            },
+            SettingOrigin::Environment(_) if section.is_empty() => {
+                match self.suggest_for_variable(key) {
+                    Some(meant) => Some(meant),
+                    None => return,
+                }
+            }
             _ => self.alike(section, key),
         };
         let message = match suggestion {
@@ -191,17 +193,17 @@ impl Reading {
 
 impl<'a> Section<'a> {
     /// A section that was not given. It is read all the same, so that its keys are known.
-    pub(super) fn absent(name: &'static str, reading: &'a Reading) -> Self {
+    pub(super) fn absent(name: &'static str, reading: &'a SettingsReader) -> Self {
         Self {
             name,
-            origin: Origin::Default,
-            table: Table::new(),
+            origin: SettingOrigin::Default,
+            table: SettingsTable::new(),
             reading,
         }
     }
 
     /// Takes `key` without parsing its value.
-    pub(super) fn take(&mut self, key: &'static str) -> Option<Item> {
+    pub(super) fn take(&mut self, key: &'static str) -> Option<SettingItem> {
         let name = joined(self.name, key);
         let item = self.table.remove(key);
         if let Some(item) = &item {
@@ -216,7 +218,7 @@ impl<'a> Section<'a> {
     pub(super) fn read<T>(
         &mut self,
         key: &'static str,
-        parse: impl FnOnce(&Item) -> Result<T, String>,
+        parse: impl FnOnce(&SettingItem) -> Result<T, String>,
     ) -> Option<T> {
         let item = self.take(key)?;
         let origin = item.origin.clone();
@@ -269,10 +271,12 @@ pub(super) fn title(name: &str) -> String {
 }
 
 /// Writes `registry.listen` as it has to be written at `origin`.
-fn spelled(name: &str, origin: &Origin) -> String {
+fn spelled(name: &str, origin: &SettingOrigin) -> String {
     match origin {
-        Origin::Environment(_) => format!("DARNER_{}", name.replace('.', "__").to_uppercase()),
-        Origin::Flag(_) => name.to_owned(),
-        Origin::File { .. } | Origin::Default => title(name),
+        SettingOrigin::Environment(_) => {
+            format!("DARNER_{}", name.replace('.', "__").to_uppercase())
+        }
+        SettingOrigin::Flag(_) => name.to_owned(),
+        SettingOrigin::File { .. } | SettingOrigin::Default => title(name),
     }
 }

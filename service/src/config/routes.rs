@@ -4,18 +4,18 @@ use std::path::PathBuf;
 
 use url::Host;
 
-use super::fault::Origin;
+use super::fault::SettingOrigin;
 use super::parse;
-use super::read::{Reading, Section};
+use super::read::{Section, SettingsReader};
 use super::upstreams::{authorities, list};
-use super::value::{Item, Value};
-use crate::settings::{Route, RouteHost, RouteTo};
+use super::value::{SettingItem, SettingValue};
+use crate::settings::{RouteHost, RouteSettings, RouteTo};
 
 /// Every request is compared with all of them.
 const MAX_ROUTES: usize = 256;
 const MAX_IGNORED: usize = 64;
 
-pub(super) fn read(item: Option<Item>, reading: &Reading) -> Vec<Route> {
+pub(super) fn read(item: Option<SettingItem>, reading: &SettingsReader) -> Vec<RouteSettings> {
     let origin = item.as_ref().map(|item| item.origin.clone());
     let given = item
         .map(|item| list("route", item, reading))
@@ -35,7 +35,7 @@ pub(super) fn read(item: Option<Item>, reading: &Reading) -> Vec<Route> {
         .collect()
 }
 
-fn route(mut section: Section<'_>, reading: &Reading) -> Option<Route> {
+fn route(mut section: Section<'_>, reading: &SettingsReader) -> Option<RouteSettings> {
     let origin = section.origin.clone();
     let (mut has_host, mut has_to) = (false, false);
     let host = section.read("host", |item| {
@@ -52,12 +52,12 @@ fn route(mut section: Section<'_>, reading: &Reading) -> Option<Route> {
     let ca_file = section.read("ca_file", authorities);
     section.close();
     for (setting, given) in [("route.host", has_host), ("route.to", has_to)] {
-        if !given && origin != Origin::Default {
+        if !given && origin != SettingOrigin::Default {
             reading.fault(&origin, setting, "is missing".to_owned());
         }
     }
     let ca_file: Option<PathBuf> = ca_file;
-    Some(Route {
+    Some(RouteSettings {
         host: host?,
         path: path.unwrap_or_else(|| "*".to_owned()),
         to: to?,
@@ -67,7 +67,7 @@ fn route(mut section: Section<'_>, reading: &Reading) -> Option<Route> {
     })
 }
 
-fn host(item: &Item) -> Result<RouteHost, String> {
+fn host(item: &SettingItem) -> Result<RouteHost, String> {
     let text = parse::text(item)?;
     parse_host(text).ok_or_else(|| {
         format!(
@@ -102,7 +102,7 @@ fn parse_host(text: &str) -> Option<RouteHost> {
     (!odd).then_some(RouteHost { name, port })
 }
 
-fn path(item: &Item) -> Result<String, String> {
+fn path(item: &SettingItem) -> Result<String, String> {
     let text = parse::text(item)?;
     if !text.starts_with(['/', '*']) {
         return Err(format!(
@@ -112,7 +112,7 @@ fn path(item: &Item) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-fn to(item: &Item) -> Result<RouteTo, String> {
+fn to(item: &SettingItem) -> Result<RouteTo, String> {
     match parse::text(item)? {
         "swarm" => Ok(RouteTo::Swarm),
         "straight" => Ok(RouteTo::Straight),
@@ -123,9 +123,9 @@ fn to(item: &Item) -> Result<RouteTo, String> {
     }
 }
 
-fn names(item: &Item) -> Result<Vec<String>, String> {
+fn names(item: &SettingItem) -> Result<Vec<String>, String> {
     let names: Vec<String> = match &item.value {
-        Value::List(items) => items
+        SettingValue::List(items) => items
             .iter()
             .map(|item| parse::text(item).map(str::to_owned))
             .collect::<Result<_, _>>()?,

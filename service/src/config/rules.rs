@@ -6,18 +6,23 @@ use darner_proto::gossip::{MAX_LABEL_BYTES, labels_fit};
 use darner_proto::id::Role;
 use darner_proto::name::RegistryName;
 
-use super::Command;
-use super::read::Reading;
+use super::ProcessCommand;
+use super::read::SettingsReader;
 use super::upstreams::authorities_in;
 use crate::identity::certificate_of;
 use crate::identity::token::JoinToken;
-use crate::settings::{Identity, Settings};
+use crate::settings::{IdentitySettings, Settings};
 
 const INSECURE: &str = "identity.insecure";
 const TOKEN: &str = "identity.token_file";
 
 /// Notes a fault for each rule that `settings` break.
-pub(super) fn check(command: Command, settings: &Settings, file: Option<&Path>, reading: &Reading) {
+pub(super) fn check(
+    command: ProcessCommand,
+    settings: &Settings,
+    file: Option<&Path>,
+    reading: &SettingsReader,
+) {
     default_upstream_is_known(settings, file, reading);
     logins_are_safe(command, settings, file, reading);
     plain_text_is_meant(command, settings, file, reading);
@@ -29,7 +34,7 @@ pub(super) fn check(command: Command, settings: &Settings, file: Option<&Path>, 
     labels_travel(command, settings, file, reading);
 }
 
-fn one_database(settings: &Settings, file: Option<&Path>, reading: &Reading) {
+fn one_database(settings: &Settings, file: Option<&Path>, reading: &SettingsReader) {
     let manager = &settings.manager;
     if manager.database.is_some() && manager.postgres_url.is_some() {
         let message = "and [manager] database are both set: a manager has one database".to_owned();
@@ -37,7 +42,7 @@ fn one_database(settings: &Settings, file: Option<&Path>, reading: &Reading) {
     }
 }
 
-fn one_identity(settings: &Settings, file: Option<&Path>, reading: &Reading) {
+fn one_identity(settings: &Settings, file: Option<&Path>, reading: &SettingsReader) {
     let identity = &settings.identity;
     let others = [
         (identity.insecure, "insecure"),
@@ -58,7 +63,7 @@ fn one_identity(settings: &Settings, file: Option<&Path>, reading: &Reading) {
 }
 
 /// The setting that gives the cluster key.
-fn cluster_key(identity: &Identity) -> &'static str {
+fn cluster_key(identity: &IdentitySettings) -> &'static str {
     match identity.cluster_key {
         Some(_) => "identity.cluster_key_file",
         None => "identity.cluster_key_secret",
@@ -66,8 +71,13 @@ fn cluster_key(identity: &Identity) -> &'static str {
 }
 
 /// Gossip packets carry the labels of a member, so they have to fit.
-fn labels_travel(command: Command, settings: &Settings, file: Option<&Path>, reading: &Reading) {
-    let gossips = command == Command::Mirror && settings.gossip.enabled;
+fn labels_travel(
+    command: ProcessCommand,
+    settings: &Settings,
+    file: Option<&Path>,
+    reading: &SettingsReader,
+) {
+    let gossips = command == ProcessCommand::Mirror && settings.gossip.enabled;
     if gossips && !labels_fit(&settings.node.labels) {
         let message =
             format!("are longer than {MAX_LABEL_BYTES} bytes, more than [gossip] can carry");
@@ -75,7 +85,7 @@ fn labels_travel(command: Command, settings: &Settings, file: Option<&Path>, rea
     }
 }
 
-fn default_upstream_is_known(settings: &Settings, file: Option<&Path>, reading: &Reading) {
+fn default_upstream_is_known(settings: &Settings, file: Option<&Path>, reading: &SettingsReader) {
     let name = &settings.registry.default_upstream;
     let known = settings
         .upstreams
@@ -91,9 +101,14 @@ fn default_upstream_is_known(settings: &Settings, file: Option<&Path>, reading: 
 
 /// Clients may only send passwords where they cannot be intercepted, and only for known registries. With a manager, its
 /// rules may add registries later; the mirror reports those that are missing then.
-fn logins_are_safe(command: Command, settings: &Settings, file: Option<&Path>, reading: &Reading) {
+fn logins_are_safe(
+    command: ProcessCommand,
+    settings: &Settings,
+    file: Option<&Path>,
+    reading: &SettingsReader,
+) {
     let registry = &settings.registry;
-    let is_ruled = command == Command::Up || settings.manager.address.is_some();
+    let is_ruled = command == ProcessCommand::Up || settings.manager.address.is_some();
     let may_be_known = |name: &RegistryName| {
         let mut own = settings.upstreams.iter();
         is_ruled || own.any(|other| other.name.covers(name))
@@ -114,17 +129,17 @@ fn logins_are_safe(command: Command, settings: &Settings, file: Option<&Path>, r
 
 /// Plain text has to be chosen explicitly.
 fn plain_text_is_meant(
-    command: Command,
+    command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &Reading,
+    reading: &SettingsReader,
 ) {
     if reading.is_bad(INSECURE) {
         return;
     }
     let insecure = settings.identity.insecure;
     let api = settings.manager.api_listen;
-    let manages = matches!(command, Command::Up | Command::Manager);
+    let manages = matches!(command, ProcessCommand::Up | ProcessCommand::Manager);
     let manager = &settings.manager;
     if manager.api_certificate.is_some() != manager.api_key.is_some() {
         let message = "api_certificate and api_key go together: set both or neither".to_owned();
@@ -137,7 +152,7 @@ fn plain_text_is_meant(
         );
         reading.fault_of("manager.api_listen", file, message);
     }
-    if command == Command::Up {
+    if command == ProcessCommand::Up {
         return;
     }
     let manager = settings.manager.address.iter();
@@ -159,7 +174,12 @@ fn plain_text_is_meant(
 }
 
 /// A certificate comes from the manager, for a join token, or from files.
-fn has_an_identity(command: Command, settings: &Settings, file: Option<&Path>, reading: &Reading) {
+fn has_an_identity(
+    command: ProcessCommand,
+    settings: &Settings,
+    file: Option<&Path>,
+    reading: &SettingsReader,
+) {
     let identity = &settings.identity;
     let unclear = [
         INSECURE,
@@ -170,22 +190,22 @@ fn has_an_identity(command: Command, settings: &Settings, file: Option<&Path>, r
     if identity.insecure || unclear.iter().any(|key| reading.is_bad(key)) {
         return;
     }
-    if command == Command::Up && identity.files.is_some() {
+    if command == ProcessCommand::Up && identity.files.is_some() {
         let message = "means nothing to `darner up`, which issues certificates itself";
         reading.fault_of("identity.certificate", file, message.to_owned());
     }
-    if command == Command::Up && identity.has_cluster_key() {
+    if command == ProcessCommand::Up && identity.has_cluster_key() {
         let message = "means nothing to `darner up`, which issues certificates itself";
         reading.fault_of(cluster_key(identity), file, message.to_owned());
     }
-    let joins = matches!(command, Command::Mirror | Command::Scheduler);
+    let joins = matches!(command, ProcessCommand::Mirror | ProcessCommand::Scheduler);
     let alone = identity.files.is_none() && !identity.has_cluster_key();
     if joins && alone && settings.manager.address.is_none() {
         let message = "has nowhere to come from: set token_file to a join token and [manager] address; or certificate, key and ca; or cluster_key_file; or, on a network you trust, insecure = true for plain text";
         reading.fault_of("identity.certificate", file, message.to_owned());
     } else if joins && alone {
         let member = match command {
-            Command::Scheduler => Role::Scheduler,
+            ProcessCommand::Scheduler => Role::Scheduler,
             _ => settings.mirror.role,
         };
         can_join(member, settings, file, reading);
@@ -193,7 +213,7 @@ fn has_an_identity(command: Command, settings: &Settings, file: Option<&Path>, r
 }
 
 /// A member without a certificate needs a join token.
-fn can_join(member: Role, settings: &Settings, file: Option<&Path>, reading: &Reading) {
+fn can_join(member: Role, settings: &Settings, file: Option<&Path>, reading: &SettingsReader) {
     // If the directory cannot be read by this user, assume that there is one.
     let is_in = certificate_of(member, &settings.data_dir).try_exists();
     if is_in.unwrap_or(true) || reading.is_bad(TOKEN) {
@@ -218,8 +238,13 @@ fn can_join(member: Role, settings: &Settings, file: Option<&Path>, reading: &Re
     }
 }
 
-fn listed_tokens(command: Command, settings: &Settings, file: Option<&Path>, reading: &Reading) {
-    let manages = matches!(command, Command::Up | Command::Manager);
+fn listed_tokens(
+    command: ProcessCommand,
+    settings: &Settings,
+    file: Option<&Path>,
+    reading: &SettingsReader,
+) {
+    let manages = matches!(command, ProcessCommand::Up | ProcessCommand::Manager);
     let path = settings.manager.join_tokens_file.as_ref();
     let path = path.filter(|_| manages && !settings.identity.insecure);
     if let Some((path, Err(error))) = path.map(|path| (path, JoinToken::read_list(path))) {
@@ -230,15 +255,15 @@ fn listed_tokens(command: Command, settings: &Settings, file: Option<&Path>, rea
 
 /// A process that listens on a wildcard address has to advertise another one.
 fn others_can_connect(
-    command: Command,
+    command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &Reading,
+    reading: &SettingsReader,
 ) {
-    let serves_pieces = matches!(command, Command::Mirror | Command::Up);
+    let serves_pieces = matches!(command, ProcessCommand::Mirror | ProcessCommand::Up);
     // A scheduler without a manager does not advertise its address.
-    let schedules = command == Command::Up
-        || (command == Command::Scheduler && settings.manager.address.is_some());
+    let schedules = command == ProcessCommand::Up
+        || (command == ProcessCommand::Scheduler && settings.manager.address.is_some());
     let (pieces, scheduler) = (&settings.pieces, &settings.scheduler);
     for (applies, setting, listen, advertise) in [
         (

@@ -7,12 +7,14 @@ use std::time::Duration;
 use darner_proto::id::{DEFAULT_WEIGHT, HostId, MAX_WEIGHT, Role};
 use darner_proto::name::RegistryName;
 
-use super::read::{Reading, Section};
-use super::value::Table;
-use super::{Command, Sources, oidc, parse, routes, upstreams};
+use super::read::{Section, SettingsReader};
+use super::value::SettingsTable;
+use super::{ProcessCommand, Sources, oidc, parse, routes, upstreams};
 use crate::settings::{
-    Admin, Gossip, Identity, IdentityFiles, Limits, Log, Manager, Mirror, Models, Node, Pieces,
-    Proxy, ProxyAuthority, Registry, Runtimes, Scheduler, Settings, Shutdown, Store,
+    AdminSettings, GossipSettings, IdentityFiles, IdentitySettings, LimitsSettings, LogSettings,
+    ManagerSettings, MirrorSettings, ModelsSettings, NodeSettings, PiecesSettings, ProxyAuthority,
+    ProxySettings, RegistrySettings, RuntimesSettings, SchedulerSettings, Settings,
+    ShutdownSettings, StoreSettings,
 };
 
 const REGISTRY_PORT: u16 = 7420;
@@ -45,10 +47,10 @@ const SETTLE: Duration = Duration::from_secs(2);
 
 /// `None` if a setting without a usable default is wrong. Faults are noted in `reading`.
 pub(super) fn read(
-    command: Command,
+    command: ProcessCommand,
     sources: &Sources,
-    table: Table,
-    reading: &Reading,
+    table: SettingsTable,
+    reading: &SettingsReader,
 ) -> Option<Settings> {
     let mut top = reading.top(table);
     let data_dir = top.read("data_dir", parse::path);
@@ -97,30 +99,36 @@ pub(super) fn read(
     })
 }
 
-fn node(mut section: Section<'_>, sources: &Sources, reading: &Reading) -> Option<Node> {
+fn node(
+    mut section: Section<'_>,
+    sources: &Sources,
+    reading: &SettingsReader,
+) -> Option<NodeSettings> {
     let id = section.read("id", parse::named);
     let id = id.or_else(|| default_id(sources, reading));
     let labels = section.read("labels", parse::labels).unwrap_or_default();
     section.close();
-    Some(Node { id: id?, labels })
+    Some(NodeSettings { id: id?, labels })
 }
 
-fn mirror(mut section: Section<'_>, command: Command) -> Mirror {
+fn mirror(mut section: Section<'_>, command: ProcessCommand) -> MirrorSettings {
     let role = section.read("role", parse::mirror_role);
     let weight = section.read("weight", |item| parse::count(item, 1..=MAX_WEIGHT));
     let daemon_set = section.read("daemon_set", parse::kubernetes_daemon_set);
     section.close();
-    Mirror {
+    MirrorSettings {
         daemon_set,
         weight: weight.unwrap_or(DEFAULT_WEIGHT),
         role: role.unwrap_or(match command {
-            Command::Up => Role::Seed,
-            Command::Manager | Command::Scheduler | Command::Mirror => Role::Mirror,
+            ProcessCommand::Up => Role::Seed,
+            ProcessCommand::Manager | ProcessCommand::Scheduler | ProcessCommand::Mirror => {
+                Role::Mirror
+            }
         }),
     }
 }
 
-fn registry(mut section: Section<'_>) -> Option<Registry> {
+fn registry(mut section: Section<'_>) -> Option<RegistrySettings> {
     let listen = section.read("listen", parse::socket);
     let default_upstream: Option<RegistryName> = section.read("default_upstream", parse::named);
     let first_byte_timeout = section.read("first_byte_timeout", parse::some_duration);
@@ -128,7 +136,7 @@ fn registry(mut section: Section<'_>) -> Option<Registry> {
     let tls = section.read("tls", parse::boolean);
     let logins = section.read("logins", parse::names);
     section.close();
-    Some(Registry {
+    Some(RegistrySettings {
         listen: listen.unwrap_or(local(REGISTRY_PORT)),
         default_upstream: default_upstream.or_else(|| DEFAULT_UPSTREAM.parse().ok())?,
         first_byte_timeout: first_byte_timeout.unwrap_or(FIRST_BYTE_TIMEOUT),
@@ -138,7 +146,7 @@ fn registry(mut section: Section<'_>) -> Option<Registry> {
     })
 }
 
-fn proxy(mut section: Section<'_>, file: Option<&Path>, reading: &Reading) -> Proxy {
+fn proxy(mut section: Section<'_>, file: Option<&Path>, reading: &SettingsReader) -> ProxySettings {
     let listen = section.read("listen", parse::loopback);
     let certificate = section.read("ca_certificate", parse::path);
     let key = section.read("ca_key", parse::path);
@@ -155,39 +163,39 @@ fn proxy(mut section: Section<'_>, file: Option<&Path>, reading: &Reading) -> Pr
             None
         }
     };
-    Proxy { listen, authority }
+    ProxySettings { listen, authority }
 }
 
-fn pieces(mut section: Section<'_>, command: Command) -> Pieces {
+fn pieces(mut section: Section<'_>, command: ProcessCommand) -> PiecesSettings {
     let listen = section.read("listen", parse::socket);
     let advertise = section.read("advertise", parse::advertised);
     let upload_slots = section.read("upload_slots", |item| parse::count(item, 1..=1024));
     section.close();
-    Pieces {
+    PiecesSettings {
         listen: listen.unwrap_or(internal(command, PIECES_PORT)),
         advertise,
         upload_slots: upload_slots.unwrap_or(UPLOAD_SLOTS),
     }
 }
 
-fn scheduler(mut section: Section<'_>, command: Command) -> Scheduler {
+fn scheduler(mut section: Section<'_>, command: ProcessCommand) -> SchedulerSettings {
     let listen = section.read("listen", parse::socket);
     let advertise = section.read("advertise", parse::advertised);
     let addresses = section.read("addresses", parse::addresses);
     let settle = section.read("settle", parse::duration);
     section.close();
-    Scheduler {
+    SchedulerSettings {
         listen: listen.unwrap_or(internal(command, SCHEDULER_PORT)),
         advertise,
         addresses: addresses.unwrap_or_default(),
         settle: settle.unwrap_or(match command {
-            Command::Up => Duration::ZERO,
-            Command::Manager | Command::Scheduler | Command::Mirror => SETTLE,
+            ProcessCommand::Up => Duration::ZERO,
+            ProcessCommand::Manager | ProcessCommand::Scheduler | ProcessCommand::Mirror => SETTLE,
         }),
     }
 }
 
-fn manager(mut section: Section<'_>, command: Command) -> Manager {
+fn manager(mut section: Section<'_>, command: ProcessCommand) -> ManagerSettings {
     let listen = section.read("listen", parse::socket);
     let api_listen = section.read("api_listen", parse::socket);
     let api_certificate = section.read("api_certificate", parse::path);
@@ -200,7 +208,7 @@ fn manager(mut section: Section<'_>, command: Command) -> Manager {
     let seal_key = section.read("seal_key_file", parse::seal_key);
     let postgres_url = section.read("postgres_url_file", parse::postgres_url);
     section.close();
-    Manager {
+    ManagerSettings {
         listen: listen.unwrap_or(internal(command, MANAGER_PORT)),
         api_listen: api_listen.unwrap_or(local(API_PORT)),
         api_certificate,
@@ -215,14 +223,14 @@ fn manager(mut section: Section<'_>, command: Command) -> Manager {
     }
 }
 
-fn gossip(mut section: Section<'_>) -> Gossip {
+fn gossip(mut section: Section<'_>) -> GossipSettings {
     let enabled = section.read("enabled", parse::boolean);
     let join = section.read("join", parse::reached);
     let service = section.read("kubernetes_service", parse::kubernetes_service);
     let api = section.read("kubernetes_api", parse::process_address);
     let account = section.read("kubernetes_account", parse::path);
     section.close();
-    Gossip {
+    GossipSettings {
         enabled: enabled.unwrap_or(false),
         join: join.unwrap_or_default(),
         kubernetes_service: service,
@@ -231,20 +239,20 @@ fn gossip(mut section: Section<'_>) -> Gossip {
     }
 }
 
-fn runtimes(mut section: Section<'_>) -> Runtimes {
+fn runtimes(mut section: Section<'_>) -> RuntimesSettings {
     let host_root = section.read("host_root", parse::path);
     section.close();
-    Runtimes { host_root }
+    RuntimesSettings { host_root }
 }
 
-fn store(mut section: Section<'_>) -> Store {
+fn store(mut section: Section<'_>) -> StoreSettings {
     let capacity = section.read("capacity", parse::size);
     let private_capacity = section.read("private_capacity", parse::size_or_none);
     let scrub_every = section.read("scrub_every", parse::duration);
     let scrub_share = section.read("scrub_share", |item| parse::count(item, 1..=100));
     let runtime_content = section.read("runtime_content", parse::path);
     section.close();
-    Store {
+    StoreSettings {
         capacity,
         private_capacity: private_capacity.unwrap_or(PRIVATE_CAPACITY),
         scrub_every: scrub_every.unwrap_or(SCRUB_EVERY),
@@ -253,38 +261,42 @@ fn store(mut section: Section<'_>) -> Store {
     }
 }
 
-fn models(mut section: Section<'_>) -> Models {
+fn models(mut section: Section<'_>) -> ModelsSettings {
     let listen = section.read("listen", parse::socket);
     section.close();
-    Models { listen }
+    ModelsSettings { listen }
 }
 
-fn limits(mut section: Section<'_>) -> Limits {
+fn limits(mut section: Section<'_>) -> LimitsSettings {
     let upload = section.read("upload", parse::rate);
     let download = section.read("download", parse::rate);
     let upstream = section.read("upstream", parse::rate);
     section.close();
-    Limits {
+    LimitsSettings {
         upload,
         download,
         upstream,
     }
 }
 
-fn admin(mut section: Section<'_>, command: Command) -> Admin {
+fn admin(mut section: Section<'_>, command: ProcessCommand) -> AdminSettings {
     let listen = section.read("listen", parse::socket);
     section.close();
     let port = match command {
-        Command::Mirror | Command::Up => MIRROR_ADMIN_PORT,
-        Command::Scheduler => SCHEDULER_ADMIN_PORT,
-        Command::Manager => MANAGER_ADMIN_PORT,
+        ProcessCommand::Mirror | ProcessCommand::Up => MIRROR_ADMIN_PORT,
+        ProcessCommand::Scheduler => SCHEDULER_ADMIN_PORT,
+        ProcessCommand::Manager => MANAGER_ADMIN_PORT,
     };
-    Admin {
+    AdminSettings {
         listen: listen.unwrap_or(local(port)),
     }
 }
 
-fn identity(mut section: Section<'_>, file: Option<&Path>, reading: &Reading) -> Identity {
+fn identity(
+    mut section: Section<'_>,
+    file: Option<&Path>,
+    reading: &SettingsReader,
+) -> IdentitySettings {
     let insecure = section.read("insecure", parse::boolean);
     let token_file = section.read("token_file", parse::path);
     let certificate = section.read("certificate", parse::path);
@@ -306,7 +318,7 @@ fn identity(mut section: Section<'_>, file: Option<&Path>, reading: &Reading) ->
             None
         }
     };
-    Identity {
+    IdentitySettings {
         insecure: insecure.unwrap_or(false),
         token_file,
         ca,
@@ -316,20 +328,20 @@ fn identity(mut section: Section<'_>, file: Option<&Path>, reading: &Reading) ->
     }
 }
 
-fn shutdown(mut section: Section<'_>) -> Shutdown {
+fn shutdown(mut section: Section<'_>) -> ShutdownSettings {
     let grace = section.read("grace", parse::duration);
     section.close();
-    Shutdown {
-        grace: grace.unwrap_or(Shutdown::default().grace),
+    ShutdownSettings {
+        grace: grace.unwrap_or(ShutdownSettings::default().grace),
     }
 }
 
-fn log(mut section: Section<'_>) -> Log {
+fn log(mut section: Section<'_>) -> LogSettings {
     let filter = section.read("filter", parse::log_filter);
     let format = section.read("format", parse::log_format);
     section.close();
-    let default = Log::default();
-    Log {
+    let default = LogSettings::default();
+    LogSettings {
         filter: filter.unwrap_or(default.filter),
         format: format.unwrap_or(default.format),
     }
@@ -340,17 +352,17 @@ fn local(port: u16) -> SocketAddr {
 }
 
 /// The default address of listeners for other hosts; `darner up` has none.
-fn internal(command: Command, port: u16) -> SocketAddr {
+fn internal(command: ProcessCommand, port: u16) -> SocketAddr {
     match command {
-        Command::Up => local(port),
-        Command::Manager | Command::Scheduler | Command::Mirror => {
+        ProcessCommand::Up => local(port),
+        ProcessCommand::Manager | ProcessCommand::Scheduler | ProcessCommand::Mirror => {
             SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port)
         }
     }
 }
 
 /// The host name as a host id: in lower case, with invalid characters replaced.
-fn default_id(sources: &Sources, reading: &Reading) -> Option<HostId> {
+fn default_id(sources: &Sources, reading: &SettingsReader) -> Option<HostId> {
     let fits = |letter: char| {
         if letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_') {
             letter.to_ascii_lowercase()
@@ -369,8 +381,12 @@ fn default_id(sources: &Sources, reading: &Reading) -> Option<HostId> {
 }
 
 /// For a user, as in the XDG base directory specification.
-fn default_data_dir(command: Command, sources: &Sources, reading: &Reading) -> Option<PathBuf> {
-    if sources.machine.root && command != Command::Up {
+fn default_data_dir(
+    command: ProcessCommand,
+    sources: &Sources,
+    reading: &SettingsReader,
+) -> Option<PathBuf> {
+    if sources.machine.root && command != ProcessCommand::Up {
         return Some(PathBuf::from(SYSTEM_DATA_DIR));
     }
     let state = sources.directory("XDG_STATE_HOME");

@@ -9,13 +9,13 @@ use super::*;
 mod refused;
 mod starting;
 
-struct Given {
+struct SettingsFixture {
     directory: tempfile::TempDir,
     sources: Sources,
 }
 
 /// A settings file, on a machine with a host name and a home directory.
-fn given(file: &str) -> Given {
+fn given(file: &str) -> SettingsFixture {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("darner.toml");
     fs::write(&path, file).unwrap();
@@ -28,10 +28,10 @@ fn given(file: &str) -> Given {
             root: false,
         },
     };
-    Given { directory, sources }
+    SettingsFixture { directory, sources }
 }
 
-impl Given {
+impl SettingsFixture {
     fn variable(mut self, name: &str, value: &str) -> Self {
         let variable = (name.into(), value.into());
         self.sources.environment.push(variable);
@@ -48,12 +48,12 @@ impl Given {
         self
     }
 
-    fn load(&self, command: Command) -> Settings {
+    fn load(&self, command: ProcessCommand) -> Settings {
         load(command, &self.sources).unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// The faults, without the path of the directory.
-    fn faults(&self, command: Command) -> Vec<String> {
+    fn faults(&self, command: ProcessCommand) -> Vec<String> {
         let error = load(command, &self.sources).expect_err("is refused");
         let directory = format!("{}/", self.directory.path().display());
         let text = error.to_string().replace(&directory, "");
@@ -61,7 +61,7 @@ impl Given {
     }
 
     /// Checks that there is one fault, with this beginning and this text in it.
-    fn refused(&self, command: Command, origin: &str, message: &str) {
+    fn refused(&self, command: ProcessCommand, origin: &str, message: &str) {
         let faults = self.faults(command);
         let as_told = |fault: &String| {
             let said = fault.strip_prefix(origin);
@@ -92,7 +92,7 @@ fn token(role: Role) -> String {
 fn up_needs_no_settings() {
     let mut given = given("");
     given.sources.file = None;
-    let settings = given.load(Command::Up);
+    let settings = given.load(ProcessCommand::Up);
     assert_eq!(settings.data_dir, Path::new("/home/me/.local/state/darner"));
     assert_eq!(settings.node.id.as_str(), "node_7.example");
     assert_eq!(settings.mirror.role, Role::Seed);
@@ -125,16 +125,29 @@ fn roles_have_their_own_defaults() {
         .set(INSECURE)
         .set("pieces.advertise=10.0.0.5:7421");
     given.sources.machine.root = true;
-    let mirror = given.load(Command::Mirror);
+    let mirror = given.load(ProcessCommand::Mirror);
     assert_eq!(mirror.data_dir, Path::new("/var/lib/darner"));
     assert_eq!(mirror.mirror.role, Role::Mirror);
     assert_eq!(mirror.pieces.listen.to_string(), "[::]:7421");
     assert_eq!(mirror.upstreams[0].max_connections, 16);
-    assert_eq!(given.load(Command::Scheduler).admin.listen.port(), 7431);
-    assert_eq!(given.load(Command::Manager).admin.listen.port(), 7432);
-    assert_eq!(given.load(Command::Scheduler).scheduler.settle.as_secs(), 2);
+    assert_eq!(
+        given.load(ProcessCommand::Scheduler).admin.listen.port(),
+        7431
+    );
+    assert_eq!(
+        given.load(ProcessCommand::Manager).admin.listen.port(),
+        7432
+    );
+    assert_eq!(
+        given
+            .load(ProcessCommand::Scheduler)
+            .scheduler
+            .settle
+            .as_secs(),
+        2
+    );
     // A laptop's own state, even when root starts it.
-    let up = given.load(Command::Up);
+    let up = given.load(ProcessCommand::Up);
     assert_eq!(up.data_dir, Path::new("/home/me/.local/state/darner"));
 }
 
@@ -202,7 +215,7 @@ fn every_key_is_read() {
         .with_file("ca.pem", &format!("A comment\n{}", certificate().0))
         .with_file("password", "hunter2\r\n");
     let directory = given.directory.path().to_owned();
-    let settings = given.load(Command::Mirror);
+    let settings = given.load(ProcessCommand::Mirror);
     assert_eq!(settings.node.labels["rack"], "b");
     assert_eq!(settings.registry.max_requests, 7);
     assert!(settings.registry.tls);
@@ -242,7 +255,7 @@ fn a_database_elsewhere_is_named_by_a_file() {
     let url = "postgres://darner:hunter2@db.example/darner";
     let settings = given("[manager]\npostgres_url_file = \"url\"\n[identity]\ninsecure = true\n")
         .with_file("url", &format!("{url}\n"))
-        .load(Command::Manager);
+        .load(ProcessCommand::Manager);
     let read = settings.manager.postgres_url.unwrap();
     assert_eq!(read.reveal(), url);
 }
@@ -256,14 +269,14 @@ fn paths_are_expanded_as_in_shells() {
         given
     };
     for text in ["data_dir = \"~/data\"\n", "\u{feff}data_dir = '~/data'\r\n"] {
-        let settings = given(text).load(Command::Up);
+        let settings = given(text).load(ProcessCommand::Up);
         assert_eq!(settings.data_dir, home.path().join("data"));
     }
     for value in ["~/data", "\"~/data\"", "'~/data'\r"] {
         let with_variable = given("").variable("DARNER_DATA_DIR", value);
         let with_flag = given("").set(&format!("data_dir={value}"));
         for given in [with_variable, with_flag] {
-            let data_dir = given.load(Command::Up).data_dir;
+            let data_dir = given.load(ProcessCommand::Up).data_dir;
             assert_eq!(data_dir, home.path().join("data"), "{value:?}");
         }
     }
@@ -271,17 +284,21 @@ fn paths_are_expanded_as_in_shells() {
     let older = given("data_dir = \"~/data\"\n");
     let made = older.directory.path().join("~/data");
     fs::create_dir_all(&made).unwrap();
-    assert_eq!(older.load(Command::Up).data_dir, made);
+    assert_eq!(older.load(ProcessCommand::Up).data_dir, made);
     for (path, why) in [
         ("$HOME/data", "variables are not replaced"),
         ("~ann/data", "write the whole path"),
         ("/data ", "white space"),
     ] {
-        given(&format!("data_dir = {path:?}\n")).refused(Command::Up, "darner.toml:1: ", why);
+        given(&format!("data_dir = {path:?}\n")).refused(
+            ProcessCommand::Up,
+            "darner.toml:1: ",
+            why,
+        );
     }
     let mut service = given("data_dir = \"~/data\"\n");
     service.sources.environment.clear();
-    service.refused(Command::Up, "darner.toml:1: ", "where HOME is set");
+    service.refused(ProcessCommand::Up, "darner.toml:1: ", "where HOME is set");
 }
 
 #[test]
@@ -290,9 +307,9 @@ fn settings_in_utf_16_are_read() {
     let text = "\u{feff}[store]\r\ncapacity = 5\r\n".encode_utf16();
     let bytes: Vec<u8> = text.flat_map(u16::to_le_bytes).collect();
     fs::write(given.sources.file.as_ref().unwrap(), &bytes).unwrap();
-    assert_eq!(given.load(Command::Up).store.capacity, Some(5));
+    assert_eq!(given.load(ProcessCommand::Up).store.capacity, Some(5));
     fs::write(given.sources.file.as_ref().unwrap(), &bytes[2..]).unwrap();
-    given.refused(Command::Up, "darner.toml: ", "not text in UTF-8");
+    given.refused(ProcessCommand::Up, "darner.toml: ", "not text in UTF-8");
 }
 
 #[test]
@@ -303,7 +320,7 @@ fn flags_win_over_variables_over_the_file() {
         .variable("DARNER_REGISTRY__MAX_REQUESTS", "2")
         .variable("DARNER_LOG", "warn")
         .set("registry.listen=127.0.0.1:3")
-        .load(Command::Up);
+        .load(ProcessCommand::Up);
     assert_eq!(settings.registry.listen.port(), 3);
     assert_eq!(settings.registry.max_requests, 2);
     assert_eq!(settings.store.capacity, Some(1));
@@ -315,7 +332,7 @@ fn the_later_of_two_flags_wins() {
     let settings = given("")
         .set("data_dir=/a")
         .set("data_dir=/b")
-        .load(Command::Up);
+        .load(ProcessCommand::Up);
     assert_eq!(settings.data_dir, Path::new("/b"));
 }
 
@@ -326,7 +343,7 @@ fn addresses_may_be_put_together_without_knowing_their_family() {
             .set(INSECURE)
             .variable("DARNER_PIECES__ADVERTISE", &format!("[{address}]:7421"))
             .variable("DARNER_ADMIN__LISTEN", &format!("[{address}]:7430"))
-            .load(Command::Mirror);
+            .load(ProcessCommand::Mirror);
         let advertised = settings.pieces.advertise.unwrap();
         assert_eq!(advertised, format!("{expected}:7421"));
         let admin = settings.admin.listen.to_string();
@@ -347,7 +364,7 @@ fn variables_hold_lists_and_labels_too() {
             "DARNER_UPSTREAM",
             "[{name = \"r.example\", url = \"http://r:5\"}]",
         )
-        .load(Command::Up);
+        .load(ProcessCommand::Up);
     assert_eq!(settings.node.labels["zone"], "b");
     assert_eq!(settings.node.labels["rack"], "r");
     assert_eq!(settings.scheduler.addresses, ["http://a:1", "http://b:2"]);
@@ -363,7 +380,7 @@ fn variables_hold_lists_and_labels_too() {
         let settings = given("")
             .set(&format!("node.labels={labels}"))
             .set(&format!("scheduler.addresses={addresses}"))
-            .load(Command::Up);
+            .load(ProcessCommand::Up);
         assert_eq!(settings.node.labels["zone"], "a");
         assert_eq!(settings.node.labels["rack"], "b");
         assert_eq!(settings.scheduler.addresses.len(), 2);
@@ -383,7 +400,7 @@ fn addresses_of_processes_have_one_form() {
         ("https://[fd00::2]:7423", "https://[fd00::2]:7423"),
     ] {
         let given = given("").set(&format!("manager.address={given_as}"));
-        let found = given.load(Command::Up).manager.address;
+        let found = given.load(ProcessCommand::Up).manager.address;
         assert_eq!(found.as_deref(), Some(address));
     }
 }
@@ -393,13 +410,13 @@ fn a_label_without_a_value_is_none() {
     for labels in ["zone=,rack=b", "{ zone = \"\", rack = \"b\" }"] {
         let settings = given("")
             .variable("DARNER_NODE__LABELS", labels)
-            .load(Command::Up);
+            .load(ProcessCommand::Up);
         assert_eq!(settings.node.labels.len(), 1);
     }
     let unknown = || given("").variable("DARNER_NODE__LABELS__ZONE", "");
-    assert!(unknown().load(Command::Up).node.labels.is_empty());
+    assert!(unknown().load(ProcessCommand::Up).node.labels.is_empty());
     // An explicit setting takes precedence.
-    let settings = unknown().set("node.labels.zone=a").load(Command::Up);
+    let settings = unknown().set("node.labels.zone=a").load(ProcessCommand::Up);
     assert_eq!(settings.node.labels["zone"], "a");
 }
 
@@ -427,7 +444,7 @@ proptest! {
             .variable(&format!("DARNER_{name}"), &value)
             .set(&set);
         given.sources.environment.push(("DARNER_NODE__LABELS".into(), value.into()));
-        for command in [Command::Up, Command::Mirror] {
+        for command in [ProcessCommand::Up, ProcessCommand::Mirror] {
             if let Err(error) = load(command, &given.sources) {
                 prop_assert!(!error.faults.is_empty());
                 prop_assert!(!error.to_string().is_empty());
@@ -442,7 +459,7 @@ proptest! {
             .set(&format!("store.capacity={bytes}"))
             .set(&format!("registry.first_byte_timeout={}s", seconds + 1))
             .set(&format!("shutdown.grace={}", humantime::format_duration(duration)))
-            .load(Command::Up);
+            .load(ProcessCommand::Up);
         prop_assert_eq!(settings.store.capacity, Some(bytes));
         prop_assert_eq!(settings.shutdown.grace, duration);
     }
@@ -466,7 +483,7 @@ fn mutated_settings_files_are_read_or_refused_with_their_faults() {
             return;
         }
         fs::write(&path, text).unwrap();
-        if let Err(error) = load(Command::Mirror, &given.sources) {
+        if let Err(error) = load(ProcessCommand::Mirror, &given.sources) {
             assert!(!error.faults.is_empty(), "{text}");
         }
     });

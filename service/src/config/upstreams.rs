@@ -7,12 +7,12 @@ use darner_proto::hub::REGISTRY;
 use darner_proto::id::Role;
 use darner_proto::pattern::RegistryPattern;
 
-use super::fault::Origin;
+use super::fault::SettingOrigin;
 use super::parse;
-use super::read::{Reading, Section};
-use super::value::{Item, Value};
+use super::read::{Section, SettingsReader};
+use super::value::{SettingItem, SettingValue};
 use crate::pem;
-use crate::settings::{Credentials, MAX_TAG_STALE, TAG_TTL, Upstream, is_public_registry};
+use crate::settings::{Credentials, MAX_TAG_STALE, TAG_TTL, UpstreamSettings, is_public_registry};
 
 /// The built-in registries: name and URL. The host of Docker Hub differs from its name.
 pub const KNOWN: [(&str, &str); 9] = [
@@ -43,8 +43,12 @@ const OF_ONE: &str =
 const MAX_CONNECTIONS_OF_SEED: u32 = 64;
 
 /// The configured registries, then the other built-in ones.
-pub(super) fn read(item: Option<Item>, role: Role, reading: &Reading) -> Vec<Upstream> {
-    let mut upstreams: Vec<Upstream> = Vec::new();
+pub(super) fn read(
+    item: Option<SettingItem>,
+    role: Role,
+    reading: &SettingsReader,
+) -> Vec<UpstreamSettings> {
+    let mut upstreams: Vec<UpstreamSettings> = Vec::new();
     let given = item
         .map(|item| list("upstream", item, reading))
         .unwrap_or_default();
@@ -71,7 +75,7 @@ pub(super) fn read(item: Option<Item>, role: Role, reading: &Reading) -> Vec<Ups
             continue;
         };
         if !upstreams.iter().any(|other| other.name == name) {
-            upstreams.push(Upstream::new(name, url, default_connections(role)));
+            upstreams.push(UpstreamSettings::new(name, url, default_connections(role)));
         }
     }
     upstreams
@@ -88,10 +92,10 @@ pub fn known_url(name: &RegistryPattern) -> Option<&'static str> {
 }
 
 /// Whether an entry differs from the built-in one.
-pub fn is_given(upstream: &Upstream, role: Role) -> bool {
+pub fn is_given(upstream: &UpstreamSettings, role: Role) -> bool {
     let name = upstream.name.clone();
     let known = known_url(&name);
-    known.is_none_or(|url| *upstream != Upstream::new(name, url, default_connections(role)))
+    known.is_none_or(|url| *upstream != UpstreamSettings::new(name, url, default_connections(role)))
 }
 
 pub fn default_connections(role: Role) -> usize {
@@ -103,15 +107,15 @@ pub fn default_connections(role: Role) -> usize {
 }
 
 /// The tables of a list such as `[[upstream]]`.
-pub(super) fn list(name: &str, item: Item, reading: &Reading) -> Vec<Item> {
+pub(super) fn list(name: &str, item: SettingItem, reading: &SettingsReader) -> Vec<SettingItem> {
     let origin = item.origin.clone();
     let message = match item.expanded() {
-        Ok(Item {
-            value: Value::List(items),
+        Ok(SettingItem {
+            value: SettingValue::List(items),
             ..
         }) => return items,
-        Ok(Item {
-            value: Value::Table(_),
+        Ok(SettingItem {
+            value: SettingValue::Table(_),
             ..
         }) => format!("is a list: write [[{name}]], with two brackets, for each"),
         Ok(item) => format!("is {}, not a list of tables", item.kind()),
@@ -122,10 +126,14 @@ pub(super) fn list(name: &str, item: Item, reading: &Reading) -> Vec<Item> {
 }
 
 /// `None` if it has no usable name or URL, which is noted as a fault.
-fn upstream(mut section: Section<'_>, role: Role, reading: &Reading) -> Option<Upstream> {
+fn upstream(
+    mut section: Section<'_>,
+    role: Role,
+    reading: &SettingsReader,
+) -> Option<UpstreamSettings> {
     let origin = section.origin.clone();
     let required = |setting: &str, given: bool| {
-        if !given && origin != Origin::Default {
+        if !given && origin != SettingOrigin::Default {
             reading.fault(&origin, setting, "is missing".to_owned());
         }
     };
@@ -169,7 +177,7 @@ fn upstream(mut section: Section<'_>, role: Role, reading: &Reading) -> Option<U
     let connections = section.read("max_connections", |item| parse::count(item, 1..=1024));
     section.close();
     let name = name?;
-    Some(Upstream {
+    Some(UpstreamSettings {
         public_registry: public_registry.unwrap_or_else(|| is_public_registry(&name)),
         name,
         private: private.unwrap_or(false),
@@ -191,7 +199,11 @@ fn upstream(mut section: Section<'_>, role: Role, reading: &Reading) -> Option<U
 }
 
 /// Credentials of the operator must not go to hosts that only a client has named.
-fn refuse_credentials_for_all(upstream: &Upstream, origin: &Origin, reading: &Reading) {
+fn refuse_credentials_for_all(
+    upstream: &UpstreamSettings,
+    origin: &SettingOrigin,
+    reading: &SettingsReader,
+) {
     let shown = [
         ("upstream.token_service", upstream.token_service.is_some()),
         (
@@ -208,8 +220,8 @@ fn refuse_credentials_for_all(upstream: &Upstream, origin: &Origin, reading: &Re
 
 fn credentials(
     section: &mut Section<'_>,
-    origin: &Origin,
-    reading: &Reading,
+    origin: &SettingOrigin,
+    reading: &SettingsReader,
 ) -> Option<Credentials> {
     let mut given = (false, false);
     let username = section.read("username", |item| {
@@ -240,7 +252,7 @@ fn credentials(
 }
 
 /// The path of a file of certificate authorities.
-pub(super) fn authorities(item: &Item) -> Result<PathBuf, String> {
+pub(super) fn authorities(item: &SettingItem) -> Result<PathBuf, String> {
     let path = parse::path(item)?;
     authorities_in(&path)?;
     Ok(path)
@@ -259,19 +271,19 @@ fn read_pem(path: &Path) -> Result<String, String> {
 }
 
 /// The path of a file with a secret, which is read again when the file changes.
-fn secret(item: &Item) -> Result<PathBuf, String> {
+fn secret(item: &SettingItem) -> Result<PathBuf, String> {
     parse::secret(item)?;
     parse::path(item)
 }
 
-fn existing(item: &Item) -> Result<PathBuf, String> {
+fn existing(item: &SettingItem) -> Result<PathBuf, String> {
     let path = parse::path(item)?;
     parse::readable(&path)?;
     Ok(path)
 }
 
 /// The end of a program's name; it must not contain a path.
-fn helper(item: &Item) -> Result<String, String> {
+fn helper(item: &SettingItem) -> Result<String, String> {
     let name = parse::text(item)?;
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if name.is_empty() || !name.bytes().all(fits) {
@@ -283,7 +295,7 @@ fn helper(item: &Item) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-fn mirrors(item: &Item) -> Result<Vec<String>, String> {
+fn mirrors(item: &SettingItem) -> Result<Vec<String>, String> {
     let urls = parse::registry_urls(item)?;
     if urls.len() > MAX_MIRRORS {
         return Err(format!("has more than {MAX_MIRRORS} mirrors"));
@@ -291,7 +303,7 @@ fn mirrors(item: &Item) -> Result<Vec<String>, String> {
     Ok(urls)
 }
 
-fn tag_stale(item: &Item) -> Result<Duration, String> {
+fn tag_stale(item: &SettingItem) -> Result<Duration, String> {
     let stale = parse::duration(item)?;
     if stale > MAX_TAG_STALE {
         return Err("is more than 24h".to_owned());
@@ -301,8 +313,8 @@ fn tag_stale(item: &Item) -> Result<Duration, String> {
 
 fn client_certificate(
     section: &mut Section<'_>,
-    origin: &Origin,
-    reading: &Reading,
+    origin: &SettingOrigin,
+    reading: &SettingsReader,
 ) -> (Option<PathBuf>, Option<PathBuf>) {
     let mut given = (false, false);
     let mut chain = None;
@@ -337,7 +349,7 @@ fn client_certificate(
 }
 
 /// Notes a fault when one of two settings is given without the other.
-fn both_or_none(reading: &Reading, origin: &Origin, settings: [(&str, bool); 2]) {
+fn both_or_none(reading: &SettingsReader, origin: &SettingOrigin, settings: [(&str, bool); 2]) {
     let [(one, has_one), (other, has_other)] = settings;
     let (missing, present) = match (has_one, has_other) {
         (true, false) => (other, one),

@@ -6,48 +6,51 @@ use std::net::IpAddr;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::fault::Origin;
+use super::fault::SettingOrigin;
 
-pub(super) type Table = BTreeMap<String, Item>;
+pub(super) type SettingsTable = BTreeMap<String, SettingItem>;
 
 #[derive(Debug, Clone)]
-pub(super) struct Item {
-    pub(super) value: Value,
-    pub(super) origin: Origin,
+pub(super) struct SettingItem {
+    pub(super) value: SettingValue,
+    pub(super) origin: SettingOrigin,
 }
 
 /// A TOML value, or the text of a variable or flag, whose type depends on the setting.
 #[derive(Debug, Clone)]
-pub(super) enum Value {
+pub(super) enum SettingValue {
     Raw(String),
     Text(String),
     Integer(i128),
     Boolean(bool),
-    List(Vec<Item>),
-    Table(Table),
+    List(Vec<SettingItem>),
+    Table(SettingsTable),
     /// A type that no setting has, with its name.
     Other(&'static str),
 }
 
-impl Item {
+impl SettingItem {
     /// Converts a TOML value; `origin` maps its offset in the text.
-    fn new(value: &Spanned<DeValue<'_>>, origin: &impl Fn(usize) -> Origin) -> Self {
+    fn new(value: &Spanned<DeValue<'_>>, origin: &impl Fn(usize) -> SettingOrigin) -> Self {
         Self {
             origin: origin(value.span().start),
             value: match value.get_ref() {
-                DeValue::String(text) => Value::Text(text.clone().into_owned()),
+                DeValue::String(text) => SettingValue::Text(text.clone().into_owned()),
                 DeValue::Integer(integer) => {
                     let parsed = i128::from_str_radix(integer.as_str(), integer.radix());
-                    parsed.map_or(Value::Other("an integer out of range"), Value::Integer)
+                    parsed.map_or(
+                        SettingValue::Other("an integer out of range"),
+                        SettingValue::Integer,
+                    )
                 }
-                DeValue::Boolean(boolean) => Value::Boolean(*boolean),
-                DeValue::Float(_) => Value::Other("a number with a fraction"),
-                DeValue::Datetime(_) => Value::Other("a date or time"),
+                DeValue::Boolean(boolean) => SettingValue::Boolean(*boolean),
+                DeValue::Float(_) => SettingValue::Other("a number with a fraction"),
+                DeValue::Datetime(_) => SettingValue::Other("a date or time"),
                 DeValue::Array(items) => {
                     let items = items.iter().map(|item| Self::new(item, origin));
-                    Value::List(items.collect())
+                    SettingValue::List(items.collect())
                 }
-                DeValue::Table(entries) => Value::Table(table(entries, origin)),
+                DeValue::Table(entries) => SettingValue::Table(table(entries, origin)),
             },
         }
     }
@@ -56,7 +59,7 @@ impl Item {
     /// it keep the origin of the text.
     pub(super) fn expanded(self) -> Result<Self, String> {
         let text = match &self.value {
-            Value::Raw(text) if is_composed(text.trim()) => text.trim(),
+            SettingValue::Raw(text) if is_composed(text.trim()) => text.trim(),
             _ => return Ok(self),
         };
         let parsed = DeValue::parse(text).map_err(|error| {
@@ -70,13 +73,13 @@ impl Item {
     /// The name of the type, for messages.
     pub(super) fn kind(&self) -> &'static str {
         match &self.value {
-            Value::Raw(_) => "plain text",
-            Value::Text(_) => "a string",
-            Value::Integer(_) => "an integer",
-            Value::Boolean(_) => "a boolean",
-            Value::List(_) => "a list",
-            Value::Table(_) => "a table",
-            Value::Other(kind) => kind,
+            SettingValue::Raw(_) => "plain text",
+            SettingValue::Text(_) => "a string",
+            SettingValue::Integer(_) => "an integer",
+            SettingValue::Boolean(_) => "a boolean",
+            SettingValue::List(_) => "a list",
+            SettingValue::Table(_) => "a table",
+            SettingValue::Other(kind) => kind,
         }
     }
 }
@@ -91,10 +94,13 @@ fn is_composed(text: &str) -> bool {
 }
 
 /// Converts a TOML table. The origin of an entry is the place of its key.
-pub(super) fn table(entries: &DeTable<'_>, origin: &impl Fn(usize) -> Origin) -> Table {
+pub(super) fn table(
+    entries: &DeTable<'_>,
+    origin: &impl Fn(usize) -> SettingOrigin,
+) -> SettingsTable {
     let entry = |(key, value): (&Spanned<_>, &Spanned<_>)| {
         let name: &std::borrow::Cow<'_, str> = key.get_ref();
-        let mut item = Item::new(value, origin);
+        let mut item = SettingItem::new(value, origin);
         item.origin = origin(key.span().start);
         (name.clone().into_owned(), item)
     };
@@ -102,16 +108,16 @@ pub(super) fn table(entries: &DeTable<'_>, origin: &impl Fn(usize) -> Origin) ->
 }
 
 /// Merges `upper` into `lower`: tables are merged, other values replaced.
-pub(super) fn overlay(lower: &mut Table, upper: Table) {
+pub(super) fn overlay(lower: &mut SettingsTable, upper: SettingsTable) {
     for (key, item) in upper {
         match (lower.get_mut(&key), item) {
             (
-                Some(Item {
-                    value: Value::Table(below),
+                Some(SettingItem {
+                    value: SettingValue::Table(below),
                     ..
                 }),
-                Item {
-                    value: Value::Table(above),
+                SettingItem {
+                    value: SettingValue::Table(above),
                     ..
                 },
             ) => overlay(below, above),
@@ -123,17 +129,17 @@ pub(super) fn overlay(lower: &mut Table, upper: Table) {
 }
 
 /// A table with `item` at `path`, which must not be empty.
-pub(super) fn nested(path: &[&str], item: Item) -> Table {
+pub(super) fn nested(path: &[&str], item: SettingItem) -> SettingsTable {
     let Some((first, rest)) = path.split_first() else {
-        return Table::new();
+        return SettingsTable::new();
     };
     let origin = item.origin.clone();
     let item = match rest {
         [] => item,
-        _ => Item {
-            value: Value::Table(nested(rest, item)),
+        _ => SettingItem {
+            value: SettingValue::Table(nested(rest, item)),
             origin,
         },
     };
-    Table::from([((*first).to_owned(), item)])
+    SettingsTable::from([((*first).to_owned(), item)])
 }

@@ -1,7 +1,7 @@
 //! Reports to the manager which images this host holds: all of them once, then the changes, in parts
 //! and spread over time.
 //!
-//! [`HoldingsReporter`] decides what to report next, and [`Holdings`] links the mirror with the
+//! [`HoldingsReporter`] decides what to report next, and [`ReportedHoldings`] links the mirror with the
 //! connection to the manager. The manager keeps the reports in memory only. Its responses to
 //! keep-alives and reports show if it has lost them, and then everything is reported again.
 
@@ -49,7 +49,7 @@ pub struct HoldingsSnapshot {
 
 /// Clones share the current snapshot.
 #[derive(Debug, Clone)]
-pub struct Holdings {
+pub struct ReportedHoldings {
     now: Arc<watch::Sender<Option<Arc<HoldingsSnapshot>>>>,
     /// From the last keep-alive that shows a loss: the last report that the manager received, and the
     /// last that had been sent.
@@ -57,7 +57,7 @@ pub struct Holdings {
     sent: Arc<watch::Sender<u64>>,
 }
 
-impl Default for Holdings {
+impl Default for ReportedHoldings {
     fn default() -> Self {
         Self {
             now: Arc::new(watch::Sender::new(None)),
@@ -67,7 +67,7 @@ impl Default for Holdings {
     }
 }
 
-impl Holdings {
+impl ReportedHoldings {
     /// Replaces the snapshot.
     pub fn hold(&self, snapshot: HoldingsSnapshot) {
         self.now.send_if_modified(|now| {
@@ -84,7 +84,7 @@ impl Holdings {
         *self.sent.borrow()
     }
 
-    /// Handles the response to a keep-alive that was sent when [`Holdings::sent`] was `sent`: the
+    /// Handles the response to a keep-alive that was sent when [`ReportedHoldings::sent`] was `sent`: the
     /// manager has received reports up to `heard`.
     pub(super) fn heard(&self, heard: u64, sent: u64) {
         if heard < sent {

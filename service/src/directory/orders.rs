@@ -9,7 +9,7 @@ use darner_proto::shortcoming::{self, Shortcoming};
 use darner_proto::wire;
 use tokio::sync::watch;
 
-use crate::health::Health;
+use crate::health::ProcessHealth;
 
 /// Holds the latest state, not a queue: all orders of the last response, and the last report on each.
 /// Clones share it.
@@ -85,7 +85,7 @@ impl Orders {
 
     /// Sends the shortcomings that `health` finds with every keep-alive. Only the first call has an
     /// effect.
-    pub fn tell_health(&self, health: &Health) {
+    pub fn tell_health(&self, health: &ProcessHealth) {
         self.shortcomings.set(health.shortcomings());
     }
 

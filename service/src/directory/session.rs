@@ -15,13 +15,13 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::holdings::Holdings;
+use super::holdings::ReportedHoldings;
 use super::manager_problem::{ManagerProblem, StatusSummary};
 use super::orders::Orders;
 use super::stored_configuration::StoredConfiguration;
-use super::{Membership, membership, successor};
-use crate::identity::{Identity, PeerRole, Protocol, is_refusal};
-use crate::shutdown::Shutdown;
+use super::{ClusterView, membership, successor};
+use crate::identity::{PeerRole, ProcessIdentity, Protocol, is_refusal};
+use crate::shutdown::ProcessShutdown;
 
 /// The first pause after a failure. With [`MAX_PAUSE`] and a jitter of up to as much again, pauses are
 /// 100 ms to 5 s, which spreads the members of a restarted manager over seconds.
@@ -50,9 +50,9 @@ pub(super) struct KnownConfiguration {
     pub(super) configuration: Configuration,
     /// It was read from disk, without passwords.
     pub(super) read: bool,
-    pub(super) published: Arc<watch::Sender<Arc<Membership>>>,
+    pub(super) published: Arc<watch::Sender<Arc<ClusterView>>>,
     pub(super) stored: Arc<StoredConfiguration>,
-    pub(super) identity: Identity,
+    pub(super) identity: ProcessIdentity,
 }
 
 #[derive(Debug)]
@@ -68,7 +68,7 @@ pub(super) struct ManagerSession {
 #[derive(Debug, Clone, Default)]
 pub(super) struct ManagerLinks {
     pub(super) orders: Orders,
-    pub(super) holdings: Holdings,
+    pub(super) holdings: ReportedHoldings,
     /// A problem with following the configuration.
     pub(super) following: ManagerProblem,
     /// A problem with being registered.
@@ -101,7 +101,7 @@ impl ManagerSession {
     }
 
     /// Runs until the process drains, then deregisters.
-    pub(super) async fn run(self, shutdown: Shutdown) {
+    pub(super) async fn run(self, shutdown: ProcessShutdown) {
         let Self {
             client,
             host,

@@ -5,7 +5,7 @@ use darner_proto::id::Role;
 use darner_proto::rules::{LimitRules, Login, Rules, UpstreamRule};
 use proptest::prelude::*;
 
-use crate::identity::{Identity, IdentityMetrics};
+use crate::identity::{IdentityMetrics, ProcessIdentity};
 
 use super::*;
 
@@ -110,8 +110,8 @@ async fn an_address_that_cannot_work_is_refused_at_once() {
             url,
             host,
             dir.path(),
-            &Identity::insecure(&IdentityMetrics::default()),
-            &Shutdown::default(),
+            &ProcessIdentity::insecure(&IdentityMetrics::default()),
+            &ProcessShutdown::default(),
         )
         .err()
     };
@@ -185,8 +185,8 @@ async fn a_start_waits_briefly_for_the_complete_configuration() {
             URL,
             host("seed", Role::Seed),
             dir.path(),
-            &Identity::insecure(&IdentityMetrics::default()),
-            &Shutdown::default(),
+            &ProcessIdentity::insecure(&IdentityMetrics::default()),
+            &ProcessShutdown::default(),
         )
         .expect("managed");
         if answered {
@@ -225,7 +225,8 @@ fn a_damaged_file_is_ignored_and_a_later_format_is_left_unchanged() {
         ],
         ..crate::config::Sources::default()
     };
-    let mut settings = crate::config::load(crate::config::Command::Up, &sources).expect("loaded");
+    let mut settings =
+        crate::config::load(crate::config::ProcessCommand::Up, &sources).expect("loaded");
     Directory::check(&settings, Role::Mirror).expect("without a manager");
     settings.manager.address = Some("http://m:1".to_owned());
     Directory::check(&settings, Role::Seed).expect("nothing is kept");

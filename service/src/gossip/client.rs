@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::metrics::GossipMetrics;
-use crate::identity::{Caller, Connector, Identity, PeerRole, Protocol};
+use crate::identity::{Connector, PeerCaller, PeerRole, ProcessIdentity, Protocol};
 
 /// For one packet and its response, with a new connection. Longer than a ping waits.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ pub(super) enum ExchangeError {
 }
 
 impl GossipClient {
-    pub(super) fn new(identity: &Identity, metrics: GossipMetrics) -> Self {
+    pub(super) fn new(identity: &ProcessIdentity, metrics: GossipMetrics) -> Self {
         Self {
             client: Client::builder(TokioExecutor::new())
                 .pool_timer(TokioTimer::new())
@@ -174,10 +174,10 @@ async fn read_body(response: Response<Incoming>, most: usize) -> Result<Bytes, E
 }
 
 /// The host id of the caller, if it is authenticated.
-pub(super) fn authenticated(caller: &Caller) -> Option<HostId> {
+pub(super) fn authenticated(caller: &PeerCaller) -> Option<HostId> {
     match caller {
-        Caller::Known(peer) => Some(peer.id.clone()),
-        Caller::Unproved | Caller::Stranger => None,
+        PeerCaller::Known(peer) => Some(peer.id.clone()),
+        PeerCaller::Unproved | PeerCaller::Stranger => None,
     }
 }
 

@@ -7,7 +7,7 @@ use darner_proto::gossip::MAX_MEMBERS;
 use reqwest::Method;
 use serde::Deserialize;
 
-use crate::kubernetes::{KubernetesApi, KubernetesError, Request, parts};
+use crate::kubernetes::{KubernetesApi, KubernetesError, KubernetesRequest, parts};
 use crate::settings;
 
 /// Slices per page; a slice has at most a thousand addresses, mostly a hundred.
@@ -27,7 +27,7 @@ pub struct KubernetesService {
 
 impl KubernetesService {
     /// The service named in `settings`, if any.
-    pub fn of(settings: &settings::Gossip) -> Option<Self> {
+    pub fn of(settings: &settings::GossipSettings) -> Option<Self> {
         Some(Self {
             name: settings.kubernetes_service.clone()?,
             api: KubernetesApi::of(settings),
@@ -96,7 +96,7 @@ pub(super) async fn addresses(service: &KubernetesService) -> Result<Vec<String>
     for _ in 0..MAX_PAGES {
         let mut query = vec![("labelSelector", selector.as_str()), ("limit", PAGE)];
         query.extend(rest.as_deref().map(|rest| ("continue", rest)));
-        let request = Request {
+        let request = KubernetesRequest {
             method: Method::GET,
             path: &path,
             query: &query,

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::client::GossipClient;
-use super::{Gossip, KubernetesService, endpoint_slices, pause};
+use super::{GossipHandle, KubernetesService, endpoint_slices, pause};
 use crate::telemetry::with_causes;
 
 /// Pause while no other member is known: doubling from the first to the last.
@@ -23,7 +23,7 @@ pub(super) struct MemberDiscovery {
     pub(super) addresses: Vec<String>,
     pub(super) service: Option<KubernetesService>,
     pub(super) client: GossipClient,
-    pub(super) gossip: Gossip,
+    pub(super) gossip: GossipHandle,
 }
 
 /// The result of one round.

@@ -1,7 +1,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
-use crate::metrics::Metrics;
+use crate::metrics::MetricsRegistry;
 
 /// Clones share the metrics.
 #[derive(Debug, Clone, Default)]
@@ -14,7 +14,7 @@ pub struct GossipMetrics {
 }
 
 impl GossipMetrics {
-    pub fn new(metrics: &Metrics) -> Self {
+    pub fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
             registry.register(

@@ -4,9 +4,9 @@ use darner_proto::id::{Host, HostId, Role};
 use tonic::{Request, Status};
 
 use super::peer::{Peer, PeerRole};
-use super::stream::Caller;
+use super::stream::PeerCaller;
 
-impl Caller {
+impl PeerCaller {
     /// The peer that sent `request`; unauthenticated if it came over no connection of ours.
     pub fn of<T>(request: &Request<T>) -> Self {
         let caller = request.extensions().get::<Self>();
@@ -61,8 +61,8 @@ impl Caller {
 mod tests {
     use super::*;
 
-    fn mirror() -> Caller {
-        Caller::Known(Peer {
+    fn mirror() -> PeerCaller {
+        PeerCaller::Known(Peer {
             id: "m-1".parse().unwrap(),
             role: Role::Mirror.into(),
             not_before: 0,
@@ -77,7 +77,7 @@ mod tests {
             let status = mirror().require(roles).unwrap_err();
             assert_eq!(status.code(), tonic::Code::PermissionDenied);
         }
-        let status = Caller::Stranger.require(PeerRole::NODES).unwrap_err();
+        let status = PeerCaller::Stranger.require(PeerRole::NODES).unwrap_err();
         assert_eq!(status.code(), tonic::Code::Unauthenticated);
     }
 
@@ -87,11 +87,14 @@ mod tests {
         assert!(mirror().require_member(Role::Mirror, &me).is_ok());
         assert!(mirror().require_member(Role::Mirror, &other).is_err());
         assert!(mirror().require_member(Role::Seed, &me).is_err());
-        assert!(Caller::Unproved.require_member(Role::Seed, &me).is_ok());
+        assert!(PeerCaller::Unproved.require_member(Role::Seed, &me).is_ok());
     }
 
     #[test]
     fn a_request_without_a_connection_is_unauthenticated() {
-        assert!(matches!(Caller::of(&Request::new(())), Caller::Stranger));
+        assert!(matches!(
+            PeerCaller::of(&Request::new(())),
+            PeerCaller::Stranger
+        ));
     }
 }

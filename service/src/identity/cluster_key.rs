@@ -17,7 +17,7 @@ use rcgen::{
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
 
-use super::issued::{IssueError, IssueFuture, Issued, Issuer};
+use super::issued::{IssueError, IssueFuture, IssuedChain, Issuer};
 use super::peer::{PeerRole, unix_now, uri};
 use crate::secret::Secret;
 
@@ -46,7 +46,7 @@ impl ClusterKey {
         Self { key, role, id }
     }
 
-    fn certificate(&self, request: &[u8]) -> Result<Issued, rcgen::Error> {
+    fn certificate(&self, request: &[u8]) -> Result<IssuedChain, rcgen::Error> {
         let unusable = |_| rcgen::Error::CouldNotParseCertificationRequest;
         let (_, request) = X509CertificationRequest::from_der(request).map_err(unusable)?;
         let public = request.certification_request_info.subject_pki.raw;
@@ -58,7 +58,7 @@ impl ClusterKey {
         let certificate = self
             .node_certificate(&public, unix_now())?
             .signed_by(&public, &authority)?;
-        let mut issued = Issued {
+        let mut issued = IssuedChain {
             chain: vec![Bytes::copy_from_slice(certificate.der())],
             authorities: vec![root(&authority)?],
         };
@@ -162,23 +162,25 @@ mod tests {
 
     use darner_proto::id::Role;
 
-    use super::super::{Callers, Identity, IdentityMetrics, PeerRefusal, PeerRole, Protocol};
+    use super::super::{
+        AcceptedCallers, IdentityMetrics, PeerRefusal, PeerRole, ProcessIdentity, Protocol,
+    };
     use super::*;
-    use crate::shutdown::Shutdown;
+    use crate::shutdown::ProcessShutdown;
 
-    async fn identity(key: &str, id: &str) -> Identity {
+    async fn identity(key: &str, id: &str) -> ProcessIdentity {
         let issuer = ClusterKey::new(Secret::new(key), Role::Mirror.into(), id.parse().unwrap());
-        let (metrics, shutdown) = (IdentityMetrics::default(), Shutdown::default());
-        Identity::issued(Arc::new(issuer), &metrics, &shutdown)
+        let (metrics, shutdown) = (IdentityMetrics::default(), ProcessShutdown::default());
+        ProcessIdentity::issued(Arc::new(issuer), &metrics, &shutdown)
             .await
             .unwrap()
     }
 
     /// Issues as older versions do: by one authority, derived from the digits as they are written.
     #[derive(Debug)]
-    struct Older(ClusterKey);
+    struct LegacyClusterKeyIssuer(ClusterKey);
 
-    impl Issuer for Older {
+    impl Issuer for LegacyClusterKeyIssuer {
         fn issue(&self, request: Vec<u8>) -> IssueFuture<'_> {
             Box::pin(async move {
                 let (_, request) = X509CertificationRequest::from_der(&request).unwrap();
@@ -187,7 +189,7 @@ mod tests {
                 let authority = authority_of(self.0.key.reveal()).unwrap();
                 let node_certificate = self.0.node_certificate(&public, unix_now()).unwrap();
                 let node_certificate = node_certificate.signed_by(&public, &authority).unwrap();
-                Ok(Issued {
+                Ok(IssuedChain {
                     chain: vec![Bytes::copy_from_slice(node_certificate.der())],
                     authorities: vec![root(&authority).unwrap()],
                 })
@@ -195,16 +197,23 @@ mod tests {
         }
     }
 
-    async fn older(key: &str, id: &str) -> Identity {
+    async fn older(key: &str, id: &str) -> ProcessIdentity {
         let issuer = ClusterKey::new(Secret::new(key), Role::Mirror.into(), id.parse().unwrap());
-        let (metrics, shutdown) = (IdentityMetrics::default(), Shutdown::default());
-        Identity::issued(Arc::new(Older(issuer)), &metrics, &shutdown)
-            .await
-            .unwrap()
+        let (metrics, shutdown) = (IdentityMetrics::default(), ProcessShutdown::default());
+        ProcessIdentity::issued(
+            Arc::new(LegacyClusterKeyIssuer(issuer)),
+            &metrics,
+            &shutdown,
+        )
+        .await
+        .unwrap()
     }
 
     /// Connects the two. Returns how the server identified the client, and whether the client accepted the server.
-    async fn meet(server: &Identity, client: &Identity) -> (Result<HostId, PeerRefusal>, bool) {
+    async fn meet(
+        server: &ProcessIdentity,
+        client: &ProcessIdentity,
+    ) -> (Result<HostId, PeerRefusal>, bool) {
         use tower::Service as _;
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}/", listener.local_addr().unwrap());
@@ -212,10 +221,15 @@ mod tests {
         let accepting = async {
             let (tcp, _) = listener.accept().await.unwrap();
             let accepted = server
-                .accept(tcp, Protocol::Http1, Callers::Known, PeerRole::NODES)
+                .accept(
+                    tcp,
+                    Protocol::Http1,
+                    AcceptedCallers::Known,
+                    PeerRole::NODES,
+                )
                 .await;
             accepted.map(|stream| match stream.caller() {
-                super::super::Caller::Known(peer) => peer.id,
+                super::super::PeerCaller::Known(peer) => peer.id,
                 other => panic!("{other:?}"),
             })
         };
@@ -226,8 +240,8 @@ mod tests {
     /// Bytes of a handshake and one byte each way, from the client and from the server. Calls with the same `way`
     /// resume the session of the first.
     async fn cost(
-        server: &Identity,
-        client: &Identity,
+        server: &ProcessIdentity,
+        client: &ProcessIdentity,
         way: &tokio::net::TcpListener,
     ) -> (u64, u64) {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -243,7 +257,12 @@ mod tests {
         };
         let serving = async {
             let (tcp, _) = behind.accept().await.unwrap();
-            let accepted = server.accept(tcp, Protocol::Http1, Callers::Known, PeerRole::NODES);
+            let accepted = server.accept(
+                tcp,
+                Protocol::Http1,
+                AcceptedCallers::Known,
+                PeerRole::NODES,
+            );
             let mut stream = accepted.await.unwrap();
             let byte = stream.read_u8().await.unwrap();
             stream.write_u8(byte).await.unwrap();

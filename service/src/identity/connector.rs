@@ -1,5 +1,5 @@
 //! The connector of HTTP clients to other processes. It accepts only peers of the given roles; which
-//! peer answered is in the extensions of the response ([`super::Caller`]).
+//! peer answered is in the extensions of the response ([`super::PeerCaller`]).
 
 use std::future::Future;
 use std::io;
@@ -18,10 +18,10 @@ use tokio_rustls::TlsConnector;
 use super::metrics::PeerRefusal;
 use super::peer::PeerRole;
 use super::read_ahead::ReadAhead;
-use super::stream::Stream;
+use super::stream::PeerStream;
 use super::tls::Protocol;
 use super::unreachable::UnreachableHosts;
-use super::{HANDSHAKE_TIMEOUT, Identity, session_name};
+use super::{HANDSHAKE_TIMEOUT, ProcessIdentity, session_name};
 
 /// A host in the same cluster that takes longer is unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Clones share the identity.
 #[derive(Debug, Clone)]
 pub struct Connector {
-    identity: Identity,
+    identity: ProcessIdentity,
     protocol: Protocol,
     roles: &'static [PeerRole],
     /// The only host to accept, if it is known beforehand.
@@ -71,7 +71,11 @@ impl ConnectError {
 }
 
 impl Connector {
-    pub(super) fn new(identity: Identity, protocol: Protocol, roles: &'static [PeerRole]) -> Self {
+    pub(super) fn new(
+        identity: ProcessIdentity,
+        protocol: Protocol,
+        roles: &'static [PeerRole],
+    ) -> Self {
         Self {
             identity,
             protocol,
@@ -101,12 +105,12 @@ impl Connector {
     ///
     /// # Errors
     /// Why there is no connection, or why the peer was not accepted.
-    pub async fn open(&self, address: &str) -> Result<Stream, ConnectError> {
+    pub async fn open(&self, address: &str) -> Result<PeerStream, ConnectError> {
         let authority = Authority::try_from(address).map_err(|_| ConnectError::Address)?;
         self.connect(&authority).await
     }
 
-    async fn connect(&self, authority: &Authority) -> Result<Stream, ConnectError> {
+    async fn connect(&self, authority: &Authority) -> Result<PeerStream, ConnectError> {
         let host = authority.host().trim_matches(['[', ']']);
         let port = authority.port_u16().ok_or(ConnectError::Address)?;
         let address = authority.as_str();
@@ -127,7 +131,7 @@ impl Connector {
             tracing::debug!(%error, "small messages may be late on a connection");
         }
         let Some(inner) = &self.identity.inner else {
-            return Ok(Stream::Plain(tcp));
+            return Ok(PeerStream::Plain(tcp));
         };
         let current = inner.current();
         let config = match self.protocol {
@@ -151,12 +155,12 @@ impl Connector {
         if self.only.as_ref().is_some_and(|only| *only != peer.id) {
             return Err(ConnectError::Another(peer.id));
         }
-        Ok(Stream::secured(tls.into(), Some(peer), Some(entry)))
+        Ok(PeerStream::secured(tls.into(), Some(peer), Some(entry)))
     }
 }
 
 impl tower::Service<Uri> for Connector {
-    type Response = TokioIo<Stream>;
+    type Response = TokioIo<PeerStream>;
     type Error = ConnectError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, ConnectError>> + Send>>;
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use darner_proto::id::HostId;
 use darner_proto::trust::Trust;
 
-use super::material::{self, Material, MaterialError};
-use super::{Identity, IdentityError, IdentityMetrics, PeerRole, check_owner, tls};
+use super::material::{self, KeyMaterial, MaterialError};
+use super::{IdentityError, IdentityMetrics, PeerRole, ProcessIdentity, check_owner, tls};
 use crate::settings::{IdentityFiles, Settings};
-use crate::shutdown::Shutdown;
+use crate::shutdown::ProcessShutdown;
 use crate::telemetry::with_causes;
 
 /// How often the files are read. They are replaced hours or days before the old certificate expires.
@@ -24,8 +24,8 @@ pub(super) fn open(
     settings: &Settings,
     role: PeerRole,
     metrics: &IdentityMetrics,
-    shutdown: &Shutdown,
-) -> Result<Identity, IdentityError> {
+    shutdown: &ProcessShutdown,
+) -> Result<ProcessIdentity, IdentityError> {
     let Some(files) = settings.identity.files.clone() else {
         return Err(IdentityError::None);
     };
@@ -46,7 +46,7 @@ pub(super) fn load(
     role: PeerRole,
     id: &HostId,
     metrics: &IdentityMetrics,
-) -> Result<(Identity, FileTexts), IdentityError> {
+) -> Result<(ProcessIdentity, FileTexts), IdentityError> {
     let unusable = |source| IdentityError::Material {
         place: "[identity] certificate, key and ca".to_owned(),
         source,
@@ -54,11 +54,11 @@ pub(super) fn load(
     let held = read(files).map_err(unusable)?;
     let (material, trust) = parse(&held).map_err(unusable)?;
     check_owner(&files.certificate, &material.peer, role, id)?;
-    let identity = Identity::new(material, trust, true, metrics).map_err(unusable)?;
+    let identity = ProcessIdentity::new(material, trust, true, metrics).map_err(unusable)?;
     Ok((identity, held))
 }
 
-impl Identity {
+impl ProcessIdentity {
     async fn reload_on_change(&self, files: IdentityFiles, mut held: FileTexts) {
         let files = Arc::new(files);
         let mut last_error = String::new();
@@ -119,8 +119,8 @@ fn read(files: &IdentityFiles) -> Result<FileTexts, MaterialError> {
     ])
 }
 
-fn parse([certificate, key, ca]: &FileTexts) -> Result<(Material, Trust), MaterialError> {
-    let material = Material::from_pem(certificate, key, &tls::provider())?;
+fn parse([certificate, key, ca]: &FileTexts) -> Result<(KeyMaterial, Trust), MaterialError> {
+    let material = KeyMaterial::from_pem(certificate, key, &tls::provider())?;
     Ok((material, authorities(ca)?))
 }
 

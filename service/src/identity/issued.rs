@@ -13,11 +13,11 @@ use darner_proto::trust::Trust;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::Instant;
 
-use super::material::{Material, MaterialError};
+use super::material::{KeyMaterial, MaterialError};
 use super::peer::{self, Peer};
-use super::{Identity, IdentityError, IdentityMetrics, renewal, tls};
+use super::{IdentityError, IdentityMetrics, ProcessIdentity, renewal, tls};
 use crate::replace::replace;
-use crate::shutdown::Shutdown;
+use crate::shutdown::ProcessShutdown;
 
 /// The manager may still refuse connections made with the previous certificate for this long after a
 /// renewal; that is no reason to renew again.
@@ -25,7 +25,7 @@ const OLD_CONNECTIONS: Duration = Duration::from_secs(60);
 
 /// A new certificate, with the authorities to trust.
 #[derive(Debug, Clone)]
-pub struct Issued {
+pub struct IssuedChain {
     /// The certificate, followed by cross-signed authorities for hosts that trust an older one; DER.
     pub chain: Vec<Bytes>,
     /// Every trusted authority, DER.
@@ -39,7 +39,8 @@ pub struct IssueError {
     pub message: String,
 }
 
-pub type IssueFuture<'a> = Pin<Box<dyn Future<Output = Result<Issued, IssueError>> + Send + 'a>>;
+pub type IssueFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<IssuedChain, IssueError>> + Send + 'a>>;
 
 /// An issuer of certificates: the manager over the network, the manager in this process, or the cluster
 /// key.
@@ -60,12 +61,12 @@ pub(super) struct IdentityPaths {
 
 /// A new certificate with its key, ready to use and as PEM.
 pub(super) struct NewCertificate {
-    pub(super) material: Material,
+    pub(super) material: KeyMaterial,
     pub(super) trust: Trust,
     pub(super) pem: String,
 }
 
-impl Identity {
+impl ProcessIdentity {
     /// An identity issued by `issuer` in this process and not stored on disk.
     ///
     /// # Errors
@@ -73,7 +74,7 @@ impl Identity {
     pub async fn issued(
         issuer: Arc<dyn Issuer>,
         metrics: &IdentityMetrics,
-        shutdown: &Shutdown,
+        shutdown: &ProcessShutdown,
     ) -> Result<Self, IdentityError> {
         let obtained = obtain(issuer.as_ref())
             .await
@@ -93,7 +94,7 @@ impl Identity {
         &self,
         issuer: Arc<dyn Issuer>,
         files: Option<IdentityPaths>,
-        shutdown: &Shutdown,
+        shutdown: &ProcessShutdown,
     ) {
         let (identity, ending) = (self.clone(), shutdown.clone());
         shutdown.spawn(async move {
@@ -194,7 +195,7 @@ pub(super) async fn obtain(issuer: &dyn Issuer) -> Result<NewCertificate, IssueE
 /// Combines the key and its certificate, which must be signed by an authority that came with it.
 pub(super) fn finish(
     key: &rcgen::KeyPair,
-    issued: Issued,
+    issued: IssuedChain,
 ) -> Result<NewCertificate, MaterialError> {
     let provider = tls::provider();
     let chain = issued.chain.iter();
@@ -205,7 +206,7 @@ pub(super) fn finish(
         what: "key",
         why: format!("cannot be used: {why}"),
     })?;
-    let material = Material::new(chain, der, &provider)?;
+    let material = KeyMaterial::new(chain, der, &provider)?;
     let trust = Trust {
         authorities: issued.authorities,
         ..Trust::default()

@@ -29,17 +29,18 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::issued::{
-    IdentityPaths, IssueError, IssueFuture, Issued, Issuer, NewCertificate, finish, pem_of, write,
+    IdentityPaths, IssueError, IssueFuture, IssuedChain, Issuer, NewCertificate, finish, pem_of,
+    write,
 };
-use super::material::{self, Material, MaterialError};
+use super::material::{self, KeyMaterial, MaterialError};
 use super::peer::{Peer, PeerRole, unix_now};
 use super::token::{self, JoinToken, TokenFileError};
 use super::{
-    ConnectError, HANDSHAKE_TIMEOUT, Identity, IdentityError, IdentityMetrics, Protocol,
+    ConnectError, HANDSHAKE_TIMEOUT, IdentityError, IdentityMetrics, ProcessIdentity, Protocol,
     check_owner, files, session_name, tls,
 };
 use crate::settings::Settings;
-use crate::shutdown::Shutdown;
+use crate::shutdown::ProcessShutdown;
 use crate::telemetry::with_causes;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -83,8 +84,8 @@ pub(super) async fn open(
     settings: &Settings,
     role: PeerRole,
     metrics: &IdentityMetrics,
-    shutdown: &Shutdown,
-) -> Result<Identity, IdentityError> {
+    shutdown: &ProcessShutdown,
+) -> Result<ProcessIdentity, IdentityError> {
     let (member, manager, files) = join_settings(settings, role)?;
     let (material, trust) = match stored_certificate(&files, role, &settings.node.id)? {
         Some((material, trust)) => {
@@ -97,7 +98,7 @@ pub(super) async fn open(
             (obtained.material, obtained.trust)
         }
     };
-    let identity = Identity::new(material, trust, false, metrics);
+    let identity = ProcessIdentity::new(material, trust, false, metrics);
     let identity = identity.map_err(|source| unusable(&files, source))?;
     let endpoint = Endpoint::from_shared(manager.clone())
         .map_err(|_| IdentityError::Join(JoinError::Address(manager.clone())))?
@@ -124,7 +125,7 @@ pub(super) fn check(settings: &Settings, role: PeerRole) -> Result<(), IdentityE
     if material.peer.not_before > unix_now() {
         return Ok(());
     }
-    let identity = Identity::new(material, trust, false, &IdentityMetrics::default());
+    let identity = ProcessIdentity::new(material, trust, false, &IdentityMetrics::default());
     identity
         .map(drop)
         .map_err(|source| unusable(&files, source))
@@ -163,14 +164,14 @@ fn stored_certificate(
     files: &IdentityPaths,
     role: PeerRole,
     me: &HostId,
-) -> Result<Option<(Material, Trust)>, IdentityError> {
+) -> Result<Option<(KeyMaterial, Trust)>, IdentityError> {
     if !files.own.exists() {
         return Ok(None);
     }
     let unusable = |source| unusable(files, source);
     let own = material::read(&files.own).map_err(unusable)?;
     let ca = material::read(&files.authorities).map_err(unusable)?;
-    let material = Material::from_pem(&own, &own, &tls::provider()).map_err(unusable)?;
+    let material = KeyMaterial::from_pem(&own, &own, &tls::provider()).map_err(unusable)?;
     let trust = files::authorities(&ca).map_err(unusable)?;
     check_owner(&files.own, &material.peer, role, me)?;
     if material.peer.not_after <= unix_now() {
@@ -266,7 +267,7 @@ impl ClusterJoin {
         Ok(obtained)
     }
 
-    async fn attempt(&self, request: &[u8]) -> Result<Issued, JoinError> {
+    async fn attempt(&self, request: &[u8]) -> Result<IssuedChain, JoinError> {
         let trust = match &self.known {
             Some(trust) => trust.clone(),
             None => self.authorities().await?,
@@ -319,8 +320,8 @@ impl ClusterJoin {
     }
 }
 
-type Connecting = Pin<Box<dyn Future<Output = std::io::Result<Io>> + Send>>;
-type Io = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
+type Connecting = Pin<Box<dyn Future<Output = std::io::Result<JoinConnectionIo>> + Send>>;
+type JoinConnectionIo = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
 
 /// Connects to the manager. Once the authorities are known, its certificate must be that of a manager.
 fn connect(uri: Uri, config: Arc<ClientConfig>, is_known: bool) -> Connecting {
@@ -356,9 +357,9 @@ fn refused(status: Status) -> JoinError {
     }
 }
 
-fn parse(issued: wire::Issued) -> Result<Issued, String> {
+fn parse(issued: wire::Issued) -> Result<IssuedChain, String> {
     let bad = |invalid: darner_proto::invalid::Invalid| invalid.to_string();
-    Ok(Issued {
+    Ok(IssuedChain {
         chain: trust::authorities(issued.chain).map_err(bad)?,
         authorities: trust::authorities(issued.authorities).map_err(bad)?,
     })
@@ -381,7 +382,7 @@ pub(crate) fn is_refusal(status: &Status) -> bool {
 #[derive(Debug)]
 struct ManagerIssuer {
     channel: Channel,
-    identity: Identity,
+    identity: ProcessIdentity,
     settings: Settings,
     role: Role,
     manager: String,
@@ -414,7 +415,7 @@ impl ManagerIssuer {
     }
 
     /// Joins with the token that is in the file now.
-    async fn join(&self, request: &[u8]) -> Result<Issued, String> {
+    async fn join(&self, request: &[u8]) -> Result<IssuedChain, String> {
         let joined = match ClusterJoin::new(&self.settings, self.role, &self.manager) {
             Ok(joining) => joining.attempt(request).await.map_err(IdentityError::Join),
             Err(error) => Err(error),

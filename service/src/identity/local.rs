@@ -28,7 +28,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::read_ahead::ReadAhead;
-use super::{HANDSHAKE_TIMEOUT, Protocol, Stream, tls};
+use super::{HANDSHAKE_TIMEOUT, PeerStream, Protocol, tls};
 use crate::replace::replace;
 
 /// The directory for key and certificate, in the data directory.
@@ -50,7 +50,7 @@ const NAME: &str = "localhost";
 
 /// The TLS server for clients on this machine. Clones share it.
 #[derive(Clone)]
-pub struct Local(Arc<LocalAuthority>);
+pub struct LocalTlsServer(Arc<LocalAuthority>);
 
 struct LocalAuthority {
     issuer: Issuer<'static, KeyPair>,
@@ -91,13 +91,13 @@ pub enum LocalError {
     Tls(#[from] rustls::Error),
 }
 
-impl std::fmt::Debug for Local {
+impl std::fmt::Debug for LocalTlsServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Local").field(&self.0.addresses).finish()
     }
 }
 
-impl Local {
+impl LocalTlsServer {
     /// Opens the authority in `directory`, for loopback and the address that is listened on. It is made
     /// if there is none, or if it expires soon.
     ///
@@ -121,7 +121,7 @@ impl Local {
         })))
     }
 
-    /// Checks that [`Local::open`] would succeed, without writing anything.
+    /// Checks that [`LocalTlsServer::open`] would succeed, without writing anything.
     ///
     /// # Errors
     /// The existing authority cannot be used.
@@ -133,12 +133,12 @@ impl Local {
     ///
     /// # Errors
     /// The handshake fails or times out.
-    pub async fn accept(&self, tcp: TcpStream) -> io::Result<Stream> {
+    pub async fn accept(&self, tcp: TcpStream) -> io::Result<PeerStream> {
         let config = self.config(SystemTime::now()).map_err(io::Error::other)?;
         let handshake = TlsAcceptor::from(config).accept(ReadAhead::new(tcp));
         let tls = timeout(HANDSHAKE_TIMEOUT, handshake).await;
         let tls = tls.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        Ok(Stream::secured(tls.into(), None, None))
+        Ok(PeerStream::secured(tls.into(), None, None))
     }
 
     /// The TLS configuration, with a new certificate if the last one is older than [`RENEWED`].

@@ -18,7 +18,7 @@ use crate::text_file::TextFileError;
 
 /// A private key with its certificate chain.
 #[derive(Debug, Clone)]
-pub struct Material {
+pub struct KeyMaterial {
     pub(super) certified: Arc<CertifiedKey>,
     /// The node and role that the certificate names.
     pub peer: Peer,
@@ -60,7 +60,7 @@ pub enum MaterialError {
     Make(#[source] rcgen::Error),
 }
 
-impl Material {
+impl KeyMaterial {
     pub(super) fn new(
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,

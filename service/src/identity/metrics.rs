@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::peer::{Peer, PeerRole};
-use crate::metrics::Metrics;
+use crate::metrics::MetricsRegistry;
 
 /// Clones share the metrics; a process has one for all its roles.
 #[derive(Debug, Clone, Default)]
@@ -60,7 +60,7 @@ impl fmt::Display for PeerRefusal {
 }
 
 impl IdentityMetrics {
-    pub fn new(metrics: &Metrics) -> Self {
+    pub fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
             registry.register(

@@ -25,7 +25,7 @@ const RECORD: usize = 16 << 10;
 
 /// A connection to another process.
 #[derive(Debug)]
-pub enum Stream {
+pub enum PeerStream {
     /// Without encryption: `[identity] insecure`.
     Plain(TcpStream),
     /// Encrypted.
@@ -43,7 +43,7 @@ pub struct TlsConnection {
 
 /// The peer that a request or connection comes from.
 #[derive(Debug, Clone)]
-pub enum Caller {
+pub enum PeerCaller {
     /// Not authenticated, in plain text: the sender named in the message is trusted.
     Unproved,
     /// A TLS client without a certificate, which may only join.
@@ -52,7 +52,7 @@ pub enum Caller {
     Known(Peer),
 }
 
-impl Stream {
+impl PeerStream {
     pub(super) fn secured(
         mut tls: TlsStream<ReadAhead>,
         peer: Option<Peer>,
@@ -72,12 +72,12 @@ impl Stream {
     }
 
     /// The peer, as far as it is authenticated.
-    pub fn caller(&self) -> Caller {
+    pub fn caller(&self) -> PeerCaller {
         match self {
-            Self::Plain(_) => Caller::Unproved,
+            Self::Plain(_) => PeerCaller::Unproved,
             Self::Secured(secured) => match &secured.peer {
-                Some(peer) => Caller::Known(peer.clone()),
-                None => Caller::Stranger,
+                Some(peer) => PeerCaller::Known(peer.clone()),
+                None => PeerCaller::Stranger,
             },
         }
     }
@@ -118,7 +118,7 @@ fn closed() -> io::Error {
     )
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for PeerStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -140,7 +140,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for PeerStream {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -186,15 +186,15 @@ impl AsyncWrite for Stream {
     }
 }
 
-impl Connected for Stream {
-    type ConnectInfo = Caller;
+impl Connected for PeerStream {
+    type ConnectInfo = PeerCaller;
 
-    fn connect_info(&self) -> Caller {
+    fn connect_info(&self) -> PeerCaller {
         self.caller()
     }
 }
 
-impl connect::Connection for Stream {
+impl connect::Connection for PeerStream {
     fn connected(&self) -> connect::Connected {
         connect::Connected::new().extra(self.caller())
     }

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tower::Service as _;
 
-use super::issued::{IssueError, IssueFuture, Issued, Issuer};
+use super::issued::{IssueError, IssueFuture, IssuedChain, Issuer};
 use super::*;
 use crate::config::StartFault;
 use crate::settings::IdentityFiles;
@@ -104,41 +104,49 @@ impl Authority {
         }
     }
 
-    fn identity(&self, role: PeerRole, id: &str) -> Identity {
+    fn identity(&self, role: PeerRole, id: &str) -> ProcessIdentity {
         let (chain, key) = self.pem(role, id);
         identity(&chain, &key, self.trust())
     }
 }
 
-fn identity(chain: &str, key: &str, trust: Trust) -> Identity {
-    let material = Material::from_pem(chain, key, &tls::provider()).unwrap();
-    Identity::new(material, trust, false, &IdentityMetrics::default()).unwrap()
+fn identity(chain: &str, key: &str, trust: Trust) -> ProcessIdentity {
+    let material = KeyMaterial::from_pem(chain, key, &tls::provider()).unwrap();
+    ProcessIdentity::new(material, trust, false, &IdentityMetrics::default()).unwrap()
 }
 
 /// Listens with the identity of `server`, and echoes each byte to accepted clients.
-async fn listen(server: &Identity, callers: Callers, roles: &'static [PeerRole]) -> Uri {
+async fn listen(
+    server: &ProcessIdentity,
+    callers: AcceptedCallers,
+    roles: &'static [PeerRole],
+) -> Uri {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = server.clone();
-    Shutdown::default().spawn(async move {
+    ProcessShutdown::default().spawn(async move {
         loop {
             let (tcp, _) = listener.accept().await.unwrap();
             let accepted = server.accept(tcp, Protocol::Grpc, callers, roles).await;
             if let Ok(stream) = accepted {
-                Shutdown::default().spawn(answer(stream));
+                ProcessShutdown::default().spawn(answer(stream));
             }
         }
     });
     format!("https://{address}").parse().unwrap()
 }
 
-async fn answer(mut stream: Stream) {
+async fn answer(mut stream: PeerStream) {
     let mut byte = [0];
     while stream.read_exact(&mut byte).await.is_ok() && stream.write_all(&byte).await.is_ok() {}
 }
 
 /// Connects, and exchanges a byte.
-async fn reach(client: &Identity, to: &Uri, roles: &'static [PeerRole]) -> Result<Stream, String> {
+async fn reach(
+    client: &ProcessIdentity,
+    to: &Uri,
+    roles: &'static [PeerRole],
+) -> Result<PeerStream, String> {
     let mut connector = client.connector(Protocol::Grpc, roles);
     let connected = connector.call(to.clone()).await;
     let mut stream = connected.map_err(|error| error.to_string())?.into_inner();
@@ -161,13 +169,13 @@ async fn members_connect_and_identify_each_other() {
     let ca = Authority::new("one");
     let server = listen(
         &ca.identity(SEED, "seed-1"),
-        Callers::Known,
+        AcceptedCallers::Known,
         PeerRole::NODES,
     )
     .await;
     let client = ca.identity(MIRROR, "mirror-1");
     let stream = reach(&client, &server, PeerRole::NODES).await.unwrap();
-    let Caller::Known(peer) = stream.caller() else {
+    let PeerCaller::Known(peer) = stream.caller() else {
         panic!("{:?}", stream.caller());
     };
     assert_eq!((peer.role, peer.id.as_str()), (SEED, "seed-1"));
@@ -177,12 +185,12 @@ async fn members_connect_and_identify_each_other() {
 async fn a_wrong_role_is_refused_by_either_side() {
     let ca = Authority::new("one");
     let scheduler = ca.identity(SCHEDULER, "scheduler-1");
-    let open = listen(&scheduler, Callers::Known, &[MIRROR, SCHEDULER]).await;
+    let open = listen(&scheduler, AcceptedCallers::Known, &[MIRROR, SCHEDULER]).await;
     let client = ca.identity(MIRROR, "mirror-1");
     reach(&client, &open, PeerRole::SCHEDULER).await.unwrap();
     let refused = reach(&client, &open, PeerRole::MANAGER).await.unwrap_err();
     assert!(refused.contains("the peer was refused"), "{refused}");
-    let closed = listen(&scheduler, Callers::Known, PeerRole::MANAGER).await;
+    let closed = listen(&scheduler, AcceptedCallers::Known, PeerRole::MANAGER).await;
     reach(&client, &closed, PeerRole::SCHEDULER)
         .await
         .unwrap_err();
@@ -192,8 +200,8 @@ async fn a_wrong_role_is_refused_by_either_side() {
 async fn peers_without_a_certificate_of_the_cluster_are_refused() {
     let (ours, theirs) = (Authority::new("one"), Authority::new("one"));
     let server = ours.identity(SEED, "seed-1");
-    let known = listen(&server, Callers::Known, PeerRole::NODES).await;
-    let joining = listen(&server, Callers::Joining, PeerRole::NODES).await;
+    let known = listen(&server, AcceptedCallers::Known, PeerRole::NODES).await;
+    let joining = listen(&server, AcceptedCallers::Joining, PeerRole::NODES).await;
     // A certificate of another authority, even one that trusts ours.
     let (chain, key) = theirs.pem(MIRROR, "mirror-1");
     let stranger = identity(&chain, &key, {
@@ -224,7 +232,7 @@ async fn peers_without_a_certificate_of_the_cluster_are_refused() {
 async fn a_revocation_closes_open_connections_and_refuses_new_ones() {
     let ca = Authority::new("one");
     let server = ca.identity(SEED, "seed-1");
-    let at = listen(&server, Callers::Known, PeerRole::NODES).await;
+    let at = listen(&server, AcceptedCallers::Known, PeerRole::NODES).await;
     let (gone, stays) = (ca.identity(MIRROR, "gone"), ca.identity(MIRROR, "stays"));
     let mut open = reach(&gone, &at, PeerRole::NODES).await.unwrap();
     let mut other = reach(&stays, &at, PeerRole::NODES).await.unwrap();
@@ -278,9 +286,9 @@ async fn members_stay_connected_while_authorities_are_rotated() {
     let renewed = identity(&issued::pem_of(&chain), &key.serialize_pem(), both.clone());
     // A client that does not know the new authority yet.
     let behind = old.identity(MIRROR, "mirror-1");
-    let at = listen(&renewed, Callers::Known, PeerRole::NODES).await;
+    let at = listen(&renewed, AcceptedCallers::Known, PeerRole::NODES).await;
     let mut open = reach(&behind, &at, PeerRole::NODES).await.unwrap();
-    let back = listen(&behind, Callers::Known, PeerRole::NODES).await;
+    let back = listen(&behind, AcceptedCallers::Known, PeerRole::NODES).await;
     reach(&renewed, &back, PeerRole::NODES).await.unwrap();
     behind.update_trust(&both);
     reach(&behind, &at, PeerRole::NODES).await.unwrap();
@@ -306,7 +314,8 @@ impl Files {
             ],
             ..crate::config::Sources::default()
         };
-        let mut settings = crate::config::load(crate::config::Command::Up, &sources).unwrap();
+        let mut settings =
+            crate::config::load(crate::config::ProcessCommand::Up, &sources).unwrap();
         settings.identity.files = Some(IdentityFiles {
             certificate: directory.path().join("certificate.pem"),
             key: directory.path().join("key.pem"),
@@ -325,9 +334,9 @@ impl Files {
         }
     }
 
-    async fn open(&self, shutdown: &Shutdown) -> Result<Identity, IdentityError> {
+    async fn open(&self, shutdown: &ProcessShutdown) -> Result<ProcessIdentity, IdentityError> {
         let metrics = IdentityMetrics::default();
-        Identity::open(&self.settings, Role::Mirror, &metrics, shutdown).await
+        ProcessIdentity::open(&self.settings, Role::Mirror, &metrics, shutdown).await
     }
 }
 
@@ -351,7 +360,7 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
     let other_key = ca.pem(MIRROR, "mirror-1").1;
     let other_ca = issued::pem_of(&[Authority::new("two").certificate()]);
     let files = Files::new();
-    let shutdown = Shutdown::default();
+    let shutdown = ProcessShutdown::default();
     files.open(&shutdown).await.expect_err("no files");
     let wrong: [(&str, &str, &str, &str); 10] = [
         ("", &key, &authorities, "certificate has no certificate"),
@@ -385,7 +394,7 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
         let error = files.open(&shutdown).await.expect_err(message);
         let text = crate::telemetry::with_causes(&error).to_string();
         assert!(text.contains(message), "{text} is not {message}");
-        let checked = Identity::check(&files.settings, Role::Mirror).unwrap_err();
+        let checked = ProcessIdentity::check(&files.settings, Role::Mirror).unwrap_err();
         assert_eq!(crate::telemetry::with_causes(&checked), text);
         let fault = StartFault::of("identity", Err::<(), _>(checked)).unwrap();
         let of_time = chain == over.0 || chain == early.0;
@@ -393,7 +402,7 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
     }
     files.write(&chain, &key, &authorities);
     assert!(files.open(&shutdown).await.unwrap().is_secure());
-    Identity::check(&files.settings, Role::Mirror).unwrap();
+    ProcessIdentity::check(&files.settings, Role::Mirror).unwrap();
     // A damaged stored certificate is an error; it is not replaced silently.
     let mut joined = Files::new();
     joined.settings.identity.files = None;
@@ -410,7 +419,7 @@ async fn files_are_read_again_when_they_are_replaced_by_good_ones() {
     let authorities = issued::pem_of(&[ca.certificate()]);
     let (chain, key) = ca.pem(MIRROR, "mirror-1");
     let files = Files::new();
-    let shutdown = Shutdown::default();
+    let shutdown = ProcessShutdown::default();
     files.write(&chain, &key, &authorities);
     let identity = files.open(&shutdown).await.unwrap();
     let inner = identity.inner.clone().unwrap();
@@ -466,7 +475,7 @@ impl Issuer for Renewer {
                 name: "spiffe://cluster/darner/mirror/mirror-1",
                 counts: if asked == 1 { -3600..3600 } else { -60..3600 },
             };
-            Ok(Issued {
+            Ok(IssuedChain {
                 chain: vec![authority.signs(&request.public_key, &order)],
                 authorities: vec![authority.certificate()],
             })
@@ -481,10 +490,10 @@ async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again(
         keys: Mutex::default(),
         authority: KeyPair::generate().unwrap(),
     });
-    let shutdown = Shutdown::default();
+    let shutdown = ProcessShutdown::default();
     let metrics = IdentityMetrics::default();
     let begun = tokio::time::Instant::now();
-    let identity = Identity::issued(renewer.clone(), &metrics, &shutdown)
+    let identity = ProcessIdentity::issued(renewer.clone(), &metrics, &shutdown)
         .await
         .unwrap();
     let inner = identity.inner.clone().unwrap();

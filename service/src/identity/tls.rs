@@ -35,7 +35,7 @@ impl Protocol {
 
 /// Which clients a server accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Callers {
+pub enum AcceptedCallers {
     /// Only members of the cluster, by their certificate.
     Known,
     /// Clients without a certificate too, so that they can join.
@@ -73,13 +73,13 @@ pub(super) fn server(
     key: &Arc<CertifiedKey>,
     roots: &Arc<RootCertStore>,
     protocol: Protocol,
-    callers: Callers,
+    callers: AcceptedCallers,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<ServerConfig>, MaterialError> {
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
     let verifier = match callers {
-        Callers::Known => verifier,
-        Callers::Joining => verifier.allow_unauthenticated(),
+        AcceptedCallers::Known => verifier,
+        AcceptedCallers::Joining => verifier.allow_unauthenticated(),
     };
     let unusable = |error: &dyn std::fmt::Display| {
         MaterialError::Authorities(Error::General(error.to_string()))

@@ -7,7 +7,7 @@ use std::time::Duration;
 use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 
-use super::{KubernetesApi, KubernetesError, Request, parts};
+use super::{KubernetesApi, KubernetesError, KubernetesRequest, parts};
 use crate::settings::Settings;
 use crate::telemetry::with_causes;
 
@@ -27,7 +27,7 @@ pub struct DaemonSet {
 }
 
 #[derive(Deserialize)]
-struct Object {
+struct DaemonSetObject {
     metadata: Metadata,
 }
 
@@ -75,13 +75,13 @@ impl DaemonSet {
         false
     }
 
-    async fn read(&self) -> Result<Object, KubernetesError> {
+    async fn read(&self) -> Result<DaemonSetObject, KubernetesError> {
         let (namespace, name) = parts(&self.name);
         let namespace = match namespace {
             Some(namespace) => namespace.to_owned(),
             None => self.api.namespace()?,
         };
-        let request = Request {
+        let request = KubernetesRequest {
             method: Method::GET,
             path: &[
                 "apis",

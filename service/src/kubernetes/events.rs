@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{KubernetesApi, KubernetesError, Request};
+use super::{KubernetesApi, KubernetesError, KubernetesRequest};
 use crate::settings::Settings;
 use crate::telemetry::with_causes;
 
@@ -46,7 +46,7 @@ struct NodeObject {
 #[derive(Debug, Deserialize)]
 struct NodeObjectStatus {
     #[serde(rename = "nodeInfo")]
-    info: Info,
+    info: KubeletNodeInfo,
     #[serde(default)]
     images: Vec<NodeImage>,
 }
@@ -58,7 +58,7 @@ struct NodeImage {
 }
 
 #[derive(Debug, Deserialize)]
-struct Info {
+struct KubeletNodeInfo {
     #[serde(rename = "containerRuntimeVersion")]
     runtime: String,
 }
@@ -138,7 +138,7 @@ impl NodeEvents {
             "lastTimestamp": time,
             "count": 1,
         });
-        let request = Request {
+        let request = KubernetesRequest {
             method: Method::POST,
             path: &["api", "v1", "namespaces", NAMESPACE, "events"],
             query: &[],
@@ -154,7 +154,7 @@ impl NodeEvents {
 /// # Errors
 /// The request failed.
 pub async fn node_status(api: &KubernetesApi, node: &str) -> Result<NodeStatus, KubernetesError> {
-    let request = Request {
+    let request = KubernetesRequest {
         method: Method::GET,
         path: &["api", "v1", "nodes", node],
         // Lets the API server answer from its cache.

@@ -10,7 +10,7 @@ use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{KubernetesApi, KubernetesError, Request, parts};
+use super::{KubernetesApi, KubernetesError, KubernetesRequest, parts};
 use crate::identity::token::hex;
 use crate::secret::Secret;
 use crate::settings::Settings;
@@ -147,7 +147,7 @@ impl KubernetesSecret {
             Method::POST => &path[..path.len() - 1],
             _ => &path[..],
         };
-        let request = Request {
+        let request = KubernetesRequest {
             method,
             path,
             query: &[],

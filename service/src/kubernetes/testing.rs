@@ -23,7 +23,7 @@ pub(crate) const NAMESPACE: &str = "mirrors";
 
 /// A request that the API server received.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct FakeApiRequest {
     pub(crate) method: Method,
     /// Without `/`.
     pub(crate) path: String,
@@ -40,7 +40,7 @@ pub(crate) struct FakeApi {
 
 /// Serves `answer` to requests with the pod's token.
 pub(crate) async fn serve(
-    answer: impl Fn(Asked) -> (u16, String) + Send + Sync + 'static,
+    answer: impl Fn(FakeApiRequest) -> (u16, String) + Send + Sync + 'static,
 ) -> FakeApi {
     let answer = Arc::new(answer);
     let authority_key = KeyPair::generate().expect("a key");
@@ -62,7 +62,7 @@ pub(crate) async fn serve(
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let port = listener.local_addr().expect("bound").port();
-    let shutdown = crate::shutdown::Shutdown::default();
+    let shutdown = crate::shutdown::ProcessShutdown::default();
     let spawning = shutdown.clone();
     shutdown.spawn(async move {
         while let Ok((tcp, _)) = listener.accept().await {
@@ -101,14 +101,14 @@ pub(crate) async fn serve(
 }
 
 /// None without the pod's token.
-async fn asked(request: http::Request<Incoming>) -> Option<Asked> {
+async fn asked(request: http::Request<Incoming>) -> Option<FakeApiRequest> {
     let shown = request.headers().get(header::AUTHORIZATION)?;
     if shown != &format!("Bearer {TOKEN}") {
         return None;
     }
     let (parts, body) = request.into_parts();
     let body = body.collect().await.ok()?.to_bytes();
-    Some(Asked {
+    Some(FakeApiRequest {
         method: parts.method,
         path: parts.uri.path().trim_start_matches('/').to_owned(),
         query: parts.uri.query().unwrap_or_default().to_owned(),

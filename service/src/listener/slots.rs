@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::identity::Caller;
+use crate::identity::PeerCaller;
 
 /// A connection that was sent nothing for this long is closed. Event streams send keep-alives, and gRPC
 /// servers ping their clients, several times within it.
@@ -163,10 +163,10 @@ impl SlotTable {
 impl ConnectionSlot {
     /// Records the peer's identity. Connections of members are not replaced. One without a certificate is closed after
     /// [`IDLE_TIMEOUT`] even if it is used: joining takes only a moment.
-    pub(super) fn set_caller(&mut self, caller: &Caller) {
+    pub(super) fn set_caller(&mut self, caller: &PeerCaller) {
         match caller {
-            Caller::Stranger => self.counts_use = false,
-            Caller::Known(_) | Caller::Unproved => {
+            PeerCaller::Stranger => self.counts_use = false,
+            PeerCaller::Known(_) | PeerCaller::Unproved => {
                 if let Some(holder) = self.slots.taken().by.get_mut(&self.number) {
                     holder.is_member = true;
                 }
@@ -253,10 +253,10 @@ mod tests {
     async fn connections_of_members_are_not_replaced() {
         let slots = ConnectionSlots::new(2);
         let mut members = [slots.take(from(1)).unwrap(), slots.take(from(1)).unwrap()];
-        members[0].set_caller(&Caller::Unproved);
+        members[0].set_caller(&PeerCaller::Unproved);
         let mut newcomer = slots.take(from(2)).unwrap();
         assert!(!was_replaced(&mut members[0]) && was_replaced(&mut members[1]));
-        newcomer.set_caller(&Caller::Unproved);
+        newcomer.set_caller(&PeerCaller::Unproved);
         assert!(slots.take(from(3)).is_none());
     }
 
@@ -265,7 +265,7 @@ mod tests {
         let slots = ConnectionSlots::new(9);
         let [mut silent, mut used, mut stranger] =
             [1, 2, 3].map(|last| slots.take(from(last)).unwrap());
-        stranger.set_caller(&Caller::Stranger);
+        stranger.set_caller(&PeerCaller::Stranger);
         for _ in 0..IDLE_TIMEOUT.as_secs() / CHECK_INTERVAL.as_secs() {
             assert!(!was_replaced(&mut silent) && !was_replaced(&mut stranger));
             slots.until_check().await;

@@ -1,4 +1,4 @@
-//! Reads values back from the text of [`super::Metrics::encode`], for parts of this process that report
+//! Reads values back from the text of [`super::MetricsRegistry::encode`], for parts of this process that report
 //! or display them.
 
 /// One series.

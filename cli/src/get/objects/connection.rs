@@ -17,16 +17,16 @@ use super::odd;
 
 /// The responses of a storage.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Heard(Arc<Mutex<Answers>>);
+pub(super) struct StorageResponseRecorder(Arc<Mutex<RecordedStorageResponses>>);
 
 #[derive(Debug, Default)]
-struct Answers {
+struct RecordedStorageResponses {
     /// The host and status of the last response.
     last: Option<(String, StatusCode)>,
     odd: Vec<String>,
 }
 
-impl Heard {
+impl StorageResponseRecorder {
     /// The last response, if it was an error of the client.
     pub(super) fn refusal(&self) -> Option<(String, StatusCode)> {
         let last = self.0.lock().last.clone();
@@ -39,9 +39,9 @@ impl Heard {
     }
 }
 
-impl HttpConnector for Heard {
+impl HttpConnector for StorageResponseRecorder {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(Listening {
+        Ok(HttpClient::new(RecordingHttpClient {
             client: ReqwestConnector::default().connect(options)?,
             heard: self.clone(),
         }))
@@ -49,15 +49,15 @@ impl HttpConnector for Heard {
 }
 
 #[derive(Debug)]
-struct Listening {
+struct RecordingHttpClient {
     client: HttpClient,
-    heard: Heard,
+    heard: StorageResponseRecorder,
 }
 
-type Answer = Result<HttpResponse, HttpError>;
+type StorageHttpResult = Result<HttpResponse, HttpError>;
 
-impl Listening {
-    async fn answer(&self, request: HttpRequest) -> Answer {
+impl RecordingHttpClient {
+    async fn answer(&self, request: HttpRequest) -> StorageHttpResult {
         let host = request.uri().host().unwrap_or_default().to_owned();
         let answer = self.client.execute(request).await;
         let status = answer.as_ref().ok().map(|answer| answer.status());
@@ -71,7 +71,7 @@ impl Listening {
         }
     }
 
-    async fn listing(&self, answer: HttpResponse) -> Answer {
+    async fn listing(&self, answer: HttpResponse) -> StorageHttpResult {
         let (mut parts, body) = answer.into_parts();
         let bytes = body.bytes().await?;
         let text = String::from_utf8_lossy(&bytes);
@@ -84,11 +84,11 @@ impl Listening {
     }
 }
 
-impl HttpService for Listening {
+impl HttpService for RecordingHttpClient {
     fn call<'a, 'b>(
         &'a self,
         request: HttpRequest,
-    ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'b>>
+    ) -> Pin<Box<dyn Future<Output = StorageHttpResult> + Send + 'b>>
     where
         'a: 'b,
         Self: 'b,

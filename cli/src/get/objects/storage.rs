@@ -12,9 +12,9 @@ use object_store::signer::Signer;
 use reqwest::{Method, Url};
 
 use super::super::GetError;
-use super::super::listing::{self, Entry};
+use super::super::listing::{self, ListingEntry};
 use super::azure::Signing;
-use super::connection::Heard;
+use super::connection::StorageResponseRecorder;
 
 /// How long a signed URL is valid. A large file can take this long from a slow storage, and every participating node
 /// reads with it.
@@ -24,13 +24,13 @@ const SIGNED_FOR: Duration = Duration::from_secs(6 * 3600);
 pub(super) struct Storage {
     objects: Arc<dyn ObjectStore>,
     signer: Arc<dyn Signer>,
-    heard: Heard,
+    heard: StorageResponseRecorder,
 }
 
 impl Storage {
     /// The bucket of `url`, with the credentials of the environment.
     pub(super) fn of(url: &Url, profile: &str) -> Result<Self, GetError> {
-        let heard = Heard::default();
+        let heard = StorageResponseRecorder::default();
         let bucket = match url.scheme() {
             "s3" => s3(url, profile, &heard).map(|bucket| Self::from(bucket, heard)),
             "gs" => google(url, &heard).map(|bucket| Self::from(bucket, heard)),
@@ -39,7 +39,7 @@ impl Storage {
         bucket.map_err(|error| unknown(&error))
     }
 
-    fn from<S: ObjectStore + Signer>(storage: S, heard: Heard) -> Self {
+    fn from<S: ObjectStore + Signer>(storage: S, heard: StorageResponseRecorder) -> Self {
         let storage = Arc::new(storage);
         Self {
             objects: storage.clone(),
@@ -57,7 +57,7 @@ impl Storage {
     }
 
     /// What is in one directory.
-    pub(super) async fn list(&self, directory: &Url) -> Result<Vec<Entry>, GetError> {
+    pub(super) async fn list(&self, directory: &Url) -> Result<Vec<ListingEntry>, GetError> {
         let prefix = key(directory)?;
         let listed = self.objects.list_with_delimiter(Some(&prefix)).await;
         let listed = listed.map_err(|error| self.failed(&error))?;
@@ -69,7 +69,7 @@ impl Storage {
         let all =
             all.filter_map(|(path, is_directory)| entry(directory, (&prefix, &path), is_directory));
         let odd = self.heard.take_odd().into_iter();
-        let odd = odd.map(|name| Entry::Odd(below(&prefix, &name)));
+        let odd = odd.map(|name| ListingEntry::Odd(below(&prefix, &name)));
         Ok(all.chain(odd).collect())
     }
 
@@ -83,7 +83,11 @@ impl Storage {
 }
 
 /// What is at `path`; `None` for the directory itself.
-fn entry(directory: &Url, (prefix, path): (&Path, &Path), is_directory: bool) -> Option<Entry> {
+fn entry(
+    directory: &Url,
+    (prefix, path): (&Path, &Path),
+    is_directory: bool,
+) -> Option<ListingEntry> {
     let names: Vec<_> = path.prefix_match(prefix)?.collect();
     if names.is_empty() {
         return None;
@@ -92,7 +96,7 @@ fn entry(directory: &Url, (prefix, path): (&Path, &Path), is_directory: bool) ->
         .iter()
         .all(|name| listing::is_name(name.as_ref().as_bytes()))
     {
-        return Some(Entry::Odd(below(prefix, path.as_ref())));
+        return Some(ListingEntry::Odd(below(prefix, path.as_ref())));
     }
     let mut url = directory.clone();
     if let Ok(mut segments) = url.path_segments_mut() {
@@ -103,8 +107,8 @@ fn entry(directory: &Url, (prefix, path): (&Path, &Path), is_directory: bool) ->
     }
     let place = names.iter().map(AsRef::as_ref).collect();
     Some(match is_directory {
-        true => Entry::Directory(url, place),
-        false => Entry::File(url, place),
+        true => ListingEntry::Directory(url, place),
+        false => ListingEntry::File(url, place),
     })
 }
 
@@ -124,7 +128,7 @@ fn unknown(error: &object_store::Error) -> GetError {
 }
 
 /// Takes credentials from the environment, else from `~/.aws/credentials`, else from the machine's role.
-fn s3(url: &Url, profile: &str, heard: &Heard) -> object_store::Result<AmazonS3> {
+fn s3(url: &Url, profile: &str, heard: &StorageResponseRecorder) -> object_store::Result<AmazonS3> {
     let mut builder = AmazonS3Builder::from_env().with_url(url.as_str());
     if builder
         .get_config_value(&AmazonS3ConfigKey::AccessKeyId)
@@ -142,12 +146,12 @@ fn s3(url: &Url, profile: &str, heard: &Heard) -> object_store::Result<AmazonS3>
     builder.with_http_connector(heard.clone()).build()
 }
 
-fn google(url: &Url, heard: &Heard) -> object_store::Result<GoogleCloudStorage> {
+fn google(url: &Url, heard: &StorageResponseRecorder) -> object_store::Result<GoogleCloudStorage> {
     let builder = GoogleCloudStorageBuilder::from_env().with_url(url.as_str());
     builder.with_http_connector(heard.clone()).build()
 }
 
-fn azure(url: &Url, heard: &Heard) -> object_store::Result<MicrosoftAzure> {
+fn azure(url: &Url, heard: &StorageResponseRecorder) -> object_store::Result<MicrosoftAzure> {
     let builder = MicrosoftAzureBuilder::from_env().with_url(url.as_str());
     let builder = builder.with_crypto_provider(Arc::new(Signing));
     builder.with_http_connector(heard.clone()).build()

@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use parking_lot::Mutex;
@@ -22,8 +22,8 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::pull::progress::{Event, Watch};
-use crate::pull::{Choice, PullError, Pulled, Request, pull};
+use crate::pull::progress::{PullEvent, PullObserver};
+use crate::pull::{ImagePullRequest, PlatformChoice, PullError, Pulled, pull};
 
 pub(super) const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 pub(super) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -60,7 +60,7 @@ type Received = watch::Sender<HashMap<String, u64>>;
 pub(super) struct Registry {
     script: Arc<Mutex<Script>>,
     address: SocketAddr,
-    pub(super) shutdown: Shutdown,
+    pub(super) shutdown: ProcessShutdown,
 }
 
 impl Registry {
@@ -69,7 +69,7 @@ impl Registry {
         let registry = Self {
             script: Arc::default(),
             address: listener.local_addr().unwrap(),
-            shutdown: Shutdown::default(),
+            shutdown: ProcessShutdown::default(),
         };
         let routes = Router::new()
             .route("/v2/team/app/manifests/{reference}", get(manifest))
@@ -145,12 +145,12 @@ impl Registry {
         &self,
         image: &str,
         output: &Path,
-        choice: Choice,
+        choice: PlatformChoice,
     ) -> Result<Pulled, PullError> {
         let image = format!("registry.example:5000/team/app{image}")
             .parse()
             .unwrap();
-        let request = Request {
+        let request = ImagePullRequest {
             image: &image,
             via: &format!("http://{}", self.address).parse().unwrap(),
             ca: None,
@@ -177,22 +177,22 @@ struct Watched {
     received: Received,
 }
 
-impl Watch for Watched {
-    fn see(&self, event: Event<'_>) {
+impl PullObserver for Watched {
+    fn see(&self, event: PullEvent<'_>) {
         let mut blobs = self.blobs.lock();
         match event {
-            Event::Kept { blob } => drop(blobs.insert(blob.digest, blob.size)),
-            Event::Opened { blob, at, source } => {
+            PullEvent::Kept { blob } => drop(blobs.insert(blob.digest, blob.size)),
+            PullEvent::Opened { blob, at, source } => {
                 assert_eq!(source, Some("peer"));
                 blobs.insert(blob.digest, at);
             }
-            Event::Received { blob, bytes } => {
+            PullEvent::Received { blob, bytes } => {
                 *blobs.get_mut(&blob.digest).unwrap() += bytes;
                 let digest = blob.digest.to_string();
                 self.received
                     .send_modify(|received| *received.entry(digest).or_default() += bytes);
             }
-            Event::Done { .. } => *self.sum.lock() = blobs.values().sum(),
+            PullEvent::Done { .. } => *self.sum.lock() = blobs.values().sum(),
             _ => {}
         }
     }

@@ -17,7 +17,7 @@ fn containerd_is_pointed_at_the_mirror_and_a_second_run_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let certs = dir.path().join("certs.d");
     let setup = containerd(&certs, "http://127.0.0.1:7420/");
-    assert_eq!(setup.run().unwrap(), Done::Written);
+    assert_eq!(setup.run().unwrap(), HostsFileOutcome::Written);
     let path = certs.join("_default/hosts.toml");
     let text = fs::read_to_string(&path).unwrap();
     let parsed: toml::Table = text.parse().unwrap();
@@ -31,11 +31,11 @@ fn containerd_is_pointed_at_the_mirror_and_a_second_run_changes_nothing() {
     let written = fs::metadata(&path).unwrap();
     assert_eq!(written.permissions().mode() & 0o777, 0o644);
 
-    assert_eq!(setup.run().unwrap(), Done::Unchanged);
+    assert_eq!(setup.run().unwrap(), HostsFileOutcome::Unchanged);
     assert_eq!(fs::metadata(&path).unwrap().ino(), written.ino());
 
     let moved = containerd(&certs, "http://127.0.0.1:7520");
-    assert_eq!(moved.run().unwrap(), Done::Written);
+    assert_eq!(moved.run().unwrap(), HostsFileOutcome::Written);
     let text = fs::read_to_string(&path).unwrap();
     assert!(text.contains("7520") && !text.contains("7420"), "{text}");
     let files = fs::read_dir(path.parent().unwrap()).unwrap().count();
@@ -55,7 +55,7 @@ fn foreign_host_file_is_not_changed() {
     let text = refused.to_string();
     assert!(text.contains("[host.\"http://127.0.0.1:7420\"]"), "{text}");
     setup.leave_foreign = true;
-    assert_eq!(setup.run().unwrap(), Done::LeftAlone);
+    assert_eq!(setup.run().unwrap(), HostsFileOutcome::LeftAlone);
     assert_eq!(fs::read_to_string(&path).unwrap(), theirs);
 }
 
@@ -120,25 +120,31 @@ fn a_data_directory_is_made_for_its_owner() {
     let dir = tempfile::tempdir().unwrap();
     let directory = dir.path().join("new/darner");
     let mine = fs::metadata(dir.path()).unwrap();
-    let owner = Owner {
+    let owner = DataDirOwner {
         user: mine.uid(),
         group: mine.gid(),
     };
-    assert_eq!(give(&directory, owner).unwrap(), Done::Unchanged);
+    assert_eq!(
+        give(&directory, owner).unwrap(),
+        HostsFileOutcome::Unchanged
+    );
     let made = fs::metadata(&directory).unwrap();
     assert_eq!(made.permissions().mode() & 0o777, 0o700);
 
     // Only root can change the owner.
-    let other = Owner {
+    let other = DataDirOwner {
         user: 65532,
         group: 65532,
     };
     match give(&directory, other) {
         Ok(done) => {
-            assert_eq!(done, Done::Written);
+            assert_eq!(done, HostsFileOutcome::Written);
             let given = fs::metadata(&directory).unwrap();
             assert_eq!((given.uid(), given.gid()), (65532, 65532));
-            assert_eq!(give(&directory, other).unwrap(), Done::Unchanged);
+            assert_eq!(
+                give(&directory, other).unwrap(),
+                HostsFileOutcome::Unchanged
+            );
         }
         Err(error) => assert_eq!(error.kind(), io::ErrorKind::PermissionDenied),
     }
@@ -147,7 +153,7 @@ fn a_data_directory_is_made_for_its_owner() {
 #[test]
 fn an_owner_is_two_numbers() {
     let (user, group) = (65532, 7);
-    assert_eq!(owner("65532:7").unwrap(), Owner { user, group });
+    assert_eq!(owner("65532:7").unwrap(), DataDirOwner { user, group });
     for bad in ["65532", "nonroot:nonroot", "-1:0", ":", "1:2:3"] {
         assert!(owner(bad).is_err(), "{bad}");
     }
@@ -166,7 +172,7 @@ fn adopt_adds_the_mirror_first_and_remove_reverts_it() {
     for port in [7420, 7520] {
         let mut setup = containerd(dir.path(), &format!("http://127.0.0.1:{port}"));
         setup.adopt = true;
-        assert_eq!(setup.run().unwrap(), Done::Unchanged);
+        assert_eq!(setup.run().unwrap(), HostsFileOutcome::Unchanged);
         for name in [EVERY_REGISTRY, "ghcr.io"] {
             let text = read(name);
             let mirror = text.find(&setup.mirror).unwrap();
@@ -180,6 +186,6 @@ fn adopt_adds_the_mirror_first_and_remove_reverts_it() {
     fs::remove_dir_all(dir.path().join(EVERY_REGISTRY)).unwrap();
     let setup = containerd(dir.path(), "http://127.0.0.1:7420");
     setup.run().unwrap();
-    assert_eq!(setup.revert().unwrap(), Done::Removed);
+    assert_eq!(setup.revert().unwrap(), HostsFileOutcome::Removed);
     assert!(!dir.path().join(EVERY_REGISTRY).exists());
 }

@@ -430,7 +430,7 @@ pub(crate) fn fault(
     }
     let mut files = view.journal.files.iter();
     let (file, _) = files.find(|(path, entry)| {
-        entry.runtime == super::Runtime::Containerd.name() && path.ends_with(HOSTS_FILE)
+        entry.runtime == super::RuntimeFamily::Containerd.name() && path.ends_with(HOSTS_FILE)
     })?;
     let is_read = directories
         .iter()

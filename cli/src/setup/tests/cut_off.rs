@@ -31,7 +31,7 @@ fn setting_up(options: &SetupOptions) -> impl Fn(&HostEditor) -> FilePlan {
     |editor| {
         plan_setup(
             editor.view(),
-            &Runtime::ALL,
+            &RuntimeFamily::ALL,
             options,
             &mut SetupReport::default(),
         )
@@ -40,7 +40,11 @@ fn setting_up(options: &SetupOptions) -> impl Fn(&HostEditor) -> FilePlan {
 }
 
 fn tearing_down(editor: &HostEditor) -> FilePlan {
-    plan_teardown(editor.view(), &Runtime::ALL, &mut SetupReport::default())
+    plan_teardown(
+        editor.view(),
+        &RuntimeFamily::ALL,
+        &mut SetupReport::default(),
+    )
 }
 
 /// Kills `plan` at every step in turn. Until the journal marks the run as finished, recovery
@@ -70,7 +74,10 @@ async fn run_killed_at_any_step_is_rolled_back_by_the_next() {
         let options = options(&[]);
         let sandbox = Sandbox::new(files);
         let dry = sandbox.session(true);
-        let dry = dry.set_up(&Runtime::ALL, &options, None).await.unwrap();
+        let dry = dry
+            .set_up(&RuntimeFamily::ALL, &options, None)
+            .await
+            .unwrap();
         if dry.refusal().is_some() {
             assert!(name.contains("foreign"), "{name}");
             continue;

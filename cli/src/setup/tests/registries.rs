@@ -20,7 +20,7 @@ const CACHED: Files = &[
 fn unasked(sandbox: &Sandbox, options: &SetupOptions, names: &[&str]) -> Vec<String> {
     let editor = HostEditor::open(sandbox.host(), Path::new(JOURNAL)).unwrap();
     let mut report = SetupReport::default();
-    plan_setup(editor.view(), &Runtime::ALL, options, &mut report).unwrap();
+    plan_setup(editor.view(), &RuntimeFamily::ALL, options, &mut report).unwrap();
     editor.close().unwrap();
     let is_asked = |name: &RegistryName| {
         let mut found = report.runtimes.iter();

@@ -93,7 +93,7 @@ async fn registries_of_images_that_the_mirror_does_not_know_are_named() {
     let mirror = axum::Router::new().route("/v2/any/blobs/none", axum::routing::get(answer));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let shutdown = Shutdown::default();
+    let shutdown = ProcessShutdown::default();
     let serving = shutdown.spawn(async move { axum::serve(listener, mirror).await });
     let names = |names: &[&str]| {
         names
@@ -122,7 +122,7 @@ async fn registries_of_images_that_the_mirror_does_not_know_are_named() {
 
 #[tokio::test]
 async fn setup_files_are_restored_until_teardown() {
-    use crate::setup::runtimes::{Runtime, SetupOptions};
+    use crate::setup::runtimes::{RuntimeFamily, SetupOptions};
     use crate::setup::session::SetupRun;
     let (root, host) = host(&[(CONFIG, WITH_HOSTS)]);
     fs::create_dir_all(root.path().join("var/lib")).unwrap();
@@ -134,7 +134,7 @@ async fn setup_files_are_restored_until_teardown() {
         only: false,
         adopt: false,
     };
-    let runtimes = [Runtime::Containerd];
+    let runtimes = [RuntimeFamily::Containerd];
     let mut named = BTreeSet::new();
     assert_eq!(lost(&host, MIRROR, &mut named), None, "nothing was set up");
     session().set_up(&runtimes, &options, None).await.unwrap();

@@ -1,6 +1,6 @@
 //! What is tried with every client: the rows of the table.
 
-use darner_e2e::image::{Image, Images};
+use darner_e2e::image::{TestImage, TestImages};
 use darner_e2e::runtime::PullUser;
 use darner_e2e::upstream::NAME;
 
@@ -24,17 +24,17 @@ pub(super) enum Outcome {
 pub(super) struct Case {
     pub(super) name: &'static str,
     pub(super) registry: &'static str,
-    pub(super) image: fn(&Images) -> &Image,
+    pub(super) image: fn(&TestImages) -> &TestImage,
     pub(super) by_digest: bool,
     pub(super) who: PullUser,
     pub(super) outcome: Outcome,
 }
 
-fn multi(images: &Images) -> &Image {
+fn multi(images: &TestImages) -> &TestImage {
     &images.multi
 }
 
-fn tiny(images: &Images) -> &Image {
+fn tiny(images: &TestImages) -> &TestImage {
     &images.tiny
 }
 

@@ -6,38 +6,38 @@ use anyhow::Result;
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
 use darner_e2e::nginx::{DockerHub, RedirectingRegistry};
-use darner_e2e::registry::{Registry, RegistryAccess};
+use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
 use darner_e2e::runtime::{LoginFiles, PASSWORD, PASSWORD_HASH, USER};
 use darner_e2e::scene::Scene;
 use darner_e2e::tokens::{TokenPolicy, TokenServer};
-use darner_e2e::upstream::{NAME, Upstream};
+use darner_e2e::upstream::{NAME, TestUpstream};
 
 use super::cases::{BASIC, ELSEWHERE, TOKEN};
 
 /// Registries, and the mirror of all of them.
-pub(super) struct Ground {
-    pub(super) open: Upstream,
-    pub(super) basic: Upstream,
-    pub(super) token: Upstream,
+pub(super) struct ClientsFixture {
+    pub(super) open: TestUpstream,
+    pub(super) basic: TestUpstream,
+    pub(super) token: TestUpstream,
     pub(super) elsewhere: RedirectingRegistry,
     pub(super) hub: DockerHub,
     pub(super) mirror: Darner,
-    _behind: (Registry, TokenServer),
+    _behind: (DistributionRegistry, TokenServer),
 }
 
-impl Ground {
+impl ClientsFixture {
     pub(super) async fn new(scene: &Scene) -> Result<Self> {
         let images = scene.images();
         let registry = async |name: &str, access: RegistryAccess| {
             let place = (scene.path(""), name.to_owned());
             let place = (place.0.as_path(), place.1.as_str());
-            Registry::start_as(place, &images.storage, true, &access).await
+            DistributionRegistry::start_as(place, &images.storage, true, &access).await
         };
-        let open = Upstream::start(scene).await?;
+        let open = TestUpstream::start(scene).await?;
         let users = scene.path("htpasswd");
         std::fs::write(&users, format!("{USER}:{PASSWORD_HASH}\n"))?;
         let basic = registry("registry-basic", RegistryAccess::Password(users)).await?;
-        let basic = Upstream::before(scene, basic).await?;
+        let basic = TestUpstream::before(scene, basic).await?;
         let public = [&images.multi, &images.middle];
         let policy = TokenPolicy {
             user: USER.to_owned(),
@@ -46,7 +46,7 @@ impl Ground {
         };
         let tokens = TokenServer::start(&scene.path(""), policy).await?;
         let token = registry("registry-token", tokens.access()).await?;
-        let token = Upstream::before(scene, token).await?;
+        let token = TestUpstream::before(scene, token).await?;
         let behind = registry("registry-behind", RegistryAccess::Open).await?;
         let elsewhere = RedirectingRegistry::start(scene, behind.address()).await?;
         let hub = DockerHub::start(scene, &token.url()).await?;

@@ -7,18 +7,18 @@ use darner_e2e::containerd::Containerd;
 use darner_e2e::docker::{Dockerd, DockerdOptions, ImageStore};
 use darner_e2e::place;
 use darner_e2e::podman::{Podman, Program};
-use darner_e2e::runtime::{ContainerdClient, Runtime};
+use darner_e2e::runtime::{ContainerdClient, TestRuntime};
 use darner_e2e::scene::Scene;
 use darner_e2e::skopeo::Skopeo;
 use darner_e2e::system::{Release, System};
 
 use super::cases::{Case, TOKEN};
-use super::ground::Ground;
+use super::ground::ClientsFixture;
 
 /// A client of one version.
 pub(super) struct Client {
     pub(super) name: String,
-    pub(super) runtime: Runtime,
+    pub(super) runtime: TestRuntime,
     /// Whether the client sends credentials to the mirror. If not, it bypasses the mirror for private content.
     pub(super) shows_credentials: bool,
     /// How the client recovers when the mirror is killed during a pull.
@@ -43,7 +43,7 @@ pub(super) type Station = Vec<Client>;
 pub(super) async fn clients_of(
     release: Release,
     scene: &Scene,
-    ground: &Ground,
+    ground: &ClientsFixture,
 ) -> Result<Vec<Station>> {
     let system = System::of(release, ground.hub.hosts());
     let mirror = ground.mirror.url("registry")?;
@@ -65,7 +65,7 @@ pub(super) async fn clients_of(
         let daemon = Dockerd::start_of(&system, scene, &directory, told).await?;
         stations.push(vec![Client {
             name,
-            runtime: Runtime::Docker(Arc::new(daemon)),
+            runtime: TestRuntime::Docker(Arc::new(daemon)),
             shows_credentials: layers,
             recovers: if layers {
                 Recovers::Late
@@ -83,16 +83,16 @@ pub(super) async fn clients_of(
             program.name(),
             system.version(program.name()).await?
         );
-        stations.push(vec![past_the_mirror(name, Runtime::Podman(podman))]);
+        stations.push(vec![past_the_mirror(name, TestRuntime::Podman(podman))]);
     }
     let skopeo = Skopeo::of(&system, scene, &format!("skopeo-{release:?}"), &conf)?;
     let name = format!("skopeo {}", system.version("skopeo").await?);
-    stations.push(vec![past_the_mirror(name, Runtime::Skopeo(skopeo))]);
+    stations.push(vec![past_the_mirror(name, TestRuntime::Skopeo(skopeo))]);
     Ok(stations)
 }
 
 /// The containers' library: it shows a mirror no credentials that were not meant for the mirror.
-fn past_the_mirror(name: String, runtime: Runtime) -> Client {
+fn past_the_mirror(name: String, runtime: TestRuntime) -> Client {
     Client {
         name,
         runtime,
@@ -105,7 +105,7 @@ async fn containerds(
     system: &System,
     release: Release,
     scene: &Scene,
-    ground: &Ground,
+    ground: &ClientsFixture,
 ) -> Result<Station> {
     let mirror = ground.mirror.url("registry")?;
     let name = format!("containerd-{release:?}");
@@ -121,7 +121,7 @@ async fn containerds(
     ];
     let client = |face| Client {
         name: format!("containerd {version} ({face:?})"),
-        runtime: Runtime::Containerd(daemon.clone(), face),
+        runtime: TestRuntime::Containerd(daemon.clone(), face),
         shows_credentials: true,
         recovers: Recovers::AtOnce,
     };
@@ -134,6 +134,6 @@ async fn containerds(
 impl Client {
     /// A Docker daemon asks the mirror for Docker Hub's content only, which needs a token.
     pub(super) fn concerns(&self, case: &Case) -> bool {
-        case.registry == TOKEN || !matches!(self.runtime, Runtime::Docker(_))
+        case.registry == TOKEN || !matches!(self.runtime, TestRuntime::Docker(_))
     }
 }

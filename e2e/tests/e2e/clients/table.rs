@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::image::Images;
+use darner_e2e::image::TestImages;
 use darner_e2e::runtime::{ImagePull, LoginFiles};
 use futures_util::{StreamExt as _, stream};
 
@@ -53,7 +53,7 @@ impl Report {
 
 /// What a test needs beside clients.
 pub(super) struct Table<'a> {
-    pub(super) images: &'a Images,
+    pub(super) images: &'a TestImages,
     pub(super) logins: &'a LoginFiles,
 }
 

@@ -38,7 +38,7 @@ fn reported_figures(store: u64, upstream: u64) -> Figures {
     }
 }
 
-async fn get(scene: &Scene, uri: &str) -> Value {
+async fn get(scene: &ApiFixture, uri: &str) -> Value {
     let (head, told) = ask(scene, "GET", uri).await;
     assert_eq!(head.status(), StatusCode::OK, "{uri}: {told}");
     told
@@ -46,7 +46,7 @@ async fn get(scene: &Scene, uri: &str) -> Value {
 
 #[tokio::test]
 async fn the_overview_adds_up_what_nodes_count() {
-    let scene = Scene::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
+    let scene = ApiFixture::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
     let tallies = &scene.api.tallies;
     tallies.report(key("m", MemberRole::Mirror), reported_figures(60, 0));
     tallies.report(key("seed", MemberRole::Seed), reported_figures(20, 20));
@@ -118,7 +118,7 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
         ("n", MemberRole::Seed),
         ("s", MemberRole::Scheduler),
     ];
-    let scene = Scene::with(&hosts).await;
+    let scene = ApiFixture::with(&hosts).await;
     let (m, n) = (key("m", MemberRole::Mirror), key("n", MemberRole::Seed));
     let s = key("s", MemberRole::Scheduler);
     let step = |at: i64| {
@@ -162,7 +162,7 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
 
 #[tokio::test]
 async fn the_history_covers_the_requested_span() {
-    let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     for (query, status) in [
         ("", StatusCode::OK),
         ("?span=24h", StatusCode::OK),
@@ -176,7 +176,7 @@ async fn the_history_covers_the_requested_span() {
 #[tokio::test]
 async fn a_cluster_with_nodes_and_no_scheduler_is_reported() {
     let hosts = [("m", MemberRole::Mirror), ("s", MemberRole::Scheduler)];
-    let scene = Scene::with(&hosts).await;
+    let scene = ApiFixture::with(&hosts).await;
     let remarked = async || {
         let overview = get(&scene, "/api/v1/overview").await;
         let remarks = overview["remarks"].to_string();
@@ -191,12 +191,12 @@ async fn a_cluster_with_nodes_and_no_scheduler_is_reported() {
 }
 
 /// The events of a stream.
-struct Heard {
+struct ReceivedEvents {
     body: BodyDataStream,
     text: String,
 }
 
-impl Heard {
+impl ReceivedEvents {
     async fn next(&mut self) -> Option<(String, Value)> {
         loop {
             if let Some((event, rest)) = self.text.split_once("\n\n") {
@@ -216,7 +216,7 @@ impl Heard {
     }
 }
 
-async fn follow(scene: &Scene, uri: &str) -> Heard {
+async fn follow(scene: &ApiFixture, uri: &str) -> ReceivedEvents {
     let token = format!("Bearer {}", scene.token(Role::Viewer));
     let request = Request::get(uri).header("authorization", token);
     let request = request.body(Body::empty()).unwrap();
@@ -226,7 +226,7 @@ async fn follow(scene: &Scene, uri: &str) -> Heard {
         answered.headers()[header::CONTENT_TYPE],
         "text/event-stream"
     );
-    Heard {
+    ReceivedEvents {
         body: answered.into_body().into_data_stream(),
         text: String::new(),
     }
@@ -234,7 +234,7 @@ async fn follow(scene: &Scene, uri: &str) -> Heard {
 
 #[tokio::test]
 async fn changes_are_streamed_and_streams_are_limited() {
-    let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     let mut heard = follow(&scene, "/api/v1/overview/events").await;
     let (name, first) = heard.next().await.unwrap();
     assert_eq!((name.as_str(), &first["running"]), ("overview", &json!(0)));
@@ -257,7 +257,7 @@ async fn changes_are_streamed_and_streams_are_limited() {
 
 #[tokio::test]
 async fn a_job_is_followed_to_its_end() {
-    let scene = Scene::with(&[("seed", MemberRole::Seed)]).await;
+    let scene = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
     let new = json!({ "images": ["r.test/a:b"], "to": "seeds" });
     let token = format!("Bearer {}", scene.token(Role::Operator));
     let create = async |key: &str, body: &Value| {
@@ -303,9 +303,9 @@ async fn a_job_is_followed_to_its_end() {
 
 #[tokio::test]
 async fn join_tokens_are_made_listed_and_revoked_and_that_is_audited() {
-    for place in Place::each() {
-        let mut scene = Scene::over(place).await;
-        let ask = async |scene: &Scene, method: &str, uri: &str, body: Value| {
+    for place in TestDatabase::each() {
+        let mut scene = ApiFixture::over(place).await;
+        let ask = async |scene: &ApiFixture, method: &str, uri: &str, body: Value| {
             scene.ask_as(Role::Admin, method, uri, body).await
         };
         let uri = "/api/v1/join-tokens";
@@ -380,7 +380,7 @@ fn names(list: &Value) -> Vec<&str> {
 
 #[tokio::test]
 async fn clusters_are_made_changed_and_removed_by_administrators() {
-    let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     let all = "/api/v1/clusters";
     let new = json!({ "name": "west", "members": { "labels": { "zone": "a" } } });
     let (head, _) = scene.ask_as(Role::Operator, "POST", all, new.clone()).await;
@@ -428,7 +428,7 @@ async fn clusters_are_made_changed_and_removed_by_administrators() {
 
 #[tokio::test]
 async fn the_default_cluster_always_exists() {
-    let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     let (all, one) = ("/api/v1/clusters", "/api/v1/clusters/default");
     let token = format!("Bearer {}", scene.token(Role::Admin));
     let with = |tag: &'static str| [("authorization", token.as_str()), ("if-match", tag)];
@@ -472,7 +472,7 @@ async fn the_default_cluster_always_exists() {
 
 #[tokio::test]
 async fn unchanged_responses_are_not_sent_again() {
-    let scene = Scene::with(&[("m", MemberRole::Mirror)]).await;
+    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     let token = format!("Bearer {}", scene.token(Role::Admin));
     let bare = [("authorization", token.as_str())];
     for path in [

@@ -8,7 +8,7 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use super::*;
 
-async fn listening(scene: &Scene) -> SocketAddr {
+async fn listening(scene: &ApiFixture) -> SocketAddr {
     let anywhere = SocketAddr::from(([127, 0, 0, 1], 0));
     let listener = Listener::bind(anywhere, MAX_CONNECTIONS).await.unwrap();
     let address = listener.address();
@@ -33,7 +33,7 @@ async fn ask(mut tcp: TcpStream, first_line: &str, body: &str) -> String {
 
 #[tokio::test]
 async fn idle_connections_do_not_block_new_clients() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let address = listening(&scene).await;
     let mut idle = Vec::new();
     for _ in 0..MAX_CONNECTIONS + 20 {
@@ -47,7 +47,7 @@ async fn idle_connections_do_not_block_new_clients() {
 
 #[tokio::test]
 async fn guesses_from_another_address_do_not_lock_the_owner_out() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let address = listening(&scene).await;
     let log_in = async |last: u8, password: &str| {
         let socket = TcpSocket::new_v4().unwrap();

@@ -9,7 +9,7 @@ use crate::api::tasks::{self, TaskQuery};
 use crate::swarms::view::{RunningTask, SwarmsView};
 
 /// Reads a list page by page and returns the values at `key`; each page but the last is full.
-async fn walk(scene: &Scene, uri: &str, key: &str) -> Vec<String> {
+async fn walk(scene: &ApiFixture, uri: &str, key: &str) -> Vec<String> {
     let joint = if uri.contains('?') { "&" } else { "?" };
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
@@ -31,7 +31,7 @@ async fn walk(scene: &Scene, uri: &str, key: &str) -> Vec<String> {
 }
 
 /// Each is refused with an error that names the parameter.
-async fn refused(scene: &Scene, path: &str, queries: &[&str]) {
+async fn refused(scene: &ApiFixture, path: &str, queries: &[&str]) {
     for query in queries {
         let uri = format!("{path}?{query}");
         let (head, problem) = scene.ask_as(Role::Admin, "GET", &uri, Value::Null).await;
@@ -44,7 +44,7 @@ async fn refused(scene: &Scene, path: &str, queries: &[&str]) {
     }
 }
 
-fn register(scene: &Scene, id: &str, role: MemberRole, labels: &[(&str, &str)]) {
+fn register(scene: &ApiFixture, id: &str, role: MemberRole, labels: &[(&str, &str)]) {
     let labels = labels.iter();
     let host = Host {
         id: id.parse().unwrap(),
@@ -61,7 +61,7 @@ fn register(scene: &Scene, id: &str, role: MemberRole, labels: &[(&str, &str)]) 
 
 #[tokio::test]
 async fn members_are_filtered_by_their_descriptions() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     for at in 0..5 {
         let id = format!("a-{at}");
         register(
@@ -139,8 +139,8 @@ const ACTORS: [&str; 6] = [
     "ann.b",
 ];
 
-async fn audited(place: Place) -> Scene {
-    let scene = Scene::over(place).await;
+async fn audited(place: TestDatabase) -> ApiFixture {
+    let scene = ApiFixture::over(place).await;
     let database = &scene.api.database;
     for (at, actor) in ACTORS.into_iter().enumerate() {
         let name = format!("u{at}").parse().unwrap();
@@ -158,7 +158,7 @@ async fn audited(place: Place) -> Scene {
 
 #[tokio::test]
 async fn the_audit_log_is_filtered_by_actor_action_and_time() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let scene = audited(place).await;
         let uri = |query: &str| format!("/api/v1/audit?{query}");
         for (query, expected) in [
@@ -212,7 +212,7 @@ async fn the_audit_log_is_filtered_by_actor_action_and_time() {
 
 #[tokio::test]
 async fn accounts_are_filtered_by_role() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let scene = audited(place).await;
         refused(&scene, "/api/v1/users", &["after=%00", "role=root"]).await;
         let operators = walk(&scene, "/api/v1/users?role=operator", "name").await;
@@ -224,8 +224,8 @@ async fn accounts_are_filtered_by_role() {
 
 #[tokio::test]
 async fn jobs_are_filtered_by_phase_and_actor() {
-    for place in Place::each() {
-        let scene = Scene::over(place).await;
+    for place in TestDatabase::each() {
+        let scene = ApiFixture::over(place).await;
         register(&scene, "seed", MemberRole::Seed, &[]);
         let all = "/api/v1/jobs";
         let mut ids = Vec::new();
@@ -337,7 +337,7 @@ async fn tasks_are_filtered_by_source() {
         1000,
     );
     assert!(past.items.is_empty() && past.next.is_none());
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let bad = [
         "registry=",
         "registry=a%20b",

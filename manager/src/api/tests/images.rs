@@ -5,8 +5,8 @@ use crate::images::tests::{anew, digest, facts, held, node};
 
 /// Two nodes: one holds all public images and a private one, the other two thirds of the public
 /// ones.
-async fn scene() -> Scene {
-    let scene = Scene::with(&[("m-1", MemberRole::Mirror), ("m-2", MemberRole::Mirror)]).await;
+async fn scene() -> ApiFixture {
+    let scene = ApiFixture::with(&[("m-1", MemberRole::Mirror), ("m-2", MemberRole::Mirror)]).await;
     let all = vec![
         held("open", "a/open", false, &[]),
         held("mine", "b/mine", true, &[]),
@@ -21,7 +21,7 @@ async fn scene() -> Scene {
     scene
 }
 
-async fn get(scene: &Scene, role: Role, uri: &str) -> Value {
+async fn get(scene: &ApiFixture, role: Role, uri: &str) -> Value {
     let (head, told) = scene.ask_as(role, "GET", uri, Value::Null).await;
     assert_eq!(head.status(), StatusCode::OK, "{uri}: {told}");
     told

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn the_first_administrator_is_made_by_a_link_that_works_once() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let link = credentials::invite(&database).await.unwrap().unwrap();
         let link = link.reveal();
@@ -16,7 +16,7 @@ async fn the_first_administrator_is_made_by_a_link_that_works_once() {
             ManagerMetrics::default(),
         );
         let passwords = PasswordHasher::new().unwrap();
-        let scene = Scene {
+        let scene = ApiFixture {
             api: api(members, database, passwords),
             tokens: Vec::new(),
             _place: place,
@@ -47,7 +47,7 @@ async fn the_first_administrator_is_made_by_a_link_that_works_once() {
 
 #[tokio::test]
 async fn a_session_changes_things_only_from_its_own_pages() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let (head, begun) = scene.log_in("admin", PASSWORD).await;
     assert_eq!(head.status(), StatusCode::CREATED);
     let set = head.headers()[header::SET_COOKIE].to_str().unwrap();
@@ -98,7 +98,7 @@ async fn a_session_changes_things_only_from_its_own_pages() {
 
 #[tokio::test]
 async fn guessing_passwords_becomes_slow_for_names_that_exist_or_not() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     for name in ["viewer", "nobody"] {
         // However slow the machine is, at some point the wait is longer than the next guess takes.
         let mut guesses = 0;
@@ -119,8 +119,8 @@ async fn guessing_passwords_becomes_slow_for_names_that_exist_or_not() {
 
 #[tokio::test]
 async fn a_token_grants_its_role_until_it_is_revoked() {
-    for place in Place::each() {
-        let scene = Scene::over(place).await;
+    for place in TestDatabase::each() {
+        let scene = ApiFixture::over(place).await;
         let (head, begun) = scene.log_in("operator", PASSWORD).await;
         let set = head.headers()[header::SET_COOKIE].to_str().unwrap();
         let cookie = set.split(';').next().unwrap();
@@ -177,8 +177,8 @@ async fn a_token_grants_its_role_until_it_is_revoked() {
 
 #[tokio::test]
 async fn account_changes_are_validated() {
-    for place in Place::each() {
-        let scene = Scene::over(place).await;
+    for place in TestDatabase::each() {
+        let scene = ApiFixture::over(place).await;
         let new = json!({ "name": "ann", "role": "viewer", "password": PASSWORD });
         let create = async || {
             scene
@@ -246,8 +246,8 @@ async fn account_changes_are_validated() {
 
 #[tokio::test]
 async fn the_audit_log_is_append_only() {
-    for place in Place::each() {
-        let scene = Scene::over(place).await;
+    for place in TestDatabase::each() {
+        let scene = ApiFixture::over(place).await;
         let database = &scene.api.database;
         for sql in ["DELETE FROM audit", "UPDATE audit SET actor = 'somebody'"] {
             let mut step = database.begin().await.unwrap();
@@ -259,7 +259,7 @@ async fn the_audit_log_is_append_only() {
 
 #[tokio::test]
 async fn a_demotion_applies_to_tokens_and_sessions() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let (head, _) = scene.log_in("operator", PASSWORD).await;
     let set = head.headers()[header::SET_COOKIE].to_str().unwrap();
     let cookie = set.split(';').next().unwrap().to_owned();
@@ -283,7 +283,7 @@ async fn a_demotion_applies_to_tokens_and_sessions() {
 
 #[tokio::test]
 async fn people_change_their_own_passwords() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     let change = async |current: &str, new: &str| {
         let body = json!({ "current": current, "new": new });
         let uri = "/api/v1/me/password";

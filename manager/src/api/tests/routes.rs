@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn members_are_listed_by_role() {
-    let scene = Scene::with(&[
+    let scene = ApiFixture::with(&[
         ("m", MemberRole::Mirror),
         ("seed", MemberRole::Seed),
         ("s", MemberRole::Scheduler),
@@ -40,7 +40,7 @@ async fn members_are_listed_by_role() {
 
 #[tokio::test]
 async fn pages_list_every_member_once() {
-    let scene = Scene::with(&[
+    let scene = ApiFixture::with(&[
         ("b", MemberRole::Seed),
         ("b", MemberRole::Mirror),
         ("c", MemberRole::Mirror),
@@ -69,7 +69,7 @@ async fn pages_list_every_member_once() {
 
 #[tokio::test]
 async fn errors_are_problem_documents() {
-    let scene = Scene::with(&[("s", MemberRole::Scheduler)]).await;
+    let scene = ApiFixture::with(&[("s", MemberRole::Scheduler)]).await;
     for (method, uri, status) in [
         ("GET", "/api", 404),
         ("GET", "/api/v1/nodes/m", 404),
@@ -114,7 +114,7 @@ async fn errors_are_problem_documents() {
 /// Every route accepts the roles that it is for and refuses the others, whatever the request.
 #[tokio::test]
 async fn every_route_refuses_unauthorised_callers() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     for (method, path, need) in ROUTES {
         let uri = path
             .replace("{name}", "nobody")
@@ -123,15 +123,23 @@ async fn every_route_refuses_unauthorised_callers() {
             .replace("{number}", "none");
         let (head, _) = scene.ask(method, &uri, &[], Value::Null).await;
         let anonymous = head.status() != StatusCode::UNAUTHORIZED;
-        assert_eq!(anonymous, *need == Need::Nothing, "{method} {uri}");
+        assert_eq!(
+            anonymous,
+            *need == AccessRequirement::Nothing,
+            "{method} {uri}"
+        );
         for role in Role::ALL {
             let (head, problem) = scene.ask_as(role, method, &uri, Value::Null).await;
             // A role is not enough for a route with a secret of its own.
             let unknown = head.status() == StatusCode::UNAUTHORIZED;
-            assert_eq!(unknown, *need == Need::Secret, "{method} {uri}");
+            assert_eq!(
+                unknown,
+                *need == AccessRequirement::Secret,
+                "{method} {uri}"
+            );
             let may = match need {
-                Need::Nothing | Need::Secret => true,
-                Need::Role(least) => role >= *least,
+                AccessRequirement::Nothing | AccessRequirement::Secret => true,
+                AccessRequirement::Role(least) => role >= *least,
             };
             let refused = head.status() == StatusCode::FORBIDDEN
                 && problem["detail"]
@@ -153,7 +161,11 @@ fn every_route_has_an_access_rule() {
             described.insert((method.to_uppercase(), path.clone()));
             let public = operation["security"] == json!([{}]);
             let need = access::need(ROUTES, &method.to_uppercase().parse().unwrap(), path);
-            assert_eq!(public, need == Some(Need::Nothing), "{method} {path}");
+            assert_eq!(
+                public,
+                need == Some(AccessRequirement::Nothing),
+                "{method} {path}"
+            );
         }
     }
     let ruled: BTreeSet<_> = ROUTES
@@ -185,7 +197,7 @@ fn the_description_is_the_committed_one() {
 
 #[tokio::test]
 async fn the_api_reports_an_unavailable_database() {
-    let scene = Scene::with(&[]).await;
+    let scene = ApiFixture::with(&[]).await;
     scene.api.database.close().await;
     for uri in ["/api/v1/nodes", "/api/v1/me"] {
         let (head, problem) = ask(&scene, "GET", uri).await;

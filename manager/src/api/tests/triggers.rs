@@ -8,7 +8,7 @@ fn schedule(cron: &str) -> Value {
 
 #[tokio::test]
 async fn a_schedule_is_made_changed_and_removed() {
-    let scene = Scene::with(&[("seed", MemberRole::Seed)]).await;
+    let scene = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
     let all = "/api/v1/schedules";
     let as_operator =
         async |method, uri, body| scene.ask_as(Role::Operator, method, uri, body).await;
@@ -61,7 +61,7 @@ async fn a_schedule_is_made_changed_and_removed() {
 
 #[tokio::test]
 async fn a_push_notification_needs_only_the_webhook_secret() {
-    let scene = Scene::with(&[("seed", MemberRole::Seed)]).await;
+    let scene = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
     let hook = json!({ "kind": "distribution", "registry": "r.test", "repositories": ["team/*"], "to": "seeds" });
     let new = json!({ "name": "push", "hook": hook });
     let (head, made) = scene

@@ -1,9 +1,9 @@
-use darner_service::health::Health;
+use darner_service::health::ProcessHealth;
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{ConnectOptions as _, Connection as _};
 
-use super::super::testing::Place;
-use super::super::{LAST_SEEN_STEP, Location};
+use super::super::testing::TestDatabase;
+use super::super::{DatabaseLocation, LAST_SEEN_STEP};
 use super::*;
 use crate::membership::Timing;
 use crate::metrics::ManagerMetrics;
@@ -11,15 +11,15 @@ use crate::metrics::ManagerMetrics;
 /// Members change rarely, so other statements notice a failing database first.
 #[tokio::test]
 async fn a_failure_in_another_task_degrades_health_at_once() {
-    let place = Place::file();
+    let place = TestDatabase::file();
     let database = place.open().await;
     let (remembered, known) = StoredMembers::read(&database).await.unwrap();
     let members = Members::new(known, false, Timing::default(), ManagerMetrics::default());
-    let health = Health::default();
+    let health = ProcessHealth::default();
     let mut keeper = MembersWriter::new(database.clone(), remembered, health.part("database"));
     assert!(keeper.write(&members).await);
 
-    let Location::File(path) = &place.location else {
+    let DatabaseLocation::File(path) = &place.location else {
         panic!("not a file");
     };
     let options = SqliteConnectOptions::new().filename(path);

@@ -31,7 +31,7 @@ fn all_nodes_get_the_digest_that_the_first_node_resolved() {
         panic!("{actions:?}");
     };
     assert_eq!(orders[0].id.attempt, 2);
-    let expected = Target::Image {
+    let expected = OrderTarget::Image {
         image: format!("r.test/a@{}", digests[0]).parse().unwrap(),
         platform: None,
         tag: Some("b".parse().unwrap()),

@@ -15,7 +15,7 @@ const SINCE: &[&str] = &[
 
 #[tokio::test]
 async fn jobs_of_an_earlier_version_match_filters() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
         let one = jobs.create(wanted("seeds"), ANN).await.unwrap().job();

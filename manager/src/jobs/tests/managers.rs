@@ -59,7 +59,7 @@ pub(super) fn key(role: Role, id: &str) -> MemberKey {
 
 #[tokio::test]
 async fn another_manager_resumes_a_job_and_both_see_its_end() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let one = Jobs::new(database.clone(), members());
         let job = one.create(wanted("zone=a"), ANN).await.unwrap().job();
@@ -99,7 +99,7 @@ async fn another_manager_resumes_a_job_and_both_see_its_end() {
 
 #[tokio::test]
 async fn a_job_shown_as_ended_is_listed_so_at_every_manager() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
         let job = jobs.create(wanted("seeds"), ANN).await.unwrap().job();
@@ -126,7 +126,7 @@ async fn a_job_shown_as_ended_is_listed_so_at_every_manager() {
 /// Otherwise the same one might be too late every second.
 #[tokio::test]
 async fn concurrent_writes_of_a_job_are_both_stored() {
-    let place = Place::postgres();
+    let place = TestDatabase::postgres();
     let database = place.open().await;
     let jobs = Jobs::new(database.clone(), members());
     let mut job = jobs.create(wanted("seeds"), ANN).await.unwrap().job();
@@ -146,7 +146,7 @@ async fn concurrent_writes_of_a_job_are_both_stored() {
 /// As after a restored backup, or a failover to a replica that lagged behind.
 #[tokio::test]
 async fn a_job_lost_from_the_database_is_dropped() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
         jobs.create(wanted("seeds"), ANN).await.unwrap();
@@ -163,7 +163,7 @@ async fn a_job_lost_from_the_database_is_dropped() {
 
 #[tokio::test]
 async fn cancel_and_retry_are_remembered_and_audited() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
         let job = jobs.create(wanted("seeds"), ANN).await.unwrap().job();
@@ -196,7 +196,7 @@ async fn cancel_and_retry_are_remembered_and_audited() {
 
 #[tokio::test]
 async fn an_unknown_label_is_refused_for_users_and_targets_seeds_for_automatic_jobs() {
-    let jobs = Jobs::new(Place::file().open().await, members());
+    let jobs = Jobs::new(TestDatabase::file().open().await, members());
     let mistyped = jobs.create(wanted("zone=z"), ANN).await;
     let told = mistyped.unwrap_err().to_string();
     assert!(told.contains("zone=z") && told.contains("seeds"), "{told}");
@@ -216,7 +216,7 @@ async fn an_unknown_label_is_refused_for_users_and_targets_seeds_for_automatic_j
 
 #[tokio::test]
 async fn a_repeated_request_returns_the_same_job() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
         let (ann, bob): (Name, Name) = ("ann".parse().unwrap(), "bob".parse().unwrap());
@@ -255,7 +255,7 @@ async fn a_repeated_request_returns_the_same_job() {
 
 #[tokio::test]
 async fn files_come_after_images_and_url_signatures_are_hidden() {
-    let [place, _] = Place::each();
+    let [place, _] = TestDatabase::each();
     let jobs = Jobs::new(place.open().await, members());
     let url = "https://f.test/model.bin?sig=secret";
     let wanted = JobRequest {
@@ -265,7 +265,7 @@ async fn files_come_after_images_and_url_signatures_are_hidden() {
     let job = jobs.create(wanted, ANN).await.unwrap().job();
     let given = orders(&jobs, &key(Role::Seed, "seed")).await;
     let targets: Vec<_> = given.iter().map(|order| &order.target).collect();
-    let [Target::Image { .. }, Target::File(file)] = targets[..] else {
+    let [OrderTarget::Image { .. }, OrderTarget::File(file)] = targets[..] else {
         panic!("{targets:?}")
     };
     assert_eq!(file.url().as_str(), url, "a node needs all of it");

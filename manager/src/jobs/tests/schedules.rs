@@ -33,7 +33,7 @@ const DAY: i64 = 24 * 3_600_000;
 /// Two managers over one database, and one that died between its two steps.
 #[tokio::test]
 async fn a_schedule_fires_once_for_all_managers_and_once_for_all_it_missed() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let open = || Jobs::new(database.clone(), members());
         let (one, other) = (open(), open());
@@ -97,7 +97,7 @@ async fn a_schedule_fires_once_for_all_managers_and_once_for_all_it_missed() {
 
 #[tokio::test]
 async fn a_crash_before_setting_the_next_due_time_does_not_fire_twice() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let jobs = Jobs::new(database.clone(), members());
         let schedules = Schedules::new(database.clone(), jobs.clone());
@@ -128,7 +128,7 @@ async fn a_crash_before_setting_the_next_due_time_does_not_fire_twice() {
 
 #[tokio::test]
 async fn a_schedule_is_changed_by_its_version_and_audited() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let schedules = Schedules::new(database.clone(), Jobs::new(database.clone(), members()));
         let name: Name = "a".parse().unwrap();
@@ -169,7 +169,7 @@ async fn a_schedule_is_changed_by_its_version_and_audited() {
 /// A URL's query, which may hold a signature, is sent to nodes but never shown.
 #[tokio::test]
 async fn file_urls_of_a_schedule_are_sent_in_full_and_shown_without_queries() {
-    let [place, _] = Place::each();
+    let [place, _] = TestDatabase::each();
     let database = place.open().await;
     let jobs = Jobs::new(database.clone(), members());
     let schedules = Schedules::new(database.clone(), jobs.clone());
@@ -193,7 +193,7 @@ async fn file_urls_of_a_schedule_are_sent_in_full_and_shown_without_queries() {
 
 #[tokio::test]
 async fn a_schedule_warns_of_an_unknown_label() {
-    for place in Place::each() {
+    for place in TestDatabase::each() {
         let database = place.open().await;
         let schedules = Schedules::new(database.clone(), Jobs::new(database.clone(), members()));
         let name: Name = "a".parse().unwrap();

@@ -42,7 +42,7 @@ pub enum GrantCaller {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Target {
+pub enum AccessTarget {
     /// A tag; `known` if its last digest is known and not too old.
     Tag { known: bool },
     /// A digest that upstream has linked to the repository.
@@ -51,7 +51,7 @@ pub enum Target {
     Unlinked,
 }
 
-impl Target {
+impl AccessTarget {
     fn is_known(self) -> bool {
         matches!(self, Self::Linked | Self::Tag { known: true })
     }
@@ -60,7 +60,7 @@ impl Target {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct AccessAttempt {
     pub caller: GrantCaller,
-    pub target: Target,
+    pub target: AccessTarget,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -94,7 +94,7 @@ pub enum UpstreamVerdict {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Grant {
+struct AccessGrant {
     given: Duration,
     ends: Duration,
 }
@@ -102,7 +102,7 @@ struct Grant {
 /// All grants. Times are relative to any fixed moment.
 #[derive(Debug, Default)]
 pub struct Grants {
-    live: HashMap<GrantKey, Grant>,
+    live: HashMap<GrantKey, AccessGrant>,
     /// Grants in the order in which they were given, including replaced ones.
     order: VecDeque<(Duration, GrantKey)>,
 }
@@ -113,7 +113,7 @@ impl Grants {
         match (ask.caller, ask.target) {
             (GrantCaller::Anonymous, _) => AccessStep::Relay,
             (GrantCaller::Exposed, _) => AccessStep::StepAside,
-            (GrantCaller::Shown(key), Target::Linked) if self.is_live(&key, now) => {
+            (GrantCaller::Shown(key), AccessTarget::Linked) if self.is_live(&key, now) => {
                 AccessStep::Serve { stale: false }
             }
             (GrantCaller::Shown(_), _) => AccessStep::Prove,
@@ -161,7 +161,7 @@ impl Grants {
     }
 
     /// Whether the grant is extended for this target while upstream is unreachable.
-    fn goes_on(&self, key: &GrantKey, now: Duration, target: Target) -> bool {
+    fn goes_on(&self, key: &GrantKey, now: Duration, target: AccessTarget) -> bool {
         let grant = self.live.get(key);
         target.is_known() && grant.is_some_and(|grant| now < grant.given + OUTAGE_GRANT_LIFETIME)
     }
@@ -190,7 +190,7 @@ impl Grants {
     }
 
     fn give(&mut self, key: GrantKey, now: Duration, life: Duration) {
-        let grant = Grant {
+        let grant = AccessGrant {
             given: now,
             ends: now + life,
         };

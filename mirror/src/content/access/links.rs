@@ -6,7 +6,7 @@
 //! A malicious registry may confirm anything, so its confirmation only gives access to content that
 //! it has sent itself. Content is therefore linked to repositories of a single registry, from which
 //! alone it is downloaded, or of several registries that have each sent all of it. All reads of the
-//! private store need an [`Opening`].
+//! private store need an [`PrivateReadPermit`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use darner_proto::name::{RegistryName, Source};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::kept;
-use crate::content::store::{Forgotten, LinkRecord, Store};
+use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove};
 
 /// Clones share the links.
 #[derive(Debug, Clone)]
-pub struct Links {
-    store: Store,
-    /// Contents with an [`Opening`], and their number.
+pub struct PrivateLinks {
+    store: ContentStore,
+    /// Contents with an [`PrivateReadPermit`], and their number.
     opened: Arc<Mutex<HashMap<Digest, usize>>>,
 }
 
@@ -38,13 +38,13 @@ pub enum LinkEvidence {
 /// Permission to read a content from the store or its download, or to download it. While this
 /// exists, no other registry becomes a source of the content.
 #[derive(Debug)]
-pub struct Opening {
-    links: Links,
+pub struct PrivateReadPermit {
+    links: PrivateLinks,
     digest: Digest,
 }
 
-impl Links {
-    pub(super) fn new(store: Store) -> Self {
+impl PrivateLinks {
+    pub(super) fn new(store: ContentStore) -> Self {
         Self {
             store,
             opened: Arc::default(),
@@ -85,9 +85,9 @@ impl Links {
             // These registries may have only confirmed it too, and must not get access to what is
             // downloaded now.
             let links = others;
-            kept(self.store.forget(&Forgotten {
+            kept(self.store.forget(&RecordsToRemove {
                 links,
-                ..Forgotten::default()
+                ..RecordsToRemove::default()
             }));
         }
         kept(self.store.add_links(source, &[(*digest, link.clone())]));
@@ -95,12 +95,12 @@ impl Links {
     }
 
     /// Starts to read a content through a repository; `None` if it is not linked to it.
-    pub fn open(&self, source: &Source, digest: &Digest) -> Option<Opening> {
+    pub fn open(&self, source: &Source, digest: &Digest) -> Option<PrivateReadPermit> {
         let mut opened = self.opened();
         self.store.link(source, digest)?;
         *opened.entry(*digest).or_default() += 1;
         drop(opened);
-        Some(Opening {
+        Some(PrivateReadPermit {
             links: self.clone(),
             digest: *digest,
         })
@@ -111,7 +111,7 @@ impl Links {
     }
 }
 
-impl Drop for Opening {
+impl Drop for PrivateReadPermit {
     fn drop(&mut self) {
         let mut opened = self.links.opened();
         if let Some(count) = opened.get_mut(&self.digest) {
@@ -126,16 +126,16 @@ impl Drop for Opening {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use darner_service::metrics::Metrics;
+    use darner_service::metrics::MetricsRegistry;
 
     use super::*;
-    use crate::content::store::Options;
+    use crate::content::store::StoreOptions;
 
-    fn links() -> (Links, tempfile::TempDir) {
+    fn links() -> (PrivateLinks, tempfile::TempDir) {
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new(directory.path().join("private"), Some(1 << 30));
-        let store = Store::open(options, &Metrics::default()).unwrap();
-        (Links::new(store), directory)
+        let options = StoreOptions::new(directory.path().join("private"), Some(1 << 30));
+        let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
+        (PrivateLinks::new(store), directory)
     }
 
     fn source(registry: &str, repository: &str) -> Source {

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::StreamExt as _;
 use http::HeaderValue;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::links::{LinkEvidence, Links};
+use super::links::{LinkEvidence, PrivateLinks};
 use crate::content::store::LinkRecord;
 use crate::sources::upstream::Upstreams;
 
@@ -22,14 +22,18 @@ const MAX_READS: usize = 2;
 /// Clones share the state.
 #[derive(Debug, Clone)]
 pub(super) struct PossessionCheck {
-    links: Links,
+    links: PrivateLinks,
     upstreams: Upstreams,
     reading: Arc<Mutex<HashSet<Digest>>>,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 impl PossessionCheck {
-    pub(super) fn new(links: Links, upstreams: Upstreams, shutdown: Shutdown) -> Self {
+    pub(super) fn new(
+        links: PrivateLinks,
+        upstreams: Upstreams,
+        shutdown: ProcessShutdown,
+    ) -> Self {
         Self {
             links,
             upstreams,

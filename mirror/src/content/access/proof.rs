@@ -9,9 +9,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Source, Tag};
-use darner_proto::peer::Target;
-use darner_service::metrics::Metrics;
-use darner_service::shutdown::Shutdown;
+use darner_proto::peer::ResolveTarget;
+use darner_service::metrics::MetricsRegistry;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
@@ -39,7 +39,7 @@ const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-diges
 #[derive(Debug)]
 pub struct AccessRequest<'a> {
     pub source: &'a Source,
-    pub target: &'a Target,
+    pub target: &'a ResolveTarget,
     /// The client's `Accept` and `Authorization`; other headers are ignored.
     pub headers: &'a HeaderMap,
     /// Whether the client may send a password: its connection stays on this machine, or seeds may
@@ -69,7 +69,7 @@ impl KnownContent {
 }
 
 #[derive(Debug)]
-pub struct Decision {
+pub struct AccessDecision {
     /// Never [`AccessStep::Prove`].
     pub step: AccessStep,
     /// `None` if upstream has never described the content.
@@ -94,7 +94,7 @@ impl AccessChecker {
         access: Arc<PrivateAccess>,
         upstreams: Upstreams,
         seeds_proved: bool,
-        (metrics, shutdown): (&Metrics, &Shutdown),
+        (metrics, shutdown): (&MetricsRegistry, &ProcessShutdown),
     ) -> Self {
         let links = access.links().clone();
         let (shared, asking) = SharedLayers::new(metrics);
@@ -130,17 +130,17 @@ impl AccessChecker {
     }
 
     /// Decides about a request, and asks upstream if necessary.
-    pub async fn decide(&self, asked: &AccessRequest<'_>) -> Decision {
+    pub async fn decide(&self, asked: &AccessRequest<'_>) -> AccessDecision {
         let shown = asked.headers.get(header::AUTHORIZATION);
         let mut known = self.known(asked);
         let ask = AccessAttempt {
             caller: self.access.caller(asked.source, shown, asked.passwords),
             target: match (asked.target, &known) {
-                (Target::Manifest(Reference::Tag(_)), known) => grants::Target::Tag {
+                (ResolveTarget::Manifest(Reference::Tag(_)), known) => grants::AccessTarget::Tag {
                     known: known.is_some(),
                 },
-                (_, Some(_)) => grants::Target::Linked,
-                (_, None) => grants::Target::Unlinked,
+                (_, Some(_)) => grants::AccessTarget::Linked,
+                (_, None) => grants::AccessTarget::Unlinked,
             },
         };
         let mut step = self.access.begin(&ask);
@@ -153,7 +153,7 @@ impl AccessChecker {
             known = told.or(known);
         }
         let left = self.note(asked.source, shown, (ask.caller, step));
-        Decision { step, known, left }
+        AccessDecision { step, known, left }
     }
 
     /// Whether the client has a grant that is extended while upstream is unreachable.
@@ -161,7 +161,7 @@ impl AccessChecker {
         let shown = asked.headers.get(header::AUTHORIZATION);
         let ask = AccessAttempt {
             caller: self.access.caller(asked.source, shown, asked.passwords),
-            target: grants::Target::Linked,
+            target: grants::AccessTarget::Linked,
         };
         let step = self.access.without_upstream(&ask);
         self.note(asked.source, shown, (ask.caller, step));
@@ -205,8 +205,10 @@ impl AccessChecker {
     fn known(&self, asked: &AccessRequest<'_>) -> Option<KnownContent> {
         let (store, source) = (self.access.store(), asked.source);
         let digest = match asked.target {
-            Target::Manifest(Reference::Digest(digest)) | Target::Blob(digest) => *digest,
-            Target::Manifest(Reference::Tag(tag)) => {
+            ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
+                *digest
+            }
+            ResolveTarget::Manifest(Reference::Tag(tag)) => {
                 let record = store.tag(source, tag)?;
                 let age = now_ms().checked_sub(record.checked_ms)?;
                 let upstream = self.upstreams.get(&source.registry)?;
@@ -215,7 +217,7 @@ impl AccessChecker {
             }
         };
         let link = self.access.links().get(source, &digest)?;
-        let manifest = matches!(asked.target, Target::Manifest(_));
+        let manifest = matches!(asked.target, ResolveTarget::Manifest(_));
         (link.manifest == manifest).then_some(KnownContent { digest, link })
     }
 
@@ -243,7 +245,7 @@ impl AccessChecker {
         let known = described_by(&answer.headers, asked.target);
         if let Some(known) = &known {
             self.link(asked, known);
-            if let Target::Manifest(Reference::Tag(tag)) = asked.target {
+            if let ResolveTarget::Manifest(Reference::Tag(tag)) = asked.target {
                 self.keep_tag(asked.source, tag, known.digest);
             }
         }
@@ -315,10 +317,10 @@ fn shown(headers: &HeaderMap) -> HeaderMap {
     shown
 }
 
-fn path_of(target: &Target) -> String {
+fn path_of(target: &ResolveTarget) -> String {
     match target {
-        Target::Manifest(reference) => format!("manifests/{reference}"),
-        Target::Blob(digest) => format!("blobs/{digest}"),
+        ResolveTarget::Manifest(reference) => format!("manifests/{reference}"),
+        ResolveTarget::Blob(digest) => format!("blobs/{digest}"),
     }
 }
 
@@ -340,12 +342,12 @@ pub async fn collected(relayed: Relayed, limit: usize, deadline: Instant) -> Opt
 }
 
 /// Reads the description of the content from upstream's response.
-fn described_by(headers: &HeaderMap, target: &Target) -> Option<KnownContent> {
+fn described_by(headers: &HeaderMap, target: &ResolveTarget) -> Option<KnownContent> {
     let told = || headers.get(CONTENT_DIGEST)?.to_str().ok()?.parse().ok();
     let length = headers.get(header::CONTENT_LENGTH)?.to_str().ok()?;
     let size = length.parse().ok()?;
     match target {
-        Target::Manifest(reference) => {
+        ResolveTarget::Manifest(reference) => {
             let digest = match reference {
                 Reference::Digest(digest) => *digest,
                 Reference::Tag(_) => told()?,
@@ -353,7 +355,7 @@ fn described_by(headers: &HeaderMap, target: &Target) -> Option<KnownContent> {
             let link = manifest_link(&media_type(headers)?, size);
             Some(KnownContent { digest, link })
         }
-        Target::Blob(digest) => Some(KnownContent::blob(*digest, size)),
+        ResolveTarget::Blob(digest) => Some(KnownContent::blob(*digest, size)),
     }
 }
 

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source};
-use darner_proto::peer::Target;
-use darner_service::metrics::Metrics;
-use darner_service::shutdown::Shutdown;
+use darner_proto::peer::ResolveTarget;
+use darner_service::metrics::MetricsRegistry;
+use darner_service::shutdown::ProcessShutdown;
 use http::{HeaderMap, HeaderValue, header};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -55,7 +55,7 @@ struct AnswerLabel {
 }
 
 impl SharedLayers {
-    pub(super) fn new(metrics: &Metrics) -> (Self, SharedLayersTask) {
+    pub(super) fn new(metrics: &MetricsRegistry) -> (Self, SharedLayersTask) {
         let (waiting, pulled) = mpsc::channel(MAX_WAITING);
         let counts = Family::default();
         metrics.register(|registry| {
@@ -85,7 +85,7 @@ impl SharedLayers {
 pub(super) struct SharedLayersTask(mpsc::Receiver<PulledManifest>);
 
 impl SharedLayersTask {
-    pub(super) async fn run(mut self, checker: AccessChecker, shutdown: Shutdown) {
+    pub(super) async fn run(mut self, checker: AccessChecker, shutdown: ProcessShutdown) {
         let mut pace = interval(PAUSE);
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let asking = async {
@@ -143,8 +143,8 @@ impl AccessChecker {
         headers.insert(header::ACCEPT, HeaderValue::from_static(MANIFESTS));
         headers.insert(header::AUTHORIZATION, shown.clone());
         let target = match is_manifest {
-            true => Target::Manifest(Reference::Digest(part)),
-            false => Target::Blob(part),
+            true => ResolveTarget::Manifest(Reference::Digest(part)),
+            false => ResolveTarget::Blob(part),
         };
         let asked = AccessRequest {
             source,

@@ -15,7 +15,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use darner_proto::name::Source;
 
-use super::NoRandom;
+use super::RandomKeyError;
 
 /// The maximum lifetime, far below that of a grant.
 pub const TICKET_FOR: Duration = Duration::from_secs(60);
@@ -41,9 +41,11 @@ pub enum TicketError {
 }
 
 impl Tickets {
-    pub fn new() -> Result<Self, NoRandom> {
+    pub fn new() -> Result<Self, RandomKeyError> {
         let mut key = [0; 32];
-        SystemRandom::new().fill(&mut key).map_err(|_| NoRandom)?;
+        SystemRandom::new()
+            .fill(&mut key)
+            .map_err(|_| RandomKeyError)?;
         Ok(Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
         })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use darner_proto::geometry::MIN_PIECE_LENGTH;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -27,10 +27,10 @@ const _: () = assert!(2 * crate::content::store::MAX_HOT + (16 << 20) <= MAX_MEM
 
 /// The process's buffers. Clones share them.
 #[derive(Debug, Clone)]
-pub struct Buffers(Arc<Pool>);
+pub struct Buffers(Arc<PieceBufferPool>);
 
 #[derive(Debug)]
-struct Pool {
+struct PieceBufferPool {
     units: Arc<Semaphore>,
     large_units: Arc<Semaphore>,
     free: Mutex<Vec<Vec<u8>>>,
@@ -39,7 +39,7 @@ struct Pool {
 
 impl Buffers {
     /// Creates an empty pool and registers its gauge.
-    pub fn new(metrics: &Metrics) -> Self {
+    pub fn new(metrics: &MetricsRegistry) -> Self {
         let in_use = Gauge::default();
         metrics.register(|registry| {
             registry.register(
@@ -48,7 +48,7 @@ impl Buffers {
                 in_use.clone(),
             );
         });
-        Self(Arc::new(Pool {
+        Self(Arc::new(PieceBufferPool {
             units: Arc::new(Semaphore::new((MAX_MEMORY / UNIT) as usize)),
             large_units: Arc::new(Semaphore::new((MAX_MEMORY / UNIT) as usize)),
             free: Mutex::default(),
@@ -79,7 +79,7 @@ impl Buffers {
     }
 }
 
-impl Pool {
+impl PieceBufferPool {
     fn free(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
         self.free.lock()
     }
@@ -120,7 +120,7 @@ impl Pool {
 pub(crate) struct Buffer {
     bytes: Vec<u8>,
     held: i64,
-    pool: Arc<Pool>,
+    pool: Arc<PieceBufferPool>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -173,7 +173,7 @@ mod tests {
     use darner_proto::piece_map::{self, PieceRun};
 
     use super::*;
-    use crate::content::store::{Options, Store};
+    use crate::content::store::{ContentStore, StoreOptions};
 
     fn units(buffers: &Buffers) -> usize {
         buffers.0.units.available_permits() + buffers.0.large_units.available_permits()
@@ -181,7 +181,7 @@ mod tests {
 
     #[tokio::test]
     async fn memory_is_bounded_and_used_again() {
-        let buffers = Buffers::new(&Metrics::default());
+        let buffers = Buffers::new(&MetricsRegistry::default());
         let mut taken = Vec::new();
         for _ in 0..MAX_MEMORY / UNIT {
             taken.push(buffers.take(100).await.freeze());
@@ -213,9 +213,9 @@ mod tests {
     #[tokio::test]
     async fn pieces_that_wait_for_earlier_ones_leave_room_for_them() {
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new(directory.path().join("store"), Some(1 << 30));
-        let store = Store::open(options, &Metrics::default()).unwrap();
-        let buffers = Buffers::new(&Metrics::default());
+        let options = StoreOptions::new(directory.path().join("store"), Some(1 << 30));
+        let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
+        let buffers = Buffers::new(&MetricsRegistry::default());
         let mut partials = Vec::new();
         for content in 0..6u8 {
             let (digest, size) = (Digest::sha256(&[content]), 48 * UNIT);
@@ -238,7 +238,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_pieces_that_come_slowly_leave_buffers_for_all_others() {
-        let buffers = Buffers::new(&Metrics::default());
+        let buffers = Buffers::new(&MetricsRegistry::default());
         let _slow = (buffers.take(16 << 20).await, buffers.take(16 << 20).await);
         let other = tokio::time::timeout(Duration::from_secs(10), buffers.take(1 << 20));
         other.await.expect("there is room");
@@ -246,7 +246,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_used_buffer_is_empty_and_a_large_one_is_not_kept() {
-        let buffers = Buffers::new(&Metrics::default());
+        let buffers = Buffers::new(&MetricsRegistry::default());
         let before = units(&buffers);
         let mut large = buffers.take(3 << 20).await;
         large.extend(b"abc");

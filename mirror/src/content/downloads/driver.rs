@@ -5,30 +5,30 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use darner_proto::file::Supply;
+use darner_proto::file::ContentOrigin;
 use darner_proto::id::HostId;
 use darner_proto::name::Source;
 use darner_proto::peer::Waiting;
 use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::buffers::Buffers;
-use super::intake::Intake;
+use super::intake::UpstreamIntake;
 use super::metrics::TaskMetrics;
-use super::precedence::{Precedence, Standing};
-use super::shared::{Ended, Phase, Shared};
-use super::state::{Action, Event, Task};
+use super::precedence::{AwaitedDownloads, DownloadPriority};
+use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
+use super::state::{DownloadAction, DownloadEvent, DownloadState};
 use super::{ServedFrom, fetch, read};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::store::StoreError;
 use crate::sources::bandwidth::{Bandwidth, Urgency};
-use crate::sources::swarm::sessions::{Input, TaskEvent};
-use crate::sources::swarm::{Peers, Swarm};
+use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
+use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
 
 /// The resolution of a task's timers.
@@ -46,12 +46,12 @@ pub(super) const EVENTS: usize = 512;
 
 /// The state and dependencies shared by the driver and the transfers of one download.
 #[derive(Debug, Clone)]
-pub(super) struct Context {
-    pub(super) shared: Arc<Shared>,
-    pub(super) events: mpsc::Sender<Event>,
-    pub(super) stops: mpsc::Sender<Ended>,
+pub(super) struct DownloadContext {
+    pub(super) shared: Arc<SharedDownload>,
+    pub(super) events: mpsc::Sender<DownloadEvent>,
+    pub(super) stops: mpsc::Sender<DownloadFailure>,
     pub(super) upstreams: Upstreams,
-    pub(super) swarm: Swarm,
+    pub(super) swarm: SwarmHandle,
     pub(super) peers: Peers,
     pub(super) buffers: Buffers,
     pub(super) bandwidth: Bandwidth,
@@ -62,19 +62,19 @@ pub(super) struct Context {
     pub(super) signers: Arc<RwLock<TrustedSigners>>,
     pub(super) vouched: Arc<Mutex<HashMap<u32, Arc<PieceRun>>>>,
     pub(super) metrics: TaskMetrics,
-    pub(super) precedence: Precedence,
-    pub(super) intake: Intake,
-    pub(super) shutdown: Shutdown,
+    pub(super) precedence: AwaitedDownloads,
+    pub(super) intake: UpstreamIntake,
+    pub(super) shutdown: ProcessShutdown,
 }
 
-impl Context {
-    pub(super) async fn tell(&self, event: Event) {
+impl DownloadContext {
+    pub(super) async fn tell(&self, event: DownloadEvent) {
         // The driver ends before its transfers only when the download does.
         let _ = self.events.send(event).await;
     }
 
     /// Ends the download with an error that no other source could fix.
-    pub(super) async fn stop(&self, ended: Ended) {
+    pub(super) async fn stop(&self, ended: DownloadFailure) {
         let _ = self.stops.send(ended).await;
     }
 
@@ -86,13 +86,13 @@ impl Context {
         }
         self.count_received(bytes);
         let node = self.intake.received(bytes);
-        self.tell(Event::ReadBytes { bytes, node }).await;
+        self.tell(DownloadEvent::ReadBytes { bytes, node }).await;
     }
 
     /// Reports bytes of an incomplete piece received from a parent.
     pub(super) async fn coming(&self, bytes: u64) {
         self.count_received(bytes);
-        self.tell(Event::Coming).await;
+        self.tell(DownloadEvent::Coming).await;
     }
 
     fn count_received(&self, bytes: u64) {
@@ -108,7 +108,7 @@ impl Context {
             view.waiting = Some((waiting, Instant::now()));
             view.moves = true;
         });
-        self.tell(Event::Waiting).await;
+        self.tell(DownloadEvent::Waiting).await;
     }
 
     /// Waits for one of this node's own limits, and reports periodically that the download has not stalled.
@@ -119,7 +119,7 @@ impl Context {
                 return done;
             }
             self.waits(Waiting::Turn).await;
-            self.tell(Event::Coming).await;
+            self.tell(DownloadEvent::Coming).await;
         }
     }
 
@@ -152,7 +152,7 @@ impl Context {
             .cloned()
     }
 
-    /// Caches a trusted run for [`Context::known`].
+    /// Caches a trusted run for [`DownloadContext::known`].
     pub(super) fn remember(&self, run: &Arc<PieceRun>) {
         let mut vouched = self.vouched.lock();
         vouched.insert(run.first, run.clone());
@@ -161,34 +161,34 @@ impl Context {
 
 /// The start parameters of a download.
 #[derive(Debug)]
-pub(super) struct Beginning {
-    pub(super) sources: Vec<Supply>,
+pub(super) struct DownloadStart {
+    pub(super) sources: Vec<ContentOrigin>,
     /// The lease that started the download, if any, and the scheduler that granted it.
     pub(super) lease: Option<(HostId, Lease)>,
     /// Read from upstream only, because the previous attempt had a digest mismatch.
     pub(super) clean: bool,
 }
 
-struct Driver {
-    context: Context,
-    task: Task,
+struct DownloadDriver {
+    context: DownloadContext,
+    task: DownloadState,
     links: HashMap<HostId, CancellationToken>,
     fetches: HashMap<u64, CancellationToken>,
     reads: HashMap<u64, CancellationToken>,
     /// The number of running downloads last reported to the task.
     beside: u32,
-    priority: Standing,
+    priority: DownloadPriority,
     /// The download counts as awaited until this time.
     awaited_until: Duration,
 }
 
 /// Runs the download to its end and returns its sources. The view's phase holds the outcome.
 pub(super) async fn run(
-    context: Context,
-    beginning: Beginning,
-    events: mpsc::Receiver<Event>,
-    stops: mpsc::Receiver<Ended>,
-) -> Vec<Supply> {
+    context: DownloadContext,
+    beginning: DownloadStart,
+    events: mpsc::Receiver<DownloadEvent>,
+    stops: mpsc::Receiver<DownloadFailure>,
+) -> Vec<ContentOrigin> {
     let shared = context.shared.clone();
     let (ended, sources) = download(context.clone(), beginning, events, stops).await;
     let outcome = match ended {
@@ -198,24 +198,24 @@ pub(super) async fn run(
     let reported = match outcome {
         Ok(()) => Outcome::Complete,
         Err(ended) => {
-            if ended == Ended::Mismatch {
+            if ended == DownloadFailure::Mismatch {
                 doubt_mirrors(&context);
             }
             tracing::warn!(task = %shared.task, ?ended, "download failed");
-            shared.change(|view| view.phase = Phase::Failed(ended));
+            shared.change(|view| view.phase = SharedDownloadPhase::Failed(ended));
             Outcome::Failed
         }
     };
     context.metrics.ended(reported);
     context
         .swarm
-        .tell(Input::Leave(shared.task, reported))
+        .tell(SessionInput::Leave(shared.task, reported))
         .await;
     sources
 }
 
 /// Makes the next read go to the registries themselves instead of their configured mirrors.
-fn doubt_mirrors(context: &Context) {
+fn doubt_mirrors(context: &DownloadContext) {
     let read_at = context.shared.view().read_at.clone();
     for source in repositories(&read_at) {
         if let Some(upstream) = context.upstreams.get(&source.registry) {
@@ -225,19 +225,19 @@ fn doubt_mirrors(context: &Context) {
 }
 
 /// Verifies the whole digest once every piece is held, then commits the content to the store.
-async fn finish(context: &Context) -> Result<(), Ended> {
+async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
     let shared = &context.shared;
     match shared.partial.verify().await {
         Ok(()) => {}
         // The store has discarded it.
-        Err(StoreError::Mismatch { .. }) => return Err(Ended::Mismatch),
-        Err(StoreError::Stopping) => return Err(Ended::Stopping),
+        Err(StoreError::Mismatch { .. }) => return Err(DownloadFailure::Mismatch),
+        Err(StoreError::Stopping) => return Err(DownloadFailure::Stopping),
         Err(error) => {
             tracing::error!(task = %shared.task, %error, "cannot read back the downloaded content");
-            return Err(Ended::Store);
+            return Err(DownloadFailure::Store);
         }
     }
-    shared.change(|view| view.phase = Phase::Verified);
+    shared.change(|view| view.phase = SharedDownloadPhase::Verified);
     let runs = shared.runs_of(&PieceSet::full(shared.geometry.pieces()));
     let runs = context
         .signer
@@ -245,22 +245,22 @@ async fn finish(context: &Context) -> Result<(), Ended> {
     shared.partial.note_map(&runs);
     match shared.partial.clone().commit().await {
         Ok(content) => {
-            shared.change(|view| view.phase = Phase::Stored(content));
+            shared.change(|view| view.phase = SharedDownloadPhase::Stored(content));
             Ok(())
         }
         Err(error) => {
             tracing::error!(task = %shared.task, %error, "verified content cannot be committed");
-            Err(Ended::Store)
+            Err(DownloadFailure::Store)
         }
     }
 }
 
 async fn download(
-    context: Context,
-    beginning: Beginning,
-    mut events: mpsc::Receiver<Event>,
-    mut stops: mpsc::Receiver<Ended>,
-) -> (Result<(), Ended>, Vec<Supply>) {
+    context: DownloadContext,
+    beginning: DownloadStart,
+    mut events: mpsc::Receiver<DownloadEvent>,
+    mut stops: mpsc::Receiver<DownloadFailure>,
+) -> (Result<(), DownloadFailure>, Vec<ContentOrigin>) {
     let shared = context.shared.clone();
     let held = shared.view().held.clone();
     if held.is_full() {
@@ -277,12 +277,12 @@ async fn download(
         }),
     };
     let started = Instant::now();
-    let mut driver = Driver::new(context.clone(), held, beginning.sources);
+    let mut driver = DownloadDriver::new(context.clone(), held, beginning.sources);
     let mut scheduler_events = context.swarm.join(join).await;
     if let Some((scheduler, lease)) = beginning.lease {
         driver.awaited_until = LEASE_GRACE;
         // Only after the join is it known whether this scheduler is responsible for the task.
-        let leased = Input::Received(scheduler, SchedulerMessage::Lease(lease));
+        let leased = SessionInput::Received(scheduler, SchedulerMessage::Lease(lease));
         context.swarm.tell(leased).await;
     }
     let mut tick = tokio::time::interval(TICK);
@@ -300,19 +300,19 @@ async fn download(
         let event = tokio::select! {
             Some(event) = scheduler_events.recv() => {
                 driver.note_signers(&event);
-                Event::Scheduler(event)
+                DownloadEvent::Scheduler(event)
             }
             Some(event) = events.recv() => event,
             Some(ended) = stops.recv() => break Err(ended),
             _ = tick.tick() => {
                 // What was received stays on disk for the next start.
                 if context.shutdown.is_draining() && !driver.task.has_readers() {
-                    break Err(Ended::Stopping);
+                    break Err(DownloadFailure::Stopping);
                 }
-                Event::Tick
+                DownloadEvent::Tick
             }
-            () = tokio::time::sleep(pause), if wake.is_some() => Event::Tick,
-            () = context.shutdown.cancelled() => break Err(Ended::Stopping),
+            () = tokio::time::sleep(pause), if wake.is_some() => DownloadEvent::Tick,
+            () = context.shutdown.cancelled() => break Err(DownloadFailure::Stopping),
         };
         driver.forget_ended(&event);
         actions = driver.task.apply(started.elapsed(), event);
@@ -321,12 +321,12 @@ async fn download(
     (ended, driver.task.sources().to_vec())
 }
 
-impl Driver {
-    fn new(context: Context, held: PieceSet, sources: Vec<Supply>) -> Self {
+impl DownloadDriver {
+    fn new(context: DownloadContext, held: PieceSet, sources: Vec<ContentOrigin>) -> Self {
         let me = context.swarm.me().id.clone();
         let (task, geometry) = (context.shared.task, context.shared.geometry);
         Self {
-            task: Task::new(Duration::ZERO, task, me, held, geometry, sources),
+            task: DownloadState::new(Duration::ZERO, task, me, held, geometry, sources),
             priority: context.precedence.register(),
             awaited_until: CLIENT_GRACE,
             context,
@@ -346,12 +346,12 @@ impl Driver {
     }
 
     /// Tells the task how many downloads share this node, if that has changed.
-    fn share(&mut self, now: Duration) -> Vec<Action> {
+    fn share(&mut self, now: Duration) -> Vec<DownloadAction> {
         let downloads = self.context.metrics.running().max(1);
         if std::mem::replace(&mut self.beside, downloads) == downloads {
             return Vec::new();
         }
-        self.task.apply(now, Event::Beside { downloads })
+        self.task.apply(now, DownloadEvent::Beside { downloads })
     }
 
     /// Trusts the signers that the scheduler names. Without a scheduler, the earlier signers and the owners are
@@ -372,7 +372,10 @@ impl Driver {
         }
     }
 
-    async fn carry_out_all(&mut self, actions: Vec<Action>) -> Option<Result<(), Ended>> {
+    async fn carry_out_all(
+        &mut self,
+        actions: Vec<DownloadAction>,
+    ) -> Option<Result<(), DownloadFailure>> {
         for action in actions {
             let end = self.carry_out(action).await;
             if end.is_some() {
@@ -383,16 +386,16 @@ impl Driver {
     }
 
     /// Returns `Some` if the action ends the download.
-    async fn carry_out(&mut self, action: Action) -> Option<Result<(), Ended>> {
+    async fn carry_out(&mut self, action: DownloadAction) -> Option<Result<(), DownloadFailure>> {
         let context = self.context.clone();
         match action {
-            Action::Subscribe(parent) => {
+            DownloadAction::Subscribe(parent) => {
                 let stop = self.stop_for(|driver| &mut driver.links, parent.id.clone());
                 let sources = self.task.sources().to_vec();
                 self.spawn(stop, fetch::subscribe(context, parent, sources));
             }
-            Action::Unsubscribe(parent) => cancel(&mut self.links, &parent),
-            Action::Fetch {
+            DownloadAction::Unsubscribe(parent) => cancel(&mut self.links, &parent),
+            DownloadAction::Fetch {
                 request,
                 parent,
                 want,
@@ -402,8 +405,8 @@ impl Driver {
                 let request = (request, at_once);
                 self.spawn(stop, fetch::fetch(context, request, parent, want));
             }
-            Action::CancelFetch(request) => cancel(&mut self.fetches, &request),
-            Action::Read {
+            DownloadAction::CancelFetch(request) => cancel(&mut self.fetches, &request),
+            DownloadAction::Read {
                 read,
                 pieces,
                 sources,
@@ -412,9 +415,9 @@ impl Driver {
                 let stop = self.stop_for(|driver| &mut driver.reads, read);
                 self.spawn(stop, read::read(context, read, pieces, (sources, beside)));
             }
-            Action::CancelRead(read) => cancel(&mut self.reads, &read),
-            Action::Tell(input) => context.swarm.tell(input).await,
-            Action::Doubt(parent) => {
+            DownloadAction::CancelRead(read) => cancel(&mut self.reads, &read),
+            DownloadAction::Tell(input) => context.swarm.tell(input).await,
+            DownloadAction::Doubt(parent) => {
                 let task = context.shared.task;
                 let stop = context.shutdown.cancellation();
                 self.spawn(
@@ -422,15 +425,15 @@ impl Driver {
                     async move { context.peers.doubt(&parent, &task).await },
                 );
             }
-            Action::Unvouch => {
+            DownloadAction::Unvouch => {
                 context.shared.change(|view| view.unvouched = true);
                 if let Err(error) = context.shared.partial.unvouch().await {
                     tracing::warn!(%error, "cannot mark the download as using untrusted hashes");
-                    return Some(Err(Ended::Store));
+                    return Some(Err(DownloadFailure::Store));
                 }
             }
-            Action::Complete => return Some(Ok(())),
-            Action::Fail(failure) => return Some(Err(Ended::Source(failure))),
+            DownloadAction::Complete => return Some(Ok(())),
+            DownloadAction::Fail(failure) => return Some(Err(DownloadFailure::Source(failure))),
         }
         None
     }
@@ -448,10 +451,10 @@ impl Driver {
     }
 
     /// Drops the cancellation tokens of finished transfers; a large blob has thousands.
-    fn forget_ended(&mut self, event: &Event) {
+    fn forget_ended(&mut self, event: &DownloadEvent) {
         match event {
-            Event::RequestEnded { request, .. } => drop(self.fetches.remove(request)),
-            Event::ReadEnded { read, .. } | Event::NoRoom { read } => {
+            DownloadEvent::RequestEnded { request, .. } => drop(self.fetches.remove(request)),
+            DownloadEvent::ReadEnded { read, .. } | DownloadEvent::NoRoom { read } => {
                 drop(self.reads.remove(read));
             }
             _ => {}
@@ -479,8 +482,8 @@ impl Driver {
 }
 
 /// The sources that are reported to a scheduler: repositories only.
-fn repositories(sources: &[Supply]) -> Vec<Source> {
-    let repositories = sources.iter().filter_map(Supply::repository);
+fn repositories(sources: &[ContentOrigin]) -> Vec<Source> {
+    let repositories = sources.iter().filter_map(ContentOrigin::repository);
     repositories.cloned().collect()
 }
 
@@ -504,18 +507,18 @@ mod tests {
         let partial = tasks.parts().store.begin(&digest, size).await.unwrap();
         let (_, context, ..) = tasks.prepare(&digest, partial);
         let held = context.shared.view().held.clone();
-        let mut driver = Driver::new(context, held, Vec::new());
+        let mut driver = DownloadDriver::new(context, held, Vec::new());
         for number in 0..3 {
             driver.stop_for(|driver| &mut driver.fetches, number);
             driver.stop_for(|driver| &mut driver.reads, number);
         }
         let end = RequestEnd::Done;
-        driver.forget_ended(&Event::RequestEnded { request: 0, end });
-        driver.forget_ended(&Event::ReadEnded {
+        driver.forget_ended(&DownloadEvent::RequestEnded { request: 0, end });
+        driver.forget_ended(&DownloadEvent::ReadEnded {
             read: 1,
             result: Ok(()),
         });
-        driver.forget_ended(&Event::NoRoom { read: 2 });
+        driver.forget_ended(&DownloadEvent::NoRoom { read: 2 });
         assert!(driver.fetches.keys().all(|request| *request != 0));
         assert_eq!(driver.reads.keys().collect::<Vec<_>>(), [&0]);
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use darner_proto::file::Supply;
+use darner_proto::file::ContentOrigin;
 use darner_proto::id::Host;
 use darner_proto::peer::Wait;
 use darner_proto::piece_map::{self, PieceRun};
@@ -15,13 +15,13 @@ use darner_proto::scheduler::FailureKind;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
-use super::driver::{Context, HEARTBEAT_INTERVAL};
-use super::settle::{Settling, Unsettled};
-use super::state::{Event, RequestEnd};
-use super::{Ended, ServedFrom};
+use super::driver::{DownloadContext, HEARTBEAT_INTERVAL};
+use super::settle::{PieceWriteError, PieceWriteQueue};
+use super::state::{DownloadEvent, RequestEnd};
+use super::{DownloadFailure, ServedFrom};
 use crate::sources::swarm::PeerError;
 use crate::sources::swarm::peers::PieceBody;
-use crate::sources::swarm::sessions::Input;
+use crate::sources::swarm::sessions::SessionInput;
 
 /// A parent that sends less than this in a window is slow: one at 1 KiB/s must not hold a pull up.
 const MIN_BYTES: usize = 64 << 10;
@@ -31,7 +31,7 @@ const WINDOW: Duration = Duration::from_secs(2);
 const VERIFY_BATCH: usize = 16;
 
 /// Follows the availability stream of `parent` until it completes or fails.
-pub(super) async fn subscribe(context: Context, parent: Host, sources: Vec<Supply>) {
+pub(super) async fn subscribe(context: DownloadContext, parent: Host, sources: Vec<ContentOrigin>) {
     let failure = match follow(&context, &parent, &sources).await {
         Ok(()) => None,
         Err(error) => {
@@ -40,14 +40,18 @@ pub(super) async fn subscribe(context: Context, parent: Host, sources: Vec<Suppl
         }
     };
     context
-        .tell(Event::LinkClosed {
+        .tell(DownloadEvent::LinkClosed {
             parent: parent.id,
             failure,
         })
         .await;
 }
 
-async fn follow(context: &Context, parent: &Host, sources: &[Supply]) -> Result<(), PeerError> {
+async fn follow(
+    context: &DownloadContext,
+    parent: &Host,
+    sources: &[ContentOrigin],
+) -> Result<(), PeerError> {
     let size = context.shared.geometry.size();
     let task = &context.shared.task;
     let frames = context
@@ -61,7 +65,7 @@ async fn follow(context: &Context, parent: &Host, sources: &[Supply]) -> Result<
             context.moves();
         }
         if frame.waiting.is_some() {
-            context.tell(Event::Waiting).await;
+            context.tell(DownloadEvent::Waiting).await;
         }
         if frame.size != size {
             return Err(darner_proto::invalid::Invalid::new("size", "is not the content's").into());
@@ -70,7 +74,7 @@ async fn follow(context: &Context, parent: &Host, sources: &[Supply]) -> Result<
         let mut runs = frame.runs.into_iter().peekable();
         loop {
             let some = runs.by_ref().take(VERIFY_BATCH);
-            let offered = Event::Offered {
+            let offered = DownloadEvent::Offered {
                 parent: parent.id.clone(),
                 available: std::mem::take(&mut available),
                 runs: some.map(|run| check_trust(context, run)).collect(),
@@ -89,7 +93,7 @@ async fn follow(context: &Context, parent: &Host, sources: &[Supply]) -> Result<
 }
 
 /// Returns the run and whether it is trusted. Skips the signature check if a trusted run had the same hashes.
-fn check_trust(context: &Context, run: PieceRun) -> (Arc<PieceRun>, bool) {
+fn check_trust(context: &DownloadContext, run: PieceRun) -> (Arc<PieceRun>, bool) {
     if let Some(known) = context.known(&run) {
         return (known, true);
     }
@@ -104,7 +108,7 @@ fn check_trust(context: &Context, run: PieceRun) -> (Arc<PieceRun>, bool) {
 
 /// Requests a run of pieces out of `want` from `parent`, immediately or queued, and receives it.
 pub(super) async fn fetch(
-    context: Context,
+    context: DownloadContext,
     (request, at_once): (u64, bool),
     parent: Arc<Host>,
     want: Vec<(u32, Arc<PieceRun>)>,
@@ -112,7 +116,7 @@ pub(super) async fn fetch(
     let end = match run_of_pieces(&context, (request, at_once), &parent, &want).await {
         Ok(()) => RequestEnd::Done,
         Err(FetchError::Peer(PeerError::Busy { again })) => RequestEnd::Busy { again },
-        Err(FetchError::Store) => return context.stop(Ended::Store).await,
+        Err(FetchError::Store) => return context.stop(DownloadFailure::Store).await,
         Err(error) => {
             let kind = error.kind();
             context.metrics.piece_failed(kind);
@@ -120,7 +124,9 @@ pub(super) async fn fetch(
             RequestEnd::Failed(kind)
         }
     };
-    context.tell(Event::RequestEnded { request, end }).await;
+    context
+        .tell(DownloadEvent::RequestEnded { request, end })
+        .await;
 }
 
 #[derive(Debug)]
@@ -144,11 +150,11 @@ impl FetchError {
     }
 }
 
-impl From<Unsettled> for FetchError {
-    fn from(unsettled: Unsettled) -> Self {
+impl From<PieceWriteError> for FetchError {
+    fn from(unsettled: PieceWriteError) -> Self {
         match unsettled {
-            Unsettled::WrongBytes => Self::WrongBytes,
-            Unsettled::Store => Self::Store,
+            PieceWriteError::WrongBytes => Self::WrongBytes,
+            PieceWriteError::Store => Self::Store,
         }
     }
 }
@@ -173,7 +179,7 @@ fn failure_of(error: &PeerError) -> FailureKind {
 }
 
 async fn run_of_pieces(
-    context: &Context,
+    context: &DownloadContext,
     (request, at_once): (u64, bool),
     parent: &Host,
     want: &[(u32, Arc<PieceRun>)],
@@ -196,20 +202,20 @@ async fn run_of_pieces(
         return Err(FetchError::WrongLength);
     }
     context
-        .tell(Event::Chosen {
+        .tell(DownloadEvent::Chosen {
             request,
             pieces: pieces.clone(),
         })
         .await;
     let from = ServedFrom::of(parent);
-    let mut incoming = Incoming {
+    let mut incoming = IncomingPieces {
         body,
         context,
         received: 0,
     };
     let began = Instant::now();
     let taken = receive_pieces(&mut incoming, pieces, want, from).await;
-    let fetched = Input::Fetched {
+    let fetched = SessionInput::Fetched {
         task: shared.task,
         parent: parent.id.clone(),
         bytes: incoming.received,
@@ -221,7 +227,7 @@ async fn run_of_pieces(
 
 /// Receives, verifies and writes `pieces` in order.
 async fn receive_pieces(
-    incoming: &mut Incoming<'_>,
+    incoming: &mut IncomingPieces<'_>,
     pieces: Range<u32>,
     want: &[(u32, Arc<PieceRun>)],
     from: ServedFrom,
@@ -230,12 +236,12 @@ async fn receive_pieces(
     if !pieces.clone().all(|index| stated.contains_key(&index)) {
         return Err(FetchError::WrongLength);
     }
-    let settling = Settling::begin(incoming.context, from, move |index, piece| {
-        let run = stated.get(&index).ok_or(Unsettled::WrongBytes)?;
+    let settling = PieceWriteQueue::begin(incoming.context, from, move |index, piece| {
+        let run = stated.get(&index).ok_or(PieceWriteError::WrongBytes)?;
         let hash = run.hashes.get((index - run.first) as usize);
         match hash == Some(&piece_map::hash(piece)) {
             true => Ok(run.clone()),
-            false => Err(Unsettled::WrongBytes),
+            false => Err(PieceWriteError::WrongBytes),
         }
     });
     let received = incoming.take_all(pieces, &settling).await;
@@ -244,19 +250,19 @@ async fn receive_pieces(
 }
 
 /// A response body, cut into pieces.
-struct Incoming<'a> {
+struct IncomingPieces<'a> {
     body: PieceBody,
-    context: &'a Context,
+    context: &'a DownloadContext,
     /// Total bytes received.
     received: u64,
 }
 
-impl Incoming<'_> {
+impl IncomingPieces<'_> {
     /// Receives the pieces in order; stops early if the writer has failed.
     async fn take_all(
         &mut self,
         pieces: Range<u32>,
-        settling: &Settling,
+        settling: &PieceWriteQueue,
     ) -> Result<(), FetchError> {
         for index in pieces {
             let bytes = self.context.shared.geometry.bytes_of(index);
@@ -276,7 +282,7 @@ impl Incoming<'_> {
         let context = self.context;
         let mut piece = context.throttled(context.buffers.take(length)).await;
         let (mut reported, mut reported_at) = (0, Instant::now());
-        let mut watched = Watched::begin();
+        let mut watched = MinThroughputGuard::begin();
         while piece.len() < length {
             let read = watched.read(&mut self.body, piece.room(length)).await?;
             self.received += read as u64;
@@ -299,12 +305,12 @@ impl Incoming<'_> {
 }
 
 /// Enforces a minimum throughput on a parent's response.
-pub(super) struct Watched {
+pub(super) struct MinThroughputGuard {
     deadline: Instant,
     in_window: usize,
 }
 
-impl Watched {
+impl MinThroughputGuard {
     pub(super) fn begin() -> Self {
         Self {
             deadline: Instant::now() + WINDOW,

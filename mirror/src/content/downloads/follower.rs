@@ -13,10 +13,10 @@ use std::time::Duration;
 use futures_util::Stream;
 use tokio::sync::{mpsc, watch};
 
-use super::shared::{Ended, Phase, Shared};
-use super::state::Event;
+use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
+use super::state::DownloadEvent;
 use super::{ServedFrom, TaskError};
-use crate::content::store::{MAX_SPAN, Span};
+use crate::content::store::{FileSpan, MAX_SPAN};
 
 /// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
 /// wrong blob. A client that starts within them, as readers of archives and lazily pulled layers do, does not get a
@@ -28,8 +28,8 @@ const EARLY_HEADERS_AFTER: Duration = Duration::from_secs(6);
 
 /// A reader of content that is still being downloaded.
 #[derive(Debug)]
-pub struct Arriving {
-    shared: Arc<Shared>,
+pub struct DownloadFollower {
+    shared: Arc<SharedDownload>,
     changes: watch::Receiver<u64>,
     cursor: Cursor,
 }
@@ -39,7 +39,7 @@ pub struct Arriving {
 struct Cursor {
     reader: u64,
     piece: Option<u32>,
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<DownloadEvent>,
 }
 
 impl Cursor {
@@ -47,7 +47,7 @@ impl Cursor {
         // A cursor only affects the order of requests, so a lost update is harmless.
         if self.piece != Some(piece) {
             self.piece = Some(piece);
-            let _ = self.events.try_send(Event::Cursor {
+            let _ = self.events.try_send(DownloadEvent::Cursor {
                 reader: self.reader,
                 piece: Some(piece),
             });
@@ -57,7 +57,7 @@ impl Cursor {
 
 impl Drop for Cursor {
     fn drop(&mut self) {
-        let _ = self.events.try_send(Event::Cursor {
+        let _ = self.events.try_send(DownloadEvent::Cursor {
             reader: self.reader,
             piece: None,
         });
@@ -65,15 +65,19 @@ impl Drop for Cursor {
 }
 
 /// What is available at an offset.
-enum Next {
+enum NextReadable {
     Written(Range<u64>, ServedFrom),
-    Stored(crate::content::store::Content),
+    Stored(crate::content::store::StoredContent),
     NotYet { moving: bool },
-    Failed(Ended),
+    Failed(DownloadFailure),
 }
 
-impl Arriving {
-    pub(super) fn new(shared: Arc<Shared>, events: mpsc::Sender<Event>, reader: u64) -> Self {
+impl DownloadFollower {
+    pub(super) fn new(
+        shared: Arc<SharedDownload>,
+        events: mpsc::Sender<DownloadEvent>,
+        reader: u64,
+    ) -> Self {
         Self {
             changes: shared.watch(),
             shared,
@@ -98,9 +102,9 @@ impl Arriving {
         loop {
             self.changes.mark_unchanged();
             match &self.shared.view().phase {
-                Phase::Stored(_) => return Ok(()),
-                Phase::Failed(ended) => return Err(TaskError::Ended(*ended)),
-                Phase::Arriving | Phase::Verified => {}
+                SharedDownloadPhase::Stored(_) => return Ok(()),
+                SharedDownloadPhase::Failed(ended) => return Err(TaskError::Ended(*ended)),
+                SharedDownloadPhase::Arriving | SharedDownloadPhase::Verified => {}
             }
             let _ = self.changes.changed().await;
         }
@@ -118,11 +122,13 @@ impl Arriving {
         loop {
             self.changes.mark_unchanged();
             match self.next(range.clone()) {
-                Next::Written(_, from) => return Ok(from),
-                Next::Stored(_) => return Ok(ServedFrom::Store),
-                Next::NotYet { moving: true } if !timer_pending => return Ok(ServedFrom::Upstream),
-                Next::NotYet { .. } => {}
-                Next::Failed(ended) => return Err(TaskError::Ended(ended)),
+                NextReadable::Written(_, from) => return Ok(from),
+                NextReadable::Stored(_) => return Ok(ServedFrom::Store),
+                NextReadable::NotYet { moving: true } if !timer_pending => {
+                    return Ok(ServedFrom::Upstream);
+                }
+                NextReadable::NotYet { .. } => {}
+                NextReadable::Failed(ended) => return Err(TaskError::Ended(ended)),
             }
             tokio::select! {
                 _ = self.changes.changed() => {}
@@ -135,7 +141,7 @@ impl Arriving {
     pub fn spans(
         self,
         ranges: Vec<Range<u64>>,
-    ) -> impl Stream<Item = io::Result<Span>> + Send + 'static {
+    ) -> impl Stream<Item = io::Result<FileSpan>> + Send + 'static {
         let state = Some((self, 0..0, ranges.into_iter()));
         futures_util::stream::unfold(state, |state| async move {
             let (mut arriving, mut range, mut ranges) = state?;
@@ -152,19 +158,21 @@ impl Arriving {
         })
     }
 
-    async fn span(&mut self, range: Range<u64>) -> io::Result<Span> {
+    async fn span(&mut self, range: Range<u64>) -> io::Result<FileSpan> {
         self.cursor
             .move_to(self.shared.geometry.piece_at(range.start));
         loop {
             self.changes.mark_unchanged();
             let span = match self.next(range.clone()) {
-                Next::Written(bytes, _) => self.shared.partial.span(bytes),
-                Next::Stored(content) => content.span(first_span(range.clone())),
-                Next::NotYet { .. } => {
+                NextReadable::Written(bytes, _) => self.shared.partial.span(bytes),
+                NextReadable::Stored(content) => content.span(first_span(range.clone())),
+                NextReadable::NotYet { .. } => {
                     let _ = self.changes.changed().await;
                     continue;
                 }
-                Next::Failed(ended) => return Err(io::Error::other(TaskError::Ended(ended))),
+                NextReadable::Failed(ended) => {
+                    return Err(io::Error::other(TaskError::Ended(ended)));
+                }
             };
             let span = span.map_err(io::Error::other)?;
             span.warm().await.map_err(io::Error::other)?;
@@ -172,15 +180,15 @@ impl Arriving {
         }
     }
 
-    fn next(&self, range: Range<u64>) -> Next {
+    fn next(&self, range: Range<u64>) -> NextReadable {
         let view = self.shared.view();
         let size = self.shared.geometry.size();
         let shown = match &view.phase {
-            Phase::Stored(content) => return Next::Stored(content.clone()),
-            Phase::Failed(ended) => return Next::Failed(*ended),
-            Phase::Verified => size,
-            Phase::Arriving if view.unvouched => 0,
-            Phase::Arriving => {
+            SharedDownloadPhase::Stored(content) => return NextReadable::Stored(content.clone()),
+            SharedDownloadPhase::Failed(ended) => return NextReadable::Failed(*ended),
+            SharedDownloadPhase::Verified => size,
+            SharedDownloadPhase::Arriving if view.unvouched => 0,
+            SharedDownloadPhase::Arriving => {
                 let held_back = size.saturating_sub(HELD_BACK);
                 match self.shared.task.is_of_content() && range.start <= held_back {
                     true => held_back,
@@ -201,9 +209,9 @@ impl Arriving {
         };
         let end = end.min(shown).min(range.end);
         if range.start >= end {
-            return Next::NotYet { moving: view.moves };
+            return NextReadable::NotYet { moving: view.moves };
         }
-        Next::Written(first_span(range.start..end), from)
+        NextReadable::Written(first_span(range.start..end), from)
     }
 }
 

@@ -4,39 +4,39 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use super::state::Upstream;
+use super::state::NodeUpstreamTotals;
 
 /// The node's upstream counters. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Intake(Arc<Counts>);
+pub(super) struct UpstreamIntake(Arc<UpstreamIntakeCounters>);
 
 // Relaxed ordering suffices: the counters synchronise nothing else.
 #[derive(Debug, Default)]
-struct Counts {
+struct UpstreamIntakeCounters {
     bytes: AtomicU64,
     reads: AtomicU32,
 }
 
 /// Counts as one active read until dropped.
 #[derive(Debug)]
-pub(super) struct Reading(Intake);
+pub(super) struct ActiveReadGuard(UpstreamIntake);
 
-impl Intake {
-    pub(super) fn begin(&self) -> Reading {
+impl UpstreamIntake {
+    pub(super) fn begin(&self) -> ActiveReadGuard {
         self.0.reads.fetch_add(1, Ordering::Relaxed);
-        Reading(self.clone())
+        ActiveReadGuard(self.clone())
     }
 
     /// Adds received bytes and returns the node's totals.
-    pub(super) fn received(&self, bytes: u64) -> Upstream {
-        Upstream {
+    pub(super) fn received(&self, bytes: u64) -> NodeUpstreamTotals {
+        NodeUpstreamTotals {
             bytes: self.0.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes,
             reads: self.0.reads.load(Ordering::Relaxed),
         }
     }
 }
 
-impl Drop for Reading {
+impl Drop for ActiveReadGuard {
     fn drop(&mut self) {
         self.0.0.reads.fetch_sub(1, Ordering::Relaxed);
     }
@@ -48,12 +48,12 @@ mod tests {
 
     #[test]
     fn all_reads_count_until_they_end() {
-        let node = Intake::default();
+        let node = UpstreamIntake::default();
         let one = node.begin();
         let other = node.clone().begin();
-        assert_eq!(node.received(5), Upstream { bytes: 5, reads: 2 });
+        assert_eq!(node.received(5), NodeUpstreamTotals { bytes: 5, reads: 2 });
         drop(other);
-        assert_eq!(node.received(2), Upstream { bytes: 7, reads: 1 });
+        assert_eq!(node.received(2), NodeUpstreamTotals { bytes: 7, reads: 1 });
         drop(one);
         assert_eq!(node.received(0).reads, 0);
     }

@@ -1,7 +1,7 @@
 //! Download metrics.
 
 use darner_proto::scheduler::{FailureKind, Outcome};
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -36,7 +36,7 @@ struct OutcomeLabel {
 
 impl TaskMetrics {
     /// Registers the counters.
-    pub fn new(metrics: &Metrics) -> Self {
+    pub fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
             registry.register(

@@ -3,42 +3,42 @@
 
 use parking_lot::Mutex;
 
-use crate::sources::bandwidth::Limit;
+use crate::sources::bandwidth::BandwidthLimit;
 
 /// The rate limit of one download.
 #[derive(Debug, Default)]
-pub(super) struct Pace(Mutex<Wanted>);
+pub(super) struct DownloadThrottle(Mutex<DownloadThrottleMode>);
 
 #[derive(Debug, Default)]
-enum Wanted {
+enum DownloadThrottleMode {
     /// No limit has been set.
     #[default]
     Open,
     /// Only background requests want the content.
-    Limited(Limit),
+    Limited(BandwidthLimit),
     /// A client waits for it.
     Awaited,
 }
 
-impl Pace {
+impl DownloadThrottle {
     /// Lifts the limit for good, because a client waits for the content.
     pub(super) fn hurry(&self) {
-        *self.0.lock() = Wanted::Awaited;
+        *self.0.lock() = DownloadThrottleMode::Awaited;
     }
 
     /// Throttles the download to `limit`, unless a client waits for it.
-    pub(super) fn slow_down(&self, limit: Limit) {
+    pub(super) fn slow_down(&self, limit: BandwidthLimit) {
         let mut wanted = self.0.lock();
-        if !matches!(*wanted, Wanted::Awaited) {
-            *wanted = Wanted::Limited(limit);
+        if !matches!(*wanted, DownloadThrottleMode::Awaited) {
+            *wanted = DownloadThrottleMode::Limited(limit);
         }
     }
 
     /// Waits until the limit allows `bytes` more.
     pub(super) async fn take(&self, bytes: u64) {
         let limit = match &*self.0.lock() {
-            Wanted::Limited(limit) => limit.clone(),
-            Wanted::Open | Wanted::Awaited => return,
+            DownloadThrottleMode::Limited(limit) => limit.clone(),
+            DownloadThrottleMode::Open | DownloadThrottleMode::Awaited => return,
         };
         limit.take(bytes).await;
     }
@@ -52,7 +52,7 @@ mod tests {
 
     use super::*;
 
-    async fn time_of(pace: &Pace, bytes: u64) -> Duration {
+    async fn time_of(pace: &DownloadThrottle, bytes: u64) -> Duration {
         let begun = Instant::now();
         // Each call waits for the bytes of the call before it.
         for _ in 0..2 {
@@ -63,13 +63,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_a_client_waits_for_is_not_held_back() {
-        let pace = Pace::default();
+        let pace = DownloadThrottle::default();
         assert_eq!(time_of(&pace, 1 << 20).await, Duration::ZERO);
-        pace.slow_down(Limit::of(1 << 20));
+        pace.slow_down(BandwidthLimit::of(1 << 20));
         assert!(time_of(&pace, 1 << 20).await > Duration::from_millis(900));
         pace.hurry();
         assert_eq!(time_of(&pace, 1 << 20).await, Duration::ZERO);
-        pace.slow_down(Limit::of(1 << 20));
+        pace.slow_down(BandwidthLimit::of(1 << 20));
         assert_eq!(time_of(&pace, 1 << 20).await, Duration::ZERO);
     }
 }

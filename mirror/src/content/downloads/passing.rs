@@ -24,8 +24,8 @@ use futures_util::{Stream, StreamExt as _};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
 
-use super::fetch::{FetchError, Watched};
-use super::{ServedFrom, Tasks};
+use super::fetch::{FetchError, MinThroughputGuard};
+use super::{Downloads, ServedFrom};
 use crate::sources::swarm::peers::PieceBody;
 use crate::sources::swarm::{PeerError, Peers};
 
@@ -40,8 +40,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 /// One pass-through transfer.
-pub(crate) struct Passing {
-    tasks: Tasks,
+pub(crate) struct PeerPassThrough {
+    tasks: Downloads,
     task: Digest,
     source: Source,
     geometry: Geometry,
@@ -52,25 +52,25 @@ pub(crate) struct Passing {
     trusted_hashes: Vec<Option<PieceHash>>,
     /// Candidate nodes. The first is used until it fails.
     hosts: VecDeque<Arc<Host>>,
-    offer: Option<Offer>,
+    offer: Option<PassThroughOffer>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The availability stream of the current host, and the pieces it has announced.
-struct Offer {
+struct PassThroughOffer {
     frames: Pin<Box<dyn Stream<Item = Result<Availability, PeerError>> + Send>>,
     has: PieceSet,
     received_bytes: u64,
 }
 
-impl Tasks {
+impl Downloads {
     /// Finds other nodes that can serve the range `bytes` of content of `size` bytes.
     pub(crate) async fn passing(
         &self,
         (task, source): (&Digest, &Source),
         size: u64,
         bytes: Range<u64>,
-    ) -> Passing {
+    ) -> PeerPassThrough {
         // Never closed.
         let place = self.inner.passing.clone().acquire_owned().await.ok();
         let swarm = &self.parts().swarm;
@@ -79,7 +79,7 @@ impl Tasks {
         let mut hosts = in_order(task, &owners, holders);
         hosts.retain(|host| host.id != swarm.me().id);
         let geometry = Geometry::of(size);
-        Passing {
+        PeerPassThrough {
             tasks: self.clone(),
             task: *task,
             source: source.clone(),
@@ -115,7 +115,7 @@ fn in_order(task: &Digest, owners: &[Host], mut holders: Vec<Host>) -> Vec<Host>
     holders
 }
 
-impl Passing {
+impl PeerPassThrough {
     /// The first bytes of `range` and their source; `None` if no other node serves them.
     pub(crate) async fn next(&mut self, range: &Range<u64>) -> Option<(Bytes, ServedFrom)> {
         let index = self.geometry.piece_at(range.start);
@@ -155,7 +155,7 @@ impl Passing {
         let length = usize::try_from(length).map_err(|_| FetchError::WrongLength)?;
         // Not a pooled buffer: a slow client would withhold it from downloads.
         let mut piece = BytesMut::with_capacity(length);
-        let mut watched = Watched::begin();
+        let mut watched = MinThroughputGuard::begin();
         while piece.len() < length {
             let left = length - piece.len();
             let read = watched.read(&mut body, (&mut piece).limit(left)).await?;
@@ -178,7 +178,7 @@ impl Passing {
                 let (peers, sources) = (&self.tasks.parts().peers, [self.source.clone().into()]);
                 let size = self.geometry.size();
                 let frames = peers.availability(host, &self.task, size, &sources);
-                Offer {
+                PassThroughOffer {
                     frames: Box::pin(frames.await?),
                     has: PieceSet::empty(self.geometry.pieces()),
                     received_bytes: 0,

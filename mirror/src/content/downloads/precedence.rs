@@ -6,26 +6,26 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The number of awaited downloads on this node. Clones share the count.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Precedence(Arc<AtomicUsize>);
+pub(super) struct AwaitedDownloads(Arc<AtomicUsize>);
 
 /// One download's entry in that count, removed on drop.
 #[derive(Debug)]
-pub(super) struct Standing {
-    all: Precedence,
+pub(super) struct DownloadPriority {
+    all: AwaitedDownloads,
     awaited: bool,
 }
 
-impl Precedence {
+impl AwaitedDownloads {
     /// Registers a download, initially not awaited.
-    pub(super) fn register(&self) -> Standing {
-        Standing {
+    pub(super) fn register(&self) -> DownloadPriority {
+        DownloadPriority {
             all: self.clone(),
             awaited: false,
         }
     }
 }
 
-impl Standing {
+impl DownloadPriority {
     /// Sets whether a client waits for this download. Returns whether it must yield: another download is awaited and
     /// this one is not.
     pub(super) fn gives_way(&mut self, awaited: bool) -> bool {
@@ -41,7 +41,7 @@ impl Standing {
     }
 }
 
-impl Drop for Standing {
+impl Drop for DownloadPriority {
     fn drop(&mut self) {
         self.gives_way(false);
     }
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn background_downloads_yield_to_awaited_ones() {
-        let all = Precedence::default();
+        let all = AwaitedDownloads::default();
         let (mut pull, mut preheat) = (all.register(), all.register());
         assert!(!preheat.gives_way(false), "alone");
         assert!(!pull.gives_way(true));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use darner_proto::file::Supply;
+use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use darner_proto::peer::Waiting;
 use darner_proto::piece_map::{self, PieceRun};
@@ -17,10 +17,10 @@ use futures_util::poll;
 use futures_util::stream::{Peekable, StreamExt as _};
 
 use super::buffers::Buffer;
-use super::driver::Context;
-use super::settle::{Settling, Unsettled};
-use super::state::Event;
-use super::{Ended, ServedFrom};
+use super::driver::DownloadContext;
+use super::settle::{PieceWriteError, PieceWriteQueue};
+use super::state::DownloadEvent;
+use super::{DownloadFailure, ServedFrom};
 use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind};
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
@@ -43,26 +43,26 @@ const MAX_EMPTY_RESUMES: u32 = 5;
 
 /// Reads `pieces`, trying each source in turn. An additional read (`beside`) does not wait for a connection slot.
 pub(super) async fn read(
-    context: Context,
+    context: DownloadContext,
     read: u64,
     pieces: Range<u32>,
-    (sources, beside): (Vec<Supply>, bool),
+    (sources, beside): (Vec<ContentOrigin>, bool),
 ) {
     let mut rooms = sources
         .iter()
         .map(|source| context.upstreams.has_room(source));
     if beside && !rooms.any(|room| room) {
-        return context.tell(Event::NoRoom { read }).await;
+        return context.tell(DownloadEvent::NoRoom { read }).await;
     }
     let _reading = context.intake.begin();
-    let mut reader = Reader::new(context, read, pieces);
+    let mut reader = UpstreamRangeReader::new(context, read, pieces);
     let mut result = Err(ReturnReason::Unavailable);
     for source in &sources {
         // Retry only the last source: the next one may answer at once.
         let retry_outages = !beside && sources.last() == Some(source);
         result = match reader.read_source(source, retry_outages).await {
             Ok(()) => Ok(()),
-            Err(ReadError::Store) => return reader.context.stop(Ended::Store).await,
+            Err(ReadError::Store) => return reader.context.stop(DownloadFailure::Store).await,
             Err(ReadError::Upstream(error)) => {
                 tracing::warn!(task = %reader.context.shared.task, %source, error = %with_causes(&error), "upstream cannot be read");
                 Err(reason_of(&error))
@@ -79,10 +79,12 @@ pub(super) async fn read(
     }
     let context = reader.context;
     if reader.settling.end().await.is_err() {
-        return context.stop(Ended::Store).await;
+        return context.stop(DownloadFailure::Store).await;
     }
     context.received(reader.unreported).await;
-    context.tell(Event::ReadEnded { read, result }).await;
+    context
+        .tell(DownloadEvent::ReadEnded { read, result })
+        .await;
 }
 
 enum ReadError {
@@ -95,12 +97,12 @@ enum ReadError {
 }
 
 /// A period in which the registry is unavailable.
-struct Hiccup {
+struct ReadOutage {
     since: Instant,
     pauses: u32,
 }
 
-impl Default for Hiccup {
+impl Default for ReadOutage {
     fn default() -> Self {
         Self {
             since: Instant::now(),
@@ -109,8 +111,8 @@ impl Default for Hiccup {
     }
 }
 
-struct Reader {
-    context: Context,
+struct UpstreamRangeReader {
+    context: DownloadContext,
     read: u64,
     /// The next byte needed.
     offset: u64,
@@ -120,20 +122,20 @@ struct Reader {
     /// Bytes of that piece already exposed to readers.
     shown: u64,
     /// Hashes, signs and writes earlier pieces while this one arrives.
-    settling: Settling,
+    settling: PieceWriteQueue,
     start_reported: bool,
     /// Bytes received but not yet reported.
     unreported: u64,
     reported_at: Option<Instant>,
 }
 
-impl Reader {
-    fn new(context: Context, read: u64, pieces: Range<u32>) -> Self {
+impl UpstreamRangeReader {
+    fn new(context: DownloadContext, read: u64, pieces: Range<u32>) -> Self {
         let bytes = context
             .shared
             .geometry
             .bytes_of_run(pieces.start, pieces.end - pieces.start);
-        let settling = Settling::begin(&context, ServedFrom::Upstream, sign(&context));
+        let settling = PieceWriteQueue::begin(&context, ServedFrom::Upstream, sign(&context));
         Self {
             settling,
             context,
@@ -149,9 +151,13 @@ impl Reader {
     }
 
     /// With `retry_outages`, a temporarily unavailable source is retried.
-    async fn read_source(&mut self, source: &Supply, retry_outages: bool) -> Result<(), ReadError> {
+    async fn read_source(
+        &mut self,
+        source: &ContentOrigin,
+        retry_outages: bool,
+    ) -> Result<(), ReadError> {
         let mut empty_resumes = 0;
-        let mut outage = Hiccup::default();
+        let mut outage = ReadOutage::default();
         while self.offset < self.end {
             let before = self.offset;
             let broke = match self.one_connection(source).await {
@@ -168,7 +174,7 @@ impl Reader {
                 break;
             }
             if self.offset > before {
-                outage = Hiccup::default();
+                outage = ReadOutage::default();
             }
             empty_resumes = if self.offset > before {
                 0
@@ -183,13 +189,13 @@ impl Reader {
         Ok(())
     }
 
-    fn may_wait_out(&self, error: &UpstreamError, outage: &Hiccup) -> bool {
+    fn may_wait_out(&self, error: &UpstreamError, outage: &ReadOutage) -> bool {
         let has_begun = self.context.shared.view().received_bytes > 0;
         let soon = outage.since.elapsed() < OUTAGE_TIMEOUT;
         (has_begun || error.is_short_limit()) && soon && error.may_pass()
     }
 
-    async fn wait_out(&self, outage: &mut Hiccup) {
+    async fn wait_out(&self, outage: &mut ReadOutage) {
         outage.pauses = (outage.pauses + 1).min(MAX_BACKOFF_STEPS);
         for _ in 0..outage.pauses {
             tokio::time::sleep(WAITING_EVERY).await;
@@ -198,7 +204,7 @@ impl Reader {
     }
 
     /// Reads until the connection ends, and returns why it ended.
-    async fn one_connection(&mut self, source: &Supply) -> Result<String, ReadError> {
+    async fn one_connection(&mut self, source: &ContentOrigin) -> Result<String, ReadError> {
         let body = self.open(source).await?;
         self.context.shared.change(|view| {
             if !view.read_at.contains(source) {
@@ -208,7 +214,7 @@ impl Reader {
         if !self.start_reported || !body.ranged {
             self.start_reported = true;
             self.context
-                .tell(Event::ReadBegun {
+                .tell(DownloadEvent::ReadBegun {
                     read: self.read,
                     ranged: body.ranged,
                 })
@@ -259,7 +265,7 @@ impl Reader {
 
     /// Waits until the bandwidth limits allow `bytes` more.
     async fn keep_to_limits(&self, bytes: u64) {
-        let Context {
+        let DownloadContext {
             bandwidth, shared, ..
         } = &self.context;
         let limits = async {
@@ -272,7 +278,7 @@ impl Reader {
 
     /// Opens the rest of the range upstream. While it waits for a connection slot or a response, it reports
     /// periodically that it has not stalled.
-    async fn open(&self, source: &Supply) -> Result<BlobBody, ReadError> {
+    async fn open(&self, source: &ContentOrigin) -> Result<BlobBody, ReadError> {
         let opening = self.opened(source);
         tokio::pin!(opening);
         loop {
@@ -288,8 +294,8 @@ impl Reader {
 
     /// Sends the request with the operator's credential or, for private content, with a client's credential that
     /// upstream recently accepted.
-    async fn opened(&self, source: &Supply) -> Result<BlobBody, ReadError> {
-        let Context {
+    async fn opened(&self, source: &ContentOrigin) -> Result<BlobBody, ReadError> {
+        let DownloadContext {
             upstreams,
             shared,
             credentials,
@@ -297,7 +303,7 @@ impl Reader {
         } = &self.context;
         let (range, size) = (self.offset..self.end, shared.geometry.size());
         let opened = match source {
-            Supply::File(located) => match credentials {
+            ContentOrigin::File(located) => match credentials {
                 None => upstreams.files().read(located, range, size).await,
                 Some(credentials) => {
                     let shown = credentials
@@ -307,7 +313,7 @@ impl Reader {
                     upstreams.files().read_as(located, part, &shown).await
                 }
             },
-            Supply::Repository(source) => {
+            ContentOrigin::Repository(source) => {
                 let upstream = upstreams.get(&source.registry);
                 let upstream = upstream
                     .ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&source.registry)))?;
@@ -417,7 +423,9 @@ async fn has_data_ready(stream: &mut Peekable<ByteStream>) -> bool {
 }
 
 /// Hashes a piece and signs the hash with this node's key.
-fn sign(context: &Context) -> impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, Unsettled> + use<> {
+fn sign(
+    context: &DownloadContext,
+) -> impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError> + use<> {
     let size = context.shared.geometry.size();
     let (signer, task) = (context.signer.clone(), context.shared.task);
     move |index, piece| {
@@ -435,7 +443,7 @@ fn reason_of(error: &UpstreamError) -> ReturnReason {
 
 #[cfg(test)]
 mod tests {
-    use darner_service::shutdown::Shutdown;
+    use darner_service::shutdown::ProcessShutdown;
     use futures_util::stream;
 
     use super::*;
@@ -449,7 +457,7 @@ mod tests {
         let mut stream = receiving.boxed().peekable();
         assert!(!has_data_ready(&mut stream).await);
         // The sender needs this thread to run.
-        let shutdown = Shutdown::default();
+        let shutdown = ProcessShutdown::default();
         let sending = shutdown.spawn(async move { sender.send(Bytes::from_static(b"x")).await });
         assert!(has_data_ready(&mut stream).await);
         sending.await.unwrap().unwrap();

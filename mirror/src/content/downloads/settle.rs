@@ -10,15 +10,15 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::ServedFrom;
-use super::driver::Context;
-use super::state::Event;
+use super::driver::DownloadContext;
+use super::state::DownloadEvent;
 
 /// The most bytes that may be queued for writing.
 const WAITING: u64 = 2 << 20;
 
 /// Why a piece was not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unsettled {
+pub(super) enum PieceWriteError {
     /// It does not match its signed hash.
     WrongBytes,
     /// The store cannot take it.
@@ -26,17 +26,17 @@ pub(super) enum Unsettled {
 }
 
 /// A queue of pieces to write to the store. Queued pieces are still written after it is dropped.
-pub(super) struct Settling {
+pub(super) struct PieceWriteQueue {
     came: mpsc::Sender<(u32, Bytes)>,
-    settled: JoinHandle<Result<(), Unsettled>>,
+    settled: JoinHandle<Result<(), PieceWriteError>>,
 }
 
-impl Settling {
+impl PieceWriteQueue {
     /// Starts the writer for pieces from one source. `state` returns the signed hash of each piece, or rejects it.
     pub(super) fn begin(
-        context: &Context,
+        context: &DownloadContext,
         from: ServedFrom,
-        state: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, Unsettled> + Send + Sync + 'static,
+        state: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError> + Send + Sync + 'static,
     ) -> Self {
         let most = context.shared.geometry.pieces_in(WAITING).max(1) as usize;
         let (came, mut coming) = mpsc::channel(most);
@@ -51,7 +51,7 @@ impl Settling {
                     .shared
                     .partial
                     .write(std::mem::take(&mut pieces), state);
-                let written = written.await.map_err(|_| Unsettled::Store)?;
+                let written = written.await.map_err(|_| PieceWriteError::Store)?;
                 tell(&context, written.held, from).await;
                 if let Some(refused) = written.refused {
                     return Err(refused);
@@ -62,27 +62,29 @@ impl Settling {
         Self { came, settled }
     }
 
-    /// Queues a piece; waits if the queue is full. Returns `false` if the writer has stopped: [`Settling::end`] says
+    /// Queues a piece; waits if the queue is full. Returns `false` if the writer has stopped: [`PieceWriteQueue::end`] says
     /// why.
     pub(super) async fn take(&self, index: u32, piece: Bytes) -> bool {
         self.came.send((index, piece)).await.is_ok()
     }
 
     /// Waits until all queued pieces are written.
-    pub(super) async fn end(self) -> Result<(), Unsettled> {
+    pub(super) async fn end(self) -> Result<(), PieceWriteError> {
         drop(self.came);
         // The writer panicked, or the process is shutting down.
-        self.settled.await.unwrap_or(Err(Unsettled::Store))
+        self.settled.await.unwrap_or(Err(PieceWriteError::Store))
     }
 }
 
-async fn tell(context: &Context, held: Vec<(u32, Arc<PieceRun>)>, from: ServedFrom) {
+async fn tell(context: &DownloadContext, held: Vec<(u32, Arc<PieceRun>)>, from: ServedFrom) {
     let indexes: Vec<_> = held.iter().map(|(index, _)| *index).collect();
     context.gained(held, from);
     for index in indexes {
         let event = match from {
-            ServedFrom::Upstream => Event::ReadPiece { index },
-            ServedFrom::Store | ServedFrom::Peer | ServedFrom::Seed => Event::Arrived { index },
+            ServedFrom::Upstream => DownloadEvent::ReadPiece { index },
+            ServedFrom::Store | ServedFrom::Peer | ServedFrom::Seed => {
+                DownloadEvent::Arrived { index }
+            }
         };
         context.tell(event).await;
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use darner_proto::file::Supply;
+use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::TaskId;
 use darner_proto::peer::Waiting;
@@ -15,28 +15,28 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::ServedFrom;
-use super::pace::Pace;
-use super::state::Failure;
-use crate::content::store::{Content, Partial};
+use super::pace::DownloadThrottle;
+use super::state::SourceFailure;
+use crate::content::store::{PartialContent, StoredContent};
 
 /// The shared progress of one download.
 #[derive(Debug)]
-pub struct Shared {
+pub struct SharedDownload {
     /// The content's digest.
     pub task: TaskId,
     /// How it is cut into pieces.
     pub geometry: Geometry,
     /// Where it is written.
-    pub partial: Partial,
-    view: Mutex<View>,
+    pub partial: PartialContent,
+    view: Mutex<DownloadView>,
     /// This download's own rate limit, in addition to the node's.
-    pub(super) pace: Pace,
+    pub(super) pace: DownloadThrottle,
     version: watch::Sender<u64>,
 }
 
 /// The current state of the download.
 #[derive(Debug)]
-pub struct View {
+pub struct DownloadView {
     /// Verified pieces.
     pub held: PieceSet,
     /// The signed hash run of each held piece.
@@ -50,7 +50,7 @@ pub struct View {
     /// Whether this node reads some of it from upstream.
     pub reads: bool,
     /// The sources that this node has read from.
-    pub read_at: Vec<Supply>,
+    pub read_at: Vec<ContentOrigin>,
     /// Bytes received, whole pieces or not.
     pub received_bytes: u64,
     /// Whether this node or a parent has received bytes or is waiting for the registry: the source may be slow, but is
@@ -61,27 +61,27 @@ pub struct View {
     /// Untrusted hashes are in use, so readers get no bytes before the whole digest has matched.
     pub unvouched: bool,
     /// The download's phase.
-    pub phase: Phase,
+    pub phase: SharedDownloadPhase,
 }
 
 /// How far a download is.
 #[derive(Debug, Clone)]
-pub enum Phase {
+pub enum SharedDownloadPhase {
     /// Pieces are coming.
     Arriving,
     /// The whole digest has matched.
     Verified,
     /// It is in the store.
-    Stored(Content),
+    Stored(StoredContent),
     /// It has ended without the content.
-    Failed(Ended),
+    Failed(DownloadFailure),
 }
 
 /// Why a download ended without the content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
-    /// See [`Failure`].
-    Source(Failure),
+pub enum DownloadFailure {
+    /// See [`SourceFailure`].
+    Source(SourceFailure),
     /// The received content does not match the digest.
     Mismatch,
     /// The store cannot take it.
@@ -90,9 +90,9 @@ pub enum Ended {
     Stopping,
 }
 
-impl Shared {
+impl SharedDownload {
     /// A download into `partial`, with what that already holds.
-    pub fn new(task: TaskId, partial: Partial) -> Self {
+    pub fn new(task: TaskId, partial: PartialContent) -> Self {
         let geometry = partial.geometry();
         let (held, runs) = partial.restored();
         let pieces = geometry.pieces() as usize;
@@ -105,7 +105,7 @@ impl Shared {
         Self {
             task,
             geometry,
-            view: Mutex::new(View {
+            view: Mutex::new(DownloadView {
                 received_bytes: held
                     .iter()
                     .map(|index| length(&geometry.bytes_of(index)))
@@ -120,16 +120,16 @@ impl Shared {
                 reads: false,
                 read_at: Vec::new(),
                 unvouched: partial.is_unvouched(),
-                phase: Phase::Arriving,
+                phase: SharedDownloadPhase::Arriving,
             }),
             partial,
-            pace: Pace::default(),
+            pace: DownloadThrottle::default(),
             version: watch::channel(0).0,
         }
     }
 
     /// The view as it is now.
-    pub fn view(&self) -> MutexGuard<'_, View> {
+    pub fn view(&self) -> MutexGuard<'_, DownloadView> {
         self.view.lock()
     }
 
@@ -143,7 +143,7 @@ impl Shared {
     }
 
     /// Changes the view and wakes all watchers.
-    pub fn change<T>(&self, change: impl FnOnce(&mut View) -> T) -> T {
+    pub fn change<T>(&self, change: impl FnOnce(&mut DownloadView) -> T) -> T {
         let changed = change(&mut self.view());
         self.version.send_modify(|version| *version += 1);
         changed

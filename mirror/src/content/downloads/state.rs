@@ -1,4 +1,4 @@
-//! The pure state machine of one download. [`Task::apply`] takes an event and returns actions, which the driver carries
+//! The pure state machine of one download. [`DownloadState::apply`] takes an event and returns actions, which the driver carries
 //! out.
 //!
 //! A piece goes through these states; the sets in brackets say where each is kept:
@@ -28,20 +28,20 @@ mod waiting;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use darner_proto::file::Supply;
+use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, HostId, SigningKey, TaskId};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{MAX_SOURCES, Progress};
 
-use crate::sources::swarm::sessions::{Input, TaskEvent};
-use elsewhere::Elsewhere;
-pub use events::{Action, Event, Failure, RequestEnd, Upstream};
-use expected::Expected;
-use lease::{Extent, HeldLease};
-use links::Links;
-use reads::{Lead, Read, Streams};
-use requests::Requests;
+use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
+use elsewhere::ParentProbeBackoff;
+pub use events::{DownloadAction, DownloadEvent, NodeUpstreamTotals, RequestEnd, SourceFailure};
+use expected::ExpectedHashes;
+use lease::{HeldLease, LeaseExtent};
+use links::ParentLinks;
+use reads::{ReadParallelism, RunningRangeRead, UnreplicatedPieces};
+use requests::ParentRequests;
 use stalls::ALONE_GRACE;
 
 /// How often progress is reported to the scheduler. The first piece is reported at once.
@@ -49,20 +49,20 @@ const REPORT_EVERY: Duration = Duration::from_millis(500);
 
 /// The state of one download.
 #[derive(Debug)]
-pub struct Task {
+pub struct DownloadState {
     id: TaskId,
     me: HostId,
     geometry: Geometry,
-    sources: Vec<Supply>,
+    sources: Vec<ContentOrigin>,
     held: PieceSet,
     /// The expected hashes of missing pieces.
-    expected: Expected,
+    expected: ExpectedHashes,
     unvouched: bool,
     signers: Vec<(HostId, SigningKey)>,
-    links: Links,
-    requests: Requests,
-    reads: BTreeMap<u64, Read>,
-    streams: Streams,
+    links: ParentLinks,
+    requests: ParentRequests,
+    reads: BTreeMap<u64, RunningRangeRead>,
+    streams: ReadParallelism,
     /// The bandwidth-delay product: bytes that upstream sends within its response latency.
     ahead: u64,
     next_number: u64,
@@ -72,10 +72,10 @@ pub struct Task {
     piece_time: Option<Duration>,
     /// No parent is busy after this.
     busy_until: Duration,
-    elsewhere: Elsewhere,
+    elsewhere: ParentProbeBackoff,
     /// Pieces asked for at a second parent because they were late.
     hedges: u32,
-    lead: Lead,
+    lead: UnreplicatedPieces,
     /// The highest lease number seen; older leases are stale.
     newest_lease: u64,
     lease: Option<HeldLease>,
@@ -91,7 +91,7 @@ pub struct Task {
     cursors: BTreeMap<u64, u32>,
     /// Downloads under way on this node, this one included.
     beside: u32,
-    alone: Option<Alone>,
+    alone: Option<NoSchedulerFallback>,
     last_progress: Duration,
     /// When the task last fell back to upstream because it had stalled.
     last_fallback_at: Duration,
@@ -107,13 +107,13 @@ pub struct Task {
     wanted_at: Option<Duration>,
     /// When the last event was handled.
     last_event_at: Duration,
-    /// See [`Task::occupied_until`].
+    /// See [`DownloadState::occupied_until`].
     occupied_until: Duration,
 }
 
 /// The fallback state of a task that has no scheduler.
 #[derive(Debug)]
-struct Alone {
+struct NoSchedulerFallback {
     owners: Vec<Host>,
     /// The task waits until this time for a scheduler to return.
     grace: Duration,
@@ -121,7 +121,7 @@ struct Alone {
     next_step: Duration,
 }
 
-impl Task {
+impl DownloadState {
     /// A download of `id` that already holds `held`, whose pieces may be read from `sources`.
     pub fn new(
         now: Duration,
@@ -129,7 +129,7 @@ impl Task {
         me: HostId,
         held: PieceSet,
         geometry: Geometry,
-        sources: Vec<Supply>,
+        sources: Vec<ContentOrigin>,
     ) -> Self {
         let start_offset = start_offset_of(&me);
         let pieces = geometry.pieces();
@@ -139,21 +139,21 @@ impl Task {
             geometry,
             sources,
             held,
-            expected: Expected::new(pieces),
+            expected: ExpectedHashes::new(pieces),
             unvouched: false,
             signers: Vec::new(),
-            links: Links::default(),
-            requests: Requests::default(),
+            links: ParentLinks::default(),
+            requests: ParentRequests::default(),
             reads: BTreeMap::new(),
-            streams: Streams::new(),
+            streams: ReadParallelism::new(),
             ahead: 0,
             next_number: 0,
             start_offset,
             piece_time: None,
             busy_until: Duration::ZERO,
-            elsewhere: Elsewhere::default(),
+            elsewhere: ParentProbeBackoff::default(),
             hedges: 0,
-            lead: Lead::new(pieces),
+            lead: UnreplicatedPieces::new(pieces),
             newest_lease: lease::SELF_GRANTED,
             lease: None,
             leased_at: now,
@@ -179,7 +179,7 @@ impl Task {
         }
     }
 
-    /// When the next busy parent can be retried. The driver should send [`Event::Tick`] then.
+    /// When the next busy parent can be retried. The driver should send [`DownloadEvent::Tick`] then.
     pub fn wake_at(&self) -> Option<Duration> {
         if self.busy_until <= self.last_event_at {
             return None;
@@ -194,75 +194,83 @@ impl Task {
     }
 
     /// Where its pieces may be read from.
-    pub fn sources(&self) -> &[Supply] {
+    pub fn sources(&self) -> &[ContentOrigin] {
         &self.sources
     }
 
     /// Starts the download. With `clean` it reads from upstream only: the retry after a digest mismatch.
-    pub fn start(&mut self, now: Duration, clean: bool) -> Vec<Action> {
+    pub fn start(&mut self, now: Duration, clean: bool) -> Vec<DownloadAction> {
         let mut out = Vec::new();
         if clean {
-            self.take_own_lease(Extent::All);
+            self.take_own_lease(LeaseExtent::All);
         }
         self.advance(now, &mut out);
         out
     }
 
     /// Handles an event and returns the actions to carry out.
-    pub fn apply(&mut self, now: Duration, event: Event) -> Vec<Action> {
+    pub fn apply(&mut self, now: Duration, event: DownloadEvent) -> Vec<DownloadAction> {
         let mut out = Vec::new();
         if self.ended {
             return out;
         }
         self.last_event_at = now;
         match event {
-            Event::Scheduler(event) => self.scheduler(now, event, &mut out),
-            Event::Offered {
+            DownloadEvent::Scheduler(event) => self.scheduler(now, event, &mut out),
+            DownloadEvent::Offered {
                 parent,
                 available,
                 runs,
                 received_bytes,
             } => return self.hear(now, &parent, &available, runs, received_bytes),
-            Event::LinkClosed { parent, failure } => {
+            DownloadEvent::LinkClosed { parent, failure } => {
                 self.link_closed(now, &parent, failure, &mut out)
             }
-            Event::Coming => self.last_progress = now,
-            Event::Waiting => self.waiting(now),
-            Event::Arrived { index } => {
+            DownloadEvent::Coming => self.last_progress = now,
+            DownloadEvent::Waiting => self.waiting(now),
+            DownloadEvent::Arrived { index } => {
                 self.parent_delivered();
                 self.arrived(now, index, &mut out);
                 self.gain(now, index, &mut out);
             }
-            Event::Chosen { request, pieces } => self.chosen(now, request, &pieces, &mut out),
-            Event::Copied { pieces } => self.lead.copied(now, pieces),
-            Event::Followed { children } => self.lead.followed(children),
-            Event::Wanted => self.wanted_at = Some(now),
-            Event::RequestEnded { request, end } => self.request_ended(now, request, end, &mut out),
-            Event::ReadPiece { index } => {
+            DownloadEvent::Chosen { request, pieces } => {
+                self.chosen(now, request, &pieces, &mut out)
+            }
+            DownloadEvent::Copied { pieces } => self.lead.copied(now, pieces),
+            DownloadEvent::Followed { children } => self.lead.followed(children),
+            DownloadEvent::Wanted => self.wanted_at = Some(now),
+            DownloadEvent::RequestEnded { request, end } => {
+                self.request_ended(now, request, end, &mut out)
+            }
+            DownloadEvent::ReadPiece { index } => {
                 self.read_piece(now, index);
                 self.lead.read(index);
                 self.arrived(now, index, &mut out);
                 self.gain(now, index, &mut out);
             }
-            Event::ReadBegun { read, ranged } => self.read_begun(now, read, ranged, &mut out),
-            Event::NoRoom { read } => self.no_room(now, read),
-            Event::ReadBytes { bytes, node } => self.read_bytes(now, bytes, node),
-            Event::ReadEnded { read, result } => self.read_ended(now, read, result, &mut out),
-            Event::Cursor { reader, piece } => {
+            DownloadEvent::ReadBegun { read, ranged } => {
+                self.read_begun(now, read, ranged, &mut out)
+            }
+            DownloadEvent::NoRoom { read } => self.no_room(now, read),
+            DownloadEvent::ReadBytes { bytes, node } => self.read_bytes(now, bytes, node),
+            DownloadEvent::ReadEnded { read, result } => {
+                self.read_ended(now, read, result, &mut out)
+            }
+            DownloadEvent::Cursor { reader, piece } => {
                 match piece {
                     Some(piece) => self.cursors.insert(reader, piece),
                     None => self.cursors.remove(&reader),
                 };
             }
-            Event::Beside { downloads } => self.beside = downloads,
-            Event::Supplied(supply) => self.supplied(supply, &mut out),
-            Event::Tick => self.tick(now, &mut out),
+            DownloadEvent::Beside { downloads } => self.beside = downloads,
+            DownloadEvent::Supplied(supply) => self.supplied(supply, &mut out),
+            DownloadEvent::Tick => self.tick(now, &mut out),
         }
         self.advance(now, &mut out);
         out
     }
 
-    fn scheduler(&mut self, now: Duration, event: TaskEvent, out: &mut Vec<Action>) {
+    fn scheduler(&mut self, now: Duration, event: TaskEvent, out: &mut Vec<DownloadAction>) {
         match event {
             TaskEvent::Attended => {
                 self.alone = None;
@@ -275,7 +283,7 @@ impl Task {
                     false => now,
                 };
                 let owners = owners.into_iter().take_while(|owner| owner.id != self.me);
-                self.alone = Some(Alone {
+                self.alone = Some(NoSchedulerFallback {
                     owners: owners.take(2).collect(),
                     grace,
                     next_step: grace,
@@ -302,7 +310,7 @@ impl Task {
             TaskEvent::NoSource(reason) => {
                 let helps_itself = self.lease.is_some() || !self.requests.is_empty();
                 if !helps_itself {
-                    self.fail(Failure::NoSource(reason), out);
+                    self.fail(SourceFailure::NoSource(reason), out);
                 }
             }
         }
@@ -310,11 +318,11 @@ impl Task {
 
     /// Adds a source. Repositories come before URLs, because a wrong URL for a digest is detected only at the end. The
     /// first repository restarts any reads from URLs.
-    fn supplied(&mut self, supply: Supply, out: &mut Vec<Action>) {
+    fn supplied(&mut self, supply: ContentOrigin, out: &mut Vec<DownloadAction>) {
         if self.sources.contains(&supply) {
             return;
         }
-        let is_file = |supply: &Supply| matches!(supply, Supply::File(_));
+        let is_file = |supply: &ContentOrigin| matches!(supply, ContentOrigin::File(_));
         let files = self.sources.iter().position(is_file);
         let position = files.filter(|_| !is_file(&supply));
         self.sources
@@ -322,12 +330,12 @@ impl Task {
         self.sources.truncate(MAX_SOURCES);
         if position == Some(0) {
             for read in std::mem::take(&mut self.reads).into_keys() {
-                out.push(Action::CancelRead(read));
+                out.push(DownloadAction::CancelRead(read));
             }
         }
     }
 
-    fn gain(&mut self, now: Duration, index: u32, out: &mut Vec<Action>) {
+    fn gain(&mut self, now: Duration, index: u32, out: &mut Vec<DownloadAction>) {
         if !self.held.insert(index) {
             return;
         }
@@ -341,11 +349,11 @@ impl Task {
         if self.held.is_full() {
             self.report(now, out);
             self.end(out);
-            out.push(Action::Complete);
+            out.push(DownloadAction::Complete);
         }
     }
 
-    fn report(&mut self, now: Duration, out: &mut Vec<Action>) {
+    fn report(&mut self, now: Duration, out: &mut Vec<DownloadAction>) {
         let learnt = self.ranged.filter(|_| !self.ranged_reported);
         let queued = std::mem::take(&mut self.waits);
         if self.gained.is_empty() && self.read_bytes == 0 && learnt.is_none() && !queued {
@@ -357,7 +365,7 @@ impl Task {
         for index in std::mem::take(&mut self.gained) {
             gained.insert(index);
         }
-        out.push(Action::Tell(Input::Gained(Progress {
+        out.push(DownloadAction::Tell(SessionInput::Gained(Progress {
             task: self.id,
             gained: gained.runs(),
             upstream_bytes: std::mem::take(&mut self.read_bytes),
@@ -367,24 +375,24 @@ impl Task {
         })));
     }
 
-    fn fail(&mut self, failure: Failure, out: &mut Vec<Action>) {
+    fn fail(&mut self, failure: SourceFailure, out: &mut Vec<DownloadAction>) {
         self.end(out);
-        out.push(Action::Fail(failure));
+        out.push(DownloadAction::Fail(failure));
     }
 
-    fn end(&mut self, out: &mut Vec<Action>) {
+    fn end(&mut self, out: &mut Vec<DownloadAction>) {
         self.ended = true;
         self.drop_lease(out);
         for request in self.requests.take_numbers() {
-            out.push(Action::CancelFetch(request));
+            out.push(DownloadAction::CancelFetch(request));
         }
         for parent in self.links.take_ids() {
-            out.push(Action::Unsubscribe(parent));
+            out.push(DownloadAction::Unsubscribe(parent));
         }
     }
 
     /// Starts all reads and requests that are possible now.
-    fn advance(&mut self, now: Duration, out: &mut Vec<Action>) {
+    fn advance(&mut self, now: Duration, out: &mut Vec<DownloadAction>) {
         if self.ended {
             return;
         }

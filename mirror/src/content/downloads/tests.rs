@@ -1,33 +1,33 @@
 //! Concurrent opens of the same content.
 
 use darner_proto::id::Role;
-use darner_service::directory::Membership;
-use darner_service::identity::Identity;
-use darner_service::metrics::Metrics;
+use darner_service::directory::ClusterView;
+use darner_service::identity::ProcessIdentity;
+use darner_service::metrics::MetricsRegistry;
 
 use super::*;
-use crate::content::store::Options;
+use crate::content::store::StoreOptions;
 use crate::sources::swarm::testing::host;
-use crate::sources::swarm::{Inventory, Schedulers};
+use crate::sources::swarm::{InventoryCallbacks, Schedulers};
 
 /// The downloads of a node without peers, with a 1 GiB store.
-pub(super) fn tasks(directory: &std::path::Path) -> Tasks {
-    let (metrics, shutdown) = (Metrics::default(), Shutdown::default());
-    let options = Options::new(directory.join("store"), Some(1 << 30));
+pub(super) fn tasks(directory: &std::path::Path) -> Downloads {
+    let (metrics, shutdown) = (MetricsRegistry::default(), ProcessShutdown::default());
+    let options = StoreOptions::new(directory.join("store"), Some(1 << 30));
     let me = host("me", Role::Mirror);
-    let inventory = Inventory {
+    let inventory = InventoryCallbacks {
         sending: Arc::new(|| (0, 0)),
         keys: Arc::new(Vec::new),
         holds: Arc::new(|_| false),
     };
-    let identity = Identity::insecure(&Default::default());
-    let (_, named) = tokio::sync::watch::channel(Arc::new(Membership::default()));
+    let identity = ProcessIdentity::insecure(&Default::default());
+    let (_, named) = tokio::sync::watch::channel(Arc::new(ClusterView::default()));
     let keepers = None;
     let schedulers = Schedulers { named, keepers };
-    let (swarm, _) = Swarm::start(me.clone(), schedulers, inventory, &identity, &shutdown);
+    let (swarm, _) = SwarmHandle::start(me.clone(), schedulers, inventory, &identity, &shutdown);
     let key = PieceSigner::generate().unwrap();
-    Tasks::new(Parts {
-        store: Store::open(options, &metrics).unwrap(),
+    Downloads::new(DownloadDependencies {
+        store: ContentStore::open(options, &metrics).unwrap(),
         upstreams: Upstreams::new(&[], &metrics, &shutdown).unwrap(),
         swarm,
         peers: Peers::new(&me.id, &identity, &shutdown).unwrap(),
@@ -48,9 +48,12 @@ async fn a_failed_start_does_not_hide_the_next_download() {
     let open = |size| tasks.open_from(&digest, size, Vec::new());
     // One manifest claims a size larger than the store.
     let (too_large, first) = tokio::join!(open(2 << 30), open(1 << 20));
-    assert!(matches!(too_large, Ok(Reading::Bypass)));
-    assert!(matches!(first, Ok(Reading::Arriving(_))));
+    assert!(matches!(too_large, Ok(OpenedContent::Bypass)));
+    assert!(matches!(first, Ok(OpenedContent::Arriving(_))));
     assert!(tasks.running(&digest).is_some());
-    assert!(matches!(open(1 << 20).await, Ok(Reading::Arriving(_))));
+    assert!(matches!(
+        open(1 << 20).await,
+        Ok(OpenedContent::Arriving(_))
+    ));
     assert_eq!(tasks.inner.parts.metrics.running(), 1);
 }

@@ -11,7 +11,7 @@ use crate::content::names::links;
 
 /// A parsed manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Manifest {
+pub(crate) enum HeldManifest {
     /// Lists blobs.
     Image(Arc<ImageFacts>),
     /// Lists manifests, each with its platform where the index says so.
@@ -21,21 +21,21 @@ pub(crate) enum Manifest {
 }
 
 #[derive(Deserialize)]
-struct Document {
-    config: Option<Entry>,
+struct HeldManifestJson {
+    config: Option<HeldManifestEntry>,
     #[serde(default)]
-    manifests: Vec<Entry>,
+    manifests: Vec<HeldManifestEntry>,
 }
 
 #[derive(Deserialize)]
-struct Entry {
+struct HeldManifestEntry {
     digest: String,
-    platform: Option<Platform>,
+    platform: Option<HeldManifestPlatform>,
 }
 
 /// A platform as written in an index or an image's configuration.
 #[derive(Deserialize)]
-struct Platform {
+struct HeldManifestPlatform {
     #[serde(default)]
     os: String,
     #[serde(default)]
@@ -44,12 +44,12 @@ struct Platform {
     variant: String,
 }
 
-impl Manifest {
+impl HeldManifest {
     /// Parses `bytes`, which must have this digest.
     pub(crate) fn read(digest: &Digest, bytes: &[u8]) -> Self {
         // That parser enforces limits, so input that it accepts is safe to parse again.
         let links = links(bytes);
-        let Ok(document) = serde_json::from_slice::<Document>(bytes) else {
+        let Ok(document) = serde_json::from_slice::<HeldManifestJson>(bytes) else {
             return Self::Other;
         };
         if links.is_empty() {
@@ -84,11 +84,11 @@ impl Manifest {
 
 /// The platform that an image's configuration names.
 pub(super) fn platform_of(config: &[u8]) -> Option<String> {
-    let platform: Platform = serde_json::from_slice(config).ok()?;
+    let platform: HeldManifestPlatform = serde_json::from_slice(config).ok()?;
     Some(platform.written()).filter(|written| !written.is_empty())
 }
 
-impl Platform {
+impl HeldManifestPlatform {
     fn written(&self) -> String {
         let words = [&self.os, &self.architecture, &self.variant];
         let words = words.into_iter().filter(|word| !word.is_empty());
@@ -106,7 +106,8 @@ mod tests {
         let digest = |n: u8| Digest::sha256(&[n]);
         let entry = |n: u8| json!({ "digest": digest(n).to_string(), "size": n });
         let image = json!({ "schemaVersion": 2, "config": entry(1), "layers": [entry(2), entry(3), entry(2)] });
-        let Manifest::Image(facts) = Manifest::read(&digest(0), image.to_string().as_bytes())
+        let HeldManifest::Image(facts) =
+            HeldManifest::read(&digest(0), image.to_string().as_bytes())
         else {
             panic!("no image");
         };
@@ -124,12 +125,12 @@ mod tests {
             (digest(4), "linux/arm64/v8".to_owned()),
             (digest(5), String::new()),
         ];
-        let read = Manifest::read(&digest(0), index.to_string().as_bytes());
-        assert_eq!(read, Manifest::Index(listed));
+        let read = HeldManifest::read(&digest(0), index.to_string().as_bytes());
+        assert_eq!(read, HeldManifest::Index(listed));
         for other in ["{}", "", "[]", "{\"schemaVersion\":2}"] {
             assert_eq!(
-                Manifest::read(&digest(0), other.as_bytes()),
-                Manifest::Other
+                HeldManifest::read(&digest(0), other.as_bytes()),
+                HeldManifest::Other
             );
         }
     }

@@ -3,20 +3,20 @@
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use serde_json::json;
 
-use crate::content::store::{Options, Store};
+use crate::content::store::{ContentStore, StoreOptions};
 
 pub(crate) struct Fixture {
-    pub(crate) store: Store,
+    pub(crate) store: ContentStore,
     _directory: tempfile::TempDir,
 }
 
 pub(crate) fn fixture() -> Fixture {
     let directory = tempfile::tempdir().unwrap();
-    let options = Options::new(directory.path().join("store"), Some(1 << 24));
-    let store = Store::open(options, &Metrics::default()).unwrap();
+    let options = StoreOptions::new(directory.path().join("store"), Some(1 << 24));
+    let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
     Fixture {
         store,
         _directory: directory,

@@ -28,7 +28,7 @@ impl Fixture {
     }
 
     fn look(&self) -> HoldingsSnapshot {
-        look(&(self.store.clone(), None), &mut Known::new())
+        look(&(self.store.clone(), None), &mut ParsedManifests::new())
     }
 }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role};
 use darner_proto::name::Reference;
-use darner_proto::peer::{ResolveReply, Resolved, Target};
+use darner_proto::peer::{ResolveReply, ResolveTarget, Resolved};
 
 use super::MAX_MANIFEST;
 use crate::content::downloads::ServedFrom;
@@ -12,15 +12,15 @@ use crate::sources::upstream::written_type;
 
 /// What a name means, and whether anyone may read it.
 #[derive(Debug, Clone)]
-pub enum Answer {
+pub enum LookupAnswer {
     /// It exists and is public.
-    Found(Found),
+    Found(PublicContent),
     /// Anonymous readers are refused: only upstream can say whether this caller may read it.
     NotPublic,
     /// Upstream answers "not found" to anonymous clients.
     NotFound,
     /// Upstream has removed it; this is the last public answer.
-    Removed(Found),
+    Removed(PublicContent),
     /// Upstream cannot be asked and nothing is held.
     Unavailable {
         /// Why, for the log.
@@ -32,7 +32,7 @@ pub enum Answer {
 
 /// Public content, as upstream described it.
 #[derive(Debug, Clone)]
-pub struct Found {
+pub struct PublicContent {
     pub digest: Digest,
     /// As upstream sent it; empty for a blob.
     pub media_type: String,
@@ -50,10 +50,10 @@ pub struct Found {
     pub stale: bool,
 }
 
-impl From<Answer> for ResolveReply {
-    fn from(answer: Answer) -> Self {
+impl From<LookupAnswer> for ResolveReply {
+    fn from(answer: LookupAnswer) -> Self {
         match answer {
-            Answer::Found(found) | Answer::Removed(found) => Self::Found(Resolved {
+            LookupAnswer::Found(found) | LookupAnswer::Removed(found) => Self::Found(Resolved {
                 digest: found.digest,
                 media_type: found.media_type,
                 size: found.size,
@@ -62,46 +62,54 @@ impl From<Answer> for ResolveReply {
                 stale: found.stale,
                 content: found.content.into(),
             }),
-            Answer::NotPublic => Self::NotPublic,
-            Answer::NotFound => Self::NotFound,
-            Answer::Unavailable { detail } => Self::Unavailable {
+            LookupAnswer::NotPublic => Self::NotPublic,
+            LookupAnswer::NotFound => Self::NotFound,
+            LookupAnswer::Unavailable { detail } => Self::Unavailable {
                 detail,
                 quiet: std::time::Duration::ZERO,
             },
-            Answer::Pending => Self::Pending,
+            LookupAnswer::Pending => Self::Pending,
         }
     }
 }
 
 /// The digest that `target` names, if it names one.
-pub(super) fn digest_of(target: &Target) -> Option<&Digest> {
+pub(super) fn digest_of(target: &ResolveTarget) -> Option<&Digest> {
     match target {
-        Target::Manifest(Reference::Digest(digest)) | Target::Blob(digest) => Some(digest),
-        Target::Manifest(Reference::Tag(_)) => None,
+        ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
+            Some(digest)
+        }
+        ResolveTarget::Manifest(Reference::Tag(_)) => None,
     }
 }
 
 /// Converts another node's reply; `None` if it does not match the request. The bytes were verified against their digest
 /// on arrival.
-pub(super) fn accept(reply: ResolveReply, target: &Target, host: &Host) -> Option<Answer> {
+pub(super) fn accept(
+    reply: ResolveReply,
+    target: &ResolveTarget,
+    host: &Host,
+) -> Option<LookupAnswer> {
     let is_seed = host.role == Role::Seed;
     let found = match reply {
         ResolveReply::Found(found) => found,
-        ResolveReply::NotPublic => return Some(Answer::NotPublic),
-        ResolveReply::NotFound => return Some(Answer::NotFound),
-        ResolveReply::Unavailable { detail, .. } => return Some(Answer::Unavailable { detail }),
-        ResolveReply::Pending => return Some(Answer::Pending),
+        ResolveReply::NotPublic => return Some(LookupAnswer::NotPublic),
+        ResolveReply::NotFound => return Some(LookupAnswer::NotFound),
+        ResolveReply::Unavailable { detail, .. } => {
+            return Some(LookupAnswer::Unavailable { detail });
+        }
+        ResolveReply::Pending => return Some(LookupAnswer::Pending),
     };
     let length = found.content.len() as u64;
     let fits = match target {
-        Target::Manifest(_) => (1..=MAX_MANIFEST).contains(&length) && found.size == length,
-        Target::Blob(_) => length == 0,
+        ResolveTarget::Manifest(_) => (1..=MAX_MANIFEST).contains(&length) && found.size == length,
+        ResolveTarget::Blob(_) => length == 0,
     };
     if !fits || digest_of(target).is_some_and(|asked| *asked != found.digest) {
         return None;
     }
     let written = written_type(&found.content).filter(|_| !is_seed);
-    Some(Answer::Found(Found {
+    Some(LookupAnswer::Found(PublicContent {
         digest: found.digest,
         media_type: written.unwrap_or(found.media_type),
         size: found.size,
@@ -136,9 +144,10 @@ mod tests {
 
     #[test]
     fn an_answer_to_another_question_is_not_taken() {
-        let tag = Target::Manifest(Reference::Tag("v1".parse().unwrap()));
-        let by_digest = |bytes: &[u8]| Target::Manifest(Reference::Digest(Digest::sha256(bytes)));
-        let blob = Target::Blob(Digest::sha256(b""));
+        let tag = ResolveTarget::Manifest(Reference::Tag("v1".parse().unwrap()));
+        let by_digest =
+            |bytes: &[u8]| ResolveTarget::Manifest(Reference::Digest(Digest::sha256(bytes)));
+        let blob = ResolveTarget::Blob(Digest::sha256(b""));
         let seed = host("other", Role::Seed);
         assert!(accept(reply(b"m", 1), &tag, &seed).is_some());
         assert!(accept(reply(b"m", 1), &by_digest(b"m"), &seed).is_some());
@@ -151,10 +160,10 @@ mod tests {
 
     #[test]
     fn a_mirror_is_trusted_only_for_what_the_digest_proves() {
-        let tag = Target::Manifest(Reference::Tag("v1".parse().unwrap()));
+        let tag = ResolveTarget::Manifest(Reference::Tag("v1".parse().unwrap()));
         let manifest = br#"{"mediaType":"a/b"}"#;
         let found = |role| match accept(reply(manifest, 19), &tag, &host("other", role)) {
-            Some(Answer::Found(found)) => (found.media_type, found.stale),
+            Some(LookupAnswer::Found(found)) => (found.media_type, found.stale),
             other => panic!("{other:?}"),
         };
         assert_eq!(found(Role::Mirror), ("a/b".to_owned(), true));
@@ -163,9 +172,9 @@ mod tests {
 
     #[test]
     fn the_source_of_an_answer_is_recorded() {
-        let tag = Target::Manifest(Reference::Tag("v1".parse().unwrap()));
+        let tag = ResolveTarget::Manifest(Reference::Tag("v1".parse().unwrap()));
         let from = |role| match accept(reply(b"m", 1), &tag, &host("other", role)) {
-            Some(Answer::Found(found)) => found.from,
+            Some(LookupAnswer::Found(found)) => found.from,
             other => panic!("{other:?}"),
         };
         assert_eq!(from(Role::Seed), ServedFrom::Seed);

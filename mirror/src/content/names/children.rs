@@ -16,7 +16,7 @@ pub(super) const MAX_MEDIA_TYPE: usize = 255;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Document {
+struct ManifestChildrenJson {
     schema_version: u32,
     config: Option<Descriptor>,
     layers: Option<Vec<Descriptor>>,
@@ -38,7 +38,7 @@ pub(super) fn config(bytes: &[u8]) -> Option<Digest> {
     if depth(bytes) > MAX_DEPTH {
         return None;
     }
-    let document = serde_json::from_slice::<Document>(bytes).ok()?;
+    let document = serde_json::from_slice::<ManifestChildrenJson>(bytes).ok()?;
     document.layers?;
     document.config?.digest.parse().ok()
 }
@@ -49,7 +49,7 @@ pub(crate) fn links(bytes: &[u8]) -> Vec<(Digest, LinkRecord)> {
     if depth(bytes) > MAX_DEPTH {
         return Vec::new();
     }
-    let Ok(document) = serde_json::from_slice::<Document>(bytes) else {
+    let Ok(document) = serde_json::from_slice::<ManifestChildrenJson>(bytes) else {
         return Vec::new();
     };
     // Programs in Go write `null` for an empty list.

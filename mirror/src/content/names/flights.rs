@@ -8,7 +8,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
@@ -27,13 +27,13 @@ pub(super) type Flight<T> = Shared<BoxFuture<'static, T>>;
 /// Look-ups in progress, by key. Clones share them.
 #[derive(Debug)]
 pub(super) struct Flights<K, T: Clone> {
-    live: Arc<Mutex<Live<K, T>>>,
+    live: Arc<Mutex<FlightTable<K, T>>>,
     detached: Arc<Semaphore>,
-    shutdown: Shutdown,
+    shutdown: ProcessShutdown,
 }
 
 #[derive(Debug)]
-struct Live<K, T: Clone> {
+struct FlightTable<K, T: Clone> {
     next: u64,
     flights: HashMap<K, (u64, WeakShared<BoxFuture<'static, T>>)>,
 }
@@ -43,9 +43,9 @@ where
     K: Hash + Eq + Clone + Send + 'static,
     T: Clone + Send + Sync + 'static,
 {
-    pub(super) fn new(shutdown: &Shutdown) -> Self {
+    pub(super) fn new(shutdown: &ProcessShutdown) -> Self {
         Self {
-            live: Arc::new(Mutex::new(Live {
+            live: Arc::new(Mutex::new(FlightTable {
                 next: 0,
                 flights: HashMap::new(),
             })),
@@ -66,7 +66,7 @@ where
         }
         live.next += 1;
         let number = live.next;
-        let guard = Landing {
+        let guard = FlightGuard {
             live: self.live.clone(),
             key: key.clone(),
             number,
@@ -102,16 +102,16 @@ where
 }
 
 /// Takes a look-up off the list when it has ended or was dropped.
-struct Landing<K: Hash + Eq, T: Clone> {
-    live: Arc<Mutex<Live<K, T>>>,
+struct FlightGuard<K: Hash + Eq, T: Clone> {
+    live: Arc<Mutex<FlightTable<K, T>>>,
     key: K,
     number: u64,
 }
 
-impl<K: Hash + Eq, T: Clone> Drop for Landing<K, T> {
+impl<K: Hash + Eq, T: Clone> Drop for FlightGuard<K, T> {
     fn drop(&mut self) {
         let mut live = self.live.lock();
-        let Live { flights, .. } = &mut *live;
+        let FlightTable { flights, .. } = &mut *live;
         // A new look-up with this key may have started since the last caller left.
         if flights
             .get(&self.key)
@@ -130,7 +130,7 @@ mod tests {
 
     #[tokio::test]
     async fn callers_at_the_same_time_share_one_look_up_and_later_ones_begin_anew() {
-        let flights = Flights::<u8, u32>::new(&Shutdown::default());
+        let flights = Flights::<u8, u32>::new(&ProcessShutdown::default());
         let begun = AtomicU32::new(0);
         let (release, released) = oneshot::channel::<()>();
         let first = flights.join(1, || {
@@ -154,7 +154,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_caller_that_leaves_stops_nothing_for_the_others() {
-        let flights = Flights::<u8, u32>::new(&Shutdown::default());
+        let flights = Flights::<u8, u32>::new(&ProcessShutdown::default());
         let (release, released) = oneshot::channel::<()>();
         let mut first = flights.join(1, || async move {
             let _ = released.await;
@@ -169,7 +169,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_look_up_goes_on_without_callers_until_it_has_taken_too_long() {
-        let flights = Flights::<u8, u32>::new(&Shutdown::default());
+        let flights = Flights::<u8, u32>::new(&ProcessShutdown::default());
         let slow = async {
             tokio::time::sleep(DETACHED_TIMEOUT / 2).await;
             7

@@ -9,7 +9,7 @@ pub(super) const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
 pub(crate) const STRETCHED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
+pub(super) enum RecordFreshness {
     Fresh,
     /// Stale: usable only while upstream cannot be asked.
     Stretched,
@@ -18,9 +18,9 @@ pub(super) enum Standing {
 
 /// The age and freshness of an answer from upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Statement {
+pub(super) struct RecordAge {
     pub(super) age_ms: u64,
-    pub(super) standing: Standing,
+    pub(super) standing: RecordFreshness,
 }
 
 /// Rates an answer that upstream gave at `said_ms`. One from the future, left by a clock that was set back, has an
@@ -29,21 +29,21 @@ pub(super) fn judge(
     said_ms: u64,
     now_ms: u64,
     (fresh_for, stretched_for): (Duration, Duration),
-) -> Statement {
+) -> RecordAge {
     let Some(age_ms) = now_ms.checked_sub(said_ms) else {
-        return Statement {
+        return RecordAge {
             age_ms: 0,
-            standing: Standing::Expired,
+            standing: RecordFreshness::Expired,
         };
     };
     let standing = if age_ms < millis(fresh_for) {
-        Standing::Fresh
+        RecordFreshness::Fresh
     } else if age_ms < millis(stretched_for) {
-        Standing::Stretched
+        RecordFreshness::Stretched
     } else {
-        Standing::Expired
+        RecordFreshness::Expired
     };
-    Statement { age_ms, standing }
+    RecordAge { age_ms, standing }
 }
 
 /// Whether an answer replaces the stored record: if it is no older, or the record is from the future. A record from a
@@ -92,26 +92,29 @@ mod tests {
     #[test]
     fn a_statement_ages_from_fresh_through_stretched_to_expired() {
         let standing = |age: u64| judge(NOW - age, NOW, (TTL, STRETCHED_FOR)).standing;
-        assert_eq!(standing(0), Standing::Fresh);
-        assert_eq!(standing(59_999), Standing::Fresh);
-        assert_eq!(standing(60_000), Standing::Stretched);
-        assert_eq!(standing(24 * 3_600_000 - 1), Standing::Stretched);
-        assert_eq!(standing(24 * 3_600_000), Standing::Expired);
+        assert_eq!(standing(0), RecordFreshness::Fresh);
+        assert_eq!(standing(59_999), RecordFreshness::Fresh);
+        assert_eq!(standing(60_000), RecordFreshness::Stretched);
+        assert_eq!(standing(24 * 3_600_000 - 1), RecordFreshness::Stretched);
+        assert_eq!(standing(24 * 3_600_000), RecordFreshness::Expired);
     }
 
     #[test]
     fn a_time_to_live_of_zero_is_never_fresh() {
         let standing = |lives| judge(NOW, NOW, lives).standing;
-        assert_eq!(standing((Duration::ZERO, TTL)), Standing::Stretched);
+        assert_eq!(standing((Duration::ZERO, TTL)), RecordFreshness::Stretched);
         assert_eq!(
             standing((Duration::ZERO, Duration::ZERO)),
-            Standing::Expired
+            RecordFreshness::Expired
         );
     }
 
     #[test]
     fn a_statement_from_the_future_does_not_count() {
-        assert_eq!(judge(NOW + 1, NOW, (TTL, TTL)).standing, Standing::Expired);
+        assert_eq!(
+            judge(NOW + 1, NOW, (TTL, TTL)).standing,
+            RecordFreshness::Expired
+        );
         assert!(replaces(NOW - 1, NOW + 1, NOW) && replaces(NOW, NOW, NOW));
         assert!(!replaces(NOW - 2, NOW - 1, NOW));
     }

@@ -5,14 +5,14 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key};
 use darner_proto::name::{Reference, Source, Tag};
-use darner_proto::peer::{Ask, ResolveReply, ResolveRequest, Target};
+use darner_proto::peer::{ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use super::answer::{Answer, Found, accept, digest_of};
+use super::answer::{LookupAnswer, PublicContent, accept, digest_of};
 use super::plan;
-use super::records::Limit;
+use super::records::StalenessLimit;
 use super::{Resolver, freshness};
 use crate::content::downloads::ServedFrom;
 
@@ -23,25 +23,38 @@ const MIRROR_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Resolver {
     /// The last known answer, from this node or another.
-    pub(super) async fn last_known(&self, source: &Source, target: &Target) -> Option<Found> {
-        match self.held(source, target, Limit::Stretched).await {
+    pub(super) async fn last_known(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+    ) -> Option<PublicContent> {
+        match self.held(source, target, StalenessLimit::Stretched).await {
             Some(found) => Some(found),
-            None => self.ask_holders(source, target, Limit::Stretched).await,
+            None => {
+                self.ask_holders(source, target, StalenessLimit::Stretched)
+                    .await
+            }
         }
     }
 
     /// The last known answer for content that upstream has removed; `None` without `keep_removed`.
-    pub(super) async fn removed(&self, source: &Source, target: &Target) -> Option<Found> {
+    pub(super) async fn removed(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+    ) -> Option<PublicContent> {
         let upstream = self.inner.upstreams.get(&source.registry)?;
         if upstream.keep_removed().is_zero() {
             return None;
         }
-        let held = self.held(source, target, Limit::Removed).await;
+        let held = self.held(source, target, StalenessLimit::Removed).await;
         if held.is_some() && digest_of(target).is_some() {
             return held;
         }
         // A tag may have moved since this node heard of it.
-        let told = self.ask_holders(source, target, Limit::Removed).await;
+        let told = self
+            .ask_holders(source, target, StalenessLimit::Removed)
+            .await;
         held.into_iter()
             .chain(told)
             .min_by_key(|found| found.age_ms)
@@ -49,20 +62,24 @@ impl Resolver {
 
     /// Fetches a manifest from the mirror that owns the repository. `None` if the owners are seeds, which read upstream
     /// themselves.
-    pub(super) async fn of_mirror(&self, source: &Source, digest: &Digest) -> Option<Found> {
+    pub(super) async fn of_mirror(
+        &self,
+        source: &Source,
+        digest: &Digest,
+    ) -> Option<PublicContent> {
         let swarm = &self.inner.swarm;
         let owners = plan::owners(source, &swarm.owners(), &swarm.me().id);
         let mirror = owners.into_iter().find(|host| host.role != Role::Seed)?;
-        let target = Target::Manifest(Reference::Digest(*digest));
-        let request = self.request(source, &target, Ask::Owner);
+        let target = ResolveTarget::Manifest(Reference::Digest(*digest));
+        let request = self.request(source, &target, ResolveMode::Owner);
         match self.ask_node(&mirror, &request, MIRROR_TIMEOUT).await {
-            Some(Answer::Found(found)) => Some(found),
+            Some(LookupAnswer::Found(found)) => Some(found),
             _ => None,
         }
     }
 
     /// Asks the next seed to learn the tag too, so that it stays known if this seed fails.
-    pub(super) fn pass_on(&self, source: &Source, target: &Target) {
+    pub(super) fn pass_on(&self, source: &Source, target: &ResolveTarget) {
         let swarm = &self.inner.swarm;
         if swarm.me().role != Role::Seed {
             return;
@@ -70,7 +87,10 @@ impl Resolver {
         let Some(seed) = plan::next_seed(source, &swarm.owners(), &swarm.me().id) else {
             return;
         };
-        let (resolver, request) = (self.clone(), self.request(source, target, Ask::Learn));
+        let (resolver, request) = (
+            self.clone(),
+            self.request(source, target, ResolveMode::Learn),
+        );
         self.inner.shutdown.spawn(async move {
             resolver.ask_node(&seed, &request, HOLDER_TIMEOUT).await;
         });
@@ -82,7 +102,7 @@ impl Resolver {
         host: &Host,
         request: &ResolveRequest,
         time_limit: Duration,
-    ) -> Option<Answer> {
+    ) -> Option<LookupAnswer> {
         let asked_ms = freshness::now_ms();
         let reply = match timeout(time_limit, self.inner.peers.resolve(host, request)).await {
             Ok(Ok(reply)) => reply,
@@ -109,9 +129,9 @@ impl Resolver {
         }
         let answer = accept(reply, &request.target, host);
         match &answer {
-            Some(Answer::Found(found)) => self.keep(request, found, asked_ms).await,
+            Some(LookupAnswer::Found(found)) => self.keep(request, found, asked_ms).await,
             // The seed may not know that the repository was public, so this node checks for an outage itself.
-            Some(Answer::NotPublic) => return Some(self.denied(&request.source).await),
+            Some(LookupAnswer::NotPublic) => return Some(self.denied(&request.source).await),
             Some(_) => {}
             None => {
                 tracing::warn!(host = %host.id, source = %request.source, "a node's answer does not match the request");
@@ -121,18 +141,18 @@ impl Resolver {
     }
 
     /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
-    async fn keep(&self, request: &ResolveRequest, found: &Found, asked_ms: u64) {
+    async fn keep(&self, request: &ResolveRequest, found: &PublicContent, asked_ms: u64) {
         let records = &self.inner.records;
         let source = &request.source;
         let since = match request.ask {
             // The verdict may be past the usual limits, but it is no older than the answer itself.
-            Ask::Removed => asked_ms.saturating_sub(found.age_ms),
+            ResolveMode::Removed => asked_ms.saturating_sub(found.age_ms),
             _ => freshness::public_since(asked_ms, found.public_ms, found.stale),
         };
         self.keep_public(source, since);
         match &request.target {
-            Target::Blob(digest) => records.keep_blob(source, digest, found.size),
-            Target::Manifest(reference) => {
+            ResolveTarget::Blob(digest) => records.keep_blob(source, digest, found.size),
+            ResolveTarget::Manifest(reference) => {
                 records
                     .keep_manifest(source, &found.digest, &found.media_type, &found.content)
                     .await;
@@ -170,7 +190,12 @@ impl Resolver {
     }
 
     /// Asks nodes that hold the repository's records or the content.
-    async fn ask_holders(&self, source: &Source, target: &Target, limit: Limit) -> Option<Found> {
+    async fn ask_holders(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+        limit: StalenessLimit,
+    ) -> Option<PublicContent> {
         let swarm = &self.inner.swarm;
         let of_records = async { swarm.find(&repository_key(source)).await };
         let of_content = async {
@@ -191,21 +216,21 @@ impl Resolver {
     pub(super) async fn youngest(
         &self,
         holders: &[Host],
-        (source, target): (&Source, &Target),
-        limit: Limit,
-    ) -> Option<Found> {
+        (source, target): (&Source, &ResolveTarget),
+        limit: StalenessLimit,
+    ) -> Option<PublicContent> {
         let ask = match limit {
-            Limit::Removed => Ask::Removed,
-            Limit::Fresh | Limit::Stretched => Ask::Held,
+            StalenessLimit::Removed => ResolveMode::Removed,
+            StalenessLimit::Fresh | StalenessLimit::Stretched => ResolveMode::Held,
         };
         let request = self.request(source, target, ask);
         let mut asked: FuturesUnordered<_> = holders
             .iter()
             .map(|host| self.ask_node(host, &request, HOLDER_TIMEOUT))
             .collect();
-        let mut youngest: Option<Found> = None;
+        let mut youngest: Option<PublicContent> = None;
         while let Some(answer) = asked.next().await {
-            let Some(Answer::Found(found)) = answer else {
+            let Some(LookupAnswer::Found(found)) = answer else {
                 continue;
             };
             if digest_of(target).is_some() {
@@ -221,7 +246,12 @@ impl Resolver {
         youngest
     }
 
-    pub(super) fn request(&self, source: &Source, target: &Target, ask: Ask) -> ResolveRequest {
+    pub(super) fn request(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+        ask: ResolveMode,
+    ) -> ResolveRequest {
         let upstream = self.inner.upstreams.get(&source.registry);
         ResolveRequest {
             source: source.clone(),

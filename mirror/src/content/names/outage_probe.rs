@@ -10,8 +10,8 @@ use darner_proto::name::{RegistryName, Source};
 use tokio::time::timeout;
 
 use super::Resolver;
-use super::answer::Answer;
-use super::freshness::{self, PUBLIC_FOR, STRETCHED_FOR, Standing};
+use super::answer::LookupAnswer;
+use super::freshness::{self, PUBLIC_FOR, RecordFreshness, STRETCHED_FOR};
 use crate::cache::{LazyCache, expiring_cache};
 
 /// A registry that has just answered also answers the probe quickly, unless it has an outage.
@@ -22,22 +22,22 @@ const OUT_OF_ORDER_FOR: Duration = Duration::from_secs(10);
 const MAX_OUT_OF_ORDER: u64 = 1000;
 
 /// Registries that refuse anonymous access to all public repositories.
-pub(super) type OutOfOrder = LazyCache<RegistryName, ()>;
+pub(super) type RegistryOutages = LazyCache<RegistryName, ()>;
 
-pub(super) fn out_of_order() -> OutOfOrder {
+pub(super) fn out_of_order() -> RegistryOutages {
     expiring_cache(MAX_OUT_OF_ORDER, OUT_OF_ORDER_FOR)
 }
 
 impl Resolver {
     /// Handles a refused anonymous request: `source` is no longer public, unless its registry has an outage.
-    pub(super) async fn denied(&self, source: &Source) -> Answer {
+    pub(super) async fn denied(&self, source: &Source) -> LookupAnswer {
         if self.refuses_all(source).await {
-            return Answer::Unavailable {
+            return LookupAnswer::Unavailable {
                 detail: "the registry refuses access to public repositories".to_owned(),
             };
         }
         self.inner.records.forget_public(source);
-        Answer::NotPublic
+        LookupAnswer::NotPublic
     }
 
     async fn refuses_all(&self, source: &Source) -> bool {
@@ -50,7 +50,7 @@ impl Resolver {
         let mut known = self.inner.records.public(registry);
         let now = freshness::now_ms();
         known.retain(|(_, since)| {
-            freshness::judge(*since, now, (PUBLIC_FOR, lasts)).standing != Standing::Expired
+            freshness::judge(*since, now, (PUBLIC_FOR, lasts)).standing != RecordFreshness::Expired
         });
         let Some(witness) = probe_target(source, &known) else {
             return false;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use darner_proto::id::{Host, HostId, Role, repository_key};
 use darner_proto::name::Source;
-use darner_proto::peer::Target;
+use darner_proto::peer::ResolveTarget;
 use darner_proto::rendezvous;
 
 use super::answer::digest_of;
@@ -20,7 +20,7 @@ const MAX_HOLDERS: usize = 4;
 
 /// Where an answer may come from.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Place {
+pub(super) enum LookupStep {
     /// An owner of the repository, which asks upstream for all nodes.
     Owner(Host),
     /// Upstream, asked by this node.
@@ -31,33 +31,35 @@ pub(super) enum Place {
 
 /// The sources that a look-up has not tried yet.
 #[derive(Debug)]
-pub(super) struct Search {
-    places: VecDeque<Place>,
+pub(super) struct LookupPlan {
+    places: VecDeque<LookupStep>,
     /// Why there is no answer.
     pub(super) detail: String,
 }
 
-impl Search {
+impl LookupPlan {
     /// Tries `owners`, then upstream, then the last known answer.
     pub(super) fn new(owners: Vec<Host>) -> Self {
-        let owners = owners.into_iter().map(Place::Owner);
+        let owners = owners.into_iter().map(LookupStep::Owner);
         Self {
-            places: owners.chain([Place::Upstream, Place::LastKnown]).collect(),
+            places: owners
+                .chain([LookupStep::Upstream, LookupStep::LastKnown])
+                .collect(),
             detail: "no node answers".to_owned(),
         }
     }
 
     /// The source to try now. The last known answer comes before a registry that was just unreachable: a pull makes
     /// half a dozen look-ups, and each would wait.
-    pub(super) fn next(&mut self, is_out_of_reach: bool) -> Option<Place> {
-        if is_out_of_reach && self.places.front() == Some(&Place::Upstream) {
+    pub(super) fn next(&mut self, is_out_of_reach: bool) -> Option<LookupStep> {
+        if is_out_of_reach && self.places.front() == Some(&LookupStep::Upstream) {
             self.prefer_last_known();
         }
         self.places.pop_front()
     }
 
     /// `place` is still waiting for a slow registry. Tries a stale answer first, then waits for `place` again.
-    pub(super) fn pending(&mut self, place: Place) {
+    pub(super) fn pending(&mut self, place: LookupStep) {
         self.places.push_front(place);
         self.prefer_last_known();
     }
@@ -66,20 +68,20 @@ impl Search {
     pub(super) fn unavailable(&mut self, detail: String) {
         self.detail = detail;
         self.places
-            .retain(|place| !matches!(place, Place::Owner(_)));
+            .retain(|place| !matches!(place, LookupStep::Owner(_)));
         self.prefer_last_known();
     }
 
     fn prefer_last_known(&mut self) {
-        if self.places.contains(&Place::LastKnown) {
-            self.places.retain(|place| *place != Place::LastKnown);
-            self.places.push_front(Place::LastKnown);
+        if self.places.contains(&LookupStep::LastKnown) {
+            self.places.retain(|place| *place != LookupStep::LastKnown);
+            self.places.push_front(LookupStep::LastKnown);
         }
     }
 }
 
 /// The `hosts` that are trusted to resolve `target`.
-pub(super) fn trusted(target: &Target, mut hosts: Vec<Host>) -> Vec<Host> {
+pub(super) fn trusted(target: &ResolveTarget, mut hosts: Vec<Host>) -> Vec<Host> {
     hosts.retain(|host| digest_of(target).is_some() || host.role == Role::Seed);
     hosts
 }
@@ -127,8 +129,8 @@ mod tests {
         testing::host(name, Role::Seed)
     }
 
-    fn tag() -> Target {
-        Target::Manifest("v1".parse().unwrap())
+    fn tag() -> ResolveTarget {
+        ResolveTarget::Manifest("v1".parse().unwrap())
     }
 
     fn source(name: &str) -> Source {
@@ -140,13 +142,13 @@ mod tests {
 
     /// The sources that a look-up tries, given their answers in `said`.
     fn asked(owners: &[&str], is_out_of_reach: bool, said: &[&str]) -> String {
-        let mut search = Search::new(owners.iter().map(|name| host(name)).collect());
+        let mut search = LookupPlan::new(owners.iter().map(|name| host(name)).collect());
         let (mut asked, mut said) = (Vec::new(), said.iter());
         while let Some(place) = search.next(is_out_of_reach) {
             asked.push(match &place {
-                Place::Owner(host) => host.id.to_string(),
-                Place::Upstream => "upstream".to_owned(),
-                Place::LastKnown => "last known".to_owned(),
+                LookupStep::Owner(host) => host.id.to_string(),
+                LookupStep::Upstream => "upstream".to_owned(),
+                LookupStep::LastKnown => "last known".to_owned(),
             });
             match said.next() {
                 Some(&"silent") => {}
@@ -228,7 +230,7 @@ mod tests {
         mirror.role = Role::Mirror;
         let hosts = vec![mirror, host("b")];
         assert_eq!(trusted(&tag(), hosts.clone()), hosts[1..]);
-        let blob = Target::Blob(darner_proto::digest::Digest::sha256(b""));
+        let blob = ResolveTarget::Blob(darner_proto::digest::Digest::sha256(b""));
         assert_eq!(trusted(&blob, hosts.clone()), hosts);
     }
 

@@ -1,6 +1,6 @@
 //! What this node knows of repositories: reads and writes the store's records of them.
 //!
-//! A record is used only if it is within the [`Limit`] and its repository is still public. A manifest's record also
+//! A record is used only if it is within the [`StalenessLimit`] and its repository is still public. A manifest's record also
 //! needs the manifest's bytes.
 
 use std::time::Duration;
@@ -8,18 +8,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Source, Tag};
-use darner_proto::peer::Target;
+use darner_proto::peer::ResolveTarget;
 
-use super::answer::Found;
-use super::freshness::{self, Standing, Statement};
+use super::answer::PublicContent;
+use super::freshness::{self, RecordAge, RecordFreshness};
 use super::{MAX_MANIFEST, children};
 use crate::content::downloads::ServedFrom;
-use crate::content::store::{Forgotten, LinkRecord, Store, StoreError, TagRecord};
+use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove, StoreError, TagRecord};
 use crate::sources::upstream::written_type;
 
 /// How old an answer may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Limit {
+pub(super) enum StalenessLimit {
     /// Within its freshness time.
     Fresh,
     /// Stale too, because upstream cannot be asked.
@@ -30,17 +30,17 @@ pub(super) enum Limit {
 
 /// Lifetimes of records, each as a pair: how long it is fresh, and when it expires.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Lives {
+pub(super) struct RecordLifetimes {
     pub(super) tag: (Duration, Duration),
     /// For the verdict that the repository is public.
     pub(super) public: (Duration, Duration),
 }
 
-impl Limit {
-    fn admits(self, standing: Standing) -> bool {
+impl StalenessLimit {
+    fn admits(self, standing: RecordFreshness) -> bool {
         match self {
-            Self::Fresh => standing == Standing::Fresh,
-            Self::Stretched | Self::Removed => standing <= Standing::Stretched,
+            Self::Fresh => standing == RecordFreshness::Fresh,
+            Self::Stretched | Self::Removed => standing <= RecordFreshness::Stretched,
         }
     }
 }
@@ -48,11 +48,11 @@ impl Limit {
 /// The records. Clones share them.
 #[derive(Debug, Clone)]
 pub(super) struct Records {
-    store: Store,
+    store: ContentStore,
 }
 
 impl Records {
-    pub(super) fn new(store: Store) -> Self {
+    pub(super) fn new(store: ContentStore) -> Self {
         Self { store }
     }
 
@@ -60,17 +60,17 @@ impl Records {
     pub(super) async fn look(
         &self,
         source: &Source,
-        target: &Target,
-        limit: Limit,
-        lives: Lives,
-    ) -> Option<Found> {
+        target: &ResolveTarget,
+        limit: StalenessLimit,
+        lives: RecordLifetimes,
+    ) -> Option<PublicContent> {
         let now = freshness::now_ms();
         let public = freshness::judge(self.store.public_since(source)?, now, lives.public);
         if !limit.admits(public.standing) {
             return None;
         }
         match target {
-            Target::Manifest(Reference::Tag(tag)) => {
+            ResolveTarget::Manifest(Reference::Tag(tag)) => {
                 let record = self.store.tag(source, tag)?;
                 let said = freshness::judge(record.checked_ms, now, lives.tag);
                 if !limit.admits(said.standing) {
@@ -78,10 +78,10 @@ impl Records {
                 }
                 self.manifest(source, &record.digest, said, public).await
             }
-            Target::Manifest(Reference::Digest(digest)) => {
+            ResolveTarget::Manifest(Reference::Digest(digest)) => {
                 self.manifest(source, digest, public, public).await
             }
-            Target::Blob(digest) => {
+            ResolveTarget::Blob(digest) => {
                 let link = self.store.link(source, digest)?;
                 // A manifest may be wrong about a size; the size of held content is certain.
                 let size = self.store.size_of(digest).unwrap_or(link.size);
@@ -95,9 +95,9 @@ impl Records {
         &self,
         source: &Source,
         digest: &Digest,
-        said: Statement,
-        public: Statement,
-    ) -> Option<Found> {
+        said: RecordAge,
+        public: RecordAge,
+    ) -> Option<PublicContent> {
         let link = self.store.link(source, digest)?;
         if !link.manifest {
             return None;
@@ -109,7 +109,7 @@ impl Records {
             false => link.media_type,
         };
         let found = found(*digest, media_type, size, (said, public));
-        Some(Found { content, ..found })
+        Some(PublicContent { content, ..found })
     }
 
     /// Whether content of this digest is held that could be a manifest.
@@ -165,7 +165,7 @@ impl Records {
     /// forgotten so that upstream is asked.
     fn merged_links(&self, source: &Source, bytes: &Bytes) -> Vec<(Digest, LinkRecord)> {
         let mut links = children::links(bytes);
-        let mut forgotten = Forgotten::default();
+        let mut forgotten = RecordsToRemove::default();
         links.retain_mut(|(digest, link)| {
             let Some(known) = self.store.link(source, digest) else {
                 return true;
@@ -247,10 +247,11 @@ fn found(
     digest: Digest,
     media_type: String,
     size: u64,
-    (said, public): (Statement, Statement),
-) -> Found {
-    let stale = said.standing != Standing::Fresh || public.standing != Standing::Fresh;
-    Found {
+    (said, public): (RecordAge, RecordAge),
+) -> PublicContent {
+    let stale =
+        said.standing != RecordFreshness::Fresh || public.standing != RecordFreshness::Fresh;
+    PublicContent {
         digest,
         media_type,
         size,

@@ -17,35 +17,37 @@ use axum::http::StatusCode;
 use axum::routing::post;
 use darner_proto::id::{Host, Role};
 use darner_proto::name::{Reference, Source};
-use darner_proto::peer::{Ask, PATH_PREFIX, ResolveReply, ResolveRequest, Resolved, Target};
+use darner_proto::peer::{
+    PATH_PREFIX, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved,
+};
 use darner_proto::wire;
-use darner_service::directory::Membership;
-use darner_service::identity::{Identity, IdentityMetrics};
-use darner_service::metrics::Metrics;
+use darner_service::directory::ClusterView;
+use darner_service::identity::{IdentityMetrics, ProcessIdentity};
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use prost::Message as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::*;
-use crate::content::store::Options;
-use crate::sources::swarm::{Inventory, Schedulers};
+use crate::content::store::StoreOptions;
+use crate::sources::swarm::{InventoryCallbacks, Schedulers};
 use fake::{Fake, IMAGE};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A node with a resolver that other nodes can ask.
-struct Node {
+struct ResolverTestNode {
     host: Host,
     resolver: Resolver,
-    store: Store,
-    shutdown: Shutdown,
-    membership: watch::Sender<Arc<Membership>>,
+    store: ContentStore,
+    shutdown: ProcessShutdown,
+    membership: watch::Sender<Arc<ClusterView>>,
     _directory: tempfile::TempDir,
 }
 
-impl Node {
+impl ResolverTestNode {
     async fn start(name: &str, fake: &Fake, tag_ttl: Duration, seeds: &[Host]) -> Self {
         Self::start_as((name, Role::Seed), fake, tag_ttl, seeds).await
     }
@@ -56,7 +58,7 @@ impl Node {
 
     async fn start_with(
         (name, role): (&str, Role),
-        upstream: settings::Upstream,
+        upstream: settings::UpstreamSettings,
         seeds: &[Host],
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -68,31 +70,31 @@ impl Node {
             signing_key: None,
             upload_slots: 1,
         };
-        let (metrics, shutdown) = (Metrics::default(), Shutdown::default());
+        let (metrics, shutdown) = (MetricsRegistry::default(), ProcessShutdown::default());
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new(directory.path().join("store"), Some(1 << 30));
+        let options = StoreOptions::new(directory.path().join("store"), Some(1 << 30));
         let store = {
             let metrics = metrics.clone();
-            let opened = tokio::task::spawn_blocking(move || Store::open(options, &metrics));
+            let opened = tokio::task::spawn_blocking(move || ContentStore::open(options, &metrics));
             opened.await.unwrap().unwrap()
         };
         let upstreams = Upstreams::new(&[upstream], &metrics, &shutdown).unwrap();
-        let (membership, members) = watch::channel(Arc::new(Membership {
+        let (membership, members) = watch::channel(Arc::new(ClusterView {
             seeds: seeds.to_vec(),
-            ..Membership::default()
+            ..ClusterView::default()
         }));
-        let inventory = Inventory {
+        let inventory = InventoryCallbacks {
             sending: Arc::new(|| (0, 0)),
             keys: Arc::new(Vec::new),
             holds: Arc::new(|_| false),
         };
-        let identity = Identity::insecure(&IdentityMetrics::default());
+        let identity = ProcessIdentity::insecure(&IdentityMetrics::default());
         let schedulers = Schedulers {
             named: members,
             keepers: None,
         };
         let (swarm, _leases) =
-            Swarm::start(host.clone(), schedulers, inventory, &identity, &shutdown);
+            SwarmHandle::start(host.clone(), schedulers, inventory, &identity, &shutdown);
         let resolver = Resolver::new(
             &store,
             &upstreams,
@@ -127,11 +129,11 @@ impl Node {
             .await
     }
 
-    async fn held(&self, repository: &str, target: Target) -> ResolveReply {
+    async fn held(&self, repository: &str, target: ResolveTarget) -> ResolveReply {
         let request = ResolveRequest {
             source: source(repository),
             target,
-            ask: Ask::Held,
+            ask: ResolveMode::Held,
             quiet: Duration::ZERO,
         };
         self.resolver.answer(request).await
@@ -158,15 +160,15 @@ fn found(reply: ResolveReply) -> Resolved {
     }
 }
 
-fn v1() -> Target {
-    Target::Manifest("v1".parse().unwrap())
+fn v1() -> ResolveTarget {
+    ResolveTarget::Manifest("v1".parse().unwrap())
 }
 
 #[tokio::test]
 async fn a_pull_costs_one_head_and_one_get_and_the_next_nothing() {
     let fake = Fake::start().await;
     let image = fake.image("a/b", 1000);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     for _ in 0..2 {
         let tag = found(node.tag("a/b", "v1").await);
         assert_eq!(
@@ -189,7 +191,7 @@ async fn a_pull_costs_one_head_and_one_get_and_the_next_nothing() {
 async fn concurrent_look_ups_are_coalesced() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     let asks = (0..100).map(|_| node.tag("a", "v1"));
     for reply in futures_util::future::join_all(asks).await {
         assert_eq!(found(reply).digest, image.manifest);
@@ -202,11 +204,11 @@ async fn what_is_not_public_is_neither_answered_nor_recorded() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     fake.make_private("a");
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     assert_eq!(node.tag("a", "v1").await, ResolveReply::NotPublic);
     let blob = node.resolver.blob(&source("a"), &image.layer).await;
     assert_eq!(blob, ResolveReply::NotPublic);
-    for target in [v1(), Target::Blob(image.layer)] {
+    for target in [v1(), ResolveTarget::Blob(image.layer)] {
         let held = node.held("a", target).await;
         assert!(matches!(held, ResolveReply::Unavailable { .. }), "{held:?}");
     }
@@ -216,7 +218,7 @@ async fn what_is_not_public_is_neither_answered_nor_recorded() {
 async fn a_repository_that_turns_private_is_closed_at_the_next_question() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
-    let node = Node::start("me", &fake, Duration::ZERO, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
     found(node.tag("a", "v1").await);
     fake.make_private("a");
     assert_eq!(node.tag("a", "v1").await, ResolveReply::NotPublic);
@@ -229,7 +231,7 @@ async fn content_of_one_repository_is_not_answered_for_another() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     fake.image("other", 10);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
     found(node.tag("other", "v1").await);
     let reference = Reference::Digest(image.manifest);
@@ -248,7 +250,7 @@ async fn old_registries_and_old_manifests_are_understood() {
     let media_type = "application/vnd.docker.distribution.manifest.v1+prettyjws";
     let digest = fake.put("a", media_type, schema1.as_bytes());
     fake.tag("a", "v1", digest);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     let tag = found(node.tag("a", "v1").await);
     assert_eq!((tag.digest, tag.content), (digest, schema1.into_bytes()));
     for _ in 0..2 {
@@ -262,11 +264,11 @@ async fn old_registries_and_old_manifests_are_understood() {
 async fn the_owner_asks_for_all_and_all_keep_what_it_says() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let owner = Node::start("owner", &fake, MINUTE, &[]).await;
+    let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let seeds = [owner.host.clone()];
     let mut nodes = Vec::new();
     for n in 0..4 {
-        nodes.push(Node::start(&format!("node-{n}"), &fake, MINUTE, &seeds).await);
+        nodes.push(ResolverTestNode::start(&format!("node-{n}"), &fake, MINUTE, &seeds).await);
     }
     let asks = nodes.iter().map(|node| node.tag("a", "v1"));
     for reply in futures_util::future::join_all(asks).await {
@@ -279,7 +281,7 @@ async fn the_owner_asks_for_all_and_all_keep_what_it_says() {
         let tag = found(node.tag("a", "v1").await);
         assert!(!tag.content.is_empty());
         assert_eq!(
-            found(node.held("a", Target::Blob(image.layer)).await).size,
+            found(node.held("a", ResolveTarget::Blob(image.layer)).await).size,
             1000
         );
     }
@@ -289,11 +291,13 @@ async fn the_owner_asks_for_all_and_all_keep_what_it_says() {
 async fn a_node_whose_owner_is_gone_asks_upstream_itself() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let mut gone = Node::start("gone", &fake, MINUTE, &[]).await.host;
+    let mut gone = ResolverTestNode::start("gone", &fake, MINUTE, &[])
+        .await
+        .host;
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
     gone.address = closed.local_addr().unwrap().to_string();
     drop(closed);
-    let node = Node::start("me", &fake, MINUTE, &[gone]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[gone]).await;
     assert_eq!(found(node.tag("a", "v1").await).digest, image.manifest);
 }
 
@@ -303,8 +307,9 @@ async fn an_owner_without_upstream_does_not_keep_others_from_it() {
     let image = fake.image("a", 1000);
     let cut_off = Fake::start().await;
     cut_off.fail(Some(StatusCode::BAD_GATEWAY));
-    let owner = Node::start("owner", &cut_off, MINUTE, &[]).await;
-    let node = Node::start("me", &fake, MINUTE, std::slice::from_ref(&owner.host)).await;
+    let owner = ResolverTestNode::start("owner", &cut_off, MINUTE, &[]).await;
+    let node =
+        ResolverTestNode::start("me", &fake, MINUTE, std::slice::from_ref(&owner.host)).await;
     assert_eq!(found(node.tag("a", "v1").await).digest, image.manifest);
 }
 
@@ -312,9 +317,10 @@ async fn an_owner_without_upstream_does_not_keep_others_from_it() {
 async fn a_tag_that_was_passed_on_is_no_younger_than_it_is() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
-    let owner = Node::start("owner", &fake, MINUTE, &[]).await;
+    let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     found(owner.tag("a", "v1").await);
-    let node = Node::start("me", &fake, MINUTE, std::slice::from_ref(&owner.host)).await;
+    let node =
+        ResolverTestNode::start("me", &fake, MINUTE, std::slice::from_ref(&owner.host)).await;
     let told = found(node.tag("a", "v1").await);
     let kept = found(node.held("a", v1()).await);
     let owners = found(owner.held("a", v1()).await);
@@ -328,7 +334,7 @@ async fn a_tag_that_was_passed_on_is_no_younger_than_it_is() {
 async fn a_verdict_that_ran_out_is_renewed_by_one_request() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
     let eleven_minutes_ago = freshness::now_ms() - 11 * 60_000;
     node.store
@@ -348,7 +354,7 @@ async fn a_verdict_that_ran_out_is_renewed_by_one_request() {
 async fn of_several_holders_the_youngest_answer_counts_and_is_kept() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let older = Node::start("older", &fake, MINUTE, &[]).await;
+    let older = ResolverTestNode::start("older", &fake, MINUTE, &[]).await;
     found(older.tag("a", "v1").await);
     let old_record = crate::content::store::TagRecord {
         digest: image.manifest,
@@ -361,22 +367,22 @@ async fn of_several_holders_the_youngest_answer_counts_and_is_kept() {
         .unwrap();
     let moved = fake.put("a", IMAGE, br#"{"schemaVersion":2}"#);
     fake.tag("a", "v1", moved);
-    let younger = Node::start("younger", &fake, MINUTE, &[]).await;
+    let younger = ResolverTestNode::start("younger", &fake, MINUTE, &[]).await;
     found(younger.tag("a", "v1").await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
 
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     let holders = [older.host.clone(), younger.host.clone()];
     let answer = node
         .resolver
-        .youngest(&holders, (&source("a"), &v1()), Limit::Stretched)
+        .youngest(&holders, (&source("a"), &v1()), StalenessLimit::Stretched)
         .await;
     assert_eq!(answer.map(|found| found.digest), Some(moved));
     assert_eq!(found(node.held("a", v1()).await).digest, moved);
-    let layer = Target::Blob(image.layer);
+    let layer = ResolveTarget::Blob(image.layer);
     let answer = node
         .resolver
-        .youngest(&holders, (&source("a"), &layer), Limit::Stretched)
+        .youngest(&holders, (&source("a"), &layer), StalenessLimit::Stretched)
         .await;
     assert_eq!(answer.map(|found| found.size), Some(1000));
     let kept = found(node.resolver.blob(&source("a"), &image.layer).await);
@@ -387,10 +393,10 @@ async fn of_several_holders_the_youngest_answer_counts_and_is_kept() {
 async fn a_rate_limit_on_one_node_applies_to_all() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
-    let owner = Node::start("owner", &fake, MINUTE, &[]).await;
+    let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let seeds = std::slice::from_ref(&owner.host);
-    let first = Node::start("first", &fake, MINUTE, seeds).await;
-    let second = Node::start("second", &fake, MINUTE, seeds).await;
+    let first = ResolverTestNode::start("first", &fake, MINUTE, seeds).await;
+    let second = ResolverTestNode::start("second", &fake, MINUTE, seeds).await;
     fake.fail(Some(StatusCode::TOO_MANY_REQUESTS));
     // Across all nodes, the owner sends one HEAD and one GET, and no other node retries.
     for node in [&first, &second, &first] {
@@ -404,7 +410,7 @@ async fn a_rate_limit_on_one_node_applies_to_all() {
     let reply = owner.resolver.answer(ResolveRequest {
         source: source("a"),
         target: v1(),
-        ask: Ask::Held,
+        ask: ResolveMode::Held,
         quiet: Duration::ZERO,
     });
     let ResolveReply::Unavailable { quiet, .. } = reply.await else {
@@ -420,11 +426,11 @@ async fn a_rate_limit_on_one_node_applies_to_all() {
 async fn an_owner_is_told_of_a_limit_that_another_has_met() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
-    let owner = Node::start("owner", &fake, MINUTE, &[]).await;
+    let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let request = ResolveRequest {
         source: source("a"),
         target: v1(),
-        ask: Ask::Owner,
+        ask: ResolveMode::Owner,
         quiet: Duration::from_secs(20),
     };
     let reply = owner.resolver.answer(request).await;
@@ -439,7 +445,7 @@ async fn an_owner_is_told_of_a_limit_that_another_has_met() {
 async fn records_from_the_future_are_replaced() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
     let ahead = freshness::now_ms() + 3 * 3_600_000;
     node.store.set_public(&source("a"), ahead).unwrap();

@@ -4,26 +4,30 @@
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source, Tag};
-use darner_proto::peer::Target;
+use darner_proto::peer::ResolveTarget;
 use darner_service::telemetry::with_causes;
 use tokio::time::Instant;
 
-use super::answer::{Answer, Found, digest_of};
-use super::records::Limit;
-use super::{By, Resolver, freshness};
+use super::answer::{LookupAnswer, PublicContent, digest_of};
+use super::records::StalenessLimit;
+use super::{LookupVia, Resolver, freshness};
 use crate::content::downloads::ServedFrom;
 use crate::sources::upstream::{
-    Access, Manifest, Upstream, UpstreamError, UpstreamErrorKind, written_type,
+    Access, FetchedManifest, Upstream, UpstreamError, UpstreamErrorKind, written_type,
 };
 
 /// Asks upstream about `target`, even if a fresh record exists.
-pub(super) async fn ask(resolver: &Resolver, source: &Source, target: &Target) -> Answer {
-    let asking = match Asking::of(resolver, source) {
+pub(super) async fn ask(
+    resolver: &Resolver,
+    source: &Source,
+    target: &ResolveTarget,
+) -> LookupAnswer {
+    let asking = match UpstreamLookup::of(resolver, source) {
         Ok(asking) => asking,
-        Err(detail) => return Answer::Unavailable { detail },
+        Err(detail) => return LookupAnswer::Unavailable { detail },
     };
     if asking.is_missing(target).await {
-        return Answer::NotFound;
+        return LookupAnswer::NotFound;
     }
     match asking.ask(target).await {
         Ok(answer) => answer,
@@ -33,17 +37,17 @@ pub(super) async fn ask(resolver: &Resolver, source: &Source, target: &Target) -
 
 /// Asks upstream for a blob's size, ignoring what manifests say.
 pub(super) async fn measure(resolver: &Resolver, source: &Source, digest: &Digest) -> Option<u64> {
-    let asking = Asking::of(resolver, source).ok()?;
+    let asking = UpstreamLookup::of(resolver, source).ok()?;
     Some(asking.blob(digest).await.ok()?.size)
 }
 
-struct Asking<'a> {
+struct UpstreamLookup<'a> {
     resolver: &'a Resolver,
     upstream: Upstream,
     source: &'a Source,
 }
 
-impl<'a> Asking<'a> {
+impl<'a> UpstreamLookup<'a> {
     /// Fails if the registry is not configured on this node.
     fn of(resolver: &'a Resolver, source: &'a Source) -> Result<Self, String> {
         let registry = &source.registry;
@@ -59,30 +63,32 @@ impl<'a> Asking<'a> {
 
     /// Whether `target` may still be served after upstream has removed it. Then "not found" is cached, or every pull on
     /// every node would ask again. It is not cached for an unknown tag: a client may be waiting for its push.
-    async fn is_kept(&self, target: &Target) -> bool {
+    async fn is_kept(&self, target: &ResolveTarget) -> bool {
         let keeps = !self.upstream.keep_removed().is_zero();
-        let held = self.resolver.held(self.source, target, Limit::Removed);
+        let held = self
+            .resolver
+            .held(self.source, target, StalenessLimit::Removed);
         keeps && (digest_of(target).is_some() || held.await.is_some())
     }
 
     /// Whether a "not found" for `target` is cached.
-    async fn is_missing(&self, target: &Target) -> bool {
+    async fn is_missing(&self, target: &ResolveTarget) -> bool {
         let missing = &self.resolver.inner.missing;
         let missed = missing.get(&(self.source.clone(), target.clone())).await;
         missed.is_some_and(|missed| missed.elapsed() < self.upstream.tag_ttl())
     }
 
-    async fn ask(&self, target: &Target) -> Result<Answer, UpstreamError> {
+    async fn ask(&self, target: &ResolveTarget) -> Result<LookupAnswer, UpstreamError> {
         match target {
-            Target::Manifest(Reference::Tag(tag)) => self.tag(tag).await,
-            Target::Manifest(Reference::Digest(digest)) => {
-                self.manifest(digest).await.map(Answer::Found)
+            ResolveTarget::Manifest(Reference::Tag(tag)) => self.tag(tag).await,
+            ResolveTarget::Manifest(Reference::Digest(digest)) => {
+                self.manifest(digest).await.map(LookupAnswer::Found)
             }
-            Target::Blob(digest) => self.blob(digest).await.map(Answer::Found),
+            ResolveTarget::Blob(digest) => self.blob(digest).await.map(LookupAnswer::Found),
         }
     }
 
-    async fn refused(&self, target: &Target, error: &UpstreamError) -> Answer {
+    async fn refused(&self, target: &ResolveTarget, error: &UpstreamError) -> LookupAnswer {
         match error.kind() {
             UpstreamErrorKind::Denied => self.resolver.denied(self.source).await,
             UpstreamErrorKind::NotFound => {
@@ -91,11 +97,11 @@ impl<'a> Asking<'a> {
                     let missing = &self.resolver.inner.missing;
                     missing.insert(key, Instant::now()).await;
                 }
-                Answer::NotFound
+                LookupAnswer::NotFound
             }
             UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid => {
                 tracing::warn!(source = %self.source, error = %with_causes(error), "upstream cannot be asked about a repository");
-                Answer::Unavailable {
+                LookupAnswer::Unavailable {
                     detail: error.to_string(),
                 }
             }
@@ -103,7 +109,7 @@ impl<'a> Asking<'a> {
     }
 
     /// One `HEAD` for all nodes; the manifest itself is read only if it is not held.
-    async fn tag(&self, tag: &Tag) -> Result<Answer, UpstreamError> {
+    async fn tag(&self, tag: &Tag) -> Result<LookupAnswer, UpstreamError> {
         let asked_ms = freshness::now_ms();
         let reference = Reference::Tag(tag.clone());
         let repository = &self.source.repository;
@@ -116,44 +122,46 @@ impl<'a> Asking<'a> {
                 self.public(asked_ms);
                 self.named(&digest, &head.media_type).await
             }
-            None => Answer::NotFound,
+            None => LookupAnswer::NotFound,
         };
         // Old registries send no digest, and some answer `HEAD` with a digest that they do not have. Then the manifest
         // is fetched by its tag.
         let answer = match answer {
-            Answer::NotFound => {
+            LookupAnswer::NotFound => {
                 let read = self
                     .upstream
                     .manifest(repository, &reference, Access::Anonymous)
                     .await?;
-                Answer::Found(self.read(read, asked_ms).await)
+                LookupAnswer::Found(self.read(read, asked_ms).await)
             }
             answer => answer,
         };
-        let Answer::Found(found) = answer else {
+        let LookupAnswer::Found(found) = answer else {
             return Ok(answer);
         };
         let records = &self.resolver.inner.records;
         records.keep_tag(self.source, tag, found.digest, asked_ms);
-        let target = Target::Manifest(Reference::Tag(tag.clone()));
+        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
         self.resolver.pass_on(self.source, &target);
         let age_ms = freshness::now_ms().saturating_sub(asked_ms);
-        Ok(Answer::Found(Found { age_ms, ..found }))
+        Ok(LookupAnswer::Found(PublicContent { age_ms, ..found }))
     }
 
     /// Gets the manifest for a digest that upstream has just returned.
-    async fn named(&self, digest: &Digest, media_type: &str) -> Answer {
+    async fn named(&self, digest: &Digest, media_type: &str) -> LookupAnswer {
         if let Some(found) = self.held_manifest(digest, media_type).await {
-            return Answer::Found(found);
+            return LookupAnswer::Found(found);
         }
         if let Some(found) = self.resolver.of_mirror(self.source, digest).await {
-            return Answer::Found(found);
+            return LookupAnswer::Found(found);
         }
-        let target = Target::Manifest(Reference::Digest(*digest));
-        self.resolver.join(self.source, &target, By::Upstream).await
+        let target = ResolveTarget::Manifest(Reference::Digest(*digest));
+        self.resolver
+            .join(self.source, &target, LookupVia::Upstream)
+            .await
     }
 
-    async fn manifest(&self, digest: &Digest) -> Result<Found, UpstreamError> {
+    async fn manifest(&self, digest: &Digest) -> Result<PublicContent, UpstreamError> {
         let asked_ms = freshness::now_ms();
         let reference = Reference::Digest(*digest);
         let repository = &self.source.repository;
@@ -175,7 +183,7 @@ impl<'a> Asking<'a> {
         Ok(self.read(read, asked_ms).await)
     }
 
-    async fn blob(&self, digest: &Digest) -> Result<Found, UpstreamError> {
+    async fn blob(&self, digest: &Digest) -> Result<PublicContent, UpstreamError> {
         let asked_ms = freshness::now_ms();
         let size = self
             .upstream
@@ -189,7 +197,7 @@ impl<'a> Asking<'a> {
         {
             records.keep_blob(self.source, digest, size);
         }
-        Ok(Found {
+        Ok(PublicContent {
             digest: *digest,
             media_type: String::new(),
             size,
@@ -202,14 +210,14 @@ impl<'a> Asking<'a> {
     }
 
     /// Held bytes that upstream says are a manifest of this repository.
-    async fn held_manifest(&self, digest: &Digest, media_type: &str) -> Option<Found> {
+    async fn held_manifest(&self, digest: &Digest, media_type: &str) -> Option<PublicContent> {
         let records = &self.resolver.inner.records;
         let content = records.bytes(digest).await?;
         let media_type = written_type(&content).unwrap_or_else(|| media_type.to_owned());
         records
             .keep_manifest(self.source, digest, &media_type, &content)
             .await;
-        Some(Found {
+        Some(PublicContent {
             digest: *digest,
             media_type,
             size: content.len() as u64,
@@ -222,7 +230,7 @@ impl<'a> Asking<'a> {
     }
 
     /// Records a manifest that upstream has just sent.
-    async fn read(&self, manifest: Manifest, asked_ms: u64) -> Found {
+    async fn read(&self, manifest: FetchedManifest, asked_ms: u64) -> PublicContent {
         self.public(asked_ms);
         let records = &self.resolver.inner.records;
         records
@@ -234,7 +242,7 @@ impl<'a> Asking<'a> {
             )
             .await;
         let age_ms = freshness::now_ms().saturating_sub(asked_ms);
-        Found {
+        PublicContent {
             digest: manifest.digest,
             media_type: manifest.media_type,
             size: manifest.bytes.len() as u64,

@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 
 use super::{BLOBS, open};
-use crate::content::names::{Learned, MAX_MANIFEST, Resolver};
+use crate::content::names::{LearnImageOutcome, MAX_MANIFEST, Resolver};
 
 /// The list's name in the data directory.
 const LIST: &str = "runtime-images";
@@ -23,13 +23,13 @@ const PAUSE: Duration = Duration::from_millis(100);
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 
 #[derive(Debug)]
-pub(crate) struct RuntimeImages {
+pub(crate) struct RuntimeImageList {
     list: PathBuf,
     folder: PathBuf,
     resolver: Resolver,
 }
 
-impl RuntimeImages {
+impl RuntimeImageList {
     /// `folder` is that of the runtime's content.
     pub(crate) fn new(data_dir: &Path, folder: &Path, resolver: Resolver) -> Self {
         Self {
@@ -40,7 +40,7 @@ impl RuntimeImages {
     }
 
     /// Asks the registries which of the images are public, until each has answered or the process drains.
-    pub(crate) async fn learn(self, shutdown: Shutdown) {
+    pub(crate) async fn learn(self, shutdown: ProcessShutdown) {
         tokio::select! {
             () = self.ask_about_all() => {}
             () = shutdown.draining() => {}
@@ -60,9 +60,9 @@ impl RuntimeImages {
                     continue;
                 };
                 match self.resolver.learn_image(&source, &digest, &manifest).await {
-                    Learned::Unanswered => unanswered.push((digest, source)),
-                    Learned::Answered => tokio::time::sleep(PAUSE).await,
-                    Learned::Known => {}
+                    LearnImageOutcome::Unanswered => unanswered.push((digest, source)),
+                    LearnImageOutcome::Answered => tokio::time::sleep(PAUSE).await,
+                    LearnImageOutcome::Known => {}
                 }
             }
             if unanswered.is_empty() {

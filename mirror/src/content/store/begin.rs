@@ -11,9 +11,9 @@ use darner_proto::piece_map;
 
 use super::disk;
 use super::error::StoreError;
-use super::journal::{Noted, PieceJournal};
+use super::journal::{JournaledPieces, PieceJournal};
 use super::ledger::DownloadPhase;
-use super::partial::{Partial, PartialShared};
+use super::partial::{PartialContent, PartialShared};
 use super::{StoreInner, now_ms};
 
 /// Time limit for hashing the pieces of an interrupted download, since a client waits. The
@@ -39,13 +39,13 @@ pub(super) fn begin(
     store: &Arc<StoreInner>,
     digest: &Digest,
     size: u64,
-) -> Result<Partial, StoreError> {
+) -> Result<PartialContent, StoreError> {
     if size > MAX_SIZE {
         return Err(store.full(size));
     }
     settle_unverified(store, digest, size)?;
     let left = match stand(store, digest, size)? {
-        ExistingDownload::Live(shared) => return Ok(Partial { shared }),
+        ExistingDownload::Live(shared) => return Ok(PartialContent { shared }),
         ExistingDownload::Left => true,
         ExistingDownload::Nothing => {
             if let Some(present) = reserve(store, digest, size)? {
@@ -67,7 +67,7 @@ pub(super) fn begin(
             }
             drop(ledger);
             store.partials_changed.notify_all();
-            Ok(Partial { shared })
+            Ok(PartialContent { shared })
         }
         Err(error) => {
             if !left {
@@ -149,7 +149,7 @@ fn reserve(
     store: &Arc<StoreInner>,
     digest: &Digest,
     size: u64,
-) -> Result<Option<Partial>, StoreError> {
+) -> Result<Option<PartialContent>, StoreError> {
     store.make_room(size)?;
     let mut ledger = store.ledger.lock();
     let taken = ledger.partial(digest).is_some() || ledger.size_of(digest).is_some();
@@ -203,7 +203,7 @@ fn open(
         *digest,
         size,
         files,
-        Noted::default(),
+        JournaledPieces::default(),
     ))
 }
 
@@ -219,7 +219,7 @@ fn take_up(
     store: &StoreInner,
     digest: &Digest,
     size: u64,
-) -> std::io::Result<Option<(DownloadFiles, Noted)>> {
+) -> std::io::Result<Option<(DownloadFiles, JournaledPieces)>> {
     if !is_resumable(size) {
         return Ok(None);
     }

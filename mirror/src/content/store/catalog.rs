@@ -5,7 +5,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Source, Tag};
 
 use super::records::StoreRecords;
-use super::{Store, TagRecord, disk};
+use super::{ContentStore, TagRecord, disk};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RepositoryRecords {
@@ -17,7 +17,7 @@ pub struct RepositoryRecords {
     pub tags: Vec<(Tag, TagRecord)>,
 }
 
-impl Store {
+impl ContentStore {
     /// The public repositories of a registry, and when upstream last allowed anonymous access.
     pub fn public_repositories(&self, registry: &RegistryName) -> Vec<(Source, u64)> {
         let records = self.inner.records.lock();

@@ -20,12 +20,12 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 const REMEMBERED: usize = 1024;
 
 #[derive(Debug)]
-pub(super) struct Checks {
+pub(super) struct CorruptionChecks {
     recent: Mutex<HashMap<Digest, Instant>>,
     slots: Semaphore,
 }
 
-impl Default for Checks {
+impl Default for CorruptionChecks {
     fn default() -> Self {
         Self {
             recent: Mutex::default(),
@@ -34,7 +34,7 @@ impl Default for Checks {
     }
 }
 
-impl Checks {
+impl CorruptionChecks {
     /// Whether a check may run now; if so, records it.
     fn begin(&self, digest: &Digest) -> bool {
         let mut recent = self.recent.lock();
@@ -97,7 +97,7 @@ fn check_now(store: &Arc<StoreInner>, digest: &Digest, stop: &CancellationToken)
 }
 
 #[cfg(test)]
-impl Checks {
+impl CorruptionChecks {
     pub(super) fn clone_recent(&self) -> HashMap<Digest, Instant> {
         self.recent.lock().clone()
     }

@@ -12,19 +12,19 @@ use futures_util::Stream;
 
 use super::disk;
 use super::error::StoreError;
-use super::span::{self, Span};
+use super::span::{self, FileSpan};
 use super::{StoreInner, blocking};
 
 /// Clones share one open file.
 #[derive(Clone)]
-pub struct Content {
+pub struct StoredContent {
     digest: Digest,
     size: u64,
     file: Arc<File>,
     store: Weak<StoreInner>,
 }
 
-impl Content {
+impl StoredContent {
     pub(super) fn new(digest: Digest, size: u64, file: Arc<File>, store: Weak<StoreInner>) -> Self {
         Self {
             digest,
@@ -84,18 +84,21 @@ impl Content {
 
     /// The bytes of `range` in spans of at most [`super::MAX_SPAN`], each of which is in the page
     /// cache when it is returned.
-    pub fn spans(self, range: Range<u64>) -> impl Stream<Item = io::Result<Span>> + Send + 'static {
+    pub fn spans(
+        self,
+        range: Range<u64>,
+    ) -> impl Stream<Item = io::Result<FileSpan>> + Send + 'static {
         span::in_order(range, move |range| self.span(range))
     }
 
     /// `range` as a part of the open file; fails with [`StoreError::Missing`] past the end.
-    pub fn span(&self, range: Range<u64>) -> Result<Span, StoreError> {
+    pub fn span(&self, range: Range<u64>) -> Result<FileSpan, StoreError> {
         self.check(&range)?;
-        Ok(Span::of_content(self.clone(), range))
+        Ok(FileSpan::of_content(self.clone(), range))
     }
 }
 
-impl std::fmt::Debug for Content {
+impl std::fmt::Debug for StoredContent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Content({}, {} bytes)", self.digest, self.size)
     }

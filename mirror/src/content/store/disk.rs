@@ -156,15 +156,15 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 
 /// Free bytes for ordinary users, and the total size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Space {
+pub(super) struct DiskSpace {
     pub(super) free: u64,
     pub(super) total: u64,
 }
 
 /// The space of the file system that contains `path`.
-pub(super) fn space(path: &Path) -> io::Result<Space> {
+pub(super) fn space(path: &Path) -> io::Result<DiskSpace> {
     let found = rustix::fs::statvfs(path)?;
-    Ok(Space {
+    Ok(DiskSpace {
         free: found.f_bavail.saturating_mul(found.f_frsize),
         total: found.f_blocks.saturating_mul(found.f_frsize),
     })

@@ -14,14 +14,14 @@ const MAX_FAULTS: usize = 3;
 const FAULT_WINDOW: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(super) struct Failures {
+pub(super) struct DiskFailures {
     /// The latest failed writes.
     writes: Mutex<VecDeque<Instant>>,
     /// Whether the log says that nothing can be stored.
     logged: AtomicBool,
 }
 
-impl Failures {
+impl DiskFailures {
     fn write(&self) {
         let mut writes = self.writes.lock();
         writes.push_back(Instant::now());

@@ -20,16 +20,16 @@ const HOT_WINDOW: u64 = 32 << 20;
 
 /// The memory in use. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct HotRoom(Arc<AtomicU64>);
+pub(super) struct HotPieceBudget(Arc<AtomicU64>);
 
 /// A reservation, released when dropped.
 #[derive(Debug)]
 pub(super) struct MemoryPermit {
-    room: HotRoom,
+    room: HotPieceBudget,
     bytes: u64,
 }
 
-impl HotRoom {
+impl HotPieceBudget {
     /// Reserves memory for `bytes` if there is enough. Short pieces occupy the memory of a whole
     /// one.
     pub(super) fn take(&self, bytes: usize) -> Option<MemoryPermit> {
@@ -54,17 +54,17 @@ impl Drop for MemoryPermit {
 pub(super) struct HotPieces {
     /// The piece that is hashed next.
     due: u32,
-    pieces: HashMap<u32, Hot>,
+    pieces: HashMap<u32, HotPiece>,
 }
 
 /// With its reservation if it waits for earlier pieces.
 #[derive(Debug)]
-pub(super) struct Hot {
+pub(super) struct HotPiece {
     piece: Bytes,
     _permit: Option<MemoryPermit>,
 }
 
-impl Hot {
+impl HotPiece {
     pub(super) fn bytes(&self) -> &[u8] {
         &self.piece
     }
@@ -81,7 +81,7 @@ impl HotPieces {
         &mut self,
         (index, length): (u32, u64),
         piece: Bytes,
-        early: Option<&HotRoom>,
+        early: Option<&HotPieceBudget>,
     ) {
         let ahead = u64::from(index.saturating_sub(self.due)) * length;
         if index < self.due || ahead >= HOT_WINDOW {
@@ -96,7 +96,7 @@ impl HotPieces {
         }
         self.pieces.insert(
             index,
-            Hot {
+            HotPiece {
                 piece,
                 _permit: permit,
             },
@@ -110,7 +110,7 @@ impl HotPieces {
     }
 
     /// Returns piece `index` for hashing; earlier pieces are not needed any more.
-    pub(super) fn take(&mut self, index: u32) -> Option<Hot> {
+    pub(super) fn take(&mut self, index: u32) -> Option<HotPiece> {
         self.due = index + 1;
         self.pieces.remove(&index)
     }
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn hot_piece_memory_is_bounded() {
-        let room = HotRoom::default();
+        let room = HotPieceBudget::default();
         let most = usize::try_from(MAX_HOT).unwrap();
         let all = room.take(most);
         assert!(all.is_some() && room.take(1).is_none());
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn next_piece_to_hash_is_kept_without_a_permit() {
-        let (room, mut hot) = (HotRoom::default(), HotPieces::default());
+        let (room, mut hot) = (HotPieceBudget::default(), HotPieces::default());
         let keep = |hot: &mut HotPieces, index, early| {
             let piece = Bytes::from_static(b"a piece");
             hot.keep((index, MIN_PIECE_LENGTH), piece, early);

@@ -21,7 +21,7 @@ use redb::{
 
 use super::disk;
 use super::error::StoreError;
-use writer::Writer;
+use writer::IndexWriter;
 
 /// redb's cache. Most tables are kept in memory by the store itself, and only piece maps are read
 /// from here.
@@ -47,7 +47,7 @@ pub(super) enum IndexTable {
     State,
 }
 
-type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
+type IndexTableDefinition = TableDefinition<'static, &'static [u8], &'static [u8]>;
 
 impl IndexTable {
     const ALL: [Self; 8] = [
@@ -61,7 +61,7 @@ impl IndexTable {
         Self::State,
     ];
 
-    fn definition(self) -> Definition {
+    fn definition(self) -> IndexTableDefinition {
         TableDefinition::new(match self {
             Self::Blobs => "blobs",
             Self::PieceMaps => "piece_maps",
@@ -76,13 +76,13 @@ impl IndexTable {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Change {
+pub(super) struct IndexChange {
     pub(super) table: IndexTable,
     pub(super) key: Vec<u8>,
     pub(super) value: Option<Vec<u8>>,
 }
 
-impl Change {
+impl IndexChange {
     pub(super) fn set(table: IndexTable, key: Vec<u8>, value: Vec<u8>) -> Self {
         let value = Some(value);
         Self { table, key, value }
@@ -101,21 +101,21 @@ pub(super) struct StoreIndex {
 }
 
 /// The keys and values of a table.
-type Rows = Vec<(Vec<u8>, Vec<u8>)>;
+type IndexRows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// The contents of an index when it was opened.
 #[derive(Debug, Default)]
-pub(super) struct Loaded {
-    pub(super) blobs: Rows,
-    pub(super) repositories: Rows,
-    pub(super) tags: Rows,
-    pub(super) links: Rows,
-    pub(super) terms: Rows,
+pub(super) struct LoadedIndex {
+    pub(super) blobs: IndexRows,
+    pub(super) repositories: IndexRows,
+    pub(super) tags: IndexRows,
+    pub(super) links: IndexRows,
+    pub(super) terms: IndexRows,
 }
 
 impl StoreIndex {
     /// Opens the index at `path`. A damaged one is moved to `aside` and replaced by an empty one.
-    pub(super) fn open(path: &Path, aside: &Path) -> Result<(Self, Loaded), StoreError> {
+    pub(super) fn open(path: &Path, aside: &Path) -> Result<(Self, LoadedIndex), StoreError> {
         let (database, loaded) = match open_and_load(path) {
             Ok(opened) => opened,
             Err(IndexFault::Damaged(why)) => {
@@ -127,7 +127,7 @@ impl StoreIndex {
             Err(fault) => return Err(fault.into_error(path)),
         };
         let shared = Arc::new(writer::IndexShared::new(path.to_owned(), database));
-        let writer = Writer(shared.clone());
+        let writer = IndexWriter(shared.clone());
         let thread = std::thread::Builder::new()
             .name("store-index".to_owned())
             .spawn(move || writer.run())
@@ -141,12 +141,12 @@ impl StoreIndex {
 
     /// Queues changes, which are written within seconds. Fails after a failed write: until a later
     /// one succeeds, changes are only in memory.
-    pub(super) fn submit(&self, changes: Vec<Change>) -> Result<(), StoreError> {
+    pub(super) fn submit(&self, changes: Vec<IndexChange>) -> Result<(), StoreError> {
         self.shared.submit(changes)
     }
 
     /// Writes changes and blocks until they are durable.
-    pub(super) fn commit(&self, changes: Vec<Change>) -> Result<(), StoreError> {
+    pub(super) fn commit(&self, changes: Vec<IndexChange>) -> Result<(), StoreError> {
         self.shared.commit(changes)
     }
 
@@ -183,7 +183,7 @@ impl IndexFault {
     }
 }
 
-fn open_and_load(path: &Path) -> Result<(Database, Loaded), IndexFault> {
+fn open_and_load(path: &Path) -> Result<(Database, LoadedIndex), IndexFault> {
     // redb may panic when it reads a partly written file.
     let opened = std::panic::catch_unwind(AssertUnwindSafe(|| {
         let database = open_database(path).map_err(|error| fault(&error))?;
@@ -215,8 +215,8 @@ fn fault(error: &DatabaseError) -> IndexFault {
     }
 }
 
-fn load(database: &Database) -> Result<Loaded, redb::Error> {
-    Ok(Loaded {
+fn load(database: &Database) -> Result<LoadedIndex, redb::Error> {
+    Ok(LoadedIndex {
         blobs: rows(database, IndexTable::Blobs)?,
         repositories: rows(database, IndexTable::Repositories)?,
         tags: rows(database, IndexTable::Tags)?,
@@ -225,7 +225,7 @@ fn load(database: &Database) -> Result<Loaded, redb::Error> {
     })
 }
 
-fn rows(database: &Database, table: IndexTable) -> Result<Rows, redb::Error> {
+fn rows(database: &Database, table: IndexTable) -> Result<IndexRows, redb::Error> {
     let read = database.begin_read()?;
     let table = match read.open_table(table.definition()) {
         Ok(table) => table,

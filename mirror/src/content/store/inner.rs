@@ -12,21 +12,23 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Instant;
 
 use darner_proto::digest::Digest;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
 use tokio::sync::broadcast;
 
-use super::check::Checks;
+use super::check::CorruptionChecks;
 use super::encoding::BlobRecord;
-use super::failures::Failures;
-use super::hot::HotRoom;
-use super::index::{Change, IndexTable, StoreIndex, damaged_name};
+use super::failures::DiskFailures;
+use super::hot::HotPieceBudget;
+use super::index::{IndexChange, IndexTable, StoreIndex, damaged_name};
 use super::layout::{self, StoreLayout};
-use super::ledger::{BlobFile, Ledger, Room, Victim};
+use super::ledger::{BlobFile, Ledger, SpaceReservation, Victim};
 use super::metrics::StoreMetrics;
 use super::records::StoreRecords;
-use super::{Content, Options, StoreError, StoreEvent, disk, maintenance, now_ms, recover, scrub};
+use super::{
+    StoreError, StoreEvent, StoreOptions, StoredContent, disk, maintenance, now_ms, recover, scrub,
+};
 
 /// A listener that is further behind has to list all content again.
 const EVENTS: usize = 4096;
@@ -45,12 +47,12 @@ pub(super) struct StoreInner {
     pub(super) partials_changed: Condvar,
     pub(super) records: Mutex<StoreRecords>,
     pub(super) events: broadcast::Sender<StoreEvent>,
-    pub(super) checks: Checks,
+    pub(super) checks: CorruptionChecks,
     pub(super) metrics: StoreMetrics,
-    pub(super) hot: HotRoom,
+    pub(super) hot: HotPieceBudget,
     /// No capacity is configured, so it depends on the free space.
     by_disk: bool,
-    pub(super) failures: Failures,
+    pub(super) failures: DiskFailures,
     _maintenance: SyncSender<()>,
     _scrub: SyncSender<()>,
     pub(super) layout: StoreLayout,
@@ -59,13 +61,16 @@ pub(super) struct StoreInner {
 /// Files that were renamed and must be removed.
 #[derive(Debug, Default)]
 #[must_use]
-pub(super) struct Aside {
+pub(super) struct PendingRemovals {
     paths: Vec<PathBuf>,
-    changes: Vec<Change>,
+    changes: Vec<IndexChange>,
 }
 
 impl StoreInner {
-    pub(super) fn open(options: &Options, metrics: &Metrics) -> Result<Arc<Self>, StoreError> {
+    pub(super) fn open(
+        options: &StoreOptions,
+        metrics: &MetricsRegistry,
+    ) -> Result<Arc<Self>, StoreError> {
         let begun = Instant::now();
         let layout = StoreLayout::open(&options.path)?;
         let damaged = damaged_name(&layout.quarantine());
@@ -90,11 +95,11 @@ impl StoreInner {
             partials_changed: Condvar::new(),
             records: Mutex::new(StoreRecords::load(&loaded)),
             events: broadcast::Sender::new(EVENTS),
-            checks: Checks::default(),
+            checks: CorruptionChecks::default(),
             metrics,
-            hot: HotRoom::default(),
+            hot: HotPieceBudget::default(),
             by_disk: options.capacity.is_none(),
-            failures: Failures::default(),
+            failures: DiskFailures::default(),
             _maintenance: maintenance,
             _scrub: scrub,
             layout,
@@ -116,14 +121,14 @@ impl StoreInner {
         Ok(inner)
     }
 
-    pub(super) fn submit(&self, changes: Vec<Change>) -> Result<(), StoreError> {
+    pub(super) fn submit(&self, changes: Vec<IndexChange>) -> Result<(), StoreError> {
         self.index.submit(changes)
     }
 
     /// Changes records and queues the change for the index.
     pub(super) fn record(
         &self,
-        change: impl FnOnce(&mut StoreRecords) -> Vec<Change>,
+        change: impl FnOnce(&mut StoreRecords) -> Vec<IndexChange>,
     ) -> Result<(), StoreError> {
         // Locked, so that the index gets changes of a record in their order.
         let mut records = self.records.lock();
@@ -132,7 +137,7 @@ impl StoreInner {
     }
 
     /// Failure is harmless: content that the index does not know is verified after a restart.
-    pub(super) fn submit_best_effort(&self, changes: Vec<Change>) {
+    pub(super) fn submit_best_effort(&self, changes: Vec<IndexChange>) {
         if let Err(error) = self.submit(changes) {
             tracing::debug!(%error, "the index could not be updated");
         }
@@ -140,7 +145,7 @@ impl StoreInner {
 
     // Reading.
 
-    pub(super) fn open_content(self: &Arc<Self>, digest: &Digest) -> Option<Content> {
+    pub(super) fn open_content(self: &Arc<Self>, digest: &Digest) -> Option<StoredContent> {
         let (record, file) = self.ledger.lock().touch(digest, now_ms())?;
         let opened = match file.open() {
             Some(open) => open,
@@ -150,7 +155,7 @@ impl StoreInner {
             self.submit_best_effort(vec![blob_change(digest, record)]);
         }
         let store = Arc::downgrade(self);
-        Some(Content::new(*digest, record.size, opened, store))
+        Some(StoredContent::new(*digest, record.size, opened, store))
     }
 
     /// The file of a stored blob. Opening it here does not count as a use.
@@ -268,22 +273,22 @@ impl StoreInner {
             let free = self.free()?;
             let mut ledger = self.ledger.lock();
             match ledger.reserve(size, free, round >= relieve_rounds) {
-                Room::Granted => {
+                SpaceReservation::Granted => {
                     self.metrics.totals(ledger.totals());
                     return Ok(());
                 }
-                Room::After(victims) => {
+                SpaceReservation::After(victims) => {
                     let aside = self.set_aside(&ledger, victims);
                     drop(ledger);
                     self.remove_all(aside);
                 }
-                Room::Full => break,
+                SpaceReservation::Full => break,
             }
         }
         Err(self.full(size))
     }
 
-    fn space(&self) -> Result<disk::Space, StoreError> {
+    fn space(&self) -> Result<disk::DiskSpace, StoreError> {
         let root = self.layout.root();
         let space = disk::space(root);
         space.map_err(|error| StoreError::io("measure the disk of", root, error))
@@ -299,8 +304,8 @@ impl StoreInner {
         &self,
         ledger: &Ledger,
         victims: impl IntoIterator<Item = Victim>,
-    ) -> Aside {
-        let mut aside = Aside::default();
+    ) -> PendingRemovals {
+        let mut aside = PendingRemovals::default();
         for victim in victims {
             self.metrics.evicted(victim.size());
             match victim {
@@ -324,19 +329,19 @@ impl StoreInner {
         aside
     }
 
-    fn retire_partial(&self, digest: &Digest, aside: &mut Aside) {
+    fn retire_partial(&self, digest: &Digest, aside: &mut PendingRemovals) {
         for path in [self.layout.partial(digest), self.layout.journal(digest)] {
             aside.paths.extend(self.layout.set_aside(&path));
         }
     }
 
     /// Removes the renamed files.
-    pub(super) fn remove_all(&self, aside: Aside) {
+    pub(super) fn remove_all(&self, aside: PendingRemovals) {
         self.remove_files(aside.changes, aside.paths);
     }
 
     /// Removes renamed files and their entries in the index.
-    pub(super) fn remove_files(&self, changes: Vec<Change>, paths: Vec<PathBuf>) {
+    pub(super) fn remove_files(&self, changes: Vec<IndexChange>, paths: Vec<PathBuf>) {
         if !changes.is_empty() {
             self.submit_best_effort(changes);
         }
@@ -437,7 +442,7 @@ impl StoreInner {
     }
 
     pub(super) fn drop_partial(&self, digest: &Digest) {
-        let mut aside = Aside::default();
+        let mut aside = PendingRemovals::default();
         let mut ledger = self.ledger.lock();
         ledger.end(digest, false);
         self.retire_partial(digest, &mut aside);
@@ -480,8 +485,8 @@ impl std::fmt::Debug for StoreInner {
     }
 }
 
-pub(super) fn blob_change(digest: &Digest, record: BlobRecord) -> Change {
-    Change::set(IndexTable::Blobs, digest.to_wire(), record.encode())
+pub(super) fn blob_change(digest: &Digest, record: BlobRecord) -> IndexChange {
+    IndexChange::set(IndexTable::Blobs, digest.to_wire(), record.encode())
 }
 
 /// The process has too many open files, or the machine is out of memory.

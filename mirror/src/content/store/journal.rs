@@ -40,7 +40,7 @@ pub(super) struct PieceJournal {
 
 /// The contents of a journal.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Noted {
+pub(super) struct JournaledPieces {
     pub(super) runs: Vec<PieceRun>,
     /// Pieces with the number of the run that has their hash.
     pub(super) held: Vec<(u32, u32)>,
@@ -67,7 +67,7 @@ impl PieceJournal {
         file: File,
         digest: &Digest,
         size: u64,
-    ) -> io::Result<Option<(Self, Noted)>> {
+    ) -> io::Result<Option<(Self, JournaledPieces)>> {
         let length = file.metadata()?.len().min(MAX_LENGTH);
         let bytes = disk::read(&file, 0..length)?;
         let Some((noted, end)) = parse(&bytes, digest, size) else {
@@ -161,7 +161,7 @@ fn first(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 }
 
 /// The valid records, and the position after them.
-fn parse(bytes: &[u8], digest: &Digest, size: u64) -> Option<(Noted, u64)> {
+fn parse(bytes: &[u8], digest: &Digest, size: u64) -> Option<(JournaledPieces, u64)> {
     let (kind, mut payload, mut rest) = first(bytes)?;
     let begun = kind == BEGIN
         && payload.try_get_u8().ok()? == VERSION
@@ -171,7 +171,7 @@ fn parse(bytes: &[u8], digest: &Digest, size: u64) -> Option<(Noted, u64)> {
         return None;
     }
     let pieces = Geometry::of(size).pieces();
-    let mut noted = Noted::default();
+    let mut noted = JournaledPieces::default();
     while let Some((kind, payload, after)) = first(rest) {
         if take(&mut noted, kind, payload, pieces).is_none() {
             break;
@@ -181,7 +181,7 @@ fn parse(bytes: &[u8], digest: &Digest, size: u64) -> Option<(Noted, u64)> {
     Some((noted, (bytes.len() - rest.len()) as u64))
 }
 
-fn take(noted: &mut Noted, kind: u8, mut payload: &[u8], pieces: u32) -> Option<()> {
+fn take(noted: &mut JournaledPieces, kind: u8, mut payload: &[u8], pieces: u32) -> Option<()> {
     match kind {
         RUN => {
             let [run] = <[PieceRun; 1]>::try_from(decode_runs(payload, pieces)?).ok()?;

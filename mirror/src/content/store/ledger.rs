@@ -12,10 +12,10 @@ use std::sync::{Arc, Weak};
 
 use darner_proto::digest::Digest;
 
-use super::disk::Space;
+use super::disk::DiskSpace;
 use super::encoding::BlobRecord;
 use super::partial;
-use super::terms::Terms;
+use super::terms::RetentionTerms;
 pub(super) use limits::StoreLimits;
 
 /// Files take whole blocks of this size on the file systems in use.
@@ -24,7 +24,7 @@ const BLOCK: u64 = 4096;
 const VICTIMS: usize = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Totals {
+pub(super) struct LedgerTotals {
     pub(super) bytes: u64,
     pub(super) blobs: u64,
     /// Bytes that are read from the container runtime's files.
@@ -78,7 +78,7 @@ pub(super) struct RuntimeBlob {
 }
 
 #[derive(Debug)]
-pub(super) struct Unfinished {
+pub(super) struct LedgerDownload {
     /// The size of the complete content.
     pub(super) size: u64,
     /// When it was last written to.
@@ -115,7 +115,7 @@ impl Victim {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Room {
+pub(super) enum SpaceReservation {
     Granted,
     /// Remove these, then try again.
     After(Vec<Victim>),
@@ -130,8 +130,8 @@ pub(super) struct Ledger {
     blobs: HashMap<Digest, LedgerBlob>,
     by_use: BTreeSet<(u64, Digest)>,
     unverified: HashMap<Digest, u64>,
-    partials: HashMap<Digest, Unfinished>,
-    terms: Terms,
+    partials: HashMap<Digest, LedgerDownload>,
+    terms: RetentionTerms,
     used: u64,
     of_runtime: u64,
     /// The part of `used` that is reserved but not yet allocated on the disk.
@@ -155,7 +155,7 @@ impl Ledger {
             by_use: BTreeSet::new(),
             unverified: HashMap::new(),
             partials: HashMap::new(),
-            terms: Terms::default(),
+            terms: RetentionTerms::default(),
             used: 0,
             of_runtime: 0,
             unallocated: 0,
@@ -169,7 +169,7 @@ impl Ledger {
 
     /// Raises the capacity if the disk has more free space than at the start. A lack of free space
     /// is handled by the reserve instead.
-    pub(super) fn grow(&mut self, space: Space) {
+    pub(super) fn grow(&mut self, space: DiskSpace) {
         let now = StoreLimits::new(None, space, self.used);
         self.limits.capacity = self.limits.capacity.max(now.capacity);
     }
@@ -178,8 +178,8 @@ impl Ledger {
         self.limits
     }
 
-    pub(super) fn totals(&self) -> Totals {
-        Totals {
+    pub(super) fn totals(&self) -> LedgerTotals {
+        LedgerTotals {
             bytes: self.used,
             blobs: self.blobs.len() as u64,
             of_runtime: self.of_runtime,
@@ -346,13 +346,13 @@ impl Ledger {
 
     // Partials.
 
-    pub(super) fn partial(&mut self, digest: &Digest) -> Option<&mut Unfinished> {
+    pub(super) fn partial(&mut self, digest: &Digest) -> Option<&mut LedgerDownload> {
         self.partials.get_mut(digest)
     }
 
     /// Whether any download is in use.
     pub(super) fn is_busy(&self) -> bool {
-        let busy = |unfinished: &Unfinished| match &unfinished.phase {
+        let busy = |unfinished: &LedgerDownload| match &unfinished.phase {
             DownloadPhase::Idle => false,
             DownloadPhase::Beginning => true,
             DownloadPhase::Live(shared) => shared.strong_count() > 0,
@@ -361,7 +361,7 @@ impl Ledger {
     }
 
     pub(super) fn live(&self) -> Vec<Weak<partial::PartialShared>> {
-        let live = |unfinished: &Unfinished| match &unfinished.phase {
+        let live = |unfinished: &LedgerDownload| match &unfinished.phase {
             DownloadPhase::Live(shared) => Some(shared.clone()),
             _ => None,
         };
@@ -373,7 +373,7 @@ impl Ledger {
         self.used += footprint(size);
         self.last_stamp = self.last_stamp.max(last_use);
         let phase = DownloadPhase::Idle;
-        let partial = Unfinished {
+        let partial = LedgerDownload {
             size,
             last_use,
             phase,
@@ -383,7 +383,7 @@ impl Ledger {
 
     /// Adds a new download whose space is reserved.
     pub(super) fn begin(&mut self, digest: Digest, size: u64, now_ms: u64) {
-        let partial = Unfinished {
+        let partial = LedgerDownload {
             size,
             last_use: self.stamp(now_ms),
             phase: DownloadPhase::Beginning,
@@ -450,7 +450,7 @@ impl Ledger {
     /// Reserves space for a file of `size` bytes on a disk with `free` bytes. `relieved` means that
     /// eviction has already tried to free the disk for this file: if that did not help, more
     /// eviction will not either.
-    pub(super) fn reserve(&mut self, size: u64, free: u64, relieved: bool) -> Room {
+    pub(super) fn reserve(&mut self, size: u64, free: u64, relieved: bool) -> SpaceReservation {
         let needed = footprint(size);
         let after = self.used.saturating_add(needed);
         let over = after.saturating_sub(self.limits.capacity);
@@ -463,10 +463,10 @@ impl Ledger {
         if over == 0 && short == 0 {
             self.used = after;
             self.unallocated += needed;
-            return Room::Granted;
+            return SpaceReservation::Granted;
         }
         if over.max(short) > self.evictable() || (short > 0 && relieved) {
-            return Room::Full;
+            return SpaceReservation::Full;
         }
         let goal = if over > 0 {
             after.saturating_sub(self.low_mark())
@@ -475,9 +475,9 @@ impl Ledger {
         };
         let victims = self.victims(goal.max(short));
         if victims.is_empty() {
-            Room::Full
+            SpaceReservation::Full
         } else {
-            Room::After(victims)
+            SpaceReservation::After(victims)
         }
     }
 

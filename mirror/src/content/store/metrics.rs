@@ -1,7 +1,7 @@
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::error::StoreError;
-use super::ledger::Totals;
+use super::ledger::LedgerTotals;
 use super::scrub::ScrubSchedule;
 
 /// Clones share the counters.
@@ -36,7 +36,7 @@ struct KindLabel {
 }
 
 impl StoreMetrics {
-    pub(super) fn new(metrics: &Metrics) -> Self {
+    pub(super) fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
             registry.register(
@@ -136,7 +136,7 @@ impl StoreMetrics {
         self.capacity.set(bytes);
     }
 
-    pub(super) fn totals(&self, totals: Totals) {
+    pub(super) fn totals(&self, totals: LedgerTotals) {
         self.bytes.set(totals.bytes);
         self.blobs.set(totals.blobs);
         self.of_runtime.set(totals.of_runtime);

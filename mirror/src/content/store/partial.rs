@@ -24,22 +24,22 @@ use darner_proto::geometry::Geometry;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use futures_util::Stream;
-use hashing::Hashing;
+use hashing::RunningDigest;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 pub use write::WrittenPieces;
 
-use super::content::Content;
+use super::content::StoredContent;
 use super::error::StoreError;
 use super::hot::HotPieces;
-use super::index::{Change, IndexTable};
-use super::journal::{Noted, PieceJournal};
-use super::span::{self, Span};
+use super::index::{IndexChange, IndexTable};
+use super::journal::{JournaledPieces, PieceJournal};
+use super::span::{self, FileSpan};
 use super::write_back::WriteBack;
 use super::{StoreInner, blocking, disk, encoding, layout};
 
 /// Clones share the download.
 #[derive(Clone)]
-pub struct Partial {
+pub struct PartialContent {
     pub(super) shared: Arc<PartialShared>,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct PartialShared {
     write_back: Arc<WriteBack>,
     /// `None` for small content.
     journal: Option<Mutex<PieceJournal>>,
-    hashing: Mutex<Hashing>,
+    hashing: Mutex<RunningDigest>,
     hot: Mutex<HotPieces>,
 }
 
@@ -86,7 +86,7 @@ impl PartialShared {
         digest: Digest,
         size: u64,
         (file, journal): (File, Option<PieceJournal>),
-        noted: Noted,
+        noted: JournaledPieces,
     ) -> Self {
         let geometry = Geometry::of(size);
         let statements: Vec<_> = noted.runs.into_iter().map(Arc::new).collect();
@@ -115,7 +115,7 @@ impl PartialShared {
             settled: Condvar::new(),
             write_back: Arc::default(),
             journal: journal.map(Mutex::new),
-            hashing: Mutex::new(Hashing::new(&digest)),
+            hashing: Mutex::new(RunningDigest::new(&digest)),
             hot: Mutex::default(),
         }
     }
@@ -190,7 +190,7 @@ impl PartialShared {
         Ok(())
     }
 
-    fn commit(self: &Arc<Self>) -> Result<Content, StoreError> {
+    fn commit(self: &Arc<Self>) -> Result<StoredContent, StoreError> {
         self.verify()?;
         {
             let mut state = self.state();
@@ -219,7 +219,7 @@ impl PartialShared {
             layout::remove(&self.store.layout.journal(&self.digest));
         }
         self.store.partial_is_blob(&self.digest);
-        Ok(Content::new(
+        Ok(StoredContent::new(
             self.digest,
             self.size(),
             self.file.clone(),
@@ -233,7 +233,7 @@ impl PartialShared {
             return;
         }
         let found = self.hashing.lock().found();
-        let change = Change::set(IndexTable::Contents, self.digest.to_wire(), found.to_wire());
+        let change = IndexChange::set(IndexTable::Contents, self.digest.to_wire(), found.to_wire());
         if let Err(error) = self.store.submit(vec![change]) {
             tracing::debug!(key = %self.digest, %error, "cannot store the digest of a file in the index");
         }
@@ -273,7 +273,7 @@ impl Drop for PartialShared {
     }
 }
 
-impl Partial {
+impl PartialContent {
     pub fn geometry(&self) -> Geometry {
         self.shared.geometry
     }
@@ -302,9 +302,9 @@ impl Partial {
 
     /// `range` as a part of the open file; fails with [`StoreError::Missing`] unless all of its
     /// pieces are held.
-    pub fn span(&self, range: Range<u64>) -> Result<Span, StoreError> {
+    pub fn span(&self, range: Range<u64>) -> Result<FileSpan, StoreError> {
         self.shared.check(&range)?;
-        Ok(Span::of_partial(self.clone(), range))
+        Ok(FileSpan::of_partial(self.clone(), range))
     }
 
     /// The bytes of `range` in spans of at most [`super::MAX_SPAN`], each of which is in the page
@@ -312,7 +312,7 @@ impl Partial {
     pub fn spans(
         self,
         range: Range<u64>,
-    ) -> impl Stream<Item = std::io::Result<Span>> + Send + 'static {
+    ) -> impl Stream<Item = std::io::Result<FileSpan>> + Send + 'static {
         span::in_order(range, move |range| self.span(range))
     }
 
@@ -339,7 +339,7 @@ impl Partial {
     pub fn note_map(&self, runs: &[PieceRun]) {
         let PartialShared { store, digest, .. } = &*self.shared;
         let runs = encoding::encode_runs(runs);
-        let change = Change::set(IndexTable::PieceMaps, digest.to_wire(), runs);
+        let change = IndexChange::set(IndexTable::PieceMaps, digest.to_wire(), runs);
         if let Err(error) = store.submit(vec![change]) {
             tracing::debug!(%digest, %error, "cannot store a piece map; it is computed again when needed");
         }
@@ -359,14 +359,14 @@ impl Partial {
         forgotten.map_err(|error| self.shared.failed("forget what is noted of", error))
     }
 
-    /// Whether [`Partial::unvouch`] was called.
+    /// Whether [`PartialContent::unvouch`] was called.
     pub fn is_unvouched(&self) -> bool {
         self.shared.state().unvouched
     }
 
     /// Makes the content durable and visible. The order is: verify, sync, rename, sync the
     /// directory, add to the index, announce.
-    pub async fn commit(self) -> Result<Content, StoreError> {
+    pub async fn commit(self) -> Result<StoredContent, StoreError> {
         blocking(move || self.shared.commit()).await?
     }
 
@@ -378,7 +378,7 @@ impl Partial {
     }
 }
 
-impl std::fmt::Debug for Partial {
+impl std::fmt::Debug for PartialContent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         std::fmt::Debug::fmt(&*self.shared, f)
     }

@@ -2,14 +2,19 @@
 
 use darner_proto::digest::Digest;
 
-use super::index::Change;
-use super::terms::Term;
-use super::{Store, StoreError, StoreInner, now_ms};
+use super::index::IndexChange;
+use super::terms::RetentionTerm;
+use super::{ContentStore, StoreError, StoreInner, now_ms};
 
-impl Store {
+impl ContentStore {
     /// Pins content of `size` bytes for a term, whether it is held yet or not. Terms are never
-    /// shortened. Fails with [`StoreError::Pinned`] at the limit, or like [`Store::set_tag`].
-    pub fn set_term(&self, digest: &Digest, size: u64, term: Term) -> Result<(), StoreError> {
+    /// shortened. Fails with [`StoreError::Pinned`] at the limit, or like [`ContentStore::set_tag`].
+    pub fn set_term(
+        &self,
+        digest: &Digest,
+        size: u64,
+        term: RetentionTerm,
+    ) -> Result<(), StoreError> {
         let mut ledger = self.inner.ledger.lock();
         let fits = !term.pinned || ledger.may_pin(digest, size);
         if !fits || !ledger.terms().takes(digest) {
@@ -21,7 +26,7 @@ impl Store {
     }
 
     /// The term for which content is kept, if there is one.
-    pub fn term(&self, digest: &Digest) -> Option<Term> {
+    pub fn term(&self, digest: &Digest) -> Option<RetentionTerm> {
         self.inner.ledger.lock().terms().get(digest)
     }
 }
@@ -33,7 +38,7 @@ impl StoreInner {
         let mut ledger = self.ledger.lock();
         let ended = ledger.terms().ended(now_ms());
         let terms = ended.iter().map(|digest| ledger.terms().forget(digest));
-        let changes: Vec<Change> = terms.collect();
+        let changes: Vec<IndexChange> = terms.collect();
         drop(ledger);
         if !changes.is_empty() {
             self.submit_best_effort(changes);

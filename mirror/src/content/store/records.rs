@@ -9,7 +9,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Source, Tag};
 
 use super::encoding::RepositoryRecord;
-use super::index::{Change, IndexTable, Loaded};
+use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::{LinkRecord, TagRecord};
 
 /// More repositories than a node usually pulls from.
@@ -23,13 +23,13 @@ const USE_GRAIN_MS: u64 = 60 * 60 * 1000;
 
 /// The limits, which tests can lower.
 #[derive(Debug, Clone, Copy)]
-struct Bounds {
+struct RecordLimits {
     repositories: usize,
     per_repository: usize,
     records: usize,
 }
 
-const BOUNDS: Bounds = Bounds {
+const BOUNDS: RecordLimits = RecordLimits {
     repositories: MAX_REPOSITORIES,
     per_repository: MAX_PER_REPOSITORY,
     records: MAX_RECORDS,
@@ -37,32 +37,32 @@ const BOUNDS: Bounds = Bounds {
 
 #[derive(Debug)]
 pub(super) struct StoreRecords {
-    pub(super) repositories: HashMap<Source, Repository>,
+    pub(super) repositories: HashMap<Source, RepositoryEntry>,
     pub(super) count: usize,
     /// Increases with every record.
     age: u64,
-    bounds: Bounds,
+    bounds: RecordLimits,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Repository {
+pub(super) struct RepositoryEntry {
     pub(super) public_ms: Option<u64>,
     pub(super) used_ms: u64,
     /// The stored time of use; `None` if the stored record is outdated.
     saved_ms: Option<u64>,
-    pub(super) tags: HashMap<Tag, Aged<TagRecord>>,
-    pub(super) links: HashMap<Digest, Aged<LinkRecord>>,
+    pub(super) tags: HashMap<Tag, AgedRecord<TagRecord>>,
+    pub(super) links: HashMap<Digest, AgedRecord<LinkRecord>>,
 }
 
 #[derive(Debug)]
-pub(super) struct Aged<T> {
+pub(super) struct AgedRecord<T> {
     pub(super) record: T,
     pub(super) set_at: u64,
 }
 
 impl StoreRecords {
     /// Reads the records from the index.
-    pub(super) fn load(loaded: &Loaded) -> Self {
+    pub(super) fn load(loaded: &LoadedIndex) -> Self {
         let mut records = Self {
             repositories: HashMap::new(),
             count: 0,
@@ -143,9 +143,9 @@ impl StoreRecords {
         tag: &Tag,
         record: &TagRecord,
         now_ms: u64,
-    ) -> Vec<Change> {
+    ) -> Vec<IndexChange> {
         self.put_tag(source, tag.clone(), record.clone());
-        let mut changes = vec![Change::set(
+        let mut changes = vec![IndexChange::set(
             IndexTable::Tags,
             tag_key(source, tag),
             record.encode(),
@@ -159,12 +159,12 @@ impl StoreRecords {
         source: &Source,
         links: &[(Digest, LinkRecord)],
         now_ms: u64,
-    ) -> Vec<Change> {
+    ) -> Vec<IndexChange> {
         let mut changes = Vec::new();
         for (digest, record) in links {
             if self.put_link(source, *digest, record.clone()) {
                 let key = link_key(source, digest);
-                changes.push(Change::set(IndexTable::Links, key, record.encode()));
+                changes.push(IndexChange::set(IndexTable::Links, key, record.encode()));
             }
         }
         self.used(source, now_ms, &mut changes);
@@ -176,7 +176,7 @@ impl StoreRecords {
         source: &Source,
         public_ms: Option<u64>,
         now_ms: u64,
-    ) -> Vec<Change> {
+    ) -> Vec<IndexChange> {
         let repository = self.repositories.entry(source.clone()).or_default();
         repository.public_ms = public_ms;
         repository.saved_ms = None;
@@ -189,7 +189,7 @@ impl StoreRecords {
         self.age += 1;
         let set_at = self.age;
         let repository = self.repositories.entry(source.clone()).or_default();
-        let old = repository.tags.insert(tag, Aged { record, set_at });
+        let old = repository.tags.insert(tag, AgedRecord { record, set_at });
         self.count += usize::from(old.is_none());
     }
 
@@ -201,11 +201,13 @@ impl StoreRecords {
         match repository.links.get_mut(&digest) {
             Some(known) => {
                 let changes = known.record != record;
-                *known = Aged { record, set_at };
+                *known = AgedRecord { record, set_at };
                 changes
             }
             None => {
-                repository.links.insert(digest, Aged { record, set_at });
+                repository
+                    .links
+                    .insert(digest, AgedRecord { record, set_at });
                 self.count += 1;
                 true
             }
@@ -213,7 +215,7 @@ impl StoreRecords {
     }
 
     /// Records a use of the repository, and enforces the limits.
-    fn used(&mut self, source: &Source, now_ms: u64, changes: &mut Vec<Change>) {
+    fn used(&mut self, source: &Source, now_ms: u64, changes: &mut Vec<IndexChange>) {
         if let Some(repository) = self.repositories.get_mut(source) {
             repository.used_ms = now_ms;
             let age = |saved_ms| now_ms.saturating_sub(saved_ms);
@@ -243,7 +245,7 @@ impl StoreRecords {
     }
 
     /// Drops the oldest half of the records if a repository has too many.
-    fn trim(&mut self, source: &Source, changes: &mut Vec<Change>) {
+    fn trim(&mut self, source: &Source, changes: &mut Vec<IndexChange>) {
         let most = self.bounds.per_repository;
         let Some(repository) = self.repositories.get_mut(source) else {
             return;
@@ -260,36 +262,42 @@ impl StoreRecords {
         repository.tags.retain(|tag, aged| {
             let stays = aged.set_at >= oldest;
             if !stays {
-                changes.push(Change::remove(IndexTable::Tags, tag_key(source, tag)));
+                changes.push(IndexChange::remove(IndexTable::Tags, tag_key(source, tag)));
             }
             stays
         });
         repository.links.retain(|digest, aged| {
             let stays = aged.set_at >= oldest;
             if !stays {
-                changes.push(Change::remove(IndexTable::Links, link_key(source, digest)));
+                changes.push(IndexChange::remove(
+                    IndexTable::Links,
+                    link_key(source, digest),
+                ));
             }
             stays
         });
         self.count -= before - (repository.tags.len() + repository.links.len());
     }
 
-    fn forget(&mut self, source: &Source, changes: &mut Vec<Change>) {
+    fn forget(&mut self, source: &Source, changes: &mut Vec<IndexChange>) {
         let Some(repository) = self.repositories.remove(source) else {
             return;
         };
         self.count -= repository.tags.len() + repository.links.len();
-        changes.push(Change::remove(IndexTable::Repositories, source_key(source)));
+        changes.push(IndexChange::remove(
+            IndexTable::Repositories,
+            source_key(source),
+        ));
         let tags = repository.tags.keys();
-        changes.extend(tags.map(|tag| Change::remove(IndexTable::Tags, tag_key(source, tag))));
+        changes.extend(tags.map(|tag| IndexChange::remove(IndexTable::Tags, tag_key(source, tag))));
         let links = repository.links.keys();
         changes.extend(
-            links.map(|digest| Change::remove(IndexTable::Links, link_key(source, digest))),
+            links.map(|digest| IndexChange::remove(IndexTable::Links, link_key(source, digest))),
         );
     }
 
     /// The changes for times of use that are not stored yet.
-    pub(super) fn unsaved_uses(&mut self) -> Vec<Change> {
+    pub(super) fn unsaved_uses(&mut self) -> Vec<IndexChange> {
         let mut changes = Vec::new();
         for (source, repository) in &mut self.repositories {
             if repository.saved_ms != Some(repository.used_ms) {
@@ -301,13 +309,13 @@ impl StoreRecords {
     }
 }
 
-impl Repository {
-    fn change(&self, source: &Source) -> Change {
+impl RepositoryEntry {
+    fn change(&self, source: &Source) -> IndexChange {
         let record = RepositoryRecord {
             public_ms: self.public_ms,
             used_ms: self.used_ms,
         };
-        Change::set(
+        IndexChange::set(
             IndexTable::Repositories,
             source_key(source),
             record.encode(),

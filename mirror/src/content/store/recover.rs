@@ -10,11 +10,11 @@ use darner_proto::digest::Digest;
 
 use super::encoding::BlobRecord;
 use super::error::StoreError;
-use super::index::{Change, IndexTable, Loaded};
+use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::layout::{self, StoreLayout};
 use super::ledger::{Ledger, StoreLimits, Victim};
-use super::terms::Terms;
-use super::{Options, disk, now_ms};
+use super::terms::RetentionTerms;
+use super::{StoreOptions, disk, now_ms};
 
 /// Unfinished downloads that are kept to be continued.
 const MAX_IDLE_PARTIALS: usize = 128;
@@ -22,18 +22,18 @@ const MAX_IDLE_PARTIALS: usize = 128;
 const MAX_IDLE_AGE_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// The contents of an opened store, and the necessary changes of its index.
-pub(super) struct Recovered {
+pub(super) struct RecoveredStore {
     pub(super) ledger: Ledger,
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<IndexChange>,
 }
 
 /// Compares the files in `found` with the index.
 pub(super) fn recover(
     layout: &StoreLayout,
-    loaded: &Loaded,
+    loaded: &LoadedIndex,
     mut found: Vec<Digest>,
-    options: &Options,
-) -> Result<Recovered, StoreError> {
+    options: &StoreOptions,
+) -> Result<RecoveredStore, StoreError> {
     let mut changes = Vec::new();
     let known = known(loaded, &mut changes);
     let mut ledger = Ledger::new();
@@ -61,7 +61,7 @@ pub(super) fn recover(
     }
     known.for_each(|(digest, _)| gone(digest));
     ledger.load(held);
-    *ledger.terms() = Terms::load(loaded);
+    *ledger.terms() = RetentionTerms::load(loaded);
     for (digest, size, last_use) in layout.scan_partials()? {
         if ledger.size_of(&digest).is_some() {
             discard(layout, &digest);
@@ -81,16 +81,16 @@ pub(super) fn recover(
     let mut limits = StoreLimits::new(options.capacity, space, used);
     limits.reserve = options.reserve.unwrap_or(limits.reserve);
     ledger.limit(limits);
-    Ok(Recovered { ledger, changes })
+    Ok(RecoveredStore { ledger, changes })
 }
 
 /// The blobs in the index, sorted by digest.
-fn known(loaded: &Loaded, changes: &mut Vec<Change>) -> Vec<(Digest, BlobRecord)> {
+fn known(loaded: &LoadedIndex, changes: &mut Vec<IndexChange>) -> Vec<(Digest, BlobRecord)> {
     let mut known = Vec::with_capacity(loaded.blobs.len());
     for (key, value) in &loaded.blobs {
         match (Digest::from_wire(key), BlobRecord::decode(value)) {
             (Ok(digest), Some(record)) => known.push((digest, record)),
-            _ => changes.push(Change::remove(IndexTable::Blobs, key.clone())),
+            _ => changes.push(IndexChange::remove(IndexTable::Blobs, key.clone())),
         }
     }
     // They are usually in this order already.
@@ -105,11 +105,11 @@ pub(super) fn drop_stale(ledger: &mut Ledger) -> Vec<Victim> {
 }
 
 /// Removes a blob from the index.
-pub(super) fn forget(digest: &Digest, changes: &mut Vec<Change>) {
-    changes.push(Change::remove(IndexTable::Blobs, digest.to_wire()));
-    changes.push(Change::remove(IndexTable::PieceMaps, digest.to_wire()));
+pub(super) fn forget(digest: &Digest, changes: &mut Vec<IndexChange>) {
+    changes.push(IndexChange::remove(IndexTable::Blobs, digest.to_wire()));
+    changes.push(IndexChange::remove(IndexTable::PieceMaps, digest.to_wire()));
     if !digest.is_of_content() {
-        changes.push(Change::remove(IndexTable::Contents, digest.to_wire()));
+        changes.push(IndexChange::remove(IndexTable::Contents, digest.to_wire()));
     }
 }
 

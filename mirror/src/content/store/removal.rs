@@ -5,18 +5,18 @@ use std::time::SystemTime;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Source, Tag};
 
-use super::index::Change;
+use super::index::IndexChange;
 use super::index::IndexTable;
 use super::records::{StoreRecords, link_key, tag_key};
-use super::{Store, StoreError, StoreEvent, recover};
+use super::{ContentStore, StoreError, StoreEvent, recover};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Forgotten {
+pub struct RecordsToRemove {
     pub tags: Vec<(Source, Tag)>,
     pub links: Vec<(Source, Digest)>,
 }
 
-impl Store {
+impl ContentStore {
     /// When the content was stored. Blocks.
     pub fn written_at(&self, digest: &Digest) -> Option<SystemTime> {
         self.size_of(digest)?;
@@ -61,27 +61,30 @@ impl Store {
         !is_here
     }
 
-    /// Removes records. Fails like [`Store::set_tag`].
-    pub fn forget(&self, forgotten: &Forgotten) -> Result<(), StoreError> {
+    /// Removes records. Fails like [`ContentStore::set_tag`].
+    pub fn forget(&self, forgotten: &RecordsToRemove) -> Result<(), StoreError> {
         self.inner.record(|records| records.drop_records(forgotten))
     }
 }
 
 impl StoreRecords {
-    fn drop_records(&mut self, forgotten: &Forgotten) -> Vec<Change> {
+    fn drop_records(&mut self, forgotten: &RecordsToRemove) -> Vec<IndexChange> {
         let mut changes = Vec::new();
         for (source, tag) in &forgotten.tags {
             let repository = self.repositories.get_mut(source);
             if repository.is_some_and(|known| known.tags.remove(tag).is_some()) {
                 self.count -= 1;
-                changes.push(Change::remove(IndexTable::Tags, tag_key(source, tag)));
+                changes.push(IndexChange::remove(IndexTable::Tags, tag_key(source, tag)));
             }
         }
         for (source, digest) in &forgotten.links {
             let repository = self.repositories.get_mut(source);
             if repository.is_some_and(|known| known.links.remove(digest).is_some()) {
                 self.count -= 1;
-                changes.push(Change::remove(IndexTable::Links, link_key(source, digest)));
+                changes.push(IndexChange::remove(
+                    IndexTable::Links,
+                    link_key(source, digest),
+                ));
             }
         }
         changes

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 
-use super::index::{Change, IndexTable};
+use super::index::{IndexChange, IndexTable};
 use super::inner::StoreInner;
 use super::ledger::RuntimeBlob;
-use super::{Store, StoreError, StoreEvent, disk, layout, recover};
+use super::{ContentStore, StoreError, StoreEvent, disk, layout, recover};
 
-impl Store {
+impl ContentStore {
     /// Reads the content from the runtime's `file` from now on, in place of the store's own. Returns `false` and changes
     /// nothing if the content is pinned, being downloaded, or of another size. Blocks.
     pub(crate) fn take_from_runtime(&self, digest: &Digest, file: File) -> io::Result<bool> {
@@ -40,7 +40,7 @@ impl Store {
         };
         drop(ledger);
         if let Some(own) = own {
-            let unknown = Change::remove(IndexTable::Blobs, digest.to_wire());
+            let unknown = IndexChange::remove(IndexTable::Blobs, digest.to_wire());
             inner.remove_files(vec![unknown], vec![own]);
         }
         Ok(true)

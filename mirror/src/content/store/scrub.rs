@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use super::disk::CHUNK;
 use super::encoding::ScrubPass;
 use super::error::StoreError;
-use super::index::{Change, IndexTable};
+use super::index::{IndexChange, IndexTable};
 use super::{StoreInner, disk, now_ms};
 
 /// The number of contents between two searches of the ledger.
@@ -62,7 +62,7 @@ impl ScrubSchedule {
 }
 
 /// The process is stopping, or the store was closed.
-struct Stopped;
+struct ScrubStopped;
 
 /// The thread ends when the sender of `stop` is dropped.
 pub(super) fn start(
@@ -90,7 +90,7 @@ struct Scrub {
 }
 
 impl Scrub {
-    fn run(&self) -> Result<(), Stopped> {
+    fn run(&self) -> Result<(), ScrubStopped> {
         let mut pass = self.restored()?;
         loop {
             self.pause(self.schedule.until_due(&pass, now_ms()))?;
@@ -106,7 +106,7 @@ impl Scrub {
 
     /// The progress from the index. A new store counts as just scrubbed, since everything in it was
     /// verified when it was stored.
-    fn restored(&self) -> Result<ScrubPass, Stopped> {
+    fn restored(&self) -> Result<ScrubPass, ScrubStopped> {
         let store = self.store()?;
         let kept = store.index.get(IndexTable::State, KEY);
         if let Some(pass) = kept.and_then(|value| ScrubPass::decode(&value)) {
@@ -122,7 +122,7 @@ impl Scrub {
     }
 
     /// Continues a pass to its end.
-    fn go_on(&self, pass: &mut ScrubPass) -> Result<(), Stopped> {
+    fn go_on(&self, pass: &mut ScrubPass) -> Result<(), ScrubStopped> {
         let mut buffer = ScrubBuffer::new();
         loop {
             let batch = self
@@ -151,7 +151,7 @@ impl Scrub {
         digest: &Digest,
         pass: &ScrubPass,
         buffer: &mut ScrubBuffer,
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), ScrubStopped> {
         let Some((mut file, size)) = self.open(digest)? else {
             return Ok(());
         };
@@ -182,7 +182,7 @@ impl Scrub {
 
     /// The file and size of a content; `None` if it was removed or cannot be opened, which readers
     /// would notice too.
-    fn open(&self, digest: &Digest) -> Result<Option<(ScrubFile, u64)>, Stopped> {
+    fn open(&self, digest: &Digest) -> Result<Option<(ScrubFile, u64)>, ScrubStopped> {
         let store = self.store()?;
         let Some(size) = store.ledger.lock().size_of(digest) else {
             return Ok(None);
@@ -192,7 +192,12 @@ impl Scrub {
             .map(|file| (file, size)))
     }
 
-    fn found(&self, digest: &Digest, file: &File, found: io::Result<bool>) -> Result<(), Stopped> {
+    fn found(
+        &self,
+        digest: &Digest,
+        file: &File,
+        found: io::Result<bool>,
+    ) -> Result<(), ScrubStopped> {
         let store = self.store()?;
         match found {
             Ok(true) => return Ok(()),
@@ -209,27 +214,27 @@ impl Scrub {
     }
 
     /// Waits while there are downloads, unless the pass is late.
-    fn give_way(&self, pass: &ScrubPass) -> Result<(), Stopped> {
+    fn give_way(&self, pass: &ScrubPass) -> Result<(), ScrubStopped> {
         while !self.schedule.is_late(pass, now_ms()) && self.store()?.ledger.lock().is_busy() {
             self.pause(BUSY_POLL_INTERVAL)?;
         }
         Ok(())
     }
 
-    fn store(&self) -> Result<Arc<StoreInner>, Stopped> {
-        self.store.upgrade().ok_or(Stopped)
+    fn store(&self) -> Result<Arc<StoreInner>, ScrubStopped> {
+        self.store.upgrade().ok_or(ScrubStopped)
     }
 
-    fn pause(&self, time: Duration) -> Result<(), Stopped> {
+    fn pause(&self, time: Duration) -> Result<(), ScrubStopped> {
         match self.stop.recv_timeout(time) {
             Err(RecvTimeoutError::Timeout) => Ok(()),
-            Ok(()) | Err(RecvTimeoutError::Disconnected) => Err(Stopped),
+            Ok(()) | Err(RecvTimeoutError::Disconnected) => Err(ScrubStopped),
         }
     }
 }
 
 fn keep(store: &StoreInner, pass: &ScrubPass) {
-    let change = Change::set(IndexTable::State, KEY.to_vec(), pass.encode());
+    let change = IndexChange::set(IndexTable::State, KEY.to_vec(), pass.encode());
     // Otherwise, a restart reads some content twice.
     if let Err(error) = store.submit(vec![change]) {
         tracing::debug!(%error, "cannot store the progress of scrubbing");

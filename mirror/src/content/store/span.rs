@@ -13,9 +13,9 @@ use futures_util::Stream;
 use rustix::fs::Advice;
 use rustix::io::ReadWriteFlags;
 
-use super::content::Content;
+use super::content::StoredContent;
 use super::disk::CHUNK;
-use super::partial::Partial;
+use super::partial::PartialContent;
 use super::{StoreError, blocking};
 
 /// The maximum length of spans in a stream: large enough to keep the overhead per span low, small
@@ -27,22 +27,22 @@ const READ_AHEAD: u64 = 4 << 20;
 const TOUCH: u64 = 128 << 10;
 
 #[derive(Debug, Clone)]
-pub struct Span {
+pub struct FileSpan {
     origin: SpanOrigin,
     range: Range<u64>,
 }
 
 #[derive(Debug, Clone)]
 enum SpanOrigin {
-    Content(Content),
-    Partial(Partial),
+    Content(StoredContent),
+    Partial(PartialContent),
 }
 
 /// Splits `range` into spans that `cut` creates.
 pub(super) fn in_order(
     range: Range<u64>,
-    cut: impl Fn(Range<u64>) -> Result<Span, StoreError> + Send + 'static,
-) -> impl Stream<Item = io::Result<Span>> + Send + 'static {
+    cut: impl Fn(Range<u64>) -> Result<FileSpan, StoreError> + Send + 'static,
+) -> impl Stream<Item = io::Result<FileSpan>> + Send + 'static {
     futures_util::stream::try_unfold((cut, range), |(cut, left)| async move {
         if left.is_empty() {
             return Ok(None);
@@ -54,13 +54,13 @@ pub(super) fn in_order(
     })
 }
 
-impl Span {
-    pub(super) fn of_content(content: Content, range: Range<u64>) -> Self {
+impl FileSpan {
+    pub(super) fn of_content(content: StoredContent, range: Range<u64>) -> Self {
         let origin = SpanOrigin::Content(content);
         Self { origin, range }
     }
 
-    pub(super) fn of_partial(partial: Partial, range: Range<u64>) -> Self {
+    pub(super) fn of_partial(partial: PartialContent, range: Range<u64>) -> Self {
         let origin = SpanOrigin::Partial(partial);
         Self { origin, range }
     }
@@ -101,7 +101,7 @@ impl Span {
         self.range.start = self.range.end.min(self.range.start + bytes);
     }
 
-    /// Reads all bytes. Fails like [`Content::read`] and [`Partial::read`].
+    /// Reads all bytes. Fails like [`StoredContent::read`] and [`PartialContent::read`].
     pub async fn read(self) -> Result<Bytes, StoreError> {
         match self.origin {
             SpanOrigin::Content(content) => content.read(self.range).await,

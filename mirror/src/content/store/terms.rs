@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 
-use super::index::{Change, IndexTable, Loaded};
+use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::now_ms;
 
 /// Terms are set for files and by jobs, not by pulls.
@@ -16,14 +16,14 @@ pub(super) const MAX_TERMS: usize = 4096;
 
 /// How long a content is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Term {
+pub struct RetentionTerm {
     /// Unix time in ms.
     pub until_ms: u64,
     /// Whether it must not be evicted before.
     pub pinned: bool,
 }
 
-impl Term {
+impl RetentionTerm {
     /// A term that starts now.
     pub fn lasting(time: Duration, pinned: bool) -> Self {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -62,18 +62,18 @@ impl Term {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Terms(HashMap<Digest, Term>);
+pub(super) struct RetentionTerms(HashMap<Digest, RetentionTerm>);
 
-impl Terms {
-    pub(super) fn load(loaded: &Loaded) -> Self {
+impl RetentionTerms {
+    pub(super) fn load(loaded: &LoadedIndex) -> Self {
         let terms = loaded.terms.iter().filter_map(|(key, value)| {
             let digest = Digest::from_wire(key).ok()?;
-            Some((digest, Term::decode(value)?))
+            Some((digest, RetentionTerm::decode(value)?))
         });
         Self(terms.take(MAX_TERMS).collect())
     }
 
-    pub(super) fn get(&self, digest: &Digest) -> Option<Term> {
+    pub(super) fn get(&self, digest: &Digest) -> Option<RetentionTerm> {
         self.0.get(digest).copied()
     }
 
@@ -92,16 +92,16 @@ impl Terms {
     }
 
     /// Sets a term, but never shortens one.
-    pub(super) fn set(&mut self, digest: Digest, term: Term) -> Change {
+    pub(super) fn set(&mut self, digest: Digest, term: RetentionTerm) -> IndexChange {
         let known = self.get(&digest);
         let term = known.map_or(term, |known| known.joined(term));
         self.0.insert(digest, term);
-        Change::set(IndexTable::Terms, digest.to_wire(), term.encode())
+        IndexChange::set(IndexTable::Terms, digest.to_wire(), term.encode())
     }
 
-    pub(super) fn forget(&mut self, digest: &Digest) -> Change {
+    pub(super) fn forget(&mut self, digest: &Digest) -> IndexChange {
         self.0.remove(digest);
-        Change::remove(IndexTable::Terms, digest.to_wire())
+        IndexChange::remove(IndexTable::Terms, digest.to_wire())
     }
 
     /// The terms that have expired at `now_ms`.
@@ -118,17 +118,20 @@ mod tests {
     #[test]
     fn a_term_is_never_shortened_and_survives_a_restart() {
         let digest = Digest::sha256(b"a");
-        let mut terms = Terms::default();
-        let term = |until_ms, pinned| Term { until_ms, pinned };
+        let mut terms = RetentionTerms::default();
+        let term = |until_ms, pinned| RetentionTerm { until_ms, pinned };
         terms.set(digest, term(10, true));
         let change = terms.set(digest, term(5, false));
         assert_eq!(terms.get(&digest), Some(term(10, true)));
         assert_eq!((terms.ended(9).len(), terms.ended(10).len()), (0, 1));
-        let loaded = Loaded {
+        let loaded = LoadedIndex {
             terms: vec![(change.key, change.value.unwrap())],
-            ..Loaded::default()
+            ..LoadedIndex::default()
         };
-        assert_eq!(Terms::load(&loaded).get(&digest), Some(term(10, true)));
+        assert_eq!(
+            RetentionTerms::load(&loaded).get(&digest),
+            Some(term(10, true))
+        );
         terms.forget(&digest);
         assert!(!terms.is_pinned(&digest));
     }

@@ -23,23 +23,23 @@ const LARGE: u64 = MANY as u64 * PIECE;
 
 /// A store in a directory of its own.
 struct Fixture {
-    store: Store,
+    store: ContentStore,
     path: PathBuf,
     directory: TempDir,
 }
 
-fn options(path: &Path, capacity: u64) -> Options {
-    Options::new(path.to_owned(), Some(capacity))
+fn options(path: &Path, capacity: u64) -> StoreOptions {
+    StoreOptions::new(path.to_owned(), Some(capacity))
 }
 
-fn open(path: &Path) -> Result<Store, StoreError> {
-    Store::open(options(path, 1 << 30), &Metrics::default())
+fn open(path: &Path) -> Result<ContentStore, StoreError> {
+    ContentStore::open(options(path, 1 << 30), &MetricsRegistry::default())
 }
 
 fn fixture(capacity: u64) -> Fixture {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
-    let store = Store::open(options(&path, capacity), &Metrics::default()).unwrap();
+    let store = ContentStore::open(options(&path, capacity), &MetricsRegistry::default()).unwrap();
     Fixture {
         store,
         path,
@@ -88,7 +88,7 @@ fn bytes(length: u64, seed: u8) -> Bytes {
     bytes.into()
 }
 
-async fn put(store: &Store, length: u64, seed: u8) -> Digest {
+async fn put(store: &ContentStore, length: u64, seed: u8) -> Digest {
     let content = bytes(length, seed);
     let digest = Digest::sha256(&content);
     store.put(&digest, content).await.unwrap();
@@ -135,7 +135,7 @@ impl Sample {
             .slice(usize::try_from(range.start).unwrap()..usize::try_from(range.end).unwrap())
     }
 
-    async fn write(&self, partial: &Partial, indexes: impl IntoIterator<Item = u32>) {
+    async fn write(&self, partial: &PartialContent, indexes: impl IntoIterator<Item = u32>) {
         for index in indexes {
             self.write_one(partial, index, self.piece(index), index)
                 .await
@@ -146,7 +146,7 @@ impl Sample {
     /// Writes piece `index` with the signed hash of piece `stated`.
     async fn write_one(
         &self,
-        partial: &Partial,
+        partial: &PartialContent,
         index: u32,
         piece: Bytes,
         stated: u32,
@@ -157,7 +157,7 @@ impl Sample {
         Ok(())
     }
 
-    async fn download(&self, store: &Store) -> Content {
+    async fn download(&self, store: &ContentStore) -> StoredContent {
         let partial = store.begin(&self.digest, self.size()).await.unwrap();
         let (held, _) = partial.restored();
         self.write(&partial, held.complement().iter().collect::<Vec<_>>())
@@ -169,12 +169,16 @@ impl Sample {
     }
 }
 
-async fn read(content: &Content) -> Bytes {
+async fn read(content: &StoredContent) -> Bytes {
     content.read(0..content.size()).await.unwrap()
 }
 
 /// Waits for the event that the content is stored.
-async fn until_held(store: &Store, events: &mut broadcast::Receiver<StoreEvent>, digest: &Digest) {
+async fn until_held(
+    store: &ContentStore,
+    events: &mut broadcast::Receiver<StoreEvent>,
+    digest: &Digest,
+) {
     while store.size_of(digest).is_none() {
         events.recv().await.unwrap();
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source};
-use darner_proto::peer::Target;
+use darner_proto::peer::ResolveTarget;
 use darner_service::telemetry::with_causes;
 use http::{HeaderMap, HeaderValue, header};
 use tokio::time::Instant;
@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use super::failure::PreheatError;
 use super::wanted::FoundManifest;
 use crate::content::access::grants::AccessStep;
-use crate::content::access::links::Opening;
+use crate::content::access::links::PrivateReadPermit;
 use crate::content::access::proof::{AccessRequest, KnownContent, MANIFESTS};
-use crate::content::downloads::Tasks;
+use crate::content::downloads::Downloads;
 use crate::frontends::registry::PrivateImages;
 use crate::sources::upstream::Upstream;
 
@@ -24,13 +24,13 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reads one repository with the node's credentials. Clones share the state.
 #[derive(Debug, Clone)]
-pub(super) struct Operator {
+pub(super) struct PrivatePreheatReader {
     private: PrivateImages,
     upstream: Upstream,
     source: Source,
 }
 
-impl Operator {
+impl PrivatePreheatReader {
     pub(super) fn new(private: &PrivateImages, upstream: Upstream, source: &Source) -> Self {
         Self {
             private: private.clone(),
@@ -39,7 +39,7 @@ impl Operator {
         }
     }
 
-    pub(super) fn tasks(&self) -> &Tasks {
+    pub(super) fn tasks(&self) -> &Downloads {
         &self.private.tasks
     }
 
@@ -48,7 +48,10 @@ impl Operator {
         &self,
         reference: &Reference,
     ) -> Result<FoundManifest, PreheatError> {
-        let (target, headers) = (Target::Manifest(reference.clone()), self.shown().await?);
+        let (target, headers) = (
+            ResolveTarget::Manifest(reference.clone()),
+            self.shown().await?,
+        );
         let asked = self.asking(&target, &headers);
         let known = self.allowed(&asked).await?;
         let manifest = self.private.manifest(&asked, &known).await;
@@ -62,8 +65,11 @@ impl Operator {
 
     /// Checks that the repository has the blob, and gets its size. The blob can be downloaded while
     /// the result exists.
-    pub(super) async fn blob(&self, digest: &Digest) -> Result<(Opening, u64), PreheatError> {
-        let (target, headers) = (Target::Blob(*digest), self.shown().await?);
+    pub(super) async fn blob(
+        &self,
+        digest: &Digest,
+    ) -> Result<(PrivateReadPermit, u64), PreheatError> {
+        let (target, headers) = (ResolveTarget::Blob(*digest), self.shown().await?);
         let known = self.allowed(&self.asking(&target, &headers)).await?;
         let links = self.private.checker.access().links();
         let opening = links.open(&self.source, digest);
@@ -73,7 +79,11 @@ impl Operator {
         ))
     }
 
-    fn asking<'a>(&'a self, target: &'a Target, headers: &'a HeaderMap) -> AccessRequest<'a> {
+    fn asking<'a>(
+        &'a self,
+        target: &'a ResolveTarget,
+        headers: &'a HeaderMap,
+    ) -> AccessRequest<'a> {
         AccessRequest {
             source: &self.source,
             target,
@@ -100,7 +110,7 @@ impl Operator {
 
     async fn allowed(&self, asked: &AccessRequest<'_>) -> Result<KnownContent, PreheatError> {
         let decision = self.private.checker.decide(asked).await;
-        let is_tag = matches!(asked.target, Target::Manifest(Reference::Tag(_)));
+        let is_tag = matches!(asked.target, ResolveTarget::Manifest(Reference::Tag(_)));
         match (decision.step, decision.known) {
             // An old answer for a tag, from before upstream became unreachable, may be another
             // image.

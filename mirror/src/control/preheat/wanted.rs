@@ -6,36 +6,36 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::file::{FileUrl, Supply};
+use darner_proto::file::{ContentOrigin, FileUrl};
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_proto::name::{Reference, RepositoryName, Source, Tag};
 use darner_proto::peer::ResolveReply;
-use darner_proto::preheat::{Coming, Image, MAX_COMING, OrderProgress, Platform};
+use darner_proto::preheat::{BlobInTransfer, Image, MAX_COMING, OrderProgress, Platform};
 use darner_service::settings::RouteTo;
 use http::StatusCode;
 
-use super::Preheat;
+use super::Preheater;
 use super::failure::PreheatError;
-use super::operator::Operator;
+use super::operator::PrivatePreheatReader;
 use super::platform::{chosen, own_platform};
-use crate::content::downloads::{Reading, TaskError, Tasks};
+use crate::content::downloads::{Downloads, OpenedContent, TaskError};
 use crate::content::names::links;
-use crate::content::store::Store;
+use crate::content::store::ContentStore;
 use crate::frontends::files::version::FileVersion;
 use crate::frontends::models::{TAG, small_files};
-use crate::sources::bandwidth::Limit;
-use crate::sources::upstream::hub::listing::Listing;
+use crate::sources::bandwidth::BandwidthLimit;
+use crate::sources::upstream::hub::listing::HubListing;
 
 #[derive(Debug)]
 pub(super) struct PreheatContent {
-    pub(super) sources: Vec<Supply>,
+    pub(super) sources: Vec<ContentOrigin>,
     /// Sources for single blobs, where these differ from `sources`.
-    pub(super) elsewhere: HashMap<Digest, Vec<Supply>>,
+    pub(super) elsewhere: HashMap<Digest, Vec<ContentOrigin>>,
     pub(super) manifests: Vec<Digest>,
     pub(super) blobs: BTreeMap<Digest, u64>,
-    pub(super) tasks: Tasks,
+    pub(super) tasks: Downloads,
     /// Set if the image is private.
-    pub(super) operator: Option<Operator>,
+    pub(super) operator: Option<PrivatePreheatReader>,
 }
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(super) struct FoundManifest {
     pub(super) content: Bytes,
 }
 
-impl Preheat {
+impl Preheater {
     /// Resolves an image and stores its manifests. `tag` is its tag in the job, if it has one.
     pub(super) async fn image(
         &self,
@@ -67,7 +67,7 @@ impl Preheat {
         }
         let mut found = self.manifest(source, &image.reference, None).await;
         if let (Err(PreheatError::NotPublic), Some(private)) = (&found, &self.private) {
-            let own = operator.insert(Operator::new(private, upstream, source));
+            let own = operator.insert(PrivatePreheatReader::new(private, upstream, source));
             found = self.manifest(source, &image.reference, Some(own)).await;
         }
         let mut found = found?;
@@ -108,7 +108,9 @@ impl Preheat {
         if blobs.keys().any(|digest| self.blocked.digest(digest)) {
             return Err(PreheatError::Blocked);
         }
-        let tasks = operator.as_ref().map_or(&self.tasks, Operator::tasks);
+        let tasks = operator
+            .as_ref()
+            .map_or(&self.tasks, PrivatePreheatReader::tasks);
         Ok(PreheatContent {
             sources: vec![source.clone().into()],
             elsewhere,
@@ -159,7 +161,7 @@ impl Preheat {
         &self,
         source: &Source,
         reference: &Reference,
-        operator: Option<&Operator>,
+        operator: Option<&PrivatePreheatReader>,
     ) -> Result<FoundManifest, PreheatError> {
         let found = match operator {
             Some(operator) => operator.manifest(reference).await?,
@@ -200,7 +202,7 @@ impl PreheatContent {
         &self,
         digest: &Digest,
         mut size: u64,
-        limit: Option<Limit>,
+        limit: Option<BandwidthLimit>,
     ) -> Result<(), PreheatError> {
         let failed = |error: TaskError| PreheatError::Blob {
             digest: *digest,
@@ -219,9 +221,9 @@ impl PreheatContent {
         };
         drop(opening);
         match opened.map_err(failed)? {
-            Reading::Stored(_) => Ok(()),
-            Reading::Arriving(arriving) => arriving.stored().await.map_err(failed),
-            Reading::Bypass => Err(not_kept(&tasks.parts().store, digest)),
+            OpenedContent::Stored(_) => Ok(()),
+            OpenedContent::Arriving(arriving) => arriving.stored().await.map_err(failed),
+            OpenedContent::Bypass => Err(not_kept(&tasks.parts().store, digest)),
         }
     }
 
@@ -235,7 +237,7 @@ impl PreheatContent {
             } else if let Some(shared) = self.tasks.running(digest) {
                 let held = shared.held_bytes();
                 bytes += held;
-                coming.push(Coming {
+                coming.push(BlobInTransfer {
                     digest: *digest,
                     bytes: held,
                     total_bytes: *size,
@@ -265,13 +267,13 @@ fn revision(source: &Source) -> Option<Revision> {
 
 /// The repository of the commit to which a branch on the hub points.
 fn commit(branch: &Revision, manifest: &[u8]) -> Option<RepositoryName> {
-    let listing: Listing = serde_json::from_slice(manifest).ok()?;
+    let listing: HubListing = serde_json::from_slice(manifest).ok()?;
     let commit = branch.at(listing.commit()?);
     commit.name().filter(|_| !branch.is_commit())
 }
 
 /// Why content was not stored.
-pub(super) fn not_kept(store: &Store, digest: &Digest) -> PreheatError {
+pub(super) fn not_kept(store: &ContentStore, digest: &Digest) -> PreheatError {
     let trouble = store.trouble().map(PreheatError::Store);
     trouble.unwrap_or(PreheatError::NoRoom(*digest))
 }

@@ -4,13 +4,13 @@ use darner_proto::id::Role;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules::{LimitRules, Rules, UpstreamRule};
 use darner_service::config::{default_connections, is_given, known_url};
-use darner_service::settings::{Limits, Upstream};
+use darner_service::settings::{LimitsSettings, UpstreamSettings};
 
-use crate::sources::upstream::Setup;
+use crate::sources::upstream::UpstreamSetup;
 
 /// The registries in the order of precedence: those in the node's settings, those in the rules, and
 /// the built-in ones.
-pub(super) fn setups(own: &[Upstream], role: Role, rules: &Rules) -> Vec<Setup> {
+pub(super) fn setups(own: &[UpstreamSettings], role: Role, rules: &Rules) -> Vec<UpstreamSetup> {
     let all = own.iter();
     let (given, known): (Vec<_>, Vec<_>) = all.partition(|upstream| is_given(upstream, role));
     let is_own = |name: &RegistryPattern| given.iter().any(|own| own.name == *name);
@@ -20,16 +20,16 @@ pub(super) fn setups(own: &[Upstream], role: Role, rules: &Rules) -> Vec<Setup> 
     let is_ruled =
         |name: &RegistryPattern| rules.upstreams.iter().any(|rule| rule.registry == *name);
     let known = known.iter().filter(|known| !is_ruled(&known.name));
-    let given = given.iter().copied().map(Setup::from);
-    let known = known.copied().map(Setup::from);
+    let given = given.iter().copied().map(UpstreamSetup::from);
+    let known = known.copied().map(UpstreamSetup::from);
     given.chain(of_rules).chain(known).collect()
 }
 
 /// `None` for a registry without a URL.
-fn setup(rule: &UpstreamRule, connections: usize) -> Option<Setup> {
+fn setup(rule: &UpstreamRule, connections: usize) -> Option<UpstreamSetup> {
     let known = known_url(&rule.registry).map(str::to_owned);
     let url = rule.url.clone().or(known)?;
-    let mut settings = Upstream::new(rule.registry.clone(), url, connections);
+    let mut settings = UpstreamSettings::new(rule.registry.clone(), url, connections);
     settings.mirrors.clone_from(&rule.mirrors);
     settings.token_service.clone_from(&rule.token_service);
     settings.seeds_see_passwords = rule.seeds_see_passwords;
@@ -39,7 +39,7 @@ fn setup(rule: &UpstreamRule, connections: usize) -> Option<Setup> {
     if let Some(most) = rule.max_connections {
         settings.max_connections = usize::try_from(most).unwrap_or(connections);
     }
-    Some(Setup {
+    Some(UpstreamSetup {
         settings,
         ca: rule.ca.as_deref().map(Into::into),
         login: rule.login.clone(),
@@ -47,8 +47,8 @@ fn setup(rule: &UpstreamRule, connections: usize) -> Option<Setup> {
 }
 
 /// The node's own limits take precedence over the rules.
-pub(super) fn limits(own: &Limits, rules: &LimitRules) -> Limits {
-    Limits {
+pub(super) fn limits(own: &LimitsSettings, rules: &LimitRules) -> LimitsSettings {
+    LimitsSettings {
         upload: own.upload.or(rules.upload),
         download: own.download.or(rules.download),
         upstream: own.upstream.or(rules.upstream),
@@ -64,10 +64,11 @@ mod tests {
 
     use super::*;
 
-    fn settings(given: &[(&str, &str)]) -> Vec<Upstream> {
+    fn settings(given: &[(&str, &str)]) -> Vec<UpstreamSettings> {
         let connections = default_connections(Role::Mirror);
-        let upstream =
-            |(name, url): &(&str, &str)| Upstream::new(name.parse().unwrap(), *url, connections);
+        let upstream = |(name, url): &(&str, &str)| {
+            UpstreamSettings::new(name.parse().unwrap(), *url, connections)
+        };
         let known = KNOWN
             .iter()
             .filter(|(name, _)| given.iter().all(|(own, _)| own != name));
@@ -90,8 +91,8 @@ mod tests {
         }
     }
 
-    fn found<'a>(setups: &'a [Setup], name: &str) -> Vec<&'a Setup> {
-        let named = |setup: &&Setup| setup.settings.name.as_str() == name;
+    fn found<'a>(setups: &'a [UpstreamSetup], name: &str) -> Vec<&'a UpstreamSetup> {
+        let named = |setup: &&UpstreamSetup| setup.settings.name.as_str() == name;
         setups.iter().filter(named).collect()
     }
 
@@ -146,9 +147,9 @@ mod tests {
 
     #[test]
     fn node_limits_override_rules() {
-        let own = Limits {
+        let own = LimitsSettings {
             upload: Some(1),
-            ..Limits::default()
+            ..LimitsSettings::default()
         };
         let rules = LimitRules {
             upload: Some(5),

@@ -12,9 +12,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::metrics::FileOutcome;
 use super::writer::FileWriter;
 use super::{FileFront, FileRefusal, SOURCE, insert, open, outside, part_of};
-use crate::content::store::{StoreError, Term};
+use crate::content::store::{RetentionTerm, StoreError};
 use crate::frontends::registry::range::{WantedRange, wanted};
-use crate::http_server::Outlet;
+use crate::http_server::BodyOutlet;
 
 /// Holders that are asked for the size of a file. The next is asked only if one does not answer.
 const HOLDERS_ASKED: usize = 3;
@@ -43,7 +43,7 @@ impl FileFront {
     pub(super) async fn held(
         &self,
         request: &ByDigest<'_>,
-        outlet: &Outlet,
+        outlet: &BodyOutlet,
     ) -> Result<Response<Body>, FileRefusal> {
         let digest = &request.digest;
         let late = || {
@@ -117,7 +117,7 @@ impl FileFront {
     /// Removes the content here at the time at which its holder removes it.
     fn ends_in(&self, digest: &Digest, size: u64, time: Option<Duration>) {
         let Some(time) = time else { return };
-        let term = Term::lasting(time, false);
+        let term = RetentionTerm::lasting(time, false);
         if let Err(error) = self.tasks.parts().store.set_term(digest, size, term) {
             tracing::debug!(%digest, %error, "cannot limit how long content is kept");
         }
@@ -152,7 +152,7 @@ impl FileFront {
             self.take_in(digest, size, body).await?;
         }
         if let Some(time) = options.term {
-            let term = Term::lasting(time, true);
+            let term = RetentionTerm::lasting(time, true);
             let set = self.tasks.parts().store.set_term(&digest, size, term);
             set.map_err(|error| {
                 FileRefusal::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string())

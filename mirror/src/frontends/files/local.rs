@@ -26,7 +26,7 @@ use super::by_digest::{ByDigest, PutOptions};
 use super::replicas::MAX_REPLICAS;
 use super::{FileFront, FileRefusal, FileRequest};
 use crate::frontends::peers::hold_requests::MAX_SECONDS;
-use crate::http_server::Outlet;
+use crate::http_server::BodyOutlet;
 
 /// Header with the full URL of a file.
 pub const URL: &str = "darner-url";
@@ -48,7 +48,7 @@ impl FileFront {
         &self,
         request: Request<Incoming>,
         deadline: Instant,
-        outlet: &Outlet,
+        outlet: &BodyOutlet,
     ) -> Response<Body> {
         let answered = self.answered_locally(request, deadline, outlet).await;
         answered.unwrap_or_else(FileRefusal::into_response)
@@ -58,7 +58,7 @@ impl FileFront {
         &self,
         request: Request<Incoming>,
         deadline: Instant,
-        outlet: &Outlet,
+        outlet: &BodyOutlet,
     ) -> Result<Response<Body>, FileRefusal> {
         let (parts, body) = request.into_parts();
         if !is_to_this_machine(&parts.headers) {

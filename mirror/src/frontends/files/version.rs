@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::http::header::ETAG;
 use axum::http::{HeaderMap, StatusCode};
 use darner_proto::digest::Digest;
-use darner_proto::file::{Located, Supply, Validator};
+use darner_proto::file::{ContentOrigin, FileLocation, Validator};
 use url::Url;
 
 use crate::sources::upstream::files::{FileHead, Files};
@@ -16,7 +16,7 @@ pub(crate) struct FileVersion {
     pub(crate) key: Digest,
     pub(crate) size: u64,
     pub(crate) tag: String,
-    pub(crate) sources: Vec<Supply>,
+    pub(crate) sources: Vec<ContentOrigin>,
     pub(crate) headers: HeaderMap,
 }
 
@@ -45,7 +45,7 @@ impl FileVersion {
             Some(Validator::Tag(text) | Validator::Modified(text)) => text.clone(),
             None => String::new(),
         };
-        let located = Located {
+        let located = FileLocation {
             url: without_fragment(url).to_owned(),
             validator: head.validator,
         };
@@ -53,7 +53,7 @@ impl FileVersion {
             key,
             size,
             tag,
-            sources: vec![Supply::File(Arc::new(located))],
+            sources: vec![ContentOrigin::File(Arc::new(located))],
             headers: head.headers,
         })
     }
@@ -66,7 +66,7 @@ impl FileVersion {
         let tag = told.get(ETAG).and_then(|tag| tag.to_str().ok());
         let tag = tag.unwrap_or_default().to_owned();
         let validator = Validator::Tag(tag.clone());
-        let located = Located {
+        let located = FileLocation {
             url: url.as_str().to_owned(),
             validator: Some(validator.clone()),
         };
@@ -74,7 +74,7 @@ impl FileVersion {
             key: validator.key(hosts.canonical(url).as_str(), size),
             size,
             tag,
-            sources: vec![Supply::File(Arc::new(located))],
+            sources: vec![ContentOrigin::File(Arc::new(located))],
             headers: told,
         }
     }

@@ -17,7 +17,7 @@ use url::Url;
 use super::passing::end_to_end;
 use super::version::FileVersion;
 use super::{FileFront, FileRequest};
-use crate::content::downloads::Tasks;
+use crate::content::downloads::Downloads;
 
 /// How long a download may use a client's credentials.
 const CREDENTIAL_LIFETIME: Duration = Duration::from_secs(300);
@@ -39,7 +39,7 @@ impl FileFront {
     pub(super) async fn own_version(
         &self,
         request: &FileRequest<'_>,
-    ) -> Option<(FileVersion, &Tasks)> {
+    ) -> Option<(FileVersion, &Downloads)> {
         let own = self.own.as_ref()?;
         let credentials = own.parts().credentials.as_ref()?;
         // User names in a URL would be stored with the file.

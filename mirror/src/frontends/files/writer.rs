@@ -8,12 +8,12 @@ use bytes::BytesMut;
 use darner_proto::digest::Digest;
 use darner_proto::piece_map::{self, PieceSigner};
 
-use crate::content::downloads::Parts;
+use crate::content::downloads::DownloadDependencies;
 use crate::content::downloads::buffers::Buffers;
-use crate::content::store::{Partial, StoreError};
+use crate::content::store::{PartialContent, StoreError};
 
 pub(super) struct FileWriter {
-    partial: Partial,
+    partial: PartialContent,
     digest: Digest,
     signer: Arc<PieceSigner>,
     buffers: Buffers,
@@ -22,9 +22,9 @@ pub(super) struct FileWriter {
 }
 
 impl FileWriter {
-    /// Fails like [`crate::content::store::Store::begin`].
+    /// Fails like [`crate::content::store::ContentStore::begin`].
     pub(super) async fn begin(
-        parts: &Parts,
+        parts: &DownloadDependencies,
         digest: Digest,
         size: u64,
     ) -> Result<Self, StoreError> {

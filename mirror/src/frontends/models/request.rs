@@ -114,10 +114,10 @@ fn file(kind: HubKind, parts: &[&str]) -> Option<ModelRequest> {
 /// The paths in a request's body, which is a form or JSON.
 pub(super) fn paths(body: &[u8]) -> Vec<String> {
     #[derive(serde::Deserialize)]
-    struct Named {
+    struct PathsInfoBody {
         paths: Vec<String>,
     }
-    if let Ok(named) = serde_json::from_slice::<Named>(body) {
+    if let Ok(named) = serde_json::from_slice::<PathsInfoBody>(body) {
         return named.paths;
     }
     let pairs = url::form_urlencoded::parse(body);

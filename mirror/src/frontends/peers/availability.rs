@@ -9,7 +9,7 @@ use axum::extract::{Path, RawQuery, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_proto::digest::Digest;
-use darner_proto::file::{FILE_URL, FILE_VALIDATOR, Located, Supply, Validator};
+use darner_proto::file::{ContentOrigin, FILE_URL, FILE_VALIDATOR, FileLocation, Validator};
 use darner_proto::geometry::MAX_SIZE;
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
@@ -20,10 +20,10 @@ use darner_proto::piece_set::PieceSet;
 use tokio::sync::watch;
 
 use super::upload_queue::ContentFollower;
-use super::uploads::{Child, Holding};
-use super::{PieceRefusal, Serving, child, complete_content};
-use crate::content::downloads::Reading;
-use crate::content::downloads::shared::{Phase, Shared};
+use super::uploads::{Holding, UploadChildId};
+use super::{PeerServerState, PieceRefusal, child, complete_content};
+use crate::content::downloads::OpenedContent;
+use crate::content::downloads::shared::{SharedDownload, SharedDownloadPhase};
 use crate::sources::swarm::peers::encode_frame;
 
 /// A child gets a frame at least this often, so that it knows that bytes are still arriving.
@@ -34,7 +34,7 @@ const WAITING_REPORT_LIFETIME: Duration = Duration::from_secs(2);
 pub(super) const RUNS_PER_FRAME: usize = 1024;
 
 pub(super) async fn follow(
-    State(serving): State<Serving>,
+    State(serving): State<PeerServerState>,
     Path(task): Path<String>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
@@ -57,7 +57,7 @@ pub(super) async fn follow(
     {
         serving
             .tasks
-            .supply(&task, Supply::File(file.clone()))
+            .supply(&task, ContentOrigin::File(file.clone()))
             .await;
     }
     let found = async { vetted(&serving, &task, &query, file) };
@@ -66,10 +66,10 @@ pub(super) async fn follow(
 
 /// Looks up a public blob, which a seed downloads on behalf of the child.
 async fn public(
-    serving: &Serving,
+    serving: &PeerServerState,
     task: &Digest,
     query: &str,
-) -> Result<(u64, Supply), PieceRefusal> {
+) -> Result<(u64, ContentOrigin), PieceRefusal> {
     let (size, source) = parse_query(query)?;
     let ResolveReply::Found(found) = serving.resolver.blob(&source, task).await else {
         return Err(PieceRefusal::NotHeld);
@@ -82,26 +82,26 @@ async fn public(
 
 /// Checks that a seed may read a child's file by its own routes.
 fn vetted(
-    serving: &Serving,
+    serving: &PeerServerState,
     task: &Digest,
     query: &str,
-    file: Arc<Located>,
-) -> Result<(u64, Supply), PieceRefusal> {
+    file: Arc<FileLocation>,
+) -> Result<(u64, ContentOrigin), PieceRefusal> {
     let size = parse_size(query)?;
     if !serving.files.vet(task, size, &file) {
         tracing::warn!(%task, %file, "refusing to read a file for another node: this node's routes do not allow it, or differ");
         return Err(PieceRefusal::NotHeld);
     }
-    Ok((size, Supply::File(file)))
+    Ok((size, ContentOrigin::File(file)))
 }
 
 /// Streams what there is of `task`. A seed that has nothing starts a download with the size and
 /// source from `found`.
 pub(super) async fn follow_or_begin(
-    serving: &Serving,
+    serving: &PeerServerState,
     task: &Digest,
-    child: Child,
-    found: impl Future<Output = Result<(u64, Supply), PieceRefusal>>,
+    child: UploadChildId,
+    found: impl Future<Output = Result<(u64, ContentOrigin), PieceRefusal>>,
 ) -> Result<Response, PieceRefusal> {
     if let Some(content) = serving.store.get(task) {
         return Ok(Response::new(complete_content::frames(serving, content)));
@@ -134,19 +134,19 @@ pub(super) async fn follow_or_begin(
 }
 
 async fn begin(
-    serving: &Serving,
+    serving: &PeerServerState,
     task: &Digest,
     size: u64,
-    supply: Supply,
-) -> Result<Arc<Shared>, PieceRefusal> {
+    supply: ContentOrigin,
+) -> Result<Arc<SharedDownload>, PieceRefusal> {
     match serving.tasks.open_from(task, size, vec![supply]).await {
-        Ok(Reading::Arriving(_)) => serving.tasks.running(task).ok_or(PieceRefusal::NotHeld),
+        Ok(OpenedContent::Arriving(_)) => serving.tasks.running(task).ok_or(PieceRefusal::NotHeld),
         _ => Err(PieceRefusal::NotHeld),
     }
 }
 
 /// The URL and version of the file, from the child's headers.
-fn located(headers: &HeaderMap) -> Result<Option<Located>, Invalid> {
+fn located(headers: &HeaderMap) -> Result<Option<FileLocation>, Invalid> {
     let text = |name: &'static str| match headers.get(name) {
         Some(value) => {
             let text = value.to_str();
@@ -156,7 +156,7 @@ fn located(headers: &HeaderMap) -> Result<Option<Located>, Invalid> {
         None => Ok(None),
     };
     let validator: Option<Validator> = text(FILE_VALIDATOR)?.map(str::parse).transpose()?;
-    Ok(text(FILE_URL)?.map(|url| Located {
+    Ok(text(FILE_URL)?.map(|url| FileLocation {
         url: url.to_owned(),
         validator,
     }))
@@ -183,7 +183,11 @@ fn parse_query(query: &str) -> Result<(u64, Source), Invalid> {
     Ok((parse_size(query)?, source))
 }
 
-fn holding<'a>(serving: &Serving, shared: &Shared, held: &'a PieceSet) -> Holding<'a> {
+fn holding<'a>(
+    serving: &PeerServerState,
+    shared: &SharedDownload,
+    held: &'a PieceSet,
+) -> Holding<'a> {
     Holding {
         task: shared.task,
         geometry: shared.geometry,
@@ -194,8 +198,8 @@ fn holding<'a>(serving: &Serving, shared: &Shared, held: &'a PieceSet) -> Holdin
 
 /// An availability stream: one child's view of a download.
 struct AvailabilityStream {
-    serving: Serving,
-    shared: Arc<Shared>,
+    serving: PeerServerState,
+    shared: Arc<SharedDownload>,
     watch: ContentFollower,
     changes: watch::Receiver<u64>,
     told: PieceSet,
@@ -257,7 +261,7 @@ impl AvailabilityStream {
             let view = self.shared.view();
             (view.held.clone(), view.phase.clone())
         };
-        if matches!(phase, Phase::Failed(_)) {
+        if matches!(phase, SharedDownloadPhase::Failed(_)) {
             return StreamUpdate::End;
         }
         let holding = holding(&self.serving, &self.shared, &held);

@@ -17,23 +17,23 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::availability::{HEARTBEAT, RUNS_PER_FRAME};
-use super::{PieceRefusal, Serving};
-use crate::content::store::Content;
+use super::{PeerServerState, PieceRefusal};
+use crate::content::store::StoredContent;
 use crate::sources::swarm::peers::encode_frame;
 
 /// The piece maps that are being computed. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Maps {
+pub struct PieceMapRebuilds {
     /// The channel closes when the computation ends.
     making: Arc<Mutex<HashMap<Digest, watch::Receiver<()>>>>,
     /// Limits the computations to one at a time, since each reads the whole content.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Maps {
+impl PieceMapRebuilds {
     /// Starts to compute the map of `content` unless that is in progress. The returned channel
     /// closes at the end.
-    fn make(&self, serving: &Serving, content: &Content) -> watch::Receiver<()> {
+    fn make(&self, serving: &PeerServerState, content: &StoredContent) -> watch::Receiver<()> {
         let digest = content.digest();
         let mut making = self.making.lock();
         if let Some(other) = making.get(&digest) {
@@ -56,7 +56,7 @@ impl Maps {
     }
 }
 
-pub(super) fn frames(serving: &Serving, content: Content) -> Body {
+pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body {
     if let Some(runs) = known(serving, &content) {
         return Body::from(everything(&content, &runs));
     }
@@ -74,7 +74,7 @@ pub(super) fn frames(serving: &Serving, content: Content) -> Body {
     Body::from_stream(frames)
 }
 
-fn known(serving: &Serving, content: &Content) -> Option<Vec<PieceRun>> {
+fn known(serving: &PeerServerState, content: &StoredContent) -> Option<Vec<PieceRun>> {
     let runs = serving.store.piece_map(&content.digest());
     let runs = runs.unwrap_or_default();
     covers(&runs, &Geometry::of(content.size())).then_some(runs)
@@ -88,7 +88,7 @@ fn covers(runs: &[PieceRun], geometry: &Geometry) -> bool {
     covered.is_full()
 }
 
-fn not_yet(content: &Content) -> Bytes {
+fn not_yet(content: &StoredContent) -> Bytes {
     encode_frame(&Availability {
         size: content.size(),
         available: Vec::new(),
@@ -99,7 +99,7 @@ fn not_yet(content: &Content) -> Bytes {
     })
 }
 
-fn everything(content: &Content, runs: &[PieceRun]) -> Bytes {
+fn everything(content: &StoredContent, runs: &[PieceRun]) -> Bytes {
     let pieces = Geometry::of(content.size()).pieces();
     let mut frames = Vec::new();
     let parts = runs.chunks(RUNS_PER_FRAME).count().max(1);
@@ -123,7 +123,7 @@ fn everything(content: &Content, runs: &[PieceRun]) -> Bytes {
 }
 
 /// The map is signed by this node, after checking the digest of the whole content.
-async fn make_map(serving: &Serving, content: &Content) -> Result<(), PieceRefusal> {
+async fn make_map(serving: &PeerServerState, content: &StoredContent) -> Result<(), PieceRefusal> {
     let geometry = Geometry::of(content.size());
     let mut hashes = Vec::with_capacity(geometry.pieces() as usize);
     let mut whole = content.digest().hasher();

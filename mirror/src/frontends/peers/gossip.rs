@@ -7,14 +7,14 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use darner_proto::gossip::MAX_PACKET;
 use darner_proto::invalid::Invalid;
-use darner_service::identity::Caller;
+use darner_service::identity::PeerCaller;
 use tokio::time::timeout;
 
-use super::{PieceRefusal, REQUEST_TIMEOUT, Serving};
+use super::{PeerServerState, PieceRefusal, REQUEST_TIMEOUT};
 
 pub(super) async fn receive(
-    State(serving): State<Serving>,
-    Extension(caller): Extension<Caller>,
+    State(serving): State<PeerServerState>,
+    Extension(caller): Extension<PeerCaller>,
     body: Body,
 ) -> Result<Response, PieceRefusal> {
     let gossip = serving.gossip.ok_or(PieceRefusal::NotHeld)?;
@@ -33,7 +33,7 @@ pub(super) async fn receive(
 }
 
 /// Lists the members that are alive.
-pub(super) async fn list(State(serving): State<Serving>) -> Result<Response, PieceRefusal> {
+pub(super) async fn list(State(serving): State<PeerServerState>) -> Result<Response, PieceRefusal> {
     let gossip = serving.gossip.ok_or(PieceRefusal::NotHeld)?;
     Ok(match gossip.listing().await {
         Some(members) => members.into_response(),

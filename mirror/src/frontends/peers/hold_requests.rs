@@ -10,9 +10,9 @@ use darner_proto::invalid::Invalid;
 use darner_proto::peer::HELD_BYTES;
 
 use super::availability::{parse_size, value};
-use super::{PieceRefusal, Serving};
-use crate::content::downloads::Reading;
-use crate::content::store::{StoreError, Term};
+use super::{PeerServerState, PieceRefusal};
+use crate::content::downloads::OpenedContent;
+use crate::content::store::{RetentionTerm, StoreError};
 
 /// Downloads for such requests at the same time, in addition to those for clients.
 pub const MAX_HOLDS: usize = 16;
@@ -23,7 +23,7 @@ pub const MAX_SECONDS: u64 = 100 * 365 * 24 * 3600;
 
 /// `POST /tasks/<digest>/hold?size=…[&seconds=…]`: returns how many bytes this node holds.
 pub(super) async fn hold(
-    State(serving): State<Serving>,
+    State(serving): State<PeerServerState>,
     Path(task): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<HeaderMap, PieceRefusal> {
@@ -43,7 +43,7 @@ pub(super) async fn hold(
         }
         Some(_) => {
             if let Some(seconds) = seconds {
-                let term = Term::lasting(Duration::from_secs(seconds), true);
+                let term = RetentionTerm::lasting(Duration::from_secs(seconds), true);
                 serving.store.set_term(&task, size, term)?;
             }
             size
@@ -64,7 +64,7 @@ fn seconds(text: &str) -> Result<u64, Invalid> {
 
 /// How many bytes have arrived; starts the download if there is none. Reports the full size only
 /// once the content is stored.
-async fn coming(serving: &Serving, task: &Digest, size: u64) -> Result<u64, PieceRefusal> {
+async fn coming(serving: &PeerServerState, task: &Digest, size: u64) -> Result<u64, PieceRefusal> {
     let short = |held: u64| held.min(size.saturating_sub(1));
     if let Some(running) = serving.tasks.running(task) {
         return Ok(short(running.held_bytes()));
@@ -74,9 +74,9 @@ async fn coming(serving: &Serving, task: &Digest, size: u64) -> Result<u64, Piec
     // Without other sources, it is downloaded from nodes only.
     let opened = serving.tasks.open_from(task, size, Vec::new()).await;
     match opened.map_err(|_| PieceRefusal::NotHeld)? {
-        Reading::Stored(_) => Ok(size),
-        Reading::Bypass => Err(PieceRefusal::NoRoom),
-        Reading::Arriving(arriving) => {
+        OpenedContent::Stored(_) => Ok(size),
+        OpenedContent::Bypass => Err(PieceRefusal::NoRoom),
+        OpenedContent::Arriving(arriving) => {
             let task = *task;
             serving.shutdown.spawn(async move {
                 let _place = place;

@@ -5,15 +5,15 @@ use std::io;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
 
-use crate::content::store::{MAX_SPAN, Span};
-use crate::sources::bandwidth::Limit;
+use crate::content::store::{FileSpan, MAX_SPAN};
+use crate::sources::bandwidth::BandwidthLimit;
 
 /// The same bytes at the speed that `limit` allows, split so that other uploads get their share.
 pub(super) fn paced(
-    spans: BoxStream<'static, io::Result<Span>>,
-    limit: Limit,
-) -> impl Stream<Item = io::Result<Span>> + Send + 'static {
-    let begin = (spans, None::<Span>, limit);
+    spans: BoxStream<'static, io::Result<FileSpan>>,
+    limit: BandwidthLimit,
+) -> impl Stream<Item = io::Result<FileSpan>> + Send + 'static {
+    let begin = (spans, None::<FileSpan>, limit);
     stream::try_unfold(begin, |(mut spans, left, limit)| async move {
         let next = match left {
             Some(left) => Some(left),
@@ -34,24 +34,24 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::content::store::{Options, Store};
+    use crate::content::store::{ContentStore, StoreOptions};
     use bytes::Bytes;
     use darner_proto::digest::Digest;
-    use darner_service::metrics::Metrics;
+    use darner_service::metrics::MetricsRegistry;
 
     #[tokio::test]
     async fn a_limit_cuts_and_delays_and_loses_nothing() {
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new(directory.path().join("store"), Some(1 << 30));
-        let store = Store::open(options, &Metrics::default()).unwrap();
+        let options = StoreOptions::new(directory.path().join("store"), Some(1 << 30));
+        let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
         let bytes = Bytes::from(vec![7; 300_001]);
         let digest = Digest::sha256(&bytes);
         store.put(&digest, bytes).await.unwrap();
         let spans = || store.get(&digest).unwrap().spans(0..300_001).boxed();
 
-        let whole: Vec<_> = paced(spans(), Limit::default()).collect().await;
+        let whole: Vec<_> = paced(spans(), BandwidthLimit::default()).collect().await;
         assert_eq!(whole.len(), 1);
-        let limit = Limit::of(1_000_000);
+        let limit = BandwidthLimit::of(1_000_000);
         let begun = Instant::now();
         let mut next = 0;
         let mut parts = std::pin::pin!(paced(spans(), limit.clone()));

@@ -18,21 +18,21 @@ use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use darner_proto::name::Source;
 use darner_proto::peer::{
-    ANSWERS_WITHIN, PRIVATE_PREFIX, PrivateReply, PrivateRequest, ResolveReply, Resolved, TICKET,
-    Target,
+    ANSWERS_WITHIN, PRIVATE_PREFIX, PrivateReply, PrivateRequest, ResolveReply, ResolveTarget,
+    Resolved, TICKET,
 };
 use darner_proto::wire;
-use darner_service::identity::Caller;
+use darner_service::identity::PeerCaller;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::uploads::Child;
-use super::{PieceRefusal, Serving, availability, doubt, message, send_run};
+use super::uploads::UploadChildId;
+use super::{PeerServerState, PieceRefusal, availability, doubt, message, send_run};
 use crate::content::access::grants::AccessStep;
-use crate::content::access::links::Opening;
-use crate::content::access::proof::{AccessChecker, AccessRequest, Decision, MANIFESTS};
+use crate::content::access::links::PrivateReadPermit;
+use crate::content::access::proof::{AccessChecker, AccessDecision, AccessRequest, MANIFESTS};
 use crate::content::access::tickets::{TICKET_FOR, Tickets};
-use crate::http_server::Outlet;
+use crate::http_server::BodyOutlet;
 
 /// Longer look-ups with credentials are refused. Tokens of several KiB are in use.
 const MAX_REQUEST: usize = 48 << 10;
@@ -40,14 +40,14 @@ const MAX_REQUEST: usize = 48 << 10;
 /// Clones share the state.
 #[derive(Debug, Clone)]
 pub struct PrivatePieces {
-    serving: Serving,
+    serving: PeerServerState,
     checker: AccessChecker,
     tickets: std::sync::Arc<Tickets>,
 }
 
 impl PrivatePieces {
     /// `serving` has the private store and its downloads.
-    pub fn new(serving: Serving, checker: AccessChecker, tickets: Tickets) -> Self {
+    pub fn new(serving: PeerServerState, checker: AccessChecker, tickets: Tickets) -> Self {
         Self {
             serving,
             checker,
@@ -59,18 +59,18 @@ impl PrivatePieces {
     /// Fails if the content here came from another registry: then the node reads upstream itself.
     fn admit(
         &self,
-        caller: &Caller,
+        caller: &PeerCaller,
         task: &Digest,
         headers: &HeaderMap,
-    ) -> Result<(Source, HostId, Opening), PieceRefusal> {
+    ) -> Result<(Source, HostId, PrivateReadPermit), PieceRefusal> {
         let ticket = headers.get(TICKET).map(HeaderValue::as_bytes);
         let admitted = match caller {
-            Caller::Known(peer) => {
+            PeerCaller::Known(peer) => {
                 let ticket = ticket.unwrap_or_default();
                 let source = self.tickets.check(ticket, &peer.id, task);
                 source.map(|source| (source, peer.id.clone())).ok()
             }
-            Caller::Unproved | Caller::Stranger => None,
+            PeerCaller::Unproved | PeerCaller::Stranger => None,
         };
         if admitted.is_none() {
             self.serving.metrics.no_right.inc();
@@ -115,7 +115,7 @@ impl PrivatePieces {
         &self,
         node: &HostId,
         asked: &AccessRequest<'_>,
-        Decision { known, left, .. }: Decision,
+        AccessDecision { known, left, .. }: AccessDecision,
     ) -> PrivateReply {
         let Some(known) = known else {
             return refusal(unavailable("the registry does not describe it"));
@@ -129,7 +129,7 @@ impl PrivatePieces {
             stale: false,
             content: Vec::new(),
         };
-        if let Target::Blob(digest) = asked.target {
+        if let ResolveTarget::Blob(digest) = asked.target {
             let life = left.min(TICKET_FOR);
             let ticket = self.tickets.issue(node, digest, asked.source, life);
             self.serving.metrics.tickets.inc();
@@ -182,10 +182,10 @@ pub(super) fn routes(private: PrivatePieces) -> Router {
 
 async fn resolve(
     State(private): State<PrivatePieces>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<PeerCaller>,
     body: Body,
 ) -> Result<Response, PieceRefusal> {
-    let Caller::Known(peer) = caller else {
+    let PeerCaller::Known(peer) = caller else {
         return Err(PieceRefusal::NoRight);
     };
     let request: wire::PrivateRequest = message(body, MAX_REQUEST).await?;
@@ -197,7 +197,7 @@ async fn resolve(
 async fn follow(
     State(private): State<PrivatePieces>,
     Path(task): Path<String>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<PeerCaller>,
     headers: HeaderMap,
 ) -> Result<Response, PieceRefusal> {
     let task: Digest = task.parse()?;
@@ -208,7 +208,7 @@ async fn follow(
         let size = link.ok_or(PieceRefusal::NotHeld)?.size;
         Ok((size, source.into()))
     };
-    let child = Child::named(node.as_str().as_bytes());
+    let child = UploadChildId::named(node.as_str().as_bytes());
     availability::follow_or_begin(&private.serving, &task, child, found).await
 }
 
@@ -216,7 +216,7 @@ async fn run(
     State(private): State<PrivatePieces>,
     Path(task): Path<String>,
     query: RawQuery,
-    (Extension(caller), Extension(outlet)): (Extension<Caller>, Extension<Outlet>),
+    (Extension(caller), Extension(outlet)): (Extension<PeerCaller>, Extension<BodyOutlet>),
     headers: HeaderMap,
 ) -> Result<Response, PieceRefusal> {
     let _admitted = private.admit(&caller, &task.parse()?, &headers)?;
@@ -227,7 +227,7 @@ async fn run(
 async fn doubted(
     State(private): State<PrivatePieces>,
     Path(task): Path<String>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<PeerCaller>,
     headers: HeaderMap,
 ) -> Result<StatusCode, PieceRefusal> {
     private.admit(&caller, &task.parse()?, &headers)?;

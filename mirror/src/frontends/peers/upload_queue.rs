@@ -10,11 +10,11 @@ use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
 use darner_proto::peer::Wait;
 use darner_proto::piece_set::PieceSet;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
-use super::uploads::{Action, Child, Event, Holding, Uploads};
+use super::uploads::{Holding, UploadAction, UploadChildId, UploadEvent, Uploads};
 
 /// The timer runs at least this often.
 const LONGEST_SLEEP: Duration = Duration::from_secs(60);
@@ -77,11 +77,11 @@ pub(super) struct UploadSlot {
 #[derive(Debug)]
 pub(super) struct ContentFollower {
     upload_queue: UploadQueue,
-    child: Child,
+    child: UploadChildId,
     task: TaskId,
 }
 
-impl Child {
+impl UploadChildId {
     /// Derives a child's number from its host id.
     pub(super) fn named(id: &[u8]) -> Self {
         let Digest::Sha256(hash) = Digest::sha256(id) else {
@@ -97,7 +97,7 @@ impl Child {
 
 impl UploadQueue {
     /// A queue for at most `slots` uploads at a time.
-    pub fn open(slots: u32, shutdown: &Shutdown) -> Self {
+    pub fn open(slots: u32, shutdown: &ProcessShutdown) -> Self {
         let upload_queue = Self {
             inner: Arc::new(UploadQueueInner {
                 began: Instant::now(),
@@ -121,7 +121,7 @@ impl UploadQueue {
     /// Waits for a slot and one of the pieces in `want`, in the way that `wait` says.
     pub(super) async fn ask(
         &self,
-        (child, wait): (Child, Wait),
+        (child, wait): (UploadChildId, Wait),
         holding: Holding<'_>,
         want: &[Range<u32>],
     ) -> Result<UploadSlot, NotSent> {
@@ -145,7 +145,7 @@ impl UploadQueue {
                 left: AtomicU64::new(u64::MAX),
             }
         };
-        self.apply(Event::Asked {
+        self.apply(UploadEvent::Asked {
             request: slot.request,
             child,
             wait,
@@ -165,8 +165,8 @@ impl UploadQueue {
     }
 
     /// Registers that `child` follows a content.
-    pub(super) fn watch(&self, child: Child, holding: Holding<'_>) -> ContentFollower {
-        self.apply(Event::Watched { child, holding });
+    pub(super) fn watch(&self, child: UploadChildId, holding: Holding<'_>) -> ContentFollower {
+        self.apply(UploadEvent::Watched { child, holding });
         ContentFollower {
             upload_queue: self.clone(),
             child,
@@ -174,7 +174,7 @@ impl UploadQueue {
         }
     }
 
-    fn apply(&self, event: Event<'_>) {
+    fn apply(&self, event: UploadEvent<'_>) {
         let mut state = self.state();
         state.apply(self.now(), event);
         // Most requests are decided immediately, and need no timer.
@@ -204,7 +204,7 @@ async fn tick(upload_queue: Weak<UploadQueueInner>, changed: Arc<Notify>) {
             () = tokio::time::sleep(sleep) => {
                 if let Some(inner) = weak.upgrade() {
                     let upload_queue = UploadQueue { inner };
-                    upload_queue.state().apply(upload_queue.now(), Event::Tick);
+                    upload_queue.state().apply(upload_queue.now(), UploadEvent::Tick);
                 }
             }
             () = notified => {}
@@ -221,12 +221,12 @@ impl QueueState {
         self.looked_at.saturating_sub(now)
     }
 
-    fn apply(&mut self, now: Duration, event: Event<'_>) {
+    fn apply(&mut self, now: Duration, event: UploadEvent<'_>) {
         for action in self.uploads.apply(now, event) {
             let (request, decision) = match action {
-                Action::Send { request, pieces } => (request, QueueDecision::Send(pieces)),
-                Action::Busy { request, again } => (request, QueueDecision::Busy(again)),
-                Action::NotHeld { request } => (request, QueueDecision::NotHeld),
+                UploadAction::Send { request, pieces } => (request, QueueDecision::Send(pieces)),
+                UploadAction::Busy { request, again } => (request, QueueDecision::Busy(again)),
+                UploadAction::NotHeld { request } => (request, QueueDecision::NotHeld),
             };
             if let Some(waits) = self.decisions.remove(&request) {
                 // If the child has disconnected, dropping the request releases its slot.
@@ -257,9 +257,9 @@ impl Drop for UploadSlot {
         let request = self.request;
         self.upload_queue.state().decisions.remove(&request);
         self.upload_queue.apply(if self.is_sent() {
-            Event::Sent { request }
+            UploadEvent::Sent { request }
         } else {
-            Event::Gone { request }
+            UploadEvent::Gone { request }
         });
     }
 }
@@ -274,7 +274,7 @@ impl ContentFollower {
     pub(super) fn tellable(&self, holding: Holding<'_>) -> (PieceSet, Option<Duration>) {
         let now = self.upload_queue.now();
         let mut state = self.upload_queue.state();
-        state.apply(now, Event::Has(holding));
+        state.apply(now, UploadEvent::Has(holding));
         let mut pieces = holding.held.clone();
         let withheld = state.uploads.withheld(now, &self.task, self.child);
         let more = withheld.map(|withheld| {
@@ -288,6 +288,7 @@ impl ContentFollower {
 impl Drop for ContentFollower {
     fn drop(&mut self) {
         let (child, task) = (self.child, self.task);
-        self.upload_queue.apply(Event::Unwatched { child, task });
+        self.upload_queue
+            .apply(UploadEvent::Unwatched { child, task });
     }
 }

@@ -36,7 +36,7 @@ use std::time::Duration;
 use darner_proto::id::TaskId;
 use darner_proto::peer::Wait;
 
-pub use event::{Action, Child, Event, Holding, Withheld};
+pub use event::{Holding, UploadAction, UploadChildId, UploadEvent, Withheld};
 use pace::UploadPace;
 use spread::{ChosenRun, PieceSpread, RoundRobin};
 
@@ -95,7 +95,7 @@ pub struct Uploads {
 #[derive(Debug)]
 struct QueuedRequest {
     request: u64,
-    child: Child,
+    child: UploadChildId,
     /// Whether a client waits for it at the child.
     awaited: bool,
     task: TaskId,
@@ -107,7 +107,7 @@ struct QueuedRequest {
 
 #[derive(Debug)]
 struct RunningUpload {
-    child: Child,
+    child: UploadChildId,
     kind: RunKind,
     bytes: u64,
     begun_at: Duration,
@@ -127,35 +127,35 @@ impl Uploads {
     }
 
     /// Processes an event. `now` never decreases.
-    pub fn apply(&mut self, now: Duration, event: Event<'_>) -> Vec<Action> {
+    pub fn apply(&mut self, now: Duration, event: UploadEvent<'_>) -> Vec<UploadAction> {
         let mut out = Vec::new();
         match event {
-            Event::Watched { child, holding } => self.spread(now, &holding).watched(child),
-            Event::Has(holding) => {
+            UploadEvent::Watched { child, holding } => self.spread(now, &holding).watched(child),
+            UploadEvent::Has(holding) => {
                 self.spread(now, &holding);
             }
-            Event::Unwatched { child, task } => {
+            UploadEvent::Unwatched { child, task } => {
                 if let Some(spread) = self.tasks.get_mut(&task) {
                     spread.unwatched(child);
                 }
             }
-            Event::Asked {
+            UploadEvent::Asked {
                 request,
                 child,
                 wait,
                 holding,
                 want,
             } => self.asked(now, (request, child, wait), &holding, want, &mut out),
-            Event::Sent { request } => self.over(now, request, true),
-            Event::Gone { request } => self.over(now, request, false),
-            Event::Tick => self.tick(now, &mut out),
+            UploadEvent::Sent { request } => self.over(now, request, true),
+            UploadEvent::Gone { request } => self.over(now, request, false),
+            UploadEvent::Tick => self.tick(now, &mut out),
         }
         self.serve(now, &mut out);
         self.call(now, &mut out);
         out
     }
 
-    /// When [`Event::Tick`] is due if nothing else happens.
+    /// When [`UploadEvent::Tick`] is due if nothing else happens.
     pub fn next(&self) -> Option<Duration> {
         // The first request times out first; a reservation may end before that.
         let first = self.waiting.front()?.asked_at + QUEUE_TIMEOUT;
@@ -168,7 +168,7 @@ impl Uploads {
 
     /// The pieces that `child` must not be told of yet, because another child is getting them and
     /// will pass them on; `None` if there are none.
-    pub fn withheld(&self, now: Duration, task: &TaskId, child: Child) -> Option<Withheld> {
+    pub fn withheld(&self, now: Duration, task: &TaskId, child: UploadChildId) -> Option<Withheld> {
         self.tasks.get(task)?.withheld(now, child)
     }
 
@@ -193,17 +193,17 @@ impl Uploads {
     fn asked(
         &mut self,
         now: Duration,
-        (request, child, wait): (u64, Child, Wait),
+        (request, child, wait): (u64, UploadChildId, Wait),
         holding: &Holding<'_>,
         want: &[Range<u32>],
-        out: &mut Vec<Action>,
+        out: &mut Vec<UploadAction>,
     ) {
         let spread = self.spread(now, holding);
         let wanted = want.iter().cloned().flatten().take(MAX_WANTED);
         let want: Vec<_> = wanted.filter(|index| spread.holds(*index)).collect();
         let first = want.iter().any(|index| spread.is_fresh(*index));
         if want.is_empty() {
-            out.push(Action::NotHeld { request });
+            out.push(UploadAction::NotHeld { request });
             return;
         }
         let awaited = wait != Wait::Background;
@@ -216,7 +216,7 @@ impl Uploads {
         let full = self.waiting.len() >= places && !(stays && self.make_place(out));
         if of_child >= WAITING_PER_CHILD || full {
             let again = self.pace.turn();
-            out.push(Action::Busy { request, again });
+            out.push(UploadAction::Busy { request, again });
             return;
         }
         self.waiting.push_back(QueuedRequest {
@@ -235,23 +235,23 @@ impl Uploads {
     }
 
     /// Refuses a request that was not served immediately.
-    fn turn_away(&mut self, request: u64, out: &mut Vec<Action>) {
+    fn turn_away(&mut self, request: u64, out: &mut Vec<UploadAction>) {
         let before = self.waiting.len();
         self.waiting.retain(|one| one.request != request);
         if self.waiting.len() < before {
             let again = self.pace.turn();
-            out.push(Action::Busy { request, again });
+            out.push(UploadAction::Busy { request, again });
         }
     }
 
     /// Drops the latest background request.
-    fn make_place(&mut self, out: &mut Vec<Action>) -> bool {
+    fn make_place(&mut self, out: &mut Vec<UploadAction>) -> bool {
         let last = self.waiting.iter().rposition(|one| !one.awaited);
         let Some(gone) = last.and_then(|at| self.waiting.remove(at)) else {
             return false;
         };
         let (request, again) = (gone.request, self.pace.turn());
-        out.push(Action::Busy { request, again });
+        out.push(UploadAction::Busy { request, again });
         true
     }
 
@@ -295,7 +295,7 @@ impl Uploads {
         }
     }
 
-    fn tick(&mut self, now: Duration, out: &mut Vec<Action>) {
+    fn tick(&mut self, now: Duration, out: &mut Vec<UploadAction>) {
         let due: Vec<_> = self
             .waiting
             .iter()
@@ -309,7 +309,7 @@ impl Uploads {
             } else {
                 Duration::ZERO
             };
-            out.push(Action::Busy { request, again });
+            out.push(UploadAction::Busy { request, again });
         }
     }
 
@@ -326,7 +326,7 @@ impl Uploads {
     }
 
     /// Starts uploads while there are slots and suitable requests.
-    fn serve(&mut self, now: Duration, out: &mut Vec<Action>) {
+    fn serve(&mut self, now: Duration, out: &mut Vec<UploadAction>) {
         while let Some((at, kind, choice)) = self.next_to_serve(now) {
             let Some(one) = self.waiting.remove(at) else {
                 return;
@@ -348,7 +348,7 @@ impl Uploads {
                     begun_at: now,
                 },
             );
-            out.push(Action::Send {
+            out.push(UploadAction::Send {
                 request: one.request,
                 pieces,
             });
@@ -357,7 +357,7 @@ impl Uploads {
 
     /// If a slot is free and this source holds an unsent piece that is newer than every queued
     /// request for it, tells one child that may have the piece to send a new request.
-    fn call(&mut self, now: Duration, out: &mut Vec<Action>) {
+    fn call(&mut self, now: Duration, out: &mut Vec<UploadAction>) {
         let free = self.free_slots(RunKind::Fresh);
         if free == 0 {
             return;
@@ -378,7 +378,7 @@ impl Uploads {
             if calls {
                 called += 1;
                 let (request, again) = (one.request, RETRY_DELAY);
-                out.push(Action::Busy { request, again });
+                out.push(UploadAction::Busy { request, again });
             }
             !calls
         });

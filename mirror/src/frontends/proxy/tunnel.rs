@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -37,7 +37,7 @@ pub(super) async fn dial(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 }
 
 /// Copies until both sides have closed, one fails, or the connection is idle for too long.
-pub(super) async fn run(upgrade: OnUpgrade, stream: TcpStream, shutdown: Shutdown) {
+pub(super) async fn run(upgrade: OnUpgrade, stream: TcpStream, shutdown: ProcessShutdown) {
     let client = match upgrade.await {
         Ok(client) => TokioIo::new(client),
         Err(error) => return tracing::debug!(%error, "the client of a tunnel disconnected"),
@@ -63,7 +63,7 @@ pub(super) async fn run(upgrade: OnUpgrade, stream: TcpStream, shutdown: Shutdow
 }
 
 /// Completes when no bytes were copied for too long.
-async fn still(moved: &AtomicU64, shutdown: &Shutdown) {
+async fn still(moved: &AtomicU64, shutdown: &ProcessShutdown) {
     let (mut seen, mut since) = (0, Instant::now());
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;

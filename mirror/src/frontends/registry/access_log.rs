@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::refusal::RegistryRefusal;
 use super::request::{ContentRequest, RegistryRequest};
 use crate::content::downloads::ServedFrom;
-use crate::http_server::Address;
+use crate::http_server::ClientAddress;
 
 /// The name in the log filter.
 const TARGET: &str = "access";
@@ -43,9 +43,9 @@ impl AccessLogEntry {
             return None;
         }
         let agent = parts.headers.get(USER_AGENT);
-        let address = parts.extensions.get::<Address>();
+        let address = parts.extensions.get::<ClientAddress>();
         Some(Box::new(Self {
-            client: address.and_then(|Address(client)| *client),
+            client: address.and_then(|ClientAddress(client)| *client),
             agent: agent.map(|agent| String::from_utf8_lossy(agent.as_bytes()).into_owned()),
             method: parts.method.clone(),
             asked: match asked {

@@ -16,9 +16,11 @@ use super::multipart::Multipart;
 use super::range::{WantedRange, wanted};
 use super::refusal::RegistryRefusal;
 use super::serve::{CONTENT_DIGEST, RegistryCall, RegistryFront, RegistryReply, insert};
-use super::through::{self, Through};
-use crate::content::downloads::{Arriving, Ended, Parts, Reading, ServedFrom, TaskError};
-use crate::content::store::{Content, Span, Store};
+use super::through::{self, PassThroughStream};
+use crate::content::downloads::{
+    DownloadDependencies, DownloadFailure, DownloadFollower, OpenedContent, ServedFrom, TaskError,
+};
+use crate::content::store::{ContentStore, FileSpan, StoredContent};
 
 struct OpenedBlob {
     body: Body,
@@ -43,7 +45,7 @@ impl RegistryFront {
         digest: &Digest,
         size: u64,
     ) -> Result<RegistryReply, RegistryRefusal> {
-        let Parts {
+        let DownloadDependencies {
             store, shutdown, ..
         } = self.tasks.parts();
         if call.is_head() {
@@ -98,11 +100,11 @@ impl RegistryFront {
         let source = &call.request.source;
         let reading = timeout_at(call.deadline, self.tasks.open(digest, size, source)).await;
         match reading {
-            Ok(Ok(Reading::Stored(content))) if content.size() == size => Ok(OpenedBlob {
+            Ok(Ok(OpenedContent::Stored(content))) if content.size() == size => Ok(OpenedBlob {
                 body: call.stored(content, ranges),
                 from: ServedFrom::Store,
             }),
-            Ok(Ok(Reading::Arriving(arriving))) if arriving.size() == size => {
+            Ok(Ok(OpenedContent::Arriving(arriving))) if arriving.size() == size => {
                 match self.follow(call, digest, arriving, ranges.clone()).await {
                     FollowOutcome::Opened(body, from) => Ok(OpenedBlob { body, from }),
                     FollowOutcome::NoRoom => self.pass_through(call, digest, size, ranges).await,
@@ -131,15 +133,15 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         digest: &Digest,
-        mut arriving: Arriving,
+        mut arriving: DownloadFollower,
         ranges: Vec<Range<u64>>,
     ) -> FollowOutcome {
         let first = ranges.first().cloned().unwrap_or_default();
         let first = timeout_at(call.deadline, arriving.first_source(first)).await;
         match first {
             Ok(Ok(from)) => FollowOutcome::Opened(call.content(arriving.spans(ranges)), from),
-            Ok(Err(TaskError::Ended(Ended::Store))) => FollowOutcome::NoRoom,
-            Ok(Err(TaskError::Ended(Ended::Mismatch))) => FollowOutcome::Corrupt,
+            Ok(Err(TaskError::Ended(DownloadFailure::Store))) => FollowOutcome::NoRoom,
+            Ok(Err(TaskError::Ended(DownloadFailure::Mismatch))) => FollowOutcome::Corrupt,
             Ok(Err(error)) => {
                 tracing::warn!(source = %call.request.source, %digest, %error, "no source delivered a blob");
                 FollowOutcome::Refused(call.unavailable("no source could deliver the blob"))
@@ -166,7 +168,7 @@ impl RegistryFront {
             .get(&source.registry)
             .ok_or_else(|| call.unavailable("its registry is not configured"))?;
         let is_whole = ranges == [0..size];
-        let mut through = Through::new(upstream, (source, *digest), size, ranges);
+        let mut through = PassThroughStream::new(upstream, (source, *digest), size, ranges);
         let first = async {
             // Leaves half of the time for upstream.
             let left = call.deadline.saturating_duration_since(Instant::now());
@@ -199,12 +201,12 @@ impl RegistryFront {
 impl RegistryCall<'_> {
     pub(super) fn content(
         &self,
-        spans: impl Stream<Item = io::Result<Span>> + Send + 'static,
+        spans: impl Stream<Item = io::Result<FileSpan>> + Send + 'static,
     ) -> Body {
         Body::from_stream(self.outlet.clone().body(spans))
     }
 
-    pub(super) fn stored(&self, content: Content, ranges: Vec<Range<u64>>) -> Body {
+    pub(super) fn stored(&self, content: StoredContent, ranges: Vec<Range<u64>>) -> Body {
         let spans = move |range| content.clone().spans(range);
         self.content(stream::iter(ranges).flat_map(spans))
     }
@@ -215,7 +217,7 @@ pub(super) fn etag(digest: &Digest) -> String {
 }
 
 /// The response to HEAD. It names a source only if the blob is held.
-pub(super) fn described_only(store: &Store, digest: &Digest, size: u64) -> RegistryReply {
+pub(super) fn described_only(store: &ContentStore, digest: &Digest, size: u64) -> RegistryReply {
     let held = store.size_of(digest) == Some(size);
     RegistryReply {
         response: described(Body::empty(), digest, size, WantedRange::Whole),

@@ -13,7 +13,7 @@ use darner_proto::digest::Digest;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::refusal::{Code, RegistryRefusal, refusal_of};
+use super::refusal::{OciErrorCode, RegistryRefusal, refusal_of};
 use super::serve::RegistryFront;
 
 /// The part of the path after the prefix, if it has this prefix.
@@ -31,19 +31,21 @@ impl RegistryFront {
         if !self.on_this_machine {
             let message = "this path is only for programs on the mirror's own machine";
             let status = StatusCode::FORBIDDEN;
-            return RegistryRefusal::new(status, Code::Denied, message).into_response();
+            return RegistryRefusal::new(status, OciErrorCode::Denied, message).into_response();
         }
         if method != Method::GET {
             let message = "this path accepts only GET";
             let status = StatusCode::METHOD_NOT_ALLOWED;
-            return RegistryRefusal::new(status, Code::Unsupported, message).into_response();
+            return RegistryRefusal::new(status, OciErrorCode::Unsupported, message)
+                .into_response();
         }
         let digest: Digest = match digest.replace("%3A", ":").parse() {
             Ok(digest) => digest,
             Err(invalid) => {
                 let message = format!("{invalid}");
                 let status = StatusCode::BAD_REQUEST;
-                return RegistryRefusal::new(status, Code::DigestInvalid, message).into_response();
+                return RegistryRefusal::new(status, OciErrorCode::DigestInvalid, message)
+                    .into_response();
             }
         };
         let parts = self.tasks.parts();

@@ -36,9 +36,9 @@ struct CachedList {
 
 /// Public lists.
 #[derive(Debug)]
-pub(super) struct Lists(LazyCache<ListKey, CachedList>);
+pub(super) struct PublicListCache(LazyCache<ListKey, CachedList>);
 
-impl Default for Lists {
+impl Default for PublicListCache {
     fn default() -> Self {
         let weight = |key: &ListKey, cached: &CachedList| {
             let names = key.path.len() + key.query.as_ref().map_or(0, String::len);
@@ -52,7 +52,7 @@ impl Default for Lists {
     }
 }
 
-impl Lists {
+impl PublicListCache {
     /// Drops the lists of a repository that is no longer public.
     pub(super) fn forget(&self, source: &Source) {
         let source = source.clone();

@@ -21,16 +21,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use darner_proto::id::parse_address;
 use darner_proto::name::{RegistryName, Source};
-use darner_service::identity::Caller;
+use darner_service::identity::PeerCaller;
 use darner_service::telemetry::with_causes;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::refusal::{Code, RegistryRefusal, refusal_of};
+use super::refusal::{OciErrorCode, RegistryRefusal, refusal_of};
 use super::request;
 use crate::cache::{LazyCache, expiring_cache};
-use crate::content::access::{NoRandom, is_basic};
-use crate::sources::upstream::{Account, UpstreamErrorKind, Upstreams};
+use crate::content::access::{RandomKeyError, is_basic};
+use crate::sources::upstream::{RegistryAccount, UpstreamErrorKind, Upstreams};
 
 const PATH: &str = "/token";
 const SERVICE: &str = "darner";
@@ -79,7 +79,7 @@ impl Logins {
         registries: &[RegistryName],
         default: &RegistryName,
         upstreams: &Upstreams,
-    ) -> Result<Option<Self>, NoRandom> {
+    ) -> Result<Option<Self>, RandomKeyError> {
         if registries.is_empty() {
             return Ok(None);
         }
@@ -91,7 +91,7 @@ impl Logins {
             registries: registries.to_vec(),
             default: default.clone(),
             upstreams: upstreams.clone(),
-            seal: seal.map_err(|Unspecified| NoRandom)?,
+            seal: seal.map_err(|Unspecified| RandomKeyError)?,
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             began: Instant::now(),
             opened: expiring_cache(10_000, KEPT_FOR),
@@ -121,7 +121,7 @@ impl Logins {
             }
             Some(Some(TokenHolder::Account(registry, account))) => {
                 parts.headers.insert(header::AUTHORIZATION, account);
-                parts.extensions.insert(For(registry));
+                parts.extensions.insert(AccountRegistry(registry));
             }
         }
         None
@@ -159,7 +159,7 @@ impl Logins {
         if let Some(known) = known.as_ref().filter(|known| known.until > Instant::now()) {
             return known.header.clone();
         }
-        let account = Account::of_basic(shown)?;
+        let account = RegistryAccount::of_basic(shown)?;
         let upstream = self.upstreams.get(&source.registry)?;
         match upstream.sign_in(Some(&source.repository), &account).await {
             Ok(signed_in) => {
@@ -201,10 +201,11 @@ impl Logins {
         if parts.method != Method::GET {
             let message = "tokens are issued for GET only";
             let status = StatusCode::METHOD_NOT_ALLOWED;
-            return RegistryRefusal::new(status, Code::Unsupported, message).into_response();
+            return RegistryRefusal::new(status, OciErrorCode::Unsupported, message)
+                .into_response();
         }
         let shown = parts.headers.get(header::AUTHORIZATION);
-        let account = shown.filter(|shown| Account::of_basic(shown).is_some());
+        let account = shown.filter(|shown| RegistryAccount::of_basic(shown).is_some());
         let about = self.about(parts.uri.query().unwrap_or_default());
         let holder = match (account, about) {
             (Some(account), TokenScope::Registry(registry)) => {
@@ -227,8 +228,10 @@ impl Logins {
                     .insert(header::CACHE_CONTROL, no_store);
                 response
             }
-            None => RegistryRefusal::unavailable(Code::Unauthorized, "no token can be issued")
-                .into_response(),
+            None => {
+                RegistryRefusal::unavailable(OciErrorCode::Unauthorized, "no token can be issued")
+                    .into_response()
+            }
         }
     }
 
@@ -239,7 +242,8 @@ impl Logins {
         account: &HeaderValue,
         deadline: Instant,
     ) -> Result<TokenHolder, RegistryRefusal> {
-        let ([registry], Some(read)) = (&*self.registries, Account::of_basic(account)) else {
+        let ([registry], Some(read)) = (&*self.registries, RegistryAccount::of_basic(account))
+        else {
             return Ok(TokenHolder::Anonymous);
         };
         let Some(upstream) = self.upstreams.get(registry) else {
@@ -250,11 +254,18 @@ impl Logins {
             Ok(Err(error)) if error.kind() == UpstreamErrorKind::Denied => {
                 let message = format!("{registry} does not accept this user name and password");
                 let status = StatusCode::UNAUTHORIZED;
-                Err(RegistryRefusal::new(status, Code::Unauthorized, message))
+                Err(RegistryRefusal::new(
+                    status,
+                    OciErrorCode::Unauthorized,
+                    message,
+                ))
             }
             _ => {
                 let message = format!("{registry} cannot check this user name now");
-                Err(RegistryRefusal::unavailable(Code::Unauthorized, message))
+                Err(RegistryRefusal::unavailable(
+                    OciErrorCode::Unauthorized,
+                    message,
+                ))
             }
         }
     }
@@ -316,12 +327,12 @@ impl Logins {
 
 /// A request extension: the registry for which the request's account was sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct For(RegistryName);
+struct AccountRegistry(RegistryName);
 
 /// Removes an account that was sent for another registry.
 pub(super) fn confine(parts: &mut Parts, registry: &RegistryName) {
-    let of = parts.extensions.get::<For>();
-    if of.is_some_and(|For(of)| of != registry) {
+    let of = parts.extensions.get::<AccountRegistry>();
+    if of.is_some_and(|AccountRegistry(of)| of != registry) {
         parts.headers.remove(header::AUTHORIZATION);
     }
 }
@@ -344,8 +355,12 @@ fn of_ours(shown: &HeaderValue) -> Option<&str> {
 /// Demands a token from the host name by which the client reached this mirror.
 fn challenge(parts: &Parts) -> Response<Body> {
     let message = "this mirror demands a token, which it issues to every client";
-    let mut response =
-        RegistryRefusal::new(StatusCode::UNAUTHORIZED, Code::Unauthorized, message).into_response();
+    let mut response = RegistryRefusal::new(
+        StatusCode::UNAUTHORIZED,
+        OciErrorCode::Unauthorized,
+        message,
+    )
+    .into_response();
     let host = parts
         .headers
         .get(header::HOST)
@@ -358,7 +373,10 @@ fn challenge(parts: &Parts) -> Response<Body> {
     };
     let host = host.filter(|host| fits(host));
     // The client used TLS without a certificate.
-    let secured = matches!(parts.extensions.get::<Caller>(), Some(Caller::Stranger));
+    let secured = matches!(
+        parts.extensions.get::<PeerCaller>(),
+        Some(PeerCaller::Stranger)
+    );
     let scheme = if secured { "https" } else { "http" };
     let value =
         host.map(|host| format!("Bearer realm=\"{scheme}://{host}{PATH}\",service=\"{SERVICE}\""));

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -103,7 +103,7 @@ struct StepLabel {
 }
 
 impl RegistryMetrics {
-    pub(super) fn new(metrics: &Metrics) -> Self {
+    pub(super) fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self {
             served_bytes: Family::default(),
             served_requests: Family::default(),
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn counts_served_requests() {
-        let metrics = Metrics::default();
+        let metrics = MetricsRegistry::default();
         let counted = RegistryMetrics::new(&metrics);
         counted.answered(
             RequestKind::Blob,

@@ -15,8 +15,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::access_log::AccessLogEntry;
 use super::metrics::{RegistryMetrics, RequestFailure};
 use super::serve::{RegistryCall, RegistryReply};
-use crate::content::store::Store;
-use crate::http_server::{Outlet, UntilSent};
+use crate::content::store::ContentStore;
+use crate::http_server::{BodyOutlet, UntilSent};
 
 /// Smaller responses need no permit: even one for each connection takes little memory.
 const SMALL: u64 = 16 << 10;
@@ -89,7 +89,7 @@ impl http_body::Body for OutgoingBody {
 /// block others, and clients that request the same content get it at about the same time.
 pub(super) fn hold(
     response: &mut Response<Body>,
-    outlet: &Outlet,
+    outlet: &BodyOutlet,
     place: Option<OwnedSemaphorePermit>,
 ) {
     let size = response.body().size_hint().exact();
@@ -103,7 +103,12 @@ pub(super) fn hold(
 impl RegistryCall<'_> {
     /// Sends a large manifest from its file in `store` if it is held, so that slow clients keep
     /// none in memory.
-    pub(super) fn send_held(&self, store: &Store, digest: &Digest, reply: &mut RegistryReply) {
+    pub(super) fn send_held(
+        &self,
+        store: &ContentStore,
+        digest: &Digest,
+        reply: &mut RegistryReply,
+    ) {
         let body = reply.response.body_mut();
         let Some(size) = body.size_hint().exact().filter(|size| *size > SMALL) else {
             return;

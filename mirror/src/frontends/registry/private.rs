@@ -10,19 +10,21 @@ use axum::body::{Body, Bytes};
 use axum::http::{Response, StatusCode, header};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName};
-use darner_proto::peer::{Ask, PrivateRequest, ResolveReply, ResolveRequest, Resolved, Target};
+use darner_proto::peer::{
+    PrivateRequest, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved,
+};
 use tokio::time::{Instant, timeout_at};
 
 use super::blobs::{FollowOutcome, described, described_only, etag};
 use super::metrics::RequestFailure;
 use super::range::wanted;
-use super::refusal::{Code, RegistryRefusal};
+use super::refusal::{OciErrorCode, RegistryRefusal};
 use super::request::RequestedObject;
 use super::serve::{ManifestReply, RegistryCall, RegistryFront, RegistryReply};
 use crate::content::access::grants::AccessStep;
 use crate::content::access::manifests::{self, ManifestError};
-use crate::content::access::proof::{AccessChecker, AccessRequest, Decision, KnownContent};
-use crate::content::downloads::{Reading, ServedFrom, Tasks};
+use crate::content::access::proof::{AccessChecker, AccessDecision, AccessRequest, KnownContent};
+use crate::content::downloads::{Downloads, OpenedContent, ServedFrom};
 use crate::sources::swarm::{Peers, Seeds};
 use crate::sources::upstream::{Relayed, TOO_LARGE};
 
@@ -34,7 +36,7 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct PrivateImages {
     /// Decides which clients may read what.
     pub checker: AccessChecker,
-    pub tasks: Tasks,
+    pub tasks: Downloads,
     /// The seeds to ask for manifests.
     pub seeds: Seeds,
     pub peers: Peers,
@@ -47,8 +49,8 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
     ) -> Result<RegistryReply, RegistryRefusal> {
         let target = match &call.request.object {
-            RequestedObject::Manifest(reference) => Target::Manifest(reference.clone()),
-            RequestedObject::Blob(digest) => Target::Blob(*digest),
+            RequestedObject::Manifest(reference) => ResolveTarget::Manifest(reference.clone()),
+            RequestedObject::Blob(digest) => ResolveTarget::Blob(*digest),
             RequestedObject::Tags | RequestedObject::Referrers(_) => return self.relay(call).await,
         };
         let Some(private) = &self.private else {
@@ -70,7 +72,7 @@ impl RegistryFront {
         if decision.step == AccessStep::StepAside && private.learn(&asked).await {
             decision = private.checker.decide(&asked).await;
         }
-        let Decision { step, known, .. } = decision;
+        let AccessDecision { step, known, .. } = decision;
         self.metrics.decided(step);
         if matches!(step, AccessStep::Serve { .. }) {
             // The repository was known to be private, and upstream confirmed it or is unreachable.
@@ -78,12 +80,12 @@ impl RegistryFront {
         }
         match (step, known) {
             (AccessStep::Serve { stale }, Some(known)) => match &target {
-                Target::Manifest(_) => {
+                ResolveTarget::Manifest(_) => {
                     self.check(call, &known.digest)?;
                     let manifest = private.manifest(&asked, &known).await;
                     self.reply_with(call, manifest, (known.digest, stale)).await
                 }
-                Target::Blob(_) => self.private_blob(private, call, &known).await,
+                ResolveTarget::Blob(_) => self.private_blob(private, call, &known).await,
             },
             // Upstream grants access, but did not describe the content: let it answer.
             (AccessStep::Serve { .. } | AccessStep::Relay | AccessStep::Prove, _) => {
@@ -107,7 +109,11 @@ impl RegistryFront {
         let access = self.private.as_ref()?.checker.access();
         let challenge = access.challenges().of(registry)?;
         let message = "the registry is unreachable, and usually demands a password";
-        let refusal = RegistryRefusal::new(StatusCode::UNAUTHORIZED, Code::Unauthorized, message);
+        let refusal = RegistryRefusal::new(
+            StatusCode::UNAUTHORIZED,
+            OciErrorCode::Unauthorized,
+            message,
+        );
         let mut reply = refusal.into_reply();
         let headers = reply.response.headers_mut();
         headers.insert(header::WWW_AUTHENTICATE, challenge);
@@ -171,10 +177,10 @@ impl RegistryFront {
         let reading = timeout_at(call.deadline, private.tasks.open(digest, size, source)).await;
         drop(opening);
         let behind = match reading {
-            Ok(Ok(Reading::Stored(content))) if content.size() == size => {
+            Ok(Ok(OpenedContent::Stored(content))) if content.size() == size => {
                 FollowOutcome::Opened(call.stored(content, ranges), ServedFrom::Store)
             }
-            Ok(Ok(Reading::Arriving(arriving))) if arriving.size() == size => {
+            Ok(Ok(OpenedContent::Arriving(arriving))) if arriving.size() == size => {
                 self.follow(call, digest, arriving, ranges).await
             }
             // The store is full, or the sizes differ.
@@ -237,7 +243,7 @@ impl PrivateImages {
             return false;
         }
         match asked.target {
-            Target::Blob(digest) => {
+            ResolveTarget::Blob(digest) => {
                 let told = self.ask_seed(asked, asked.target.clone()).await;
                 let told = told.filter(|found| found.digest == *digest);
                 if let Some(found) = &told {
@@ -246,7 +252,7 @@ impl PrivateImages {
                 }
                 told.is_some()
             }
-            Target::Manifest(Reference::Digest(digest)) => {
+            ResolveTarget::Manifest(Reference::Digest(digest)) => {
                 let told = self.of_seed(asked, digest).await;
                 if let Some((media_type, bytes)) = &told {
                     let manifest = (digest, media_type.as_str());
@@ -254,13 +260,13 @@ impl PrivateImages {
                 }
                 told.is_some()
             }
-            Target::Manifest(Reference::Tag(_)) => false,
+            ResolveTarget::Manifest(Reference::Tag(_)) => false,
         }
     }
 
     /// The manifest from the first seed for the repository.
     async fn of_seed(&self, asked: &AccessRequest<'_>, digest: &Digest) -> Option<(String, Bytes)> {
-        let target = Target::Manifest(Reference::Digest(*digest));
+        let target = ResolveTarget::Manifest(Reference::Digest(*digest));
         let found = self.ask_seed(asked, target).await?;
         // The client has already checked that the bytes have their digest.
         let is_it = found.digest == *digest && !found.content.is_empty();
@@ -268,7 +274,7 @@ impl PrivateImages {
     }
 
     /// Asks the first seed for the repository about `target`, with the client's credentials.
-    async fn ask_seed(&self, asked: &AccessRequest<'_>, target: Target) -> Option<Resolved> {
+    async fn ask_seed(&self, asked: &AccessRequest<'_>, target: ResolveTarget) -> Option<Resolved> {
         let seed = self.seeds.before_me(asked.source).into_iter().next()?;
         let shown = asked.headers.get(header::AUTHORIZATION)?;
         if !self.checker.travels(asked.source, shown) {
@@ -278,7 +284,7 @@ impl PrivateImages {
             request: ResolveRequest {
                 source: asked.source.clone(),
                 target,
-                ask: Ask::Owner,
+                ask: ResolveMode::Owner,
                 quiet: Duration::ZERO,
             },
             authorization: shown.to_str().ok()?.to_owned(),

@@ -8,7 +8,7 @@ use serde_json::json;
 /// The error codes that the mirror uses. `TOOMANYREQUESTS` is not among them: containerd repeats
 /// such a request immediately, podman for half a minute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Code {
+pub(super) enum OciErrorCode {
     BlobUnknown,
     Denied,
     DigestInvalid,
@@ -38,7 +38,7 @@ const SPECIFIED: [&str; 13] = [
     "UNSUPPORTED",
 ];
 
-impl Code {
+impl OciErrorCode {
     fn as_str(self) -> &'static str {
         match self {
             Self::BlobUnknown => "BLOB_UNKNOWN",
@@ -57,7 +57,7 @@ impl Code {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RegistryRefusal {
     pub(super) status: StatusCode,
-    pub(super) code: Code,
+    pub(super) code: OciErrorCode,
     pub(super) message: String,
     /// For a range outside the content: the size of the content.
     pub(super) size: Option<u64>,
@@ -66,7 +66,7 @@ pub(super) struct RegistryRefusal {
 }
 
 impl RegistryRefusal {
-    pub(super) fn new(status: StatusCode, code: Code, message: impl Into<String>) -> Self {
+    pub(super) fn new(status: StatusCode, code: OciErrorCode, message: impl Into<String>) -> Self {
         Self {
             status,
             code,
@@ -79,15 +79,19 @@ impl RegistryRefusal {
     /// Used for all failures of blobs: Docker repeats requests for a minute on 5xx, while on 404
     /// every client falls back to another source immediately.
     pub(super) fn no_blob(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::NOT_FOUND, Code::BlobUnknown, message)
+        Self::new(StatusCode::NOT_FOUND, OciErrorCode::BlobUnknown, message)
     }
 
     pub(super) fn no_manifest(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::NOT_FOUND, Code::ManifestUnknown, message)
+        Self::new(
+            StatusCode::NOT_FOUND,
+            OciErrorCode::ManifestUnknown,
+            message,
+        )
     }
 
     /// For anything but a blob, all clients fall back to the registry on 503.
-    pub(super) fn unavailable(code: Code, message: impl Into<String>) -> Self {
+    pub(super) fn unavailable(code: OciErrorCode, message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
     }
 
@@ -96,7 +100,7 @@ impl RegistryRefusal {
             size: Some(size),
             ..Self::new(
                 StatusCode::RANGE_NOT_SATISFIABLE,
-                Code::SizeInvalid,
+                OciErrorCode::SizeInvalid,
                 format!("the range is outside the content's {size} bytes"),
             )
         }

@@ -16,7 +16,7 @@ use tokio::time::timeout_at;
 
 use super::metrics::RequestFailure;
 use super::range::{WantedRange, wanted};
-use super::refusal::{Code, RegistryRefusal, is_of_specification, refusal_of};
+use super::refusal::{OciErrorCode, RegistryRefusal, is_of_specification, refusal_of};
 use super::request::RequestedObject;
 use super::serve::{CONTENT_DIGEST, RegistryCall, RegistryFront, RegistryReply};
 use super::{link, through};
@@ -251,11 +251,18 @@ impl RegistryCall<'_> {
     /// Used if upstream's own message cannot be passed on.
     fn plain_refusal(&self, status: StatusCode) -> RegistryRefusal {
         let (code, message) = match (status, &self.request.object) {
-            (StatusCode::UNAUTHORIZED, _) => (Code::Unauthorized, "authentication is required"),
-            (StatusCode::FORBIDDEN, _) => (Code::Denied, "the registry denies access"),
-            (StatusCode::RANGE_NOT_SATISFIABLE, _) => (Code::SizeInvalid, "there is no such range"),
+            (StatusCode::UNAUTHORIZED, _) => {
+                (OciErrorCode::Unauthorized, "authentication is required")
+            }
+            (StatusCode::FORBIDDEN, _) => (OciErrorCode::Denied, "the registry denies access"),
+            (StatusCode::RANGE_NOT_SATISFIABLE, _) => {
+                (OciErrorCode::SizeInvalid, "there is no such range")
+            }
             (StatusCode::NOT_FOUND, _) => return self.not_found(),
-            _ => (Code::Unsupported, "the registry refuses this request"),
+            _ => (
+                OciErrorCode::Unsupported,
+                "the registry refuses this request",
+            ),
         };
         RegistryRefusal::new(status, code, message)
     }

@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, RepositoryName, Source};
 
-use super::refusal::{Code, RegistryRefusal};
+use super::refusal::{OciErrorCode, RegistryRefusal};
 
 /// Longer paths and queries are refused.
 const MAX_URI: usize = 4 << 10;
@@ -71,7 +71,7 @@ pub(super) fn check_method(method: &Method, headers: &HeaderMap) -> Result<(), R
         // The body of a write request is not read.
         return Err(RegistryRefusal::new(
             StatusCode::METHOD_NOT_ALLOWED,
-            Code::Unsupported,
+            OciErrorCode::Unsupported,
             message,
         )
         .and_close());
@@ -79,9 +79,12 @@ pub(super) fn check_method(method: &Method, headers: &HeaderMap) -> Result<(), R
     let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter();
     if headers.contains_key(header::TRANSFER_ENCODING) || lengths.any(|length| length != "0") {
         let message = "a request without a body was expected";
-        return Err(
-            RegistryRefusal::new(StatusCode::BAD_REQUEST, Code::Unsupported, message).and_close(),
-        );
+        return Err(RegistryRefusal::new(
+            StatusCode::BAD_REQUEST,
+            OciErrorCode::Unsupported,
+            message,
+        )
+        .and_close());
     }
     Ok(())
 }
@@ -100,7 +103,7 @@ where
         let message = "the path and query are longer than 4 KiB";
         return Err(RegistryRefusal::new(
             StatusCode::URI_TOO_LONG,
-            Code::NameInvalid,
+            OciErrorCode::NameInvalid,
             message,
         ));
     }
@@ -111,7 +114,7 @@ where
         let message = "paths begin with /v2/";
         return Err(RegistryRefusal::new(
             StatusCode::NOT_FOUND,
-            Code::Unsupported,
+            OciErrorCode::Unsupported,
             message,
         ));
     };
@@ -139,7 +142,7 @@ fn decode(path: &str) -> Result<String, RegistryRefusal> {
         let message = "the path has escaped characters, which names cannot contain";
         return Err(RegistryRefusal::new(
             StatusCode::BAD_REQUEST,
-            Code::NameInvalid,
+            OciErrorCode::NameInvalid,
             message,
         ));
     }
@@ -147,7 +150,7 @@ fn decode(path: &str) -> Result<String, RegistryRefusal> {
 }
 
 /// The last part of a path before its validation.
-enum Unchecked<'a> {
+enum UncheckedObject<'a> {
     Manifest(&'a str),
     Blob(&'a str),
     Tags,
@@ -155,9 +158,9 @@ enum Unchecked<'a> {
 }
 
 /// Splits the path at the last separator, since these words may also be part of a name.
-fn split(path: &str) -> Result<(&str, Unchecked<'_>), RegistryRefusal> {
+fn split(path: &str) -> Result<(&str, UncheckedObject<'_>), RegistryRefusal> {
     if let Some(name) = path.strip_suffix("/tags/list") {
-        return Ok((name, Unchecked::Tags));
+        return Ok((name, UncheckedObject::Tags));
     }
     let at = |word: &str| path.rfind(word).map(|place| (place, word.len()));
     let words = ["/manifests/", "/blobs/", "/referrers/"];
@@ -166,7 +169,7 @@ fn split(path: &str) -> Result<(&str, Unchecked<'_>), RegistryRefusal> {
         let message = "the path is neither a manifest's, a blob's, tags/list nor referrers";
         return Err(RegistryRefusal::new(
             StatusCode::NOT_FOUND,
-            Code::Unsupported,
+            OciErrorCode::Unsupported,
             message,
         ));
     };
@@ -178,19 +181,23 @@ fn split(path: &str) -> Result<(&str, Unchecked<'_>), RegistryRefusal> {
     Ok((
         name,
         match word {
-            "/manifests/" => Unchecked::Manifest(rest),
-            "/blobs/" => Unchecked::Blob(rest),
-            _ => Unchecked::Referrers(rest),
+            "/manifests/" => UncheckedObject::Manifest(rest),
+            "/blobs/" => UncheckedObject::Blob(rest),
+            _ => UncheckedObject::Referrers(rest),
         },
     ))
 }
 
-impl Unchecked<'_> {
+impl UncheckedObject<'_> {
     fn parse(self) -> Result<RequestedObject, RegistryRefusal> {
         let digest = |text: &str| {
             text.parse::<Digest>().map_err(|invalid| {
                 let message = invalid.to_string();
-                RegistryRefusal::new(StatusCode::BAD_REQUEST, Code::DigestInvalid, message)
+                RegistryRefusal::new(
+                    StatusCode::BAD_REQUEST,
+                    OciErrorCode::DigestInvalid,
+                    message,
+                )
             })
         };
         Ok(match self {
@@ -254,7 +261,7 @@ where
         let message = format!("{registry} is not a registry this mirror is configured for");
         return Err(RegistryRefusal::new(
             StatusCode::NOT_FOUND,
-            Code::NameUnknown,
+            OciErrorCode::NameUnknown,
             message,
         ));
     }
@@ -290,7 +297,7 @@ fn without_alias(name: RegistryName) -> RegistryName {
 }
 
 fn bad_name(message: impl Into<String>) -> RegistryRefusal {
-    RegistryRefusal::new(StatusCode::BAD_REQUEST, Code::NameInvalid, message)
+    RegistryRefusal::new(StatusCode::BAD_REQUEST, OciErrorCode::NameInvalid, message)
 }
 
 #[cfg(test)]

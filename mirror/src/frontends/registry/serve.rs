@@ -10,31 +10,31 @@ use axum::http::{
 };
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Source};
-use darner_proto::peer::Target;
-use darner_service::identity::local::Local;
+use darner_proto::peer::ResolveTarget;
+use darner_service::identity::local::LocalTlsServer;
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout_at};
 
-use super::Images;
+use super::RegistryFrontHandle;
 use super::access_log::AccessLogEntry;
 use super::admission::Admission;
 use super::blobs::etag;
 use super::conditional;
 use super::holders;
-use super::lists::Lists;
+use super::lists::PublicListCache;
 use super::logins::{self, Logins};
 use super::metrics::{RegistryMetrics, RequestFailure, RequestKind};
 use super::outgoing::{OutgoingBody, hold};
 use super::private::PrivateImages;
-use super::refusal::{Code, RegistryRefusal};
+use super::refusal::{OciErrorCode, RegistryRefusal};
 use super::request::{self, ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
 use crate::cache::LazyCache;
-use crate::content::blocked::Blocked;
-use crate::content::downloads::{ServedFrom, Tasks};
-use crate::content::names::{Answer, Found, Resolver};
+use crate::content::blocked::Blocklist;
+use crate::content::downloads::{Downloads, ServedFrom};
+use crate::content::names::{LookupAnswer, PublicContent, Resolver};
 use crate::frontends::files::{FileFront, FileRefusal, is_known, local};
 use crate::frontends::models::{self, ModelsFront};
-use crate::http_server::{self, Outlet};
+use crate::http_server::{self, BodyOutlet};
 use crate::sources::upstream::Upstreams;
 use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
 
@@ -49,22 +49,22 @@ const REMOVED: &str = r#"299 - "the registry has removed this; it is the last kn
 #[derive(Debug)]
 pub(super) struct RegistryFront {
     pub(super) resolver: Resolver,
-    pub(super) tasks: Tasks,
+    pub(super) tasks: Downloads,
     pub(super) upstreams: Upstreams,
     pub(super) default_upstream: RegistryName,
     pub(super) first_byte_timeout: Duration,
     pub(super) admission: Admission,
     /// A separate limit for lists of tags, which may be long.
     pub(super) lists: Admission,
-    pub(super) last_lists: Lists,
+    pub(super) last_lists: PublicListCache,
     pub(super) metrics: RegistryMetrics,
     /// Without it, private content is passed through and not cached.
     pub(super) private: Option<PrivateImages>,
-    pub(super) blocked: Blocked,
+    pub(super) blocked: Blocklist,
     pub(super) files: FileFront,
     /// Whether the listener is on the loopback interface.
     pub(super) on_this_machine: bool,
-    pub(super) tls: Option<Local>,
+    pub(super) tls: Option<LocalTlsServer>,
     /// Accepts credentials that clients store for this mirror's address.
     pub(super) logins: Option<Logins>,
     /// Repositories for which an anonymous request was recently refused.
@@ -90,7 +90,7 @@ pub(super) struct RegistryCall<'a> {
     pub(super) headers: &'a HeaderMap,
     /// The time by which the client gets a response.
     pub(super) deadline: Instant,
-    pub(super) outlet: &'a Outlet,
+    pub(super) outlet: &'a BodyOutlet,
 }
 
 /// A response without the common headers.
@@ -103,11 +103,11 @@ pub(super) struct RegistryReply {
 
 /// How to serve a request, according to the resolver.
 #[derive(Debug)]
-enum Verdict {
+enum ResolveVerdict {
     /// It is public and its digest is known.
-    Serve(Found),
+    Serve(PublicContent),
     /// It was public, but upstream has removed it.
-    Removed(Found),
+    Removed(PublicContent),
     /// Upstream has to decide with the client's credentials.
     Relay,
 }
@@ -121,7 +121,7 @@ impl http_server::Front for Arc<RegistryFront> {
     const MAX_CONNECTIONS: usize = 10_240;
     const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn tls(&self) -> Option<&Local> {
+    fn tls(&self) -> Option<&LocalTlsServer> {
         self.tls.as_ref()
     }
 
@@ -129,12 +129,16 @@ impl http_server::Front for Arc<RegistryFront> {
         self.tls.is_none() || self.on_this_machine
     }
 
-    async fn answer(&self, request: Request<Incoming>, outlet: Outlet) -> Response<OutgoingBody> {
+    async fn answer(
+        &self,
+        request: Request<Incoming>,
+        outlet: BodyOutlet,
+    ) -> Response<OutgoingBody> {
         if local::is_ours(request.uri().path()) {
             return self.file(request, &outlet).await;
         }
         if models::is_ours(request.uri().path()) {
-            let images = Images(self.clone());
+            let images = RegistryFrontHandle(self.clone());
             let response = self.models.answer(&images, request, &outlet).await;
             let metrics = self.metrics.clone();
             return response.map(|body| OutgoingBody::new(body, None, metrics));
@@ -161,7 +165,11 @@ impl RegistryFront {
     }
 
     /// Serves files, which are only for programs on this machine.
-    async fn file(&self, request: Request<Incoming>, outlet: &Outlet) -> Response<OutgoingBody> {
+    async fn file(
+        &self,
+        request: Request<Incoming>,
+        outlet: &BodyOutlet,
+    ) -> Response<OutgoingBody> {
         let deadline = Instant::now() + self.first_byte_timeout;
         let place = self.admission.enter(deadline).await;
         let mut response = match &place {
@@ -195,7 +203,7 @@ impl RegistryFront {
     pub(super) async fn respond(
         &self,
         mut parts: Parts,
-        outlet: &Outlet,
+        outlet: &BodyOutlet,
     ) -> Response<OutgoingBody> {
         let started = Instant::now();
         let deadline = started + self.first_byte_timeout;
@@ -267,17 +275,17 @@ impl RegistryFront {
             return Err(self.block(call));
         }
         let target = match &call.request.object {
-            RequestedObject::Manifest(reference) => Target::Manifest(reference.clone()),
+            RequestedObject::Manifest(reference) => ResolveTarget::Manifest(reference.clone()),
             RequestedObject::Blob(digest) => {
                 self.check(call, digest)?;
-                Target::Blob(*digest)
+                ResolveTarget::Blob(*digest)
             }
             RequestedObject::Tags | RequestedObject::Referrers(_) => return self.relay(call).await,
         };
         let reply = match self.resolve(call, target).await {
-            Ok(Verdict::Serve(found)) => self.public(call, found).await,
-            Ok(Verdict::Removed(found)) => self.removed(call, found).await,
-            Ok(Verdict::Relay) => self.private(call).await,
+            Ok(ResolveVerdict::Serve(found)) => self.public(call, found).await,
+            Ok(ResolveVerdict::Removed(found)) => self.removed(call, found).await,
+            Ok(ResolveVerdict::Relay) => self.private(call).await,
             Err(refusal) => Err(refusal),
         };
         reply.or_else(|refusal| self.challenge(call).ok_or(refusal))
@@ -286,7 +294,7 @@ impl RegistryFront {
     async fn public(
         &self,
         call: &RegistryCall<'_>,
-        found: Found,
+        found: PublicContent,
     ) -> Result<RegistryReply, RegistryRefusal> {
         match &call.request.object {
             RequestedObject::Manifest(reference) => {
@@ -303,7 +311,7 @@ impl RegistryFront {
     async fn removed(
         &self,
         call: &RegistryCall<'_>,
-        found: Found,
+        found: PublicContent,
     ) -> Result<RegistryReply, RegistryRefusal> {
         if call.headers.contains_key(header::AUTHORIZATION) {
             let own = self.private(call).await;
@@ -326,7 +334,7 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         reference: &Reference,
-        found: Found,
+        found: PublicContent,
     ) -> Result<RegistryReply, RegistryRefusal> {
         self.check(call, &found.digest)?;
         let mut reply = call.manifest_reply(ManifestReply {
@@ -363,35 +371,37 @@ impl RegistryFront {
     async fn resolve(
         &self,
         call: &RegistryCall<'_>,
-        target: Target,
-    ) -> Result<Verdict, RegistryRefusal> {
+        target: ResolveTarget,
+    ) -> Result<ResolveVerdict, RegistryRefusal> {
         let source = &call.request.source;
         let shows = call.headers.contains_key(header::AUTHORIZATION);
         // Known to be private: skip the anonymous look-up.
         if shows && self.not_public.contains_key(source) {
-            return Ok(Verdict::Relay);
+            return Ok(ResolveVerdict::Relay);
         }
         let looked_up = self.resolver.look_up(source, target);
         let looked_up = timeout_at(call.look_up_until(shows), looked_up).await;
         let detail = match looked_up {
-            Ok(Answer::Found(found)) => return Ok(Verdict::Serve(found)),
-            Ok(Answer::Removed(found)) => return Ok(Verdict::Removed(found)),
-            Ok(Answer::NotPublic) => {
+            Ok(LookupAnswer::Found(found)) => return Ok(ResolveVerdict::Serve(found)),
+            Ok(LookupAnswer::Removed(found)) => return Ok(ResolveVerdict::Removed(found)),
+            Ok(LookupAnswer::NotPublic) => {
                 if !self.not_public.contains_key(source) {
                     self.last_lists.forget(source);
                 }
                 self.not_public.insert(source.clone(), ()).await;
-                return Ok(Verdict::Relay);
+                return Ok(ResolveVerdict::Relay);
             }
             // Content that is not public may exist for this client; and if upstream cannot be
             // reached, the client may have an earlier grant.
-            Ok(Answer::NotFound | Answer::Unavailable { .. } | Answer::Pending) if shows => {
-                return Ok(Verdict::Relay);
+            Ok(
+                LookupAnswer::NotFound | LookupAnswer::Unavailable { .. } | LookupAnswer::Pending,
+            ) if shows => {
+                return Ok(ResolveVerdict::Relay);
             }
-            Err(_) if shows => return Ok(Verdict::Relay),
-            Ok(Answer::NotFound) => return Err(call.not_found()),
-            Ok(Answer::Unavailable { detail }) => detail,
-            Ok(Answer::Pending) | Err(_) => "the registry has not answered yet".to_owned(),
+            Err(_) if shows => return Ok(ResolveVerdict::Relay),
+            Ok(LookupAnswer::NotFound) => return Err(call.not_found()),
+            Ok(LookupAnswer::Unavailable { detail }) => detail,
+            Ok(LookupAnswer::Pending) | Err(_) => "the registry has not answered yet".to_owned(),
         };
         tracing::warn!(%source, object = %call.request.object, detail, "cannot resolve a name");
         self.metrics.failed(RequestFailure::Resolve);
@@ -431,10 +441,10 @@ impl RegistryCall<'_> {
         match &self.request.object {
             RequestedObject::Blob(_) => RegistryRefusal::no_blob(message),
             RequestedObject::Manifest(_) => {
-                RegistryRefusal::unavailable(Code::ManifestUnknown, message)
+                RegistryRefusal::unavailable(OciErrorCode::ManifestUnknown, message)
             }
             RequestedObject::Tags | RequestedObject::Referrers(_) => {
-                RegistryRefusal::unavailable(Code::NameUnknown, message)
+                RegistryRefusal::unavailable(OciErrorCode::NameUnknown, message)
             }
         }
     }
@@ -448,7 +458,7 @@ impl RegistryCall<'_> {
             RequestedObject::Manifest(_)
             | RequestedObject::Tags
             | RequestedObject::Referrers(_) => {
-                RegistryRefusal::new(StatusCode::FORBIDDEN, Code::Denied, message)
+                RegistryRefusal::new(StatusCode::FORBIDDEN, OciErrorCode::Denied, message)
             }
         }
     }
@@ -464,7 +474,7 @@ impl RegistryCall<'_> {
             }
             RequestedObject::Tags | RequestedObject::Referrers(_) => RegistryRefusal::new(
                 StatusCode::NOT_FOUND,
-                Code::NameUnknown,
+                OciErrorCode::NameUnknown,
                 format!("there is no {source}"),
             ),
         }

@@ -47,14 +47,14 @@ struct Tags<'a>(Vec<&'a str>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Tags<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(Few)
+        deserializer.deserialize_seq(BoundedTagsVisitor)
     }
 }
 
 /// Reads [`Tags`] up to the limit.
-struct Few;
+struct BoundedTagsVisitor;
 
-impl<'de> Visitor<'de> for Few {
+impl<'de> Visitor<'de> for BoundedTagsVisitor {
     type Value = Tags<'de>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -4,16 +4,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use darner_service::config::{self, Command, Flag, Sources};
-use darner_service::health::Health;
-use darner_service::metrics::Metrics;
+use darner_service::config::{self, Flag, ProcessCommand, Sources};
+use darner_service::health::ProcessHealth;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::content::names::tests::fake::{Fake, IMAGE};
-use crate::server::Mirror;
+use crate::server::MirrorServer;
 
 mod conditional;
 mod connections;
@@ -29,8 +29,8 @@ struct RegistryFront {
     address: SocketAddr,
     pieces: SocketAddr,
     client: reqwest::Client,
-    shutdown: Shutdown,
-    metrics: Metrics,
+    shutdown: ProcessShutdown,
+    metrics: MetricsRegistry,
     _directory: tempfile::TempDir,
 }
 
@@ -44,13 +44,13 @@ impl RegistryFront {
         let mut settings = settings(directory.path(), fake);
         settings.store.capacity = Some(1 << 30);
         change(&mut settings);
-        let shutdown = Shutdown::default();
-        let metrics = Metrics::default();
-        let mirror = Mirror::bind(
+        let shutdown = ProcessShutdown::default();
+        let metrics = MetricsRegistry::default();
+        let mirror = MirrorServer::bind(
             &settings,
             &metrics,
-            &Health::default(),
-            darner_service::identity::Identity::insecure(&Default::default()),
+            &ProcessHealth::default(),
+            darner_service::identity::ProcessIdentity::insecure(&Default::default()),
             &shutdown,
         )
         .await
@@ -126,7 +126,7 @@ fn settings(directory: &std::path::Path, fake: &Fake) -> Settings {
         flags: set.iter().map(|setting| Flag::set(setting)).collect(),
         ..Sources::default()
     };
-    let mut settings = config::load(Command::Mirror, &sources).unwrap();
+    let mut settings = config::load(ProcessCommand::Mirror, &sources).unwrap();
     settings.upstreams = vec![fake.settings(Duration::from_secs(60))];
     settings.registry.default_upstream = "reg.test".parse().unwrap();
     settings

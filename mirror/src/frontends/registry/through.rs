@@ -17,12 +17,12 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use tokio::time::timeout;
 
 use crate::content::downloads::follower::HELD_BACK;
-use crate::content::downloads::passing::Passing;
-use crate::content::downloads::{ServedFrom, Tasks};
+use crate::content::downloads::passing::PeerPassThrough;
+use crate::content::downloads::{Downloads, ServedFrom};
 use crate::sources::upstream::Upstream;
 
 /// Streams ranges one after another.
-pub(super) struct Through {
+pub(super) struct PassThroughStream {
     upstream: Upstream,
     source: Source,
     digest: Digest,
@@ -30,12 +30,12 @@ pub(super) struct Through {
     ranges: std::vec::IntoIter<Range<u64>>,
     /// The rest of the current range.
     left: Range<u64>,
-    others: Option<Passing>,
+    others: Option<PeerPassThrough>,
     /// Upstream's response for the current range.
     body: Option<BoxStream<'static, io::Result<Bytes>>>,
 }
 
-impl Through {
+impl PassThroughStream {
     pub(super) fn new(
         upstream: Upstream,
         (source, digest): (&Source, Digest),
@@ -58,7 +58,7 @@ impl Through {
     /// upstream.
     pub(super) async fn first(
         &mut self,
-        tasks: &Tasks,
+        tasks: &Downloads,
         peer_timeout: Duration,
     ) -> io::Result<(Bytes, ServedFrom)> {
         let ends = self.ranges.as_slice().iter().map(|range| range.end);
@@ -176,7 +176,7 @@ pub(super) fn checked<S>(chunks: S, digest: Digest) -> impl Stream<Item = io::Re
 where
     S: Stream<Item = io::Result<Bytes>> + Send + Unpin,
 {
-    let state = Some((chunks, Tail::new(digest)));
+    let state = Some((chunks, HeldBackTail::new(digest)));
     futures_util::stream::unfold(state, |state| async move {
         let (mut chunks, mut tail) = state?;
         loop {
@@ -194,13 +194,13 @@ where
     })
 }
 
-struct Tail {
+struct HeldBackTail {
     digest: Digest,
     hasher: Hasher,
     held: BytesMut,
 }
 
-impl Tail {
+impl HeldBackTail {
     fn new(digest: Digest) -> Self {
         Self {
             hasher: digest.hasher(),

@@ -10,7 +10,7 @@ use super::*;
 
 /// A server with TLS that answers with the recognised caller.
 struct Secured {
-    local: Local,
+    local: LocalTlsServer,
     takes_plain: bool,
 }
 
@@ -21,7 +21,7 @@ impl Front for Secured {
     const MAX_CONNECTIONS: usize = 8;
     const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn tls(&self) -> Option<&Local> {
+    fn tls(&self) -> Option<&LocalTlsServer> {
         Some(&self.local)
     }
 
@@ -29,18 +29,25 @@ impl Front for Secured {
         self.takes_plain
     }
 
-    async fn answer(&self, request: Request<Incoming>, _: Outlet) -> Response<Self::Body> {
-        let caller = request.extensions().get::<Caller>();
+    async fn answer(&self, request: Request<Incoming>, _: BodyOutlet) -> Response<Self::Body> {
+        let caller = request.extensions().get::<PeerCaller>();
         Response::new(Full::from(format!("{caller:?}")))
     }
 }
 
-async fn start(takes_plain: bool) -> (SocketAddr, reqwest::Client, Shutdown, tempfile::TempDir) {
+async fn start(
+    takes_plain: bool,
+) -> (
+    SocketAddr,
+    reqwest::Client,
+    ProcessShutdown,
+    tempfile::TempDir,
+) {
     let directory = tempfile::tempdir().unwrap();
-    let local = Local::open(directory.path(), IpAddr::V4(Ipv4Addr::LOCALHOST)).unwrap();
+    let local = LocalTlsServer::open(directory.path(), IpAddr::V4(Ipv4Addr::LOCALHOST)).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let shutdown = Shutdown::default();
+    let shutdown = ProcessShutdown::default();
     let front = Secured { local, takes_plain };
     let (metrics, ending) = (ListenMetrics::default(), shutdown.clone());
     shutdown.spawn(accept(listener, front, metrics, ending));

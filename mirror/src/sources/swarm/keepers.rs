@@ -23,7 +23,7 @@ use darner_proto::gossip::Member;
 use darner_proto::id::HostId;
 use darner_service::gossip::members::{KEEPERS, rank};
 
-use super::sessions::Input;
+use super::sessions::SessionInput;
 
 /// Turns (tenths of a second) without any scheduler before failing over to the keepers. Shorter than the time for which
 /// a download waits for a scheduler.
@@ -40,7 +40,7 @@ const SUFFIX: &str = ".mirror";
 
 /// Selects the schedulers that this node uses.
 #[derive(Debug)]
-pub struct Table {
+pub struct SchedulerSelector {
     scheme: &'static str,
     named: BTreeMap<HostId, String>,
     /// The keepers according to gossip.
@@ -71,7 +71,7 @@ struct Keeper {
     grace_left: u32,
 }
 
-impl Table {
+impl SchedulerSelector {
     /// Starts without schedulers. Keepers are dialled with `scheme`.
     pub fn new(scheme: &'static str) -> Self {
         Self {
@@ -142,19 +142,19 @@ impl Table {
     }
 
     /// Processes an input, and returns the inputs to pass on to the sessions.
-    pub fn apply(&mut self, input: Input) -> Vec<Input> {
+    pub fn apply(&mut self, input: SessionInput) -> Vec<SessionInput> {
         match &input {
-            Input::Up { scheduler, .. } if self.named.contains_key(scheduler) => {
+            SessionInput::Up { scheduler, .. } if self.named.contains_key(scheduler) => {
                 self.connected.insert(scheduler.clone());
             }
-            Input::Up { scheduler, .. } => {
+            SessionInput::Up { scheduler, .. } => {
                 self.attended.insert(scheduler.clone());
                 if let Some(gathered) = &mut self.gathered {
                     gathered.insert(scheduler.clone());
                     return self.report_connected();
                 }
             }
-            Input::Down(scheduler) => {
+            SessionInput::Down(scheduler) => {
                 if self.connected.remove(scheduler) {
                     self.failover_in = FAILOVER_TURNS;
                 }
@@ -165,7 +165,7 @@ impl Table {
                     self.choose();
                 }
             }
-            Input::Turn => self.turn(),
+            SessionInput::Turn => self.turn(),
             _ => {}
         }
         let mut out = vec![input];
@@ -203,7 +203,7 @@ impl Table {
         }
     }
 
-    fn decide(&mut self) -> Option<Input> {
+    fn decide(&mut self) -> Option<SessionInput> {
         let alone = self.connected.is_empty();
         let kept = alone && (self.named.is_empty() || self.kept || self.failover_in == 0);
         if kept != self.kept {
@@ -212,15 +212,15 @@ impl Table {
             self.gathering = CONNECT_TURNS;
         }
         self.kept = kept;
-        std::mem::take(&mut self.stale).then(|| Input::Schedulers(self.schedulers()))
+        std::mem::take(&mut self.stale).then(|| SessionInput::Schedulers(self.schedulers()))
     }
 
     /// Reports the connected keepers once the wait for them is over. The caller fills in the keys.
-    fn report_connected(&mut self) -> Vec<Input> {
+    fn report_connected(&mut self) -> Vec<SessionInput> {
         if !self.are_gathered() {
             return Vec::new();
         }
-        let up = |scheduler| Input::Up {
+        let up = |scheduler| SessionInput::Up {
             scheduler,
             keys: Vec::new(),
         };
@@ -245,7 +245,7 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use darner_proto::gossip::MemberPlace;
+    use darner_proto::gossip::MemberDetails;
     use darner_proto::id::Role;
     use proptest::prelude::*;
 
@@ -260,7 +260,7 @@ mod tests {
             Arc::new(Member {
                 id: id(name),
                 generation: 1,
-                place: Some(MemberPlace {
+                place: Some(MemberDetails {
                     address: format!("{name}:7421"),
                     scheduler_port: 7422,
                     role: Role::Mirror,
@@ -271,17 +271,17 @@ mod tests {
         names.iter().map(member).collect()
     }
 
-    fn up(name: &str) -> Input {
-        Input::Up {
+    fn up(name: &str) -> SessionInput {
+        SessionInput::Up {
             scheduler: id(name),
             keys: Vec::new(),
         }
     }
 
     /// The schedulers that the sessions are told of, if any.
-    fn told(inputs: Vec<Input>) -> Option<Vec<String>> {
+    fn told(inputs: Vec<SessionInput>) -> Option<Vec<String>> {
         inputs.into_iter().find_map(|input| match input {
-            Input::Schedulers(schedulers) => {
+            SessionInput::Schedulers(schedulers) => {
                 Some(schedulers.iter().map(|(id, _)| id.to_string()).collect())
             }
             _ => None,
@@ -289,9 +289,9 @@ mod tests {
     }
 
     /// The schedulers that are reported as connected.
-    fn counted(inputs: Vec<Input>) -> Vec<String> {
+    fn counted(inputs: Vec<SessionInput>) -> Vec<String> {
         let up = |input| match input {
-            Input::Up { scheduler, .. } => Some(scheduler.to_string()),
+            SessionInput::Up { scheduler, .. } => Some(scheduler.to_string()),
             _ => None,
         };
         inputs.into_iter().filter_map(up).collect()
@@ -303,18 +303,18 @@ mod tests {
 
     #[test]
     fn without_schedulers_the_members_keep_the_table_from_the_beginning() {
-        let mut table = Table::new("https");
+        let mut table = SchedulerSelector::new("https");
         table.name(Vec::new());
         table.keep(&keepers(&["a", "b"]));
         assert_eq!(
-            told(table.apply(Input::Turn)),
+            told(table.apply(SessionInput::Turn)),
             strings(&["a.mirror", "b.mirror"])
         );
         assert_eq!(table.member(&id("a.mirror")), Some(&id("a")));
-        assert_eq!(told(table.apply(Input::Turn)), None);
+        assert_eq!(told(table.apply(SessionInput::Turn)), None);
         table.keep(&keepers(&["b", "c"]));
         assert_eq!(
-            told(table.apply(Input::Turn)),
+            told(table.apply(SessionInput::Turn)),
             strings(&["b.mirror", "c.mirror"])
         );
     }
@@ -322,20 +322,20 @@ mod tests {
     #[test]
     fn members_take_over_when_the_last_scheduler_is_gone_and_hand_back_to_the_first_that_is_there()
     {
-        let mut table = Table::new("https");
+        let mut table = SchedulerSelector::new("https");
         table.name(vec![(id("s"), "u".to_owned()), (id("t"), "u".to_owned())]);
         table.keep(&keepers(&["s", "b"]));
-        assert_eq!(told(table.apply(Input::Turn)), strings(&["s", "t"]));
+        assert_eq!(told(table.apply(SessionInput::Turn)), strings(&["s", "t"]));
         assert_eq!(counted(table.apply(up("s"))), ["s"]);
         assert_eq!(counted(table.apply(up("t"))), ["t"]);
-        assert_eq!(told(table.apply(Input::Down(id("s")))), None);
+        assert_eq!(told(table.apply(SessionInput::Down(id("s")))), None);
         for _ in 0..100 {
-            assert_eq!(told(table.apply(Input::Turn)), None, "one is left");
+            assert_eq!(told(table.apply(SessionInput::Turn)), None, "one is left");
         }
-        assert_eq!(told(table.apply(Input::Down(id("t")))), None);
-        assert_eq!(told(table.apply(Input::Turn)), None);
-        assert_eq!(told(table.apply(Input::Turn)), None);
-        let all = told(table.apply(Input::Turn));
+        assert_eq!(told(table.apply(SessionInput::Down(id("t")))), None);
+        assert_eq!(told(table.apply(SessionInput::Turn)), None);
+        assert_eq!(told(table.apply(SessionInput::Turn)), None);
+        let all = told(table.apply(SessionInput::Turn));
         assert_eq!(all, strings(&["s", "t", "b.mirror", "s.mirror"]));
         assert_eq!(table.member(&id("s")), None);
         assert_eq!(table.member(&id("s.mirror")), Some(&id("s")));
@@ -350,17 +350,17 @@ mod tests {
     #[test]
     fn keepers_count_together_when_all_are_there_or_have_had_their_time() {
         for all in [true, false] {
-            let mut table = Table::new("https");
+            let mut table = SchedulerSelector::new("https");
             table.keep(&keepers(&["a", "b", "c"]));
-            assert!(told(table.apply(Input::Turn)).is_some());
+            assert!(told(table.apply(SessionInput::Turn)).is_some());
             assert!(table.apply(up("a.mirror")).is_empty());
             assert!(table.apply(up("c.mirror")).is_empty());
             if all {
                 let counted = counted(table.apply(up("b.mirror")));
                 assert_eq!(counted, ["a.mirror", "b.mirror", "c.mirror"]);
             } else {
-                table.apply(Input::Down(id("a.mirror")));
-                let late = (0..CONNECT_TURNS).map(|_| counted(table.apply(Input::Turn)));
+                table.apply(SessionInput::Down(id("a.mirror")));
+                let late = (0..CONNECT_TURNS).map(|_| counted(table.apply(SessionInput::Turn)));
                 let late: Vec<_> = late.flatten().collect();
                 assert_eq!(late, ["c.mirror"]);
             }
@@ -382,46 +382,53 @@ mod tests {
             Some(names.iter().map(|name| format!("{name}.mirror")).collect())
         };
         for ends in [true, false] {
-            let mut table = Table::new("https");
+            let mut table = SchedulerSelector::new("https");
             table.keep(&keepers(&first));
-            assert_eq!(told(table.apply(Input::Turn)), with_suffix(&first));
+            assert_eq!(told(table.apply(SessionInput::Turn)), with_suffix(&first));
             for name in &first {
                 table.apply(up(&format!("{name}.mirror")));
             }
             table.keep(&keepers(&without));
-            assert_eq!(told(table.apply(Input::Turn)), None, "it is only slow");
+            assert_eq!(
+                told(table.apply(SessionInput::Turn)),
+                None,
+                "it is only slow"
+            );
             table.keep(&keepers(&first));
-            assert_eq!(told(table.apply(Input::Turn)), None);
+            assert_eq!(told(table.apply(SessionInput::Turn)), None);
             // It is really dead, or its grace period ends.
             table.keep(&keepers(&without));
             let after = if ends {
-                told(table.apply(Input::Down(id(&format!("{slow}.mirror")))))
+                told(table.apply(SessionInput::Down(id(&format!("{slow}.mirror")))))
             } else {
-                (0..GRACE_TURNS).find_map(|_| told(table.apply(Input::Turn)))
+                (0..GRACE_TURNS).find_map(|_| told(table.apply(SessionInput::Turn)))
             };
             assert_eq!(after, with_suffix(&without));
         }
         // A higher ranked member replaces the lowest ranked keeper immediately.
-        let mut table = Table::new("https");
+        let mut table = SchedulerSelector::new("https");
         table.keep(&keepers(&without));
-        table.apply(Input::Turn);
+        table.apply(SessionInput::Turn);
         for name in &without {
             table.apply(up(&format!("{name}.mirror")));
         }
         table.keep(&keepers(&first));
-        assert_eq!(told(table.apply(Input::Turn)), with_suffix(&first));
+        assert_eq!(told(table.apply(SessionInput::Turn)), with_suffix(&first));
     }
 
     #[test]
     fn schedulers_that_were_never_there_are_waited_for_a_little() {
-        let mut table = Table::new("https");
+        let mut table = SchedulerSelector::new("https");
         table.name(vec![(id("s"), "u".to_owned())]);
         table.keep(&keepers(&["a"]));
-        assert_eq!(told(table.apply(Input::Turn)), strings(&["s"]));
+        assert_eq!(told(table.apply(SessionInput::Turn)), strings(&["s"]));
         for _ in 2..STARTUP_FAILOVER_TURNS {
-            assert_eq!(told(table.apply(Input::Turn)), None);
+            assert_eq!(told(table.apply(SessionInput::Turn)), None);
         }
-        assert_eq!(told(table.apply(Input::Turn)), strings(&["s", "a.mirror"]));
+        assert_eq!(
+            told(table.apply(SessionInput::Turn)),
+            strings(&["s", "a.mirror"])
+        );
     }
 
     proptest! {
@@ -429,7 +436,7 @@ mod tests {
         #[test]
         fn where_nothing_waits_a_turn_changes_nothing(steps in prop::collection::vec((0u8..10, 0usize..4), 0..100)) {
             const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-            let mut table = Table::new("http");
+            let mut table = SchedulerSelector::new("http");
             for (what, which) in steps {
                 let scheduler = |suffix: &str| id(&format!("{}{suffix}", NAMES[which]));
                 match what {
@@ -437,14 +444,14 @@ mod tests {
                     1 => table.name(vec![(scheduler(""), "http://named".to_owned())]),
                     2 => table.name(Vec::new()),
                     3 => drop(table.apply(up(NAMES[which]))),
-                    4 => drop(table.apply(Input::Up { scheduler: scheduler(SUFFIX), keys: Vec::new() })),
-                    5 => drop(table.apply(Input::Down(scheduler(SUFFIX)))),
-                    6 => drop(table.apply(Input::Down(scheduler("")))),
-                    _ => drop(table.apply(Input::Turn)),
+                    4 => drop(table.apply(SessionInput::Up { scheduler: scheduler(SUFFIX), keys: Vec::new() })),
+                    5 => drop(table.apply(SessionInput::Down(scheduler(SUFFIX)))),
+                    6 => drop(table.apply(SessionInput::Down(scheduler("")))),
+                    _ => drop(table.apply(SessionInput::Turn)),
                 }
                 if !table.waits() {
                     let before = format!("{table:?}");
-                    prop_assert_eq!(table.apply(Input::Turn), [Input::Turn]);
+                    prop_assert_eq!(table.apply(SessionInput::Turn), [SessionInput::Turn]);
                     prop_assert_eq!(format!("{table:?}"), before);
                 }
             }

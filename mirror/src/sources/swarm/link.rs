@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
-use super::Twin;
+use super::DuplicateIdReport;
 
 /// The length of the queue of messages to a scheduler. If it overflows, the session is restarted.
 pub(super) const OUTGOING: usize = 1024;
@@ -42,9 +42,9 @@ const MAX_MESSAGE: usize = 1 << 20;
 
 /// What a link tells its owner.
 #[derive(Debug)]
-pub(super) enum LinkEvent {
+pub(super) enum SchedulerLinkEvent {
     /// A session is open.
-    Up(HostId, Session),
+    Up(HostId, SchedulerSession),
     /// A message came.
     Received(HostId, SchedulerMessage),
     /// The session has ended.
@@ -53,7 +53,7 @@ pub(super) enum LinkEvent {
 
 /// An open session.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct SchedulerSession {
     /// The queue of messages to the scheduler.
     pub(super) outgoing: mpsc::Sender<NodeMessage>,
     /// Cancelled when the queue overflows: the session ends, and the next one announces everything again.
@@ -61,23 +61,23 @@ pub(super) struct Session {
 }
 
 /// This node, as it is presented to a scheduler.
-pub(super) struct Node {
+pub(super) struct LinkLocalNode {
     pub(super) host: Host,
     /// Runs of pieces being sent now, and the bytes of pieces sent so far.
     pub(super) sending: Arc<dyn Fn() -> (u32, u64) + Send + Sync>,
     pub(super) connector: Connector,
     /// The start of the heartbeat schedule, so that heartbeats to all schedulers are due at the same moments.
     pub(super) epoch: Instant,
-    pub(super) duplicate_id: Twin,
+    pub(super) duplicate_id: DuplicateIdReport,
 }
 
 /// Creates heartbeats, which report the node's load once it has uploaded anything.
-struct Pulse<'a> {
-    node: &'a Node,
+struct HeartbeatSource<'a> {
+    node: &'a LinkLocalNode,
     told: u64,
 }
 
-impl Pulse<'_> {
+impl HeartbeatSource<'_> {
     /// The heartbeat to send now, and the interval until the next.
     fn beat(&mut self) -> (NodeMessage, Duration) {
         let (busy, sent) = (self.node.sending)();
@@ -106,8 +106,8 @@ impl Pulse<'_> {
 pub(super) async fn run(
     scheduler: HostId,
     url: String,
-    me: Node,
-    events: mpsc::Sender<LinkEvent>,
+    me: LinkLocalNode,
+    events: mpsc::Sender<SchedulerLinkEvent>,
     stop: CancellationToken,
 ) {
     let mut pause = BACKOFF.0;
@@ -143,7 +143,7 @@ pub(super) async fn run(
             }
         }
         if events
-            .send(LinkEvent::Down(scheduler.clone()))
+            .send(SchedulerLinkEvent::Down(scheduler.clone()))
             .await
             .is_err()
         {
@@ -173,8 +173,8 @@ enum AttendError {
 async fn attend(
     scheduler: &HostId,
     url: &str,
-    me: &Node,
-    events: &mpsc::Sender<LinkEvent>,
+    me: &LinkLocalNode,
+    events: &mpsc::Sender<SchedulerLinkEvent>,
 ) -> Result<(), AttendError> {
     let channel = Endpoint::from_shared(url.to_owned())
         .map_err(AttendError::Address)?
@@ -198,7 +198,7 @@ async fn attend(
     let mut incoming = reply.into_inner();
     let overrun = CancellationToken::new();
     let mut told = false;
-    let mut pulse = Pulse {
+    let mut pulse = HeartbeatSource {
         node: me,
         told: (me.sending)().1,
     };
@@ -229,17 +229,17 @@ async fn attend(
         // Welcome comes first: a scheduler is up only once it has accepted the Hello.
         if matches!(message, SchedulerMessage::Welcome { .. }) && !told {
             told = true;
-            let session = Session {
+            let session = SchedulerSession {
                 outgoing: outgoing.clone(),
                 overrun: overrun.clone(),
             };
-            let up = LinkEvent::Up(scheduler.clone(), session);
+            let up = SchedulerLinkEvent::Up(scheduler.clone(), session);
             if events.send(up).await.is_err() {
                 return Ok(());
             }
         }
         if events
-            .send(LinkEvent::Received(scheduler.clone(), message))
+            .send(SchedulerLinkEvent::Received(scheduler.clone(), message))
             .await
             .is_err()
         {

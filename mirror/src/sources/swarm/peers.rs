@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use darner_proto::file::{FILE_URL, FILE_VALIDATOR, Supply};
+use darner_proto::file::{ContentOrigin, FILE_URL, FILE_VALIDATOR};
 use darner_proto::id::{Host, HostId, Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{
@@ -20,8 +20,8 @@ use darner_proto::peer::{
     ResolveRequest,
 };
 use darner_proto::wire;
-use darner_service::identity::{Caller, Connector, Identity, Peer, PeerRole, Protocol};
-use darner_service::shutdown::Shutdown;
+use darner_service::identity::{Connector, Peer, PeerCaller, PeerRole, ProcessIdentity, Protocol};
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::Stream;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
@@ -30,9 +30,9 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use prost::Message as _;
 
-use channels::Channels;
+use channels::PieceConnectionPool;
 pub use permits::Credential;
-use permits::Permits;
+use permits::SeedTicketCache;
 pub use runs::{MAX_RUN, PieceBody};
 
 /// From the request to the response headers.
@@ -51,22 +51,22 @@ const MAX_REPLY: usize = (4 << 20) + (64 << 10);
 pub struct Peers {
     client: Client<Connector, Full<Bytes>>,
     /// The connections for piece requests.
-    channels: Channels,
+    channels: PieceConnectionPool,
     scheme: &'static str,
     /// This node's id, for the header.
     me: HeaderValue,
     /// The ticket cache, if this client fetches private content; it then talks only to seeds.
-    permits: Option<Arc<Permits>>,
+    permits: Option<Arc<SeedTicketCache>>,
 }
 
-struct Request {
+struct PeerRequest {
     method: Method,
     path: String,
     headers: HeaderMap,
     body: Bytes,
 }
 
-impl Request {
+impl PeerRequest {
     fn new(method: Method, path: String) -> Self {
         Self {
             method,
@@ -114,7 +114,11 @@ impl Peers {
     ///
     /// # Errors
     /// The id is not a valid header value.
-    pub fn new(me: &HostId, identity: &Identity, shutdown: &Shutdown) -> Result<Self, PeerError> {
+    pub fn new(
+        me: &HostId,
+        identity: &ProcessIdentity,
+        shutdown: &ProcessShutdown,
+    ) -> Result<Self, PeerError> {
         Self::of(me, (identity, PeerRole::NODES), shutdown)
     }
 
@@ -124,23 +128,23 @@ impl Peers {
     /// The id is not a valid header value.
     pub fn private(
         me: &HostId,
-        identity: &Identity,
+        identity: &ProcessIdentity,
         credential: Credential,
-        shutdown: &Shutdown,
+        shutdown: &ProcessShutdown,
     ) -> Result<Self, PeerError> {
         const SEEDS: &[PeerRole] = &[PeerRole::Member(Role::Seed)];
         let peers = Self::of(me, (identity, SEEDS), shutdown)?;
-        let permits = Some(Arc::new(Permits::new(credential)));
+        let permits = Some(Arc::new(SeedTicketCache::new(credential)));
         Ok(Self { permits, ..peers })
     }
 
     fn of(
         me: &HostId,
-        (identity, roles): (&Identity, &'static [PeerRole]),
-        shutdown: &Shutdown,
+        (identity, roles): (&ProcessIdentity, &'static [PeerRole]),
+        shutdown: &ProcessShutdown,
     ) -> Result<Self, PeerError> {
         let connector = identity.connector(Protocol::Http1, roles).remembering();
-        let channels = Channels::new(connector.clone(), shutdown.clone());
+        let channels = PieceConnectionPool::new(connector.clone(), shutdown.clone());
         let me = HeaderValue::from_str(me.as_str());
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
@@ -163,9 +167,9 @@ impl Peers {
         request: &ResolveRequest,
     ) -> Result<ResolveReply, PeerError> {
         let body = wire::ResolveRequest::from(request).encode_to_vec();
-        let asked = Request {
+        let asked = PeerRequest {
             body: body.into(),
-            ..Request::new(Method::POST, "/resolve".to_owned())
+            ..PeerRequest::new(Method::POST, "/resolve".to_owned())
         };
         let bytes = read_bounded(self.send(host, asked).await?).await?;
         let reply = wire::ResolveReply::decode(bytes)
@@ -179,19 +183,20 @@ impl Peers {
         host: &Host,
         task: &TaskId,
         size: u64,
-        sources: &[Supply],
+        sources: &[ContentOrigin],
     ) -> Result<impl Stream<Item = Result<Availability, PeerError>> + Send + use<>, PeerError> {
         let mut query = vec![("size", size.to_string())];
-        for source in sources.iter().filter_map(Supply::repository) {
+        for source in sources.iter().filter_map(ContentOrigin::repository) {
             query.push(("registry", source.registry.to_string()));
             query.push(("repository", source.repository.to_string()));
         }
         let query = url::form_urlencoded::Serializer::new(String::new())
             .extend_pairs(query)
             .finish();
-        let mut asked = Request::new(Method::GET, format!("/tasks/{task}/availability?{query}"));
+        let mut asked =
+            PeerRequest::new(Method::GET, format!("/tasks/{task}/availability?{query}"));
         locate(&mut asked.headers, sources)?;
-        let source = sources.iter().find_map(Supply::repository);
+        let source = sources.iter().find_map(ContentOrigin::repository);
         let response = self.about(host, task, source, asked).await?;
         Ok(futures_util::stream::try_unfold(
             (response, BytesMut::new()),
@@ -209,7 +214,7 @@ impl Peers {
         task: &TaskId,
     ) -> Result<(u64, Option<Duration>), PeerError> {
         let path = format!("/tasks/{task}/availability?size=0");
-        let asked = Request::new(Method::GET, path);
+        let asked = PeerRequest::new(Method::GET, path);
         let mut response = self.about(host, task, None, asked).await?;
         let ends_in = header(&response, ENDS_IN).ok();
         let frame = next_frame(&mut response, &mut BytesMut::new()).await?;
@@ -219,12 +224,16 @@ impl Peers {
 
     /// Tells a peer that bytes it sent do not match their hash, so that it verifies its own copy.
     pub async fn doubt(&self, host: &Host, task: &TaskId) {
-        let asked = Request::new(Method::POST, format!("/tasks/{task}/doubt"));
+        let asked = PeerRequest::new(Method::POST, format!("/tasks/{task}/doubt"));
         // Best effort: the peer is free to ignore the report anyway.
         let _ = self.about(host, task, None, asked).await;
     }
 
-    async fn answered(&self, host: &Host, asked: Request) -> Result<Response<Incoming>, PeerError> {
+    async fn answered(
+        &self,
+        host: &Host,
+        asked: PeerRequest,
+    ) -> Result<Response<Incoming>, PeerError> {
         tokio::time::timeout(ANSWER_TIMEOUT, self.send(host, asked))
             .await
             .map_err(|_| PeerError::Silent)?
@@ -239,7 +248,7 @@ impl Peers {
         format!("{prefix}{path}")
     }
 
-    async fn send(&self, host: &Host, asked: Request) -> Result<Response<Incoming>, PeerError> {
+    async fn send(&self, host: &Host, asked: PeerRequest) -> Result<Response<Incoming>, PeerError> {
         let path = self.path(&asked.path);
         let uri = format!("{}://{}{path}", self.scheme, host.address);
         let mut request = http::Request::builder()
@@ -251,7 +260,7 @@ impl Peers {
         request.headers_mut().extend(asked.headers);
         let sent = self.client.request(request).await;
         let response = sent.map_err(|error| PeerError::Unreachable(error.into()))?;
-        if let Some(Caller::Known(peer)) = response.extensions().get()
+        if let Some(PeerCaller::Known(peer)) = response.extensions().get()
             && !is_expected_peer(peer, host)
         {
             return Err(PeerError::Another(peer.id.clone()));
@@ -267,10 +276,10 @@ fn is_expected_peer(peer: &Peer, host: &Host) -> bool {
 }
 
 /// Adds a file's URL and validator. They go into headers, since the request's URL might be logged.
-fn locate(headers: &mut HeaderMap, sources: &[Supply]) -> Result<(), Invalid> {
+fn locate(headers: &mut HeaderMap, sources: &[ContentOrigin]) -> Result<(), Invalid> {
     let located = sources.iter().find_map(|supply| match supply {
-        Supply::File(located) => Some(located),
-        Supply::Repository(_) => None,
+        ContentOrigin::File(located) => Some(located),
+        ContentOrigin::Repository(_) => None,
     });
     let Some(located) = located else {
         return Ok(());

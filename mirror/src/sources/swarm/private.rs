@@ -10,13 +10,13 @@ use darner_proto::id::{Host, HostId, Role, TaskId, repository_key};
 use darner_proto::name::Source;
 use darner_proto::rendezvous;
 use darner_proto::scheduler::{Join, Lease, Parent};
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::peers::Credential;
-use super::sessions::{Input, TaskEvent};
-use super::{INPUTS, Swarm};
+use super::sessions::{SessionInput, TaskEvent};
+use super::{INPUTS, SwarmHandle};
 
 /// Leases here last as long as their task does.
 const FOR_EVER: u32 = u32::MAX;
@@ -40,7 +40,7 @@ impl std::fmt::Debug for Seeds {
 
 impl Seeds {
     /// Uses the seeds that `swarm` knows, for repositories for which `credential` returns a value.
-    pub fn of(swarm: &Swarm, credential: Credential) -> Self {
+    pub fn of(swarm: &SwarmHandle, credential: Credential) -> Self {
         Self {
             me: swarm.me.id.clone(),
             owners: swarm.owners.clone(),
@@ -99,9 +99,9 @@ impl Seeds {
     }
 }
 
-impl Swarm {
+impl SwarmHandle {
     /// The same node in a swarm of its own, with these seeds and no scheduler.
-    pub fn apart(&self, seeds: Seeds, shutdown: &Shutdown) -> Self {
+    pub fn apart(&self, seeds: Seeds, shutdown: &ProcessShutdown) -> Self {
         let (inputs, incoming) = mpsc::channel(INPUTS);
         let swarm = Self {
             inputs,
@@ -116,7 +116,12 @@ impl Swarm {
     }
 }
 
-async fn run(swarm: Swarm, seeds: Seeds, mut inputs: mpsc::Receiver<Input>, shutdown: Shutdown) {
+async fn run(
+    swarm: SwarmHandle,
+    seeds: Seeds,
+    mut inputs: mpsc::Receiver<SessionInput>,
+    shutdown: ProcessShutdown,
+) {
     loop {
         let input = tokio::select! {
             Some(input) = inputs.recv() => input,
@@ -124,16 +129,16 @@ async fn run(swarm: Swarm, seeds: Seeds, mut inputs: mpsc::Receiver<Input>, shut
             () = shutdown.cancelled() => return,
         };
         let (task, events) = match input {
-            Input::Join(join) => (join.task, seeds.begin(&join)),
+            SessionInput::Join(join) => (join.task, seeds.begin(&join)),
             // There is no other node to pass the lease to.
-            Input::LeaseReturn(task, _, reason) => (task, vec![TaskEvent::NoSource(reason)]),
+            SessionInput::LeaseReturn(task, _, reason) => (task, vec![TaskEvent::NoSource(reason)]),
             _ => continue,
         };
         notify(&swarm, &task, events);
     }
 }
 
-fn notify(swarm: &Swarm, task: &TaskId, events: Vec<TaskEvent>) {
+fn notify(swarm: &SwarmHandle, task: &TaskId, events: Vec<TaskEvent>) {
     let tasks = swarm.tasks.lock();
     let Some(told) = tasks.get(task) else { return };
     for event in events {

@@ -34,8 +34,8 @@ use darner_proto::scheduler::{
 };
 
 use finds::Finds;
-use holdings::{Holdings, KEEPERS};
-use rates::Rates;
+use holdings::{KEEPERS, KeyAnnouncer};
+use rates::ParentRateMeter;
 
 /// Nodes spread their announcements to a returning scheduler over this many turns: two seconds, as long as it waits
 /// before it grants a lease. It asks for keys that it needs earlier.
@@ -50,7 +50,7 @@ const JOINS: usize = 256;
 
 /// What happens to the sessions.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Input {
+pub enum SessionInput {
     /// The set of schedulers is now this: id and URL.
     Schedulers(Vec<(HostId, String)>),
     /// A session is open. `keys` is everything the node holds.
@@ -87,7 +87,7 @@ pub enum Input {
     Held(Vec<Digest>),
     /// The node no longer holds these.
     Withdrawn(Vec<Digest>),
-    /// The full set of held keys, after store events were missed. [`super::Swarm`] fills it in, as for [`Input::Up`].
+    /// The full set of held keys, after store events were missed. [`super::SwarmHandle`] fills it in, as for [`SessionInput::Up`].
     Inventory(Vec<Digest>),
     /// A tenth of a second has passed: the next batch of pending messages may be sent.
     Turn,
@@ -101,7 +101,7 @@ pub enum Input {
 
 /// An action for the driver.
 #[derive(Debug, PartialEq)]
-pub enum Output {
+pub enum SessionOutput {
     /// Keep a session with this scheduler.
     Connect(HostId, String),
     /// End the session with this scheduler.
@@ -117,7 +117,7 @@ pub enum Output {
     Owners(Vec<Host>),
     /// A scheduler asks whether the node holds this.
     Check(HostId, Digest),
-    /// The answer to [`Input::Find`]; empty if there is no scheduler or no holder.
+    /// The answer to [`SessionInput::Find`]; empty if there is no scheduler or no holder.
     Found(u64, Vec<Host>),
 }
 
@@ -156,7 +156,7 @@ pub struct Sessions {
     tasks: BTreeMap<TaskId, Registration>,
     /// Some tasks must move to another scheduler in the next turn.
     misplaced: bool,
-    holdings: Holdings,
+    holdings: KeyAnnouncer,
     finds: Finds,
     owners: Vec<Host>,
     /// Turns without a connected scheduler, up to [`EXPECT_TURNS`].
@@ -169,7 +169,7 @@ struct Registration {
     scheduler: Option<HostId>,
     /// Further schedulers that wait for this node's pieces, and the leases they gave.
     also: BTreeMap<HostId, LeaseClaim>,
-    rates: Rates,
+    rates: ParentRateMeter,
 }
 
 impl Sessions {
@@ -180,7 +180,7 @@ impl Sessions {
         let rank = rendezvous::rank(&Digest::Sha256([0; 32]), me);
         let turns = u32::try_from(rank % u64::from(JITTER_TURNS)).unwrap_or(0);
         Self {
-            holdings: Holdings::with_delay(turns),
+            holdings: KeyAnnouncer::with_delay(turns),
             ..Self::default()
         }
     }
@@ -193,16 +193,18 @@ impl Sessions {
     }
 
     /// Processes an input and returns the actions.
-    pub fn apply(&mut self, input: Input) -> Vec<Output> {
+    pub fn apply(&mut self, input: SessionInput) -> Vec<SessionOutput> {
         let mut out = Vec::new();
         match input {
-            Input::Schedulers(schedulers) => self.set_schedulers(schedulers, &mut out),
-            Input::Up { scheduler, keys } => self.up(scheduler, keys, &mut out),
-            Input::Down(scheduler) => self.down(&scheduler, &mut out),
-            Input::Received(scheduler, message) => self.received(scheduler, message, &mut out),
-            Input::Join(join) => self.join(join, &mut out),
-            Input::Gained(progress) => self.gained(progress, &mut out),
-            Input::Fetched {
+            SessionInput::Schedulers(schedulers) => self.set_schedulers(schedulers, &mut out),
+            SessionInput::Up { scheduler, keys } => self.up(scheduler, keys, &mut out),
+            SessionInput::Down(scheduler) => self.down(&scheduler, &mut out),
+            SessionInput::Received(scheduler, message) => {
+                self.received(scheduler, message, &mut out)
+            }
+            SessionInput::Join(join) => self.join(join, &mut out),
+            SessionInput::Gained(progress) => self.gained(progress, &mut out),
+            SessionInput::Fetched {
                 task,
                 parent,
                 bytes,
@@ -212,29 +214,31 @@ impl Sessions {
                     registration.rates.received(parent, bytes, took);
                 }
             }
-            Input::Leave(task, outcome) => self.leave(task, outcome, &mut out),
-            Input::ParentFailed(task, parent, kind) => {
+            SessionInput::Leave(task, outcome) => self.leave(task, outcome, &mut out),
+            SessionInput::ParentFailed(task, parent, kind) => {
                 self.to_scheduler(
                     &task,
                     NodeMessage::ParentFailed { task, parent, kind },
                     &mut out,
                 );
             }
-            Input::LeaseReturn(task, lease, reason) => {
+            SessionInput::LeaseReturn(task, lease, reason) => {
                 self.lease_return(task, lease, reason, &mut out);
             }
-            Input::Declined(scheduler, lease) => {
+            SessionInput::Declined(scheduler, lease) => {
                 let returned = NodeMessage::LeaseReturn {
                     task: lease.task,
                     lease: lease.lease,
                     reason: ReturnReason::Reader,
                 };
-                out.push(Output::Send(scheduler, returned));
+                out.push(SessionOutput::Send(scheduler, returned));
             }
-            Input::Held(keys) => self.holdings.held(&self.connected, keys, &mut out),
-            Input::Withdrawn(keys) => self.holdings.withdrawn(&self.connected, keys, &mut out),
-            Input::Inventory(keys) => self.holdings.replace(keys),
-            Input::Turn => {
+            SessionInput::Held(keys) => self.holdings.held(&self.connected, keys, &mut out),
+            SessionInput::Withdrawn(keys) => {
+                self.holdings.withdrawn(&self.connected, keys, &mut out)
+            }
+            SessionInput::Inventory(keys) => self.holdings.replace(keys),
+            SessionInput::Turn => {
                 if self.expects() {
                     self.alone += 1;
                 }
@@ -244,7 +248,7 @@ impl Sessions {
                 self.holdings.turn(&self.connected, &mut out);
                 self.finds.turn(&self.connected, &mut out);
             }
-            Input::Find { request, key } => {
+            SessionInput::Find { request, key } => {
                 self.finds.begin(&self.connected, request, key, &mut out);
             }
         }
@@ -261,7 +265,7 @@ impl Sessions {
         !self.schedulers.is_empty() && self.connected.is_empty() && self.alone < EXPECT_TURNS
     }
 
-    fn set_schedulers(&mut self, schedulers: Vec<(HostId, String)>, out: &mut Vec<Output>) {
+    fn set_schedulers(&mut self, schedulers: Vec<(HostId, String)>, out: &mut Vec<SessionOutput>) {
         let new: BTreeMap<_, _> = schedulers.into_iter().collect();
         let gone: Vec<_> = self
             .schedulers
@@ -270,12 +274,12 @@ impl Sessions {
             .map(|(id, _)| id.clone())
             .collect();
         for id in &gone {
-            out.push(Output::Disconnect(id.clone()));
+            out.push(SessionOutput::Disconnect(id.clone()));
             self.schedulers.remove(id);
         }
         for (id, url) in new {
             if let Entry::Vacant(place) = self.schedulers.entry(id) {
-                out.push(Output::Connect(place.key().clone(), url.clone()));
+                out.push(SessionOutput::Connect(place.key().clone(), url.clone()));
                 place.insert(url);
                 self.alone = 0;
             }
@@ -286,7 +290,7 @@ impl Sessions {
         }
     }
 
-    fn up(&mut self, scheduler: HostId, keys: Vec<Digest>, out: &mut Vec<Output>) {
+    fn up(&mut self, scheduler: HostId, keys: Vec<Digest>, out: &mut Vec<SessionOutput>) {
         if !self.schedulers.contains_key(&scheduler) {
             return;
         }
@@ -296,7 +300,7 @@ impl Sessions {
         self.place_tasks(out);
     }
 
-    fn down(&mut self, scheduler: &HostId, out: &mut Vec<Output>) {
+    fn down(&mut self, scheduler: &HostId, out: &mut Vec<SessionOutput>) {
         if !self.connected.remove(scheduler) {
             return;
         }
@@ -312,7 +316,7 @@ impl Sessions {
     }
 
     /// Moves every task to the scheduler it belongs to now, some at a time.
-    fn place_tasks(&mut self, out: &mut Vec<Output>) {
+    fn place_tasks(&mut self, out: &mut Vec<SessionOutput>) {
         let mut joins = 0;
         let connected: Vec<_> = self.connected.iter().cloned().collect();
         let expected = self.expects();
@@ -332,27 +336,35 @@ impl Sessions {
                             task: *task,
                             outcome: Outcome::Abandoned,
                         };
-                        out.push(Output::Send(old, leave));
+                        out.push(SessionOutput::Send(old, leave));
                     }
-                    out.push(Output::Send(
+                    out.push(SessionOutput::Send(
                         first,
                         NodeMessage::Join(registration.join.clone()),
                     ));
-                    out.push(Output::Notify(*task, TaskEvent::Attended));
+                    out.push(SessionOutput::Notify(*task, TaskEvent::Attended));
                 }
-                None => out.push(Output::Notify(*task, alone(task, &self.owners, expected))),
+                None => out.push(SessionOutput::Notify(
+                    *task,
+                    alone(task, &self.owners, expected),
+                )),
                 Some(_) => {}
             }
         }
         self.misplaced = joins > JOINS;
     }
 
-    fn received(&mut self, scheduler: HostId, message: SchedulerMessage, out: &mut Vec<Output>) {
+    fn received(
+        &mut self,
+        scheduler: HostId,
+        message: SchedulerMessage,
+        out: &mut Vec<SessionOutput>,
+    ) {
         match message {
             SchedulerMessage::Welcome { .. } => {}
             SchedulerMessage::Members(owners) => {
                 self.owners.clone_from(&owners);
-                out.push(Output::Owners(owners));
+                out.push(SessionOutput::Owners(owners));
             }
             SchedulerMessage::Parents {
                 task,
@@ -361,7 +373,7 @@ impl Sessions {
             } => {
                 if self.keeps(&scheduler, &task) {
                     let event = TaskEvent::Parents { parents, signers };
-                    out.push(Output::Notify(task, event));
+                    out.push(SessionOutput::Notify(task, event));
                 }
             }
             SchedulerMessage::Lease(lease) => self.lease(scheduler, lease, out),
@@ -374,9 +386,9 @@ impl Sessions {
                     if registration.scheduler.as_ref() != Some(&scheduler) {
                         join.lease = registration.also.get(&scheduler).cloned();
                     }
-                    out.push(Output::Send(scheduler, NodeMessage::Join(join)));
+                    out.push(SessionOutput::Send(scheduler, NodeMessage::Join(join)));
                 }
-                None => out.push(Output::Check(scheduler, key)),
+                None => out.push(SessionOutput::Check(scheduler, key)),
             },
             SchedulerMessage::Found { request, holders } => {
                 let connected = &self.connected;
@@ -385,7 +397,7 @@ impl Sessions {
             }
             SchedulerMessage::NoSource { task, reason } => {
                 if self.keeps(&scheduler, &task) {
-                    out.push(Output::Notify(task, TaskEvent::NoSource(reason)));
+                    out.push(SessionOutput::Notify(task, TaskEvent::NoSource(reason)));
                 }
             }
         }
@@ -397,31 +409,37 @@ impl Sessions {
         registration.is_some_and(|one| one.scheduler.as_ref() == Some(scheduler))
     }
 
-    fn join(&mut self, join: Join, out: &mut Vec<Output>) {
+    fn join(&mut self, join: Join, out: &mut Vec<SessionOutput>) {
         let task = join.task;
         let first = rendezvous::order(&task, &self.connected, |id| id)
             .first()
             .map(|id| (*id).clone());
         match &first {
             Some(first) => {
-                out.push(Output::Send(first.clone(), NodeMessage::Join(join.clone())));
-                out.push(Output::Notify(task, TaskEvent::Attended));
+                out.push(SessionOutput::Send(
+                    first.clone(),
+                    NodeMessage::Join(join.clone()),
+                ));
+                out.push(SessionOutput::Notify(task, TaskEvent::Attended));
             }
             None => {
                 let expected = self.expects();
-                out.push(Output::Notify(task, alone(&task, &self.owners, expected)));
+                out.push(SessionOutput::Notify(
+                    task,
+                    alone(&task, &self.owners, expected),
+                ));
             }
         }
         let registration = Registration {
             join,
             scheduler: first,
             also: BTreeMap::new(),
-            rates: Rates::default(),
+            rates: ParentRateMeter::default(),
         };
         self.tasks.insert(task, registration);
     }
 
-    fn gained(&mut self, mut progress: Progress, out: &mut Vec<Output>) {
+    fn gained(&mut self, mut progress: Progress, out: &mut Vec<SessionOutput>) {
         let Some(registration) = self.tasks.get_mut(&progress.task) else {
             return;
         };
@@ -430,40 +448,46 @@ impl Sessions {
         }
         for scheduler in registration.also.keys() {
             let message = NodeMessage::Progress(progress.clone());
-            out.push(Output::Send(scheduler.clone(), message));
+            out.push(SessionOutput::Send(scheduler.clone(), message));
         }
         if let Some(scheduler) = registration.scheduler.clone() {
             progress.rates = registration.rates.take();
-            out.push(Output::Send(scheduler, NodeMessage::Progress(progress)));
+            out.push(SessionOutput::Send(
+                scheduler,
+                NodeMessage::Progress(progress),
+            ));
         }
     }
 
-    fn leave(&mut self, task: TaskId, outcome: Outcome, out: &mut Vec<Output>) {
+    fn leave(&mut self, task: TaskId, outcome: Outcome, out: &mut Vec<SessionOutput>) {
         let Some(registration) = self.tasks.remove(&task) else {
             return;
         };
         let also = registration.also.into_keys();
         for scheduler in registration.scheduler.into_iter().chain(also) {
             let message = NodeMessage::Leave { task, outcome };
-            out.push(Output::Send(scheduler, message));
+            out.push(SessionOutput::Send(scheduler, message));
         }
     }
 
-    fn to_scheduler(&self, task: &TaskId, message: NodeMessage, out: &mut Vec<Output>) {
+    fn to_scheduler(&self, task: &TaskId, message: NodeMessage, out: &mut Vec<SessionOutput>) {
         if let Some(scheduler) = self.tasks.get(task).and_then(|task| task.scheduler.clone()) {
-            out.push(Output::Send(scheduler, message));
+            out.push(SessionOutput::Send(scheduler, message));
         }
     }
 }
 
 impl Registration {
     /// Joins the task at a further scheduler, so that its nodes find the pieces here.
-    fn attend_also(&mut self, scheduler: HostId, claim: LeaseClaim, out: &mut Vec<Output>) {
+    fn attend_also(&mut self, scheduler: HostId, claim: LeaseClaim, out: &mut Vec<SessionOutput>) {
         let join = Join {
             lease: Some(claim.clone()),
             ..self.join.clone()
         };
-        out.push(Output::Send(scheduler.clone(), NodeMessage::Join(join)));
+        out.push(SessionOutput::Send(
+            scheduler.clone(),
+            NodeMessage::Join(join),
+        ));
         self.also.insert(scheduler, claim);
     }
 }

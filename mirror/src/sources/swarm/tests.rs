@@ -47,7 +47,7 @@ impl Scheduler for Slow {
     }
 }
 
-async fn slow_scheduler(shutdown: &Shutdown) -> (String, mpsc::Receiver<Session>) {
+async fn slow_scheduler(shutdown: &ProcessShutdown) -> (String, mpsc::Receiver<Session>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sessions, opened) = mpsc::channel(16);
@@ -59,24 +59,24 @@ async fn slow_scheduler(shutdown: &Shutdown) -> (String, mpsc::Receiver<Session>
     (url, opened)
 }
 
-fn attend(url: String, shutdown: &Shutdown) -> Swarm {
+fn attend(url: String, shutdown: &ProcessShutdown) -> SwarmHandle {
     let me = host("me", Role::Mirror);
     let schedulers = Schedulers {
         named: Directory::fixed(&[url]).watch(),
         keepers: None,
     };
-    let inventory = Inventory {
+    let inventory = InventoryCallbacks {
         sending: Arc::new(|| (0, 0)),
         keys: Arc::new(Vec::new),
         holds: Arc::new(|_| false),
     };
-    let identity = Identity::insecure(&Default::default());
-    Swarm::start(me, schedulers, inventory, &identity, shutdown).0
+    let identity = ProcessIdentity::insecure(&Default::default());
+    SwarmHandle::start(me, schedulers, inventory, &identity, shutdown).0
 }
 
 #[tokio::test]
 async fn dropped_messages_are_made_up_for_in_a_new_session() {
-    let shutdown = Shutdown::default();
+    let shutdown = ProcessShutdown::default();
     let (url, mut sessions) = slow_scheduler(&shutdown).await;
     let swarm = attend(url, &shutdown);
     let size = 16384 * MIN_PIECE_LENGTH;
@@ -102,7 +102,7 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
             rates: Vec::new(),
             queued: false,
         };
-        swarm.tell(Input::Gained(progress)).await;
+        swarm.tell(SessionInput::Gained(progress)).await;
     }
     let all = async {
         let mut known = PieceSet::empty(pieces);

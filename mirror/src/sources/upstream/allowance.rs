@@ -10,14 +10,14 @@ use http::HeaderMap;
 
 /// The remaining request quota, from the rate limit headers.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Allowance {
+pub(super) struct RateLimitQuota {
     pub(super) limit: Option<u64>,
     pub(super) remaining: Option<u64>,
     /// Time until the quota resets.
     pub(super) reset: Option<Duration>,
 }
 
-impl Allowance {
+impl RateLimitQuota {
     /// Reads the headers of an answer; `None` when it has none of them.
     pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
         let text = |name: &str| headers.get(name)?.to_str().ok();
@@ -59,12 +59,12 @@ mod tests {
 
     use super::*;
 
-    fn of(list: &[(&'static str, &str)]) -> Option<Allowance> {
+    fn of(list: &[(&'static str, &str)]) -> Option<RateLimitQuota> {
         let headers = list.iter().map(|(name, value)| {
             let name = http::HeaderName::from_static(name);
             (name, value.parse().unwrap())
         });
-        Allowance::of(&headers.collect())
+        RateLimitQuota::of(&headers.collect())
     }
 
     #[test]

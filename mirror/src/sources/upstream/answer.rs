@@ -13,9 +13,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::body::Body;
-use super::error::Fault;
-use super::{MAX_MANIFEST, Manifest, ManifestHead};
+use super::body::UpstreamBody;
+use super::error::UpstreamFault;
+use super::{FetchedManifest, MAX_MANIFEST, ManifestHead};
 
 /// The digest of a manifest, as a registry states it.
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
@@ -101,14 +101,14 @@ fn differs(one: &Digest, other: &Digest) -> bool {
 pub(super) async fn manifest(
     reference: &Reference,
     headers: &HeaderMap,
-    body: Body,
-) -> Result<Manifest, Fault> {
+    body: UpstreamBody,
+) -> Result<FetchedManifest, UpstreamFault> {
     if content_length(headers).is_some_and(|length| length > MAX_MANIFEST as u64) {
-        return Err(Fault::Large);
+        return Err(UpstreamFault::Large);
     }
     let bytes = body.document(MAX_MANIFEST).await;
     let bytes = bytes.map_err(|fault| match fault {
-        Fault::InvalidResponse(_) => Fault::Large,
+        UpstreamFault::InvalidResponse(_) => UpstreamFault::Large,
         fault => fault,
     })?;
     validate_manifest(reference, headers, bytes)
@@ -119,42 +119,48 @@ fn validate_manifest(
     reference: &Reference,
     headers: &HeaderMap,
     bytes: Bytes,
-) -> Result<Manifest, Fault> {
+) -> Result<FetchedManifest, UpstreamFault> {
     let asked = match reference {
         Reference::Digest(asked) => Some(*asked),
         // Ignore `Docker-Content-Digest`: it may be the digest of another format of the manifest.
         Reference::Tag(_) => None,
     };
     if asked.is_some_and(|asked| !asked.matches(&bytes)) {
-        return Err(Fault::InvalidResponse("a manifest of another digest"));
+        return Err(UpstreamFault::InvalidResponse(
+            "a manifest of another digest",
+        ));
     }
-    let shape = Shape::of(&bytes);
+    let shape = UpstreamManifestShape::of(&bytes);
     if asked.is_none() && shape.is_none() {
-        return Err(Fault::InvalidResponse("something that is no manifest"));
+        return Err(UpstreamFault::InvalidResponse(
+            "something that is no manifest",
+        ));
     }
-    let written = shape.and_then(Shape::media_type);
+    let written = shape.and_then(UpstreamManifestShape::media_type);
     let media_type = header_manifest_type(headers)
         .or(written)
         .or_else(|| media_type(headers));
-    Ok(Manifest {
+    Ok(FetchedManifest {
         digest: asked.unwrap_or_else(|| Digest::sha256(&bytes)),
-        media_type: media_type.ok_or(Fault::InvalidResponse("a manifest without a media type"))?,
+        media_type: media_type.ok_or(UpstreamFault::InvalidResponse(
+            "a manifest without a media type",
+        ))?,
         bytes,
     })
 }
 
 /// The media type that a manifest declares, or else the one inferred from its fields.
 pub(crate) fn written_type(manifest: &[u8]) -> Option<String> {
-    Shape::of(manifest)?.media_type()
+    UpstreamManifestShape::of(manifest)?.media_type()
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Shape {
+struct UpstreamManifestShape {
     schema_version: Option<IgnoredAny>,
     media_type: Option<String>,
     manifests: Option<IgnoredAny>,
-    config: Option<Config>,
+    config: Option<ManifestShapeConfig>,
     layers: Option<IgnoredAny>,
     fs_layers: Option<IgnoredAny>,
     signatures: Option<IgnoredAny>,
@@ -162,11 +168,11 @@ struct Shape {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Config {
+struct ManifestShapeConfig {
     media_type: Option<String>,
 }
 
-impl Shape {
+impl UpstreamManifestShape {
     /// `None` if the bytes are not a manifest.
     fn of(bytes: &[u8]) -> Option<Self> {
         let shape: Self = serde_json::from_slice(bytes).ok()?;
@@ -202,37 +208,43 @@ pub(super) fn blob_range(
     headers: &HeaderMap,
     asked: &Range<u64>,
     size: u64,
-) -> Result<(bool, Range<u64>), Fault> {
+) -> Result<(bool, Range<u64>), UpstreamFault> {
     let (ranged, range) = match status {
         StatusCode::PARTIAL_CONTENT => {
             check_content_range(headers, asked, size)?;
             (true, asked.clone())
         }
         StatusCode::OK => (false, 0..size),
-        _ => return Err(Fault::Status(status)),
+        _ => return Err(UpstreamFault::Status(status)),
     };
     match content_length(headers) {
-        Some(length) if length != range.end - range.start => Err(Fault::InvalidResponse(
+        Some(length) if length != range.end - range.start => Err(UpstreamFault::InvalidResponse(
             "a blob of another size than its manifest says",
         )),
         _ => Ok((ranged, range)),
     }
 }
 
-fn check_content_range(headers: &HeaderMap, asked: &Range<u64>, size: u64) -> Result<(), Fault> {
+fn check_content_range(
+    headers: &HeaderMap,
+    asked: &Range<u64>,
+    size: u64,
+) -> Result<(), UpstreamFault> {
     let value = headers
         .get(CONTENT_RANGE)
         .and_then(|value| value.to_str().ok());
-    let (range, total) = value.and_then(content_range).ok_or(Fault::InvalidResponse(
-        "a 206 without a readable Content-Range",
-    ))?;
+    let (range, total) = value
+        .and_then(content_range)
+        .ok_or(UpstreamFault::InvalidResponse(
+            "a 206 without a readable Content-Range",
+        ))?;
     if range != *asked {
-        return Err(Fault::InvalidResponse(
+        return Err(UpstreamFault::InvalidResponse(
             "another range than the one asked for",
         ));
     }
     if total.is_some_and(|total| total != size) {
-        return Err(Fault::InvalidResponse(
+        return Err(UpstreamFault::InvalidResponse(
             "a blob of another size than its manifest says",
         ));
     }

@@ -11,60 +11,60 @@ use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use super::Access;
-use super::auth_steps::{self, Said, Shown, Step};
-use super::body::Body;
+use super::auth_steps::{self, AuthResponseSummary, RegistryAuthStep, SentCredential};
+use super::body::UpstreamBody;
 use super::challenge::Challenge;
-use super::clients::Line;
+use super::clients::GuardedConnectionPool;
 use super::credentials::Keyring;
-use super::error::Fault;
-use super::limit::{Permit, Slots};
-use super::metrics::{Counts, Kind};
-use super::setup::Setup;
-use super::timeouts::{self, Patience};
-use super::token::{Key, Tokens};
-use super::wire::{Hop, Pass, Wire};
+use super::error::UpstreamFault;
+use super::limit::{UpstreamSlotPermit, UpstreamSlots};
+use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
+use super::setup::UpstreamSetup;
+use super::timeouts::{self, UpstreamRetryPolicy};
+use super::token::{TokenCacheKey, Tokens};
+use super::wire::{FinalResponse, HostAuthHeaders, RegistryTransport};
 
 /// Sends requests to one registry.
 #[derive(Debug)]
-pub(super) struct Asker {
-    pub(super) wire: Wire,
+pub(super) struct RegistryRequester {
+    pub(super) wire: RegistryTransport,
     pub(super) tokens: Tokens,
-    slots: Slots,
+    slots: UpstreamSlots,
     stop: CancellationToken,
 }
 
 #[derive(Debug)]
-pub(super) struct Ask {
+pub(super) struct OutgoingRegistryRequest {
     pub(super) method: Method,
     pub(super) url: Url,
     pub(super) headers: HeaderMap,
-    pub(super) kind: Kind,
-    pub(super) identity: Identity,
+    pub(super) kind: UpstreamRequestKind,
+    pub(super) identity: RequestCredentials,
     /// Whether it may queue for long. True for downloads into the store, whose readers are told that it waits.
     pub(super) may_queue: bool,
-    pub(super) retry_policy: Patience,
+    pub(super) retry_policy: UpstreamRetryPolicy,
 }
 
 /// Whose credentials a request is sent with.
 #[derive(Debug)]
-pub(super) enum Identity {
+pub(super) enum RequestCredentials {
     /// This node's. It answers authentication challenges itself.
-    Own(Key),
+    Own(TokenCacheKey),
     /// A client's `Authorization` header. The response is passed on, including challenges.
     Client(Option<HeaderValue>),
     /// An anonymous client, for which this node fetches an anonymous token.
-    AnonymousClient(Key),
+    AnonymousClient(TokenCacheKey),
 }
 
 /// A response whose body has not been read yet.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct UpstreamResponse {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
-    pub(super) body: Body,
+    pub(super) body: UpstreamBody,
 }
 
-impl Ask {
+impl OutgoingRegistryRequest {
     /// Turns this into a `HEAD` request. It is not retried, because the caller falls back to `GET`.
     pub(super) fn head(mut self) -> Self {
         self.method = Method::HEAD;
@@ -74,7 +74,7 @@ impl Ask {
 
     /// Sends the request with a client's `Authorization` header.
     pub(super) fn with_client_auth(mut self, shown: HeaderValue) -> Self {
-        self.identity = Identity::Client(Some(shown));
+        self.identity = RequestCredentials::Client(Some(shown));
         self
     }
 
@@ -84,24 +84,24 @@ impl Ask {
     }
 }
 
-impl Asker {
+impl RegistryRequester {
     /// Whether a blob download could start without queueing.
     pub(super) fn has_room(&self) -> bool {
         self.slots.has_room()
     }
 
     pub(super) fn new(
-        setup: &Setup,
-        line: Option<Line>,
-        counts: Counts,
+        setup: &UpstreamSetup,
+        line: Option<GuardedConnectionPool>,
+        counts: PerRegistryMetrics,
         stop: CancellationToken,
-    ) -> Result<Self, Fault> {
-        let wire = Wire::new(setup, line, counts.clone())?;
+    ) -> Result<Self, UpstreamFault> {
+        let wire = RegistryTransport::new(setup, line, counts.clone())?;
         let keyring = Keyring::new(setup, &wire.origin);
         Ok(Self {
             wire,
             tokens: Tokens::new(keyring, stop.clone()),
-            slots: Slots::new(setup.settings.max_connections, counts),
+            slots: UpstreamSlots::new(setup.settings.max_connections, counts),
             stop,
         })
     }
@@ -112,19 +112,25 @@ impl Asker {
     }
 
     /// This node's own identity, with the credentials that `access` allows.
-    pub(super) fn own(&self, repository: &str, access: super::Access) -> Identity {
-        Identity::Own(self.tokens.key(repository, access))
+    pub(super) fn own(&self, repository: &str, access: super::Access) -> RequestCredentials {
+        RequestCredentials::Own(self.tokens.key(repository, access))
     }
 
     /// Sends the request. `Ok` is a 2xx for this node's own requests, and any status but 429 and 5xx for a client's.
-    pub(super) async fn ask(&self, ask: &Ask) -> Result<Answer, Fault> {
+    pub(super) async fn ask(
+        &self,
+        ask: &OutgoingRegistryRequest,
+    ) -> Result<UpstreamResponse, UpstreamFault> {
         // The future is too large for the stack.
         let answered = Box::pin(self.answered(ask));
         let answer = self.stop.run_until_cancelled(answered).await;
-        answer.unwrap_or(Err(Fault::Stopping))
+        answer.unwrap_or(Err(UpstreamFault::Stopping))
     }
 
-    async fn answered(&self, ask: &Ask) -> Result<Answer, Fault> {
+    async fn answered(
+        &self,
+        ask: &OutgoingRegistryRequest,
+    ) -> Result<UpstreamResponse, UpstreamFault> {
         let permit = self.turn(ask).await?;
         let deadline = Instant::now() + ask.retry_policy.headers;
         let (first, last) = timeouts::RETRY_DELAYS;
@@ -138,67 +144,93 @@ impl Asker {
             tracing::debug!(registry = %self.wire.registry(), fault = %with_causes(fault), ?delay, "retrying an upstream request");
         });
         // Do not retry a download after a timeout: another node may reach the registry sooner.
-        let elsewhere = |fault: &Fault| ask.may_queue && fault.is_timed_out();
+        let elsewhere = |fault: &UpstreamFault| ask.may_queue && fault.is_timed_out();
         // Do not retry a refused range: the caller falls back to the whole blob.
-        let whole = |fault: &Fault| ask.headers.contains_key(RANGE) && fault.is_refusal();
+        let whole = |fault: &UpstreamFault| ask.headers.contains_key(RANGE) && fault.is_refusal();
         let tries = tries.when(|fault| fault.is_transient() && !elsewhere(fault) && !whole(fault));
         let hop = timeout_at(deadline, tries).await;
-        let hop = hop.unwrap_or(Err(Fault::TimedOut(ask.retry_policy.headers)))?;
+        let hop = hop.unwrap_or(Err(UpstreamFault::TimedOut(ask.retry_policy.headers)))?;
         Ok(self.answer(ask, hop, permit))
     }
 
     /// Waits for a connection slot. The timeout is short unless `may_queue`, because a client waits for the response.
-    async fn turn(&self, ask: &Ask) -> Result<Permit, Fault> {
-        let bulk = ask.kind == Kind::Blob && ask.method == Method::GET;
+    async fn turn(
+        &self,
+        ask: &OutgoingRegistryRequest,
+    ) -> Result<UpstreamSlotPermit, UpstreamFault> {
+        let bulk = ask.kind == UpstreamRequestKind::Blob && ask.method == Method::GET;
         let longest = if ask.may_queue {
             timeouts::DOWNLOAD_SLOT_WAIT
         } else {
             timeouts::SLOT_WAIT
         };
         let permit = timeout(longest, self.slots.take(bulk)).await;
-        permit.unwrap_or(Err(Fault::Full))
+        permit.unwrap_or(Err(UpstreamFault::Full))
     }
 
-    fn answer(&self, ask: &Ask, mut hop: Hop, permit: Permit) -> Answer {
+    fn answer(
+        &self,
+        ask: &OutgoingRegistryRequest,
+        mut hop: FinalResponse,
+        permit: UpstreamSlotPermit,
+    ) -> UpstreamResponse {
         let headers = std::mem::take(hop.response.headers_mut());
         let received = self.wire.counts.bytes(ask.kind);
-        Answer {
+        UpstreamResponse {
             status: hop.response.status(),
             headers,
-            body: Body::new(hop.response, received, self.stop.clone(), Some(permit)),
+            body: UpstreamBody::new(hop.response, received, self.stop.clone(), Some(permit)),
         }
     }
 
-    async fn attempt(&self, ask: &Ask) -> Result<Hop, Fault> {
+    async fn attempt(&self, ask: &OutgoingRegistryRequest) -> Result<FinalResponse, UpstreamFault> {
         match &ask.identity {
-            Identity::Own(key) => granted(Box::pin(self.as_ourselves(ask, key)).await?),
-            Identity::Client(shown) => passable(self.as_client(ask, shown.clone()).await?),
-            Identity::AnonymousClient(key) => passable(self.as_anonymous_client(ask, key).await?),
+            RequestCredentials::Own(key) => granted(Box::pin(self.as_ourselves(ask, key)).await?),
+            RequestCredentials::Client(shown) => {
+                passable(self.as_client(ask, shown.clone()).await?)
+            }
+            RequestCredentials::AnonymousClient(key) => {
+                passable(self.as_anonymous_client(ask, key).await?)
+            }
         }
     }
 
-    async fn as_client(&self, ask: &Ask, shown: Option<HeaderValue>) -> Result<Hop, Fault> {
+    async fn as_client(
+        &self,
+        ask: &OutgoingRegistryRequest,
+        shown: Option<HeaderValue>,
+    ) -> Result<FinalResponse, UpstreamFault> {
         let account = shown.is_none().then_some(Access::Anonymous);
-        self.wire.follow(ask, &Pass::home(shown), account).await
+        self.wire
+            .follow(ask, &HostAuthHeaders::home(shown), account)
+            .await
     }
 
     /// Tries an anonymous token. If that is denied, the client gets the registry's challenge.
-    async fn as_anonymous_client(&self, ask: &Ask, key: &Key) -> Result<Hop, Fault> {
+    async fn as_anonymous_client(
+        &self,
+        ask: &OutgoingRegistryRequest,
+        key: &TokenCacheKey,
+    ) -> Result<FinalResponse, UpstreamFault> {
         match Box::pin(self.as_ourselves(ask, key)).await {
             Ok(hop) if !is_denied(&hop) => Ok(hop),
-            Ok(_) | Err(Fault::Token(_)) => self.as_client(ask, None).await,
+            Ok(_) | Err(UpstreamFault::Token(_)) => self.as_client(ask, None).await,
             Err(fault) => Err(fault),
         }
     }
 
     /// Tries one credential after another, in the order of [`auth_steps`].
-    async fn as_ourselves(&self, ask: &Ask, key: &Key) -> Result<Hop, Fault> {
+    async fn as_ourselves(
+        &self,
+        ask: &OutgoingRegistryRequest,
+        key: &TokenCacheKey,
+    ) -> Result<FinalResponse, UpstreamFault> {
         let kept = self.tokens.kept(key).await;
         let (mut shown, mut account) = match &kept {
-            Some((_, access)) => (Shown::Kept, *access),
-            None => (Shown::Nothing, key.access),
+            Some((_, access)) => (SentCredential::Kept, *access),
+            None => (SentCredential::Nothing, key.access),
         };
-        let mut pass = Pass {
+        let mut pass = HostAuthHeaders {
             home: kept.map(|(header, _)| header),
             guest: self.tokens.guest(key).await,
         };
@@ -215,30 +247,30 @@ impl Asker {
                 let told = Challenge::of(&self.wire.origin, hop.response.headers())?;
                 challenge = told.or(challenge);
             }
-            let said = Said {
+            let said = AuthResponseSummary {
                 status,
                 has_challenge: challenge.is_some(),
             };
             let access = match auth_steps::next(key.access, shown, said) {
-                Step::Take if is_denied(&hop) => return wrong.map_or(Ok(hop), Err),
-                Step::Take => return Ok(hop),
-                Step::ShowNothing => {
+                RegistryAuthStep::Take if is_denied(&hop) => return wrong.map_or(Ok(hop), Err),
+                RegistryAuthStep::Take => return Ok(hop),
+                RegistryAuthStep::ShowNothing => {
                     if let Some(header) = pass.home.take() {
                         self.tokens.forget(key, &header).await;
                     }
-                    (shown, account, challenge) = (Shown::Nothing, key.access, None);
+                    (shown, account, challenge) = (SentCredential::Nothing, key.access, None);
                     continue;
                 }
-                Step::Ping => {
+                RegistryAuthStep::Ping => {
                     challenge = self.ping_challenge(account).await;
                     key.access
                 }
-                Step::Show(access) => access,
+                RegistryAuthStep::Show(access) => access,
             };
-            if shown == Shown::Fresh(Access::Configured) {
-                let fault = Fault::Status(status);
+            if shown == SentCredential::Fresh(Access::Configured) {
+                let fault = UpstreamFault::Status(status);
                 self.tokens.refuse(&self.wire, key, &fault).await;
-                wrong = Some(Fault::Refused);
+                wrong = Some(UpstreamFault::Refused);
             }
             let Some(asked) = &challenge else {
                 return Ok(hop);
@@ -248,7 +280,7 @@ impl Asker {
             let Some(header) = header else {
                 return wrong.map_or(Ok(hop), Err);
             };
-            (pass.home, shown, account) = (Some(header), Shown::Fresh(access), access);
+            (pass.home, shown, account) = (Some(header), SentCredential::Fresh(access), access);
         }
     }
 
@@ -256,10 +288,10 @@ impl Asker {
     /// the access that it stands for, and why the operator's credentials failed.
     async fn meet(
         &self,
-        key: &Key,
+        key: &TokenCacheKey,
         access: Access,
         challenge: &Challenge,
-    ) -> Result<(Option<HeaderValue>, Access, Option<Fault>), Fault> {
+    ) -> Result<(Option<HeaderValue>, Access, Option<UpstreamFault>), UpstreamFault> {
         let mut wrong = None;
         if access == Access::Configured {
             let own = key.of(access);
@@ -284,10 +316,10 @@ impl Asker {
     /// If the registry redirects to another one that requires a token, retries with an anonymous token of that host.
     async fn as_guest(
         &self,
-        ask: &Ask,
-        key: &Key,
-        (pass, account): (&mut Pass, Access),
-    ) -> Result<Hop, Fault> {
+        ask: &OutgoingRegistryRequest,
+        key: &TokenCacheKey,
+        (pass, account): (&mut HostAuthHeaders, Access),
+    ) -> Result<FinalResponse, UpstreamFault> {
         let hop = self.wire.follow(ask, pass, Some(account)).await?;
         if hop.home || hop.response.status() != StatusCode::UNAUTHORIZED {
             return Ok(hop);
@@ -308,13 +340,15 @@ impl Asker {
     /// Gets the challenge from `/v2/`: some registries send it nowhere else.
     async fn ping_challenge(&self, account: Access) -> Option<Challenge> {
         let request = Request::new(Method::GET, self.wire.origin.ping());
-        let answer = self.wire.exchange(request, (Kind::Token, Some(account)));
+        let answer = self
+            .wire
+            .exchange(request, (UpstreamRequestKind::Token, Some(account)));
         Challenge::of(&self.wire.origin, answer.await.ok()?.headers()).ok()?
     }
 }
 
 /// For this node's own requests, any status but 2xx is an error.
-fn granted(hop: Hop) -> Result<Hop, Fault> {
+fn granted(hop: FinalResponse) -> Result<FinalResponse, UpstreamFault> {
     let status = hop.response.status();
     match status.is_success() {
         true => Ok(hop),
@@ -324,7 +358,7 @@ fn granted(hop: Hop) -> Result<Hop, Fault> {
 
 /// Filters responses for clients. A denial by the registry is passed on. A denial by its storage backend is an error,
 /// because the storage knows nothing about the client.
-fn passable(hop: Hop) -> Result<Hop, Fault> {
+fn passable(hop: FinalResponse) -> Result<FinalResponse, UpstreamFault> {
     let status = hop.response.status();
     match status.is_server_error() || (is_denied(&hop) && !hop.home) {
         true => Err(refusal(&hop, status)),
@@ -332,15 +366,15 @@ fn passable(hop: Hop) -> Result<Hop, Fault> {
     }
 }
 
-fn is_denied(hop: &Hop) -> bool {
+fn is_denied(hop: &FinalResponse) -> bool {
     let status = hop.response.status();
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
-fn refusal(hop: &Hop, status: StatusCode) -> Fault {
+fn refusal(hop: &FinalResponse, status: StatusCode) -> UpstreamFault {
     if hop.home {
-        Fault::Status(status)
+        UpstreamFault::Status(status)
     } else {
-        Fault::Storage(status)
+        UpstreamFault::Storage(status)
     }
 }

@@ -10,7 +10,7 @@ use super::Access;
 
 /// What a request was sent with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shown {
+pub(super) enum SentCredential {
     Nothing,
     /// A cached header from an earlier challenge.
     Kept,
@@ -20,14 +20,14 @@ pub(super) enum Shown {
 
 /// The parts of a response that matter for authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Said {
+pub(super) struct AuthResponseSummary {
     pub(super) status: StatusCode,
     pub(super) has_challenge: bool,
 }
 
 /// The next step of authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum RegistryAuthStep {
     /// Accept the response.
     Take,
     /// Retry without credentials.
@@ -39,17 +39,29 @@ pub(super) enum Step {
 }
 
 /// The next step for a request that may use `access`.
-pub(super) fn next(access: Access, shown: Shown, said: Said) -> Step {
+pub(super) fn next(
+    access: Access,
+    shown: SentCredential,
+    said: AuthResponseSummary,
+) -> RegistryAuthStep {
     let is_denied = matches!(
         said.status,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
     );
     match shown {
-        Shown::Kept if is_denied || said.status == StatusCode::BAD_REQUEST => Step::ShowNothing,
-        Shown::Nothing if is_denied && said.has_challenge => Step::Show(access),
-        Shown::Nothing if said.status == StatusCode::UNAUTHORIZED => Step::Ping,
-        Shown::Fresh(Access::Configured) if is_denied => Step::Show(Access::Anonymous),
-        _ => Step::Take,
+        SentCredential::Kept if is_denied || said.status == StatusCode::BAD_REQUEST => {
+            RegistryAuthStep::ShowNothing
+        }
+        SentCredential::Nothing if is_denied && said.has_challenge => {
+            RegistryAuthStep::Show(access)
+        }
+        SentCredential::Nothing if said.status == StatusCode::UNAUTHORIZED => {
+            RegistryAuthStep::Ping
+        }
+        SentCredential::Fresh(Access::Configured) if is_denied => {
+            RegistryAuthStep::Show(Access::Anonymous)
+        }
+        _ => RegistryAuthStep::Take,
     }
 }
 
@@ -60,32 +72,65 @@ mod tests {
 
     #[test]
     fn credentials_are_renewed_then_left_out() {
-        let (nothing, kept) = (Shown::Nothing, Shown::Kept);
-        let (own, anonymous) = (Shown::Fresh(Configured), Shown::Fresh(Anonymous));
+        let (nothing, kept) = (SentCredential::Nothing, SentCredential::Kept);
+        let (own, anonymous) = (
+            SentCredential::Fresh(Configured),
+            SentCredential::Fresh(Anonymous),
+        );
         for (access, shown, status, has_challenge, step) in [
-            (Anonymous, nothing, 200, false, Step::Take),
-            (Anonymous, nothing, 401, true, Step::Show(Anonymous)),
-            (Configured, nothing, 401, true, Step::Show(Configured)),
-            (Configured, nothing, 403, true, Step::Show(Configured)),
-            (Anonymous, nothing, 401, false, Step::Ping),
-            (Anonymous, nothing, 403, false, Step::Take),
-            (Anonymous, nothing, 404, false, Step::Take),
+            (Anonymous, nothing, 200, false, RegistryAuthStep::Take),
+            (
+                Anonymous,
+                nothing,
+                401,
+                true,
+                RegistryAuthStep::Show(Anonymous),
+            ),
+            (
+                Configured,
+                nothing,
+                401,
+                true,
+                RegistryAuthStep::Show(Configured),
+            ),
+            (
+                Configured,
+                nothing,
+                403,
+                true,
+                RegistryAuthStep::Show(Configured),
+            ),
+            (Anonymous, nothing, 401, false, RegistryAuthStep::Ping),
+            (Anonymous, nothing, 403, false, RegistryAuthStep::Take),
+            (Anonymous, nothing, 404, false, RegistryAuthStep::Take),
             // Expired: ECR Public says 400, others 401 or 403, with or without a challenge.
-            (Anonymous, kept, 400, false, Step::ShowNothing),
-            (Anonymous, kept, 401, false, Step::ShowNothing),
-            (Configured, kept, 401, true, Step::ShowNothing),
-            (Configured, kept, 403, false, Step::ShowNothing),
-            (Anonymous, kept, 404, false, Step::Take),
-            (Configured, own, 401, true, Step::Show(Anonymous)),
-            (Configured, own, 403, false, Step::Show(Anonymous)),
+            (Anonymous, kept, 400, false, RegistryAuthStep::ShowNothing),
+            (Anonymous, kept, 401, false, RegistryAuthStep::ShowNothing),
+            (Configured, kept, 401, true, RegistryAuthStep::ShowNothing),
+            (Configured, kept, 403, false, RegistryAuthStep::ShowNothing),
+            (Anonymous, kept, 404, false, RegistryAuthStep::Take),
+            (
+                Configured,
+                own,
+                401,
+                true,
+                RegistryAuthStep::Show(Anonymous),
+            ),
+            (
+                Configured,
+                own,
+                403,
+                false,
+                RegistryAuthStep::Show(Anonymous),
+            ),
             // The request itself is refused.
-            (Configured, own, 400, false, Step::Take),
-            (Configured, anonymous, 401, true, Step::Take),
-            (Anonymous, anonymous, 403, false, Step::Take),
-            (Anonymous, kept, 500, false, Step::Take),
+            (Configured, own, 400, false, RegistryAuthStep::Take),
+            (Configured, anonymous, 401, true, RegistryAuthStep::Take),
+            (Anonymous, anonymous, 403, false, RegistryAuthStep::Take),
+            (Anonymous, kept, 500, false, RegistryAuthStep::Take),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let said = Said {
+            let said = AuthResponseSummary {
                 status,
                 has_challenge,
             };
@@ -101,16 +146,16 @@ mod tests {
     fn authentication_terminates() {
         for access in [Anonymous, Configured] {
             for status in [400, 401, 403] {
-                let said = Said {
+                let said = AuthResponseSummary {
                     status: StatusCode::from_u16(status).unwrap(),
                     has_challenge: true,
                 };
-                let mut shown = Shown::Kept;
+                let mut shown = SentCredential::Kept;
                 let steps = std::iter::from_fn(|| {
                     shown = match next(access, shown, said) {
-                        Step::Take | Step::Ping => return None,
-                        Step::ShowNothing => Shown::Nothing,
-                        Step::Show(access) => Shown::Fresh(access),
+                        RegistryAuthStep::Take | RegistryAuthStep::Ping => return None,
+                        RegistryAuthStep::ShowNothing => SentCredential::Nothing,
+                        RegistryAuthStep::Show(access) => SentCredential::Fresh(access),
                     };
                     Some(shown)
                 });

@@ -10,9 +10,9 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::error::{Fault, UpstreamError};
+use super::error::{UpstreamError, UpstreamFault};
 use super::gzip;
-use super::limit::Permit;
+use super::limit::UpstreamSlotPermit;
 use crate::sources::bandwidth::Bandwidth;
 
 /// A body as callers get it. After an error nothing follows.
@@ -31,14 +31,14 @@ const END: Duration = Duration::from_secs(1);
 /// Detects stalls. Only time spent waiting for upstream counts, so a slow reader on our side is never mistaken for a
 /// slow upstream.
 #[derive(Debug, Default)]
-struct Pace {
+struct BodyStallDetector {
     waited: Duration,
     received: u64,
     /// No minimum rate: only the idle timeout applies.
     any: bool,
 }
 
-impl Pace {
+impl BodyStallDetector {
     /// How long the next bytes may take.
     fn allowance(&self) -> Duration {
         if self.any {
@@ -63,28 +63,28 @@ impl Pace {
 }
 
 #[derive(Debug)]
-pub(super) struct Body {
+pub(super) struct UpstreamBody {
     response: reqwest::Response,
-    pace: Pace,
+    pace: BodyStallDetector,
     /// The expected length, if known.
     due: Option<u64>,
     got: u64,
     received: Counter,
     stop: CancellationToken,
-    _permit: Option<Permit>,
+    _permit: Option<UpstreamSlotPermit>,
 }
 
-impl Body {
+impl UpstreamBody {
     /// `received` counts its bytes; `permit` is released when it ends.
     pub(super) fn new(
         response: reqwest::Response,
         received: Counter,
         stop: CancellationToken,
-        permit: Option<Permit>,
+        permit: Option<UpstreamSlotPermit>,
     ) -> Self {
         Self {
             response,
-            pace: Pace::default(),
+            pace: BodyStallDetector::default(),
             due: None,
             got: 0,
             received,
@@ -113,22 +113,24 @@ impl Body {
     }
 
     /// The next bytes; `None` at the end of a body that has the length it should have.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, UpstreamFault> {
         let Some(chunk) = self.chunk().await? else {
             return match self.due {
-                Some(due) if self.got < due => Err(Fault::Short { got: self.got, due }),
+                Some(due) if self.got < due => Err(UpstreamFault::Short { got: self.got, due }),
                 _ => Ok(None),
             };
         };
         self.got += chunk.len() as u64;
         self.received.inc_by(chunk.len() as u64);
         if self.due.is_some_and(|due| self.got > due) {
-            return Err(Fault::InvalidResponse("a body longer than it should be"));
+            return Err(UpstreamFault::InvalidResponse(
+                "a body longer than it should be",
+            ));
         }
         Ok(Some(chunk))
     }
 
-    async fn chunk(&mut self) -> Result<Option<Bytes>, Fault> {
+    async fn chunk(&mut self) -> Result<Option<Bytes>, UpstreamFault> {
         if self.due == Some(self.got) {
             // All expected bytes have arrived, so an unclean end does not matter.
             let end = timeout(END, self.response.chunk()).await;
@@ -138,27 +140,28 @@ impl Body {
         let next = timeout(self.pace.allowance(), self.response.chunk());
         let next = self.stop.run_until_cancelled(next).await;
         let chunk = next
-            .ok_or(Fault::Stopping)?
-            .map_err(|_| Fault::Stalled {
+            .ok_or(UpstreamFault::Stopping)?
+            .map_err(|_| UpstreamFault::Stalled {
                 floor: FLOOR,
                 window: WINDOW,
             })?
-            .map_err(Fault::broken)?;
+            .map_err(UpstreamFault::broken)?;
         let length = chunk.as_ref().map_or(0, Bytes::len);
         self.pace.took(began.elapsed(), length);
         Ok(chunk)
     }
 
     /// The whole of a JSON document, when it is not longer than `limit`.
-    pub(super) async fn document(self, limit: usize) -> Result<Bytes, Fault> {
-        gzip::unpacked(self.collect(limit).await?, limit).ok_or(Fault::InvalidResponse(LONG))
+    pub(super) async fn document(self, limit: usize) -> Result<Bytes, UpstreamFault> {
+        gzip::unpacked(self.collect(limit).await?, limit)
+            .ok_or(UpstreamFault::InvalidResponse(LONG))
     }
 
-    async fn collect(mut self, limit: usize) -> Result<Bytes, Fault> {
+    async fn collect(mut self, limit: usize) -> Result<Bytes, UpstreamFault> {
         let mut whole = BytesMut::new();
         while let Some(chunk) = self.next().await? {
             if whole.len() + chunk.len() > limit {
-                return Err(Fault::InvalidResponse(LONG));
+                return Err(UpstreamFault::InvalidResponse(LONG));
             }
             whole.extend_from_slice(&chunk);
         }
@@ -170,7 +173,7 @@ impl Body {
     pub(super) fn into_stream(
         self,
         bandwidth: &Bandwidth,
-        blame: impl Fn(Fault) -> UpstreamError + Send + 'static,
+        blame: impl Fn(UpstreamFault) -> UpstreamError + Send + 'static,
     ) -> ByteStream {
         let limits = [bandwidth.upstream.clone(), bandwidth.download.clone()];
         stream::try_unfold(
@@ -196,10 +199,10 @@ mod tests {
     use futures_util::Stream;
 
     use super::*;
-    use crate::sources::bandwidth::Limit;
+    use crate::sources::bandwidth::BandwidthLimit;
 
     /// A body that comes in the given pieces, each after its delay in milliseconds.
-    fn body(pieces: Vec<(u64, usize)>) -> Body {
+    fn body(pieces: Vec<(u64, usize)>) -> UpstreamBody {
         let pieces = stream::iter(pieces).then(|(delay, length)| async move {
             tokio::time::sleep(Duration::from_millis(delay)).await;
             Ok::<_, Infallible>(Bytes::from(vec![7; length]))
@@ -207,13 +210,13 @@ mod tests {
         of(pieces)
     }
 
-    fn of(pieces: impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static) -> Body {
+    fn of(pieces: impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static) -> UpstreamBody {
         let response = http::Response::new(reqwest::Body::wrap_stream(pieces));
         let stop = CancellationToken::new();
-        Body::new(response.into(), Counter::default(), stop, None)
+        UpstreamBody::new(response.into(), Counter::default(), stop, None)
     }
 
-    async fn drain(mut body: Body) -> (u64, Option<Fault>) {
+    async fn drain(mut body: UpstreamBody) -> (u64, Option<UpstreamFault>) {
         loop {
             match body.next().await {
                 Ok(Some(_)) => {}
@@ -240,7 +243,10 @@ mod tests {
         let began = Instant::now();
         let (got, fault) = drain(body(vec![(0, 1 << 20), (60_000, 1)])).await;
         assert_eq!(got, 1 << 20);
-        assert!(matches!(fault, Some(Fault::Stalled { .. })), "{fault:?}");
+        assert!(
+            matches!(fault, Some(UpstreamFault::Stalled { .. })),
+            "{fault:?}"
+        );
         assert_eq!(began.elapsed().as_secs(), 20);
     }
 
@@ -248,7 +254,10 @@ mod tests {
     async fn a_trickle_is_a_stall_after_twenty_seconds() {
         let began = Instant::now();
         let (got, fault) = drain(body(vec![(1000, 15 << 10); 100])).await;
-        assert!(matches!(fault, Some(Fault::Stalled { .. })), "{fault:?}");
+        assert!(
+            matches!(fault, Some(UpstreamFault::Stalled { .. })),
+            "{fault:?}"
+        );
         assert!((19..=20).contains(&(got / (15 << 10))), "{got}");
         assert_eq!(began.elapsed().as_secs(), 20);
     }
@@ -273,10 +282,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lengths_are_held() {
         let (got, fault) = drain(body(vec![(0, 10)]).with_length(11)).await;
-        assert!(matches!(fault, Some(Fault::Short { got: 10, due: 11 })));
+        assert!(matches!(
+            fault,
+            Some(UpstreamFault::Short { got: 10, due: 11 })
+        ));
         assert_eq!(got, 10);
         let (_, fault) = drain(body(vec![(0, 10), (0, 1)]).with_length(10)).await;
-        assert!(matches!(fault, Some(Fault::InvalidResponse(_))));
+        assert!(matches!(fault, Some(UpstreamFault::InvalidResponse(_))));
         let (_, fault) = drain(body(vec![(0, 10)]).with_length(10)).await;
         assert!(fault.is_none());
     }
@@ -295,13 +307,13 @@ mod tests {
         let body = body(vec![(10_000, 1)]);
         body.stop.cancel();
         let (_, fault) = drain(body).await;
-        assert!(matches!(fault, Some(Fault::Stopping)));
+        assert!(matches!(fault, Some(UpstreamFault::Stopping)));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_limited_body_takes_its_time_and_is_no_stall() {
         let mut bandwidth = Bandwidth::default();
-        bandwidth.upstream = Limit::of(1 << 10);
+        bandwidth.upstream = BandwidthLimit::of(1 << 10);
         let began = Instant::now();
         let blame = |fault| UpstreamError::new(&"registry.test", fault);
         let chunks = body(vec![(0, 1 << 10); 60]).into_stream(&bandwidth, blame);

@@ -9,8 +9,8 @@ use http::header::WWW_AUTHENTICATE;
 use http::{HeaderMap, HeaderValue};
 use url::Url;
 
-use super::error::Fault;
-use super::origin::Origin;
+use super::error::UpstreamFault;
+use super::origin::RegistryOrigin;
 
 /// The authentication that a registry requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,14 +33,17 @@ pub(super) struct TokenService {
 
 /// A challenge as written.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Written {
+struct RawChallenge {
     scheme: String,
     parameters: Vec<(String, String)>,
 }
 
 impl Challenge {
     /// Picks the challenge to answer: the registry's own token service, else Basic, else a foreign token service.
-    pub(super) fn of(origin: &Origin, headers: &HeaderMap) -> Result<Option<Self>, Fault> {
+    pub(super) fn of(
+        origin: &RegistryOrigin,
+        headers: &HeaderMap,
+    ) -> Result<Option<Self>, UpstreamFault> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter();
         let all = values.flat_map(|value| known(value, |realm| origin.any_token_service(realm)));
         let best = all.min_by_key(|challenge| match challenge {
@@ -53,7 +56,7 @@ impl Challenge {
     }
 
     /// The token service of a host that the registry redirected to. It gets only anonymous requests.
-    pub(super) fn of_guest(origin: &Origin, headers: &HeaderMap) -> Option<TokenService> {
+    pub(super) fn of_guest(origin: &RegistryOrigin, headers: &HeaderMap) -> Option<TokenService> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter();
         let mut challenges =
             values.flat_map(|value| known(value, |realm| origin.any_token_service(realm)));
@@ -67,10 +70,12 @@ impl Challenge {
     }
 
     /// Checks that a client may see this header: every token service in it must belong to the registry.
-    pub(super) fn vet(origin: &Origin, value: &HeaderValue) -> Result<(), Fault> {
+    pub(super) fn vet(origin: &RegistryOrigin, value: &HeaderValue) -> Result<(), UpstreamFault> {
         let challenges = known(value, |realm| Ok((origin.token_service(realm)?, true)));
         if challenges.is_empty() {
-            return Err(Fault::InvalidResponse("a challenge with an unknown scheme"));
+            return Err(UpstreamFault::InvalidResponse(
+                "a challenge with an unknown scheme",
+            ));
         }
         challenges.into_iter().try_for_each(|known| known.map(drop))
     }
@@ -79,8 +84,8 @@ impl Challenge {
 /// The challenges of one header that are of a known kind.
 fn known(
     value: &HeaderValue,
-    token_service: impl Fn(&str) -> Result<(Url, bool), Fault>,
-) -> Vec<Result<Challenge, Fault>> {
+    token_service: impl Fn(&str) -> Result<(Url, bool), UpstreamFault>,
+) -> Vec<Result<Challenge, UpstreamFault>> {
     let text = String::from_utf8_lossy(value.as_bytes());
     let known = written(&text).into_iter().filter_map(|challenge| {
         let parameter = |name: &str| {
@@ -108,9 +113,9 @@ fn known(
 }
 
 /// The challenges as written. A word before `=` is a parameter; any other begins a challenge.
-fn written(text: &str) -> Vec<Written> {
+fn written(text: &str) -> Vec<RawChallenge> {
     let mut letters = text.chars().peekable();
-    let mut found: Vec<Written> = Vec::new();
+    let mut found: Vec<RawChallenge> = Vec::new();
     loop {
         skip(&mut letters, |letter| {
             letter.is_whitespace() || letter == ','
@@ -123,9 +128,9 @@ fn written(text: &str) -> Vec<Written> {
             if word.is_empty() {
                 return found;
             }
-            found.push(Written {
+            found.push(RawChallenge {
                 scheme: word,
-                ..Written::default()
+                ..RawChallenge::default()
             });
             continue;
         }
@@ -169,11 +174,11 @@ fn quoted(letters: &mut Letters<'_>) -> String {
 mod tests {
     use super::*;
 
-    fn origin() -> Origin {
-        Origin::new(&"r.example".parse().unwrap(), "https://r.example").unwrap()
+    fn origin() -> RegistryOrigin {
+        RegistryOrigin::new(&"r.example".parse().unwrap(), "https://r.example").unwrap()
     }
 
-    fn of(text: &[u8]) -> Result<Option<Challenge>, Fault> {
+    fn of(text: &[u8]) -> Result<Option<Challenge>, UpstreamFault> {
         let value = HeaderValue::from_bytes(text).unwrap();
         Challenge::of(
             &origin(),

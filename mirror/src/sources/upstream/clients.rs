@@ -8,11 +8,11 @@ use darner_service::telemetry::with_causes;
 use darner_service::{pem, settings};
 use reqwest::{Client, ClientBuilder, Identity, redirect};
 
-use super::dial::Guard;
-use super::error::Fault;
-use super::retry_policy;
-use super::setup::{Authorities, Setup};
-use super::trust::{self, Beside};
+use super::dial::DialGuard;
+use super::error::UpstreamFault;
+use super::setup::{Authorities, UpstreamSetup};
+use super::timeouts;
+use super::trust::{self, ExtraTrustRoots};
 
 /// Go's clients take ten times as much: registries behind other programs send policies of some kilobytes.
 const MAX_HEADERS: usize = 1000;
@@ -32,19 +32,23 @@ pub(super) struct Clients {
 
 /// An address guard with its HTTP clients. Clones share the connections.
 #[derive(Debug, Clone)]
-pub(super) struct Line(Arc<Kept>);
+pub(super) struct GuardedConnectionPool(Arc<ConnectionPoolState>);
 
 #[derive(Debug)]
-struct Kept {
-    setup: Setup,
-    guard: Guard,
+struct ConnectionPoolState {
+    setup: UpstreamSetup,
+    guard: DialGuard,
     is_loopback: bool,
     clients: OnceLock<Clients>,
 }
 
-impl Line {
-    pub(super) fn new(setup: &Setup, guard: Guard, is_loopback: bool) -> Result<Self, Fault> {
-        let line = Self(Arc::new(Kept {
+impl GuardedConnectionPool {
+    pub(super) fn new(
+        setup: &UpstreamSetup,
+        guard: DialGuard,
+        is_loopback: bool,
+    ) -> Result<Self, UpstreamFault> {
+        let line = Self(Arc::new(ConnectionPoolState {
             setup: setup.clone(),
             guard,
             is_loopback,
@@ -58,14 +62,14 @@ impl Line {
         Ok(line)
     }
 
-    pub(super) fn guard(&self) -> &Guard {
+    pub(super) fn guard(&self) -> &DialGuard {
         &self.0.guard
     }
 
     /// Builds the clients on first use: each has its own copy of the system's certificates (over 1 MiB), and most known
     /// registries are never contacted.
-    pub(super) fn clients(&self) -> Result<&Clients, Fault> {
-        let Kept { clients, .. } = &*self.0;
+    pub(super) fn clients(&self) -> Result<&Clients, UpstreamFault> {
+        let ConnectionPoolState { clients, .. } = &*self.0;
         if let Some(clients) = clients.get() {
             return Ok(clients);
         }
@@ -75,13 +79,13 @@ impl Line {
 }
 
 impl Clients {
-    fn new(kept: &Kept) -> Result<Self, Fault> {
+    fn new(kept: &ConnectionPoolState) -> Result<Self, UpstreamFault> {
         let identity = identity(&kept.setup.settings)?;
-        let home = client(kept, Beside::ListedOnly, identity.as_deref())?;
+        let home = client(kept, ExtraTrustRoots::ListedOnly, identity.as_deref())?;
         let is_plain = identity.is_none() && kept.setup.authorities() == Authorities::System;
         let away = match is_plain {
             true => home.clone(),
-            false => client(kept, Beside::System, None)?,
+            false => client(kept, ExtraTrustRoots::System, None)?,
         };
         Ok(Self { home, away })
     }
@@ -92,8 +96,12 @@ impl Clients {
     }
 }
 
-fn client(kept: &Kept, beside: Beside, identity: Option<&str>) -> Result<Client, Fault> {
-    let Kept { setup, guard, .. } = kept;
+fn client(
+    kept: &ConnectionPoolState,
+    beside: ExtraTrustRoots,
+    identity: Option<&str>,
+) -> Result<Client, UpstreamFault> {
+    let ConnectionPoolState { setup, guard, .. } = kept;
     let settings = &setup.settings;
     let builder = || {
         let mut builder = Client::builder()
@@ -115,12 +123,12 @@ fn client(kept: &Kept, beside: Beside, identity: Option<&str>) -> Result<Client,
     if let Some(listed) = setup.authorities().pem()? {
         let trust = trust::config(&listed, beside, identity)?;
         let client = builder().tls_backend_preconfigured(trust).build();
-        return client.map_err(Fault::Client);
+        return client.map_err(UpstreamFault::Client);
     }
     let identity = identity
         .map(|pem| Identity::from_pem(pem.as_bytes()))
         .transpose();
-    let identity = identity.map_err(Fault::Client)?;
+    let identity = identity.map_err(UpstreamFault::Client)?;
     let builder = || match &identity {
         Some(identity) => builder().identity(identity.clone()),
         None => builder(),
@@ -131,7 +139,7 @@ fn client(kept: &Kept, beside: Beside, identity: Option<&str>) -> Result<Client,
         Err(error) => {
             tracing::warn!(registry = %settings.name, error = %with_causes(&error), "no system certificates: https upstreams will be refused; install ca-certificates or set ca_file");
             let client = builder().tls_certs_only([]).build();
-            client.map_err(Fault::Client)
+            client.map_err(UpstreamFault::Client)
         }
     }
 }
@@ -146,12 +154,12 @@ pub(super) fn tolerant(builder: ClientBuilder) -> ClientBuilder {
 }
 
 /// The client certificate and its key, PEM.
-fn identity(settings: &settings::Upstream) -> Result<Option<String>, Fault> {
+fn identity(settings: &settings::UpstreamSettings) -> Result<Option<String>, UpstreamFault> {
     let (Some(certificate), Some(key)) = (&settings.client_cert_file, &settings.client_key_file)
     else {
         return Ok(None);
     };
-    let read = |setting, path| pem::read(path).map_err(|error| Fault::File(setting, error));
+    let read = |setting, path| pem::read(path).map_err(|error| UpstreamFault::File(setting, error));
     let certificate = read("client_cert_file", certificate)?;
     Ok(Some(certificate + &read("client_key_file", key)?))
 }

@@ -17,10 +17,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::error::Fault;
-use super::origin::Origin;
-use super::setup::Setup;
-use config::{DockerConfig, Entry};
+use super::error::UpstreamFault;
+use super::origin::RegistryOrigin;
+use super::setup::UpstreamSetup;
+use config::{DockerConfig, DockerConfigEntry};
 
 /// Short, because a client is waiting for the request that needs the credentials.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ pub(super) struct Keyring {
 
 /// Credentials for a registry or its token service.
 #[derive(Debug)]
-pub(super) enum Login {
+pub(super) enum RegistryCredential {
     Password {
         username: String,
         password: Secret,
@@ -63,14 +63,14 @@ pub(super) enum Login {
 /// A helper's output. It has no `Debug`, so that the secret cannot be logged.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Reply {
+struct CredentialHelperReply {
     username: String,
     secret: String,
 }
 
 impl Keyring {
-    pub(super) fn new(setup: &Setup, origin: &Origin) -> Self {
-        let Setup {
+    pub(super) fn new(setup: &UpstreamSetup, origin: &RegistryOrigin) -> Self {
+        let UpstreamSetup {
             settings, login, ..
         } = setup;
         let (hosts, server) = hosts(&settings.name, origin);
@@ -91,29 +91,33 @@ impl Keyring {
     }
 
     /// The credentials for a repository, as they are now.
-    pub(super) async fn login(&self, repository: &str) -> Result<Option<Login>, Fault> {
+    pub(super) async fn login(
+        &self,
+        repository: &str,
+    ) -> Result<Option<RegistryCredential>, UpstreamFault> {
         if let Some(from_manager) = &self.from_manager {
-            return Ok(Some(Login::Password {
+            return Ok(Some(RegistryCredential::Password {
                 username: from_manager.username.clone(),
                 password: Secret::new(from_manager.password.clone()),
             }));
         }
         if let Some(given) = &self.given {
             let password = Secret::read(&given.password_file);
-            return Ok(Some(Login::Password {
+            return Ok(Some(RegistryCredential::Password {
                 username: given.username.clone(),
                 password: password
-                    .map_err(|error| Fault::CredentialsFile("password_file", error))?,
+                    .map_err(|error| UpstreamFault::CredentialsFile("password_file", error))?,
             }));
         }
         if let Some(path) = &self.file {
             let text = text_file::read(path)
-                .map_err(|error| Fault::CredentialsFile("credentials_file", error))?;
-            let config = DockerConfig::parse(text.as_bytes())
-                .ok_or(Fault::Credentials("credentials_file is not Docker's JSON"))?;
+                .map_err(|error| UpstreamFault::CredentialsFile("credentials_file", error))?;
+            let config = DockerConfig::parse(text.as_bytes()).ok_or(UpstreamFault::Credentials(
+                "credentials_file is not Docker's JSON",
+            ))?;
             match config.find(&self.hosts, repository) {
-                Some(Entry::Login(login)) => return Ok(Some(login)),
-                Some(Entry::Helper(name)) => return ask(&name, &self.server).await,
+                Some(DockerConfigEntry::Login(login)) => return Ok(Some(login)),
+                Some(DockerConfigEntry::Helper(name)) => return ask(&name, &self.server).await,
                 None => {}
             }
         }
@@ -124,7 +128,7 @@ impl Keyring {
     }
 }
 
-fn hosts(name: &RegistryPattern, origin: &Origin) -> (Vec<String>, String) {
+fn hosts(name: &RegistryPattern, origin: &RegistryOrigin) -> (Vec<String>, String) {
     if name.as_str() == HUB && origin.is_known_as(&HUB_HOSTS) {
         return (HUB_HOSTS.map(str::to_owned).to_vec(), HUB_SERVER.to_owned());
     }
@@ -137,23 +141,28 @@ fn hosts(name: &RegistryPattern, origin: &Origin) -> (Vec<String>, String) {
 }
 
 /// Runs `docker-credential-<name> get`. A helper without credentials exits with a failure status.
-async fn ask(name: &str, server: &str) -> Result<Option<Login>, Fault> {
+async fn ask(name: &str, server: &str) -> Result<Option<RegistryCredential>, UpstreamFault> {
     ask_program(format!("{HELPER_PREFIX}{name}").as_ref(), server).await
 }
 
-pub(super) async fn ask_program(program: &Path, server: &str) -> Result<Option<Login>, Fault> {
+pub(super) async fn ask_program(
+    program: &Path,
+    server: &str,
+) -> Result<Option<RegistryCredential>, UpstreamFault> {
     let asked = timeout(HELPER_TIMEOUT, run(program, server)).await;
-    let asked = asked.map_err(|_| Fault::Credentials("the credential helper does not answer"))?;
-    let Some(reply) = asked.map_err(Fault::CredentialHelper)? else {
+    let asked =
+        asked.map_err(|_| UpstreamFault::Credentials("the credential helper does not answer"))?;
+    let Some(reply) = asked.map_err(UpstreamFault::CredentialHelper)? else {
         return Ok(None);
     };
     // Drop the parser's error: it may quote the secret.
-    let reply: Reply = serde_json::from_slice(&reply)
-        .map_err(|_| Fault::Credentials("the credential helper's answer is not its JSON"))?;
+    let reply: CredentialHelperReply = serde_json::from_slice(&reply).map_err(|_| {
+        UpstreamFault::Credentials("the credential helper's answer is not its JSON")
+    })?;
     let secret = Secret::new(reply.secret);
     Ok(Some(match reply.username.as_str() {
-        TOKEN_USER => Login::Identity(secret),
-        _ => Login::Password {
+        TOKEN_USER => RegistryCredential::Identity(secret),
+        _ => RegistryCredential::Password {
             username: reply.username,
             password: secret,
         },

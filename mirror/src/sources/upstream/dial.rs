@@ -16,8 +16,8 @@ use parking_lot::{Mutex, MutexGuard};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use url::{Host, Url};
 
-use super::error::Fault;
-use super::origin::Origin;
+use super::error::UpstreamFault;
+use super::origin::RegistryOrigin;
 
 /// Classes of addresses, from the most public to the most restricted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,14 +33,14 @@ pub(super) enum Zone {
 /// A redirect led to an address that this upstream may not send us to.
 #[derive(Debug, thiserror::Error)]
 #[error("no address of the host is one that this upstream may send us to")]
-pub(super) struct Refused;
+pub(super) struct AddressRefused;
 
 /// The address policy of one upstream. Clones share what it has learnt from DNS.
 #[derive(Debug, Clone)]
-pub(super) struct Guard(Arc<Rule>);
+pub(super) struct DialGuard(Arc<DialPolicy>);
 
 #[derive(Debug)]
-struct Rule {
+struct DialPolicy {
     /// The upstream's own host.
     own: Option<Host>,
     /// Proxies are the operator's choice too.
@@ -49,8 +49,8 @@ struct Rule {
     reach: Mutex<Option<Zone>>,
 }
 
-impl Guard {
-    pub(super) fn new(origin: &Origin) -> Self {
+impl DialGuard {
+    pub(super) fn new(origin: &RegistryOrigin) -> Self {
         let own = origin.host().map(|host| host.to_owned());
         let reach = match &own {
             Some(Host::Domain(_)) if origin.is_loopback() => Some(Zone::Loopback),
@@ -72,7 +72,7 @@ impl Guard {
     }
 
     fn of(own: Option<Host>, reach: Option<Zone>) -> Self {
-        Self(Arc::new(Rule {
+        Self(Arc::new(DialPolicy {
             own,
             proxies: proxies(),
             reach: Mutex::new(reach),
@@ -81,7 +81,7 @@ impl Guard {
 
     /// Refuses a URL with an address in it that must not be dialled. A name is checked when it is
     /// resolved.
-    pub(super) fn check(&self, url: &Url) -> Result<(), Fault> {
+    pub(super) fn check(&self, url: &Url) -> Result<(), UpstreamFault> {
         let address: IpAddr = match url.host() {
             Some(Host::Ipv4(address)) => address.into(),
             Some(Host::Ipv6(address)) => address.into(),
@@ -90,7 +90,7 @@ impl Guard {
         if self.admits(address) || url.host().map(|host| host.to_owned()) == self.0.own {
             return Ok(());
         }
-        Err(Fault::Redirect(
+        Err(UpstreamFault::Redirect(
             "to an address that it may not send us to: link-local, loopback or private",
         ))
     }
@@ -104,17 +104,25 @@ impl Guard {
     }
 
     /// The addresses of `host` that may be dialled, by look-up where it is a name.
-    pub(super) async fn addresses(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, Fault> {
-        let unreachable = |_| Fault::NotAllowed("its name is not found");
+    pub(super) async fn addresses(
+        &self,
+        host: &str,
+        port: u16,
+    ) -> Result<Vec<SocketAddr>, UpstreamFault> {
+        let unreachable = |_| UpstreamFault::NotAllowed("its name is not found");
         let found = tokio::net::lookup_host((host, port)).await;
         let found = found.map_err(unreachable)?.collect();
         let refused = "none of its addresses is one that may be reached from here: give it a [[route]] with private = true if it is to be";
         self.admitted(host, found)
-            .map_err(|Refused| Fault::NotAllowed(refused))
+            .map_err(|AddressRefused| UpstreamFault::NotAllowed(refused))
     }
 
     /// Which of the addresses found for `name` may be dialled.
-    fn admitted(&self, name: &str, found: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, Refused> {
+    fn admitted(
+        &self,
+        name: &str,
+        found: Vec<SocketAddr>,
+    ) -> Result<Vec<SocketAddr>, AddressRefused> {
         if self.0.proxies.iter().any(|proxy| proxy == name) {
             return Ok(found);
         }
@@ -132,7 +140,7 @@ impl Guard {
             .filter(|address| zone(address.ip()) <= reach)
             .collect();
         if admitted.is_empty() {
-            return Err(Refused);
+            return Err(AddressRefused);
         }
         Ok(admitted)
     }
@@ -147,7 +155,7 @@ fn learnt(before: Option<Zone>, found: &[SocketAddr]) -> Option<Zone> {
     elsewhere.or(before).or(here)
 }
 
-impl Resolve for Guard {
+impl Resolve for DialGuard {
     fn resolve(&self, name: Name) -> Resolving {
         let guard = self.clone();
         Box::pin(async move {
@@ -217,8 +225,8 @@ fn zone_v6(address: Ipv6Addr) -> Zone {
 mod tests {
     use super::*;
 
-    fn guard(url: &str) -> Guard {
-        Guard::new(&Origin::new(&"r.example".parse().unwrap(), url).unwrap())
+    fn guard(url: &str) -> DialGuard {
+        DialGuard::new(&RegistryOrigin::new(&"r.example".parse().unwrap(), url).unwrap())
     }
 
     fn addresses(list: &[&str]) -> Vec<SocketAddr> {
@@ -311,7 +319,8 @@ mod tests {
     #[test]
     fn dns_rebinding_to_loopback_is_refused() {
         let here = addresses(&["127.0.0.1"]);
-        let leads_here = |guard: &Guard| guard.admitted("storage.example", here.clone()).is_ok();
+        let leads_here =
+            |guard: &DialGuard| guard.admitted("storage.example", here.clone()).is_ok();
         let always = guard("http://r.example");
         assert!(always.admitted("r.example", here.clone()).is_ok() && leads_here(&always));
         let turned = guard("https://r.example");
@@ -351,6 +360,9 @@ mod tests {
             .build()
             .unwrap();
         let error = client.get("http://localhost:1/").send().await.unwrap_err();
-        assert!(matches!(Fault::network(error), Fault::Redirect(_)));
+        assert!(matches!(
+            UpstreamFault::network(error),
+            UpstreamFault::Redirect(_)
+        ));
     }
 }

@@ -13,12 +13,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::answer::{self, blob_range, content_length, content_range};
-use super::ask::{Answer, Ask, Asker};
-use super::error::Fault;
-use super::health::Health;
-use super::metrics::Kind;
-use super::timeouts::Patience;
-use super::{Access, Manifest, ManifestHead};
+use super::ask::{OutgoingRegistryRequest, RegistryRequester, UpstreamResponse};
+use super::error::UpstreamFault;
+use super::health::EndpointHealth;
+use super::metrics::UpstreamRequestKind;
+use super::timeouts::UpstreamRetryPolicy;
+use super::{Access, FetchedManifest, ManifestHead};
 use crate::cache::{LazyCache, expiring_cache, lazy_cache};
 
 /// Every form of a manifest that a client may want, so that upstream converts nothing.
@@ -41,22 +41,22 @@ const WARNED_FOR: Duration = Duration::from_secs(60 * 60);
 /// The registry itself, or a mirror of it.
 #[derive(Debug)]
 pub(super) struct Endpoint {
-    pub(super) asker: Asker,
-    health: Mutex<Health>,
+    pub(super) asker: RegistryRequester,
+    health: Mutex<EndpointHealth>,
     /// Manifests fetched in place of a `HEAD`.
-    known: LazyCache<(RepositoryName, Access, Digest), Manifest>,
+    known: LazyCache<(RepositoryName, Access, Digest), FetchedManifest>,
     types: LazyCache<Digest, String>,
     /// The last `Warning` header of each repository, such as a deprecation notice.
     warnings: LazyCache<RepositoryName, HeaderValue>,
 }
 
 impl Endpoint {
-    pub(super) fn new(asker: Asker) -> Self {
+    pub(super) fn new(asker: RegistryRequester) -> Self {
         Self {
             asker,
             health: Mutex::default(),
             known: lazy_cache(|| {
-                let weight = |_: &_, manifest: &Manifest| {
+                let weight = |_: &_, manifest: &FetchedManifest| {
                     u32::try_from(manifest.bytes.len()).unwrap_or(u32::MAX)
                 };
                 let cache = Cache::builder().max_capacity(MAX_READ).weigher(weight);
@@ -88,10 +88,10 @@ impl Endpoint {
     }
 
     /// Records a result. Any response but a server error shows that the endpoint is up.
-    pub(super) fn heard<T>(&self, result: &Result<T, Fault>) {
+    pub(super) fn heard<T>(&self, result: &Result<T, UpstreamFault>) {
         match result {
             Ok(_) => self.note(false),
-            Err(Fault::Status(status)) if !status.is_server_error() => self.note(false),
+            Err(UpstreamFault::Status(status)) if !status.is_server_error() => self.note(false),
             Err(fault) if fault.is_away() => self.note(true),
             Err(_) => {}
         }
@@ -101,8 +101,8 @@ impl Endpoint {
     pub(super) async fn head_manifest(
         &self,
         (repository, reference): (&RepositoryName, &Reference),
-        (access, retry_policy): (Access, Patience),
-    ) -> Result<ManifestHead, Fault> {
+        (access, retry_policy): (Access, UpstreamRetryPolicy),
+    ) -> Result<ManifestHead, UpstreamFault> {
         let ask = self.ask_manifest((repository, reference), (access, retry_policy));
         let told = match self.asker.ask(&ask.head()).await {
             Ok(answer) => {
@@ -138,8 +138,8 @@ impl Endpoint {
     pub(super) async fn manifest(
         &self,
         (repository, reference): (&RepositoryName, &Reference),
-        (access, retry_policy): (Access, Patience),
-    ) -> Result<Manifest, Fault> {
+        (access, retry_policy): (Access, UpstreamRetryPolicy),
+    ) -> Result<FetchedManifest, UpstreamFault> {
         if let Reference::Digest(digest) = reference {
             let key = (repository.clone(), access, *digest);
             if let Some(read) = self.known.remove(&key).await {
@@ -163,10 +163,10 @@ impl Endpoint {
     async fn read(
         &self,
         (repository, reference): (&RepositoryName, &Reference),
-        (access, retry_policy): (Access, Patience),
-    ) -> Result<Manifest, Fault> {
+        (access, retry_policy): (Access, UpstreamRetryPolicy),
+    ) -> Result<FetchedManifest, UpstreamFault> {
         let ask = self.ask_manifest((repository, reference), (access, retry_policy));
-        let Answer { headers, body, .. } = self.asker.ask(&ask).await?;
+        let UpstreamResponse { headers, body, .. } = self.asker.ask(&ask).await?;
         self.record_warning(repository, &headers).await;
         let manifest = answer::manifest(reference, &headers, body).await?;
         if answer::header_manifest_type(&headers).is_none() {
@@ -191,10 +191,10 @@ impl Endpoint {
     fn ask_manifest(
         &self,
         (repository, reference): (&RepositoryName, &Reference),
-        whose: (Access, Patience),
-    ) -> Ask {
+        whose: (Access, UpstreamRetryPolicy),
+    ) -> OutgoingRegistryRequest {
         let rest = format!("manifests/{reference}");
-        let ask = self.ask(Kind::Manifest, (repository, &rest), whose);
+        let ask = self.ask(UpstreamRequestKind::Manifest, (repository, &rest), whose);
         ask.with_header(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES))
     }
 
@@ -202,10 +202,10 @@ impl Endpoint {
     pub(super) async fn head_blob(
         &self,
         (repository, digest): (&RepositoryName, &Digest),
-        whose: (Access, Patience),
-    ) -> Result<u64, Fault> {
+        whose: (Access, UpstreamRetryPolicy),
+    ) -> Result<u64, UpstreamFault> {
         let rest = format!("blobs/{digest}");
-        let ask = || self.ask(Kind::Blob, (repository, &rest), whose);
+        let ask = || self.ask(UpstreamRequestKind::Blob, (repository, &rest), whose);
         let first_byte = ask().with_header(RANGE, HeaderValue::from_static("bytes=0-0"));
         for ask in [ask().head(), first_byte] {
             match self.asker.ask(&ask).await {
@@ -220,7 +220,7 @@ impl Endpoint {
             }
         }
         let answer = self.asker.ask(&ask()).await?;
-        total(&answer).ok_or(Fault::InvalidResponse("a blob without a size"))
+        total(&answer).ok_or(UpstreamFault::InvalidResponse("a blob without a size"))
     }
 
     /// Builds a request for `range` of a blob of `size` bytes, with this node's credentials.
@@ -228,13 +228,13 @@ impl Endpoint {
         &self,
         (repository, digest): (&RepositoryName, &Digest),
         (range, size): (&Range<u64>, u64),
-        retry_policy: Patience,
-    ) -> Result<Ask, Fault> {
+        retry_policy: UpstreamRetryPolicy,
+    ) -> Result<OutgoingRegistryRequest, UpstreamFault> {
         let rest = format!("blobs/{digest}");
         let whose = (Access::Configured, retry_policy);
-        let ask = Ask {
+        let ask = OutgoingRegistryRequest {
             may_queue: true,
-            ..self.ask(Kind::Blob, (repository, &rest), whose)
+            ..self.ask(UpstreamRequestKind::Blob, (repository, &rest), whose)
         };
         match *range == (0..size) {
             true => Ok(ask),
@@ -246,9 +246,9 @@ impl Endpoint {
     /// do.
     pub(super) async fn blob(
         &self,
-        mut ask: Ask,
+        mut ask: OutgoingRegistryRequest,
         (range, size): (&Range<u64>, u64),
-    ) -> Result<(bool, Range<u64>, Answer), Fault> {
+    ) -> Result<(bool, Range<u64>, UpstreamResponse), UpstreamFault> {
         let part = self.opened(&ask, (range, size)).await;
         match part {
             Err(fault) if ask.headers.contains_key(RANGE) && fault.should_try_whole_blob(range) => {
@@ -264,13 +264,13 @@ impl Endpoint {
 
     async fn opened(
         &self,
-        ask: &Ask,
+        ask: &OutgoingRegistryRequest,
         (range, size): (&Range<u64>, u64),
-    ) -> Result<(bool, Range<u64>, Answer), Fault> {
+    ) -> Result<(bool, Range<u64>, UpstreamResponse), UpstreamFault> {
         let answer = self.asker.ask(ask).await?;
         // With a client's credentials, a denial arrives as a response and not as an error.
         if !answer.status.is_success() {
-            return Err(Fault::Status(answer.status));
+            return Err(UpstreamFault::Status(answer.status));
         }
         let (ranged, range) = blob_range(answer.status, &answer.headers, range, size)?;
         Ok((ranged, range, answer))
@@ -278,13 +278,13 @@ impl Endpoint {
 
     fn ask(
         &self,
-        kind: Kind,
+        kind: UpstreamRequestKind,
         (repository, rest): (&RepositoryName, &str),
-        (access, retry_policy): (Access, Patience),
-    ) -> Ask {
+        (access, retry_policy): (Access, UpstreamRetryPolicy),
+    ) -> OutgoingRegistryRequest {
         let origin = &self.asker.wire.origin;
         let repository = origin.repository(repository);
-        Ask {
+        OutgoingRegistryRequest {
             method: Method::GET,
             url: origin.url(&repository, rest, None),
             headers: HeaderMap::new(),
@@ -296,19 +296,19 @@ impl Endpoint {
     }
 }
 
-fn range_header(range: &Range<u64>, size: u64) -> Result<HeaderValue, Fault> {
+fn range_header(range: &Range<u64>, size: u64) -> Result<HeaderValue, UpstreamFault> {
     if range.start >= range.end || range.end > size {
-        return Err(Fault::InvalidResponse(
+        return Err(UpstreamFault::InvalidResponse(
             "nothing: the range asked for is not within the blob",
         ));
     }
     let text = format!("bytes={}-{}", range.start, range.end - 1);
     HeaderValue::try_from(text)
-        .map_err(|_| Fault::InvalidResponse("nothing: the range fits in no header"))
+        .map_err(|_| UpstreamFault::InvalidResponse("nothing: the range fits in no header"))
 }
 
 /// A blob's size from an answer to a request for it, or for its first byte.
-fn total(answer: &Answer) -> Option<u64> {
+fn total(answer: &UpstreamResponse) -> Option<u64> {
     if answer.status != StatusCode::PARTIAL_CONTENT {
         return content_length(&answer.headers);
     }

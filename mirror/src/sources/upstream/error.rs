@@ -14,7 +14,7 @@ use darner_service::pem::PemError;
 use darner_service::text_file::TextFileError;
 use http::StatusCode;
 
-use super::dial::Refused;
+use super::dial::AddressRefused;
 
 /// The error text for a manifest over the size limit.
 pub(crate) const TOO_LARGE: &str = "a manifest larger than 4 MiB, the most that is passed on";
@@ -27,7 +27,7 @@ const MAX_SHORT_RETRY_AFTER: Duration = Duration::from_secs(5);
 pub struct UpstreamError {
     /// Such as `registry docker.io`.
     whose: String,
-    fault: Fault,
+    fault: UpstreamFault,
 }
 
 /// The class of an [`UpstreamError`].
@@ -45,7 +45,7 @@ pub enum UpstreamErrorKind {
 
 /// The cause of an [`UpstreamError`], without the name of the registry or host.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Fault {
+pub(super) enum UpstreamFault {
     #[error("is not among the configured upstreams, so it is never contacted")]
     Unknown,
     #[error("cannot be set up: {0}")]
@@ -103,7 +103,7 @@ pub(super) enum Fault {
     #[error("has a token service whose answer is not a token: {0}")]
     NoToken(&'static str),
     #[error("gave no token")]
-    Token(#[source] Arc<Fault>),
+    Token(#[source] Arc<UpstreamFault>),
     #[error("sent nonsense: {0}")]
     InvalidResponse(&'static str),
     #[error("has {}", TOO_LARGE)]
@@ -116,7 +116,7 @@ pub(super) enum Fault {
     Request(#[from] Invalid),
 }
 
-impl Fault {
+impl UpstreamFault {
     /// A failure before the answer, without the URL, which may carry a signature.
     pub(super) fn network(error: reqwest::Error) -> Self {
         if was_refused(&error) {
@@ -269,7 +269,8 @@ pub(super) fn was_hung_up(error: &reqwest::Error) -> bool {
 /// Whether our own address guard caused the error.
 fn was_refused(error: &reqwest::Error) -> bool {
     let first: &dyn std::error::Error = error;
-    std::iter::successors(Some(first), |error| error.source()).any(|error| error.is::<Refused>())
+    std::iter::successors(Some(first), |error| error.source())
+        .any(|error| error.is::<AddressRefused>())
 }
 
 /// Whether the status is a transient server error.
@@ -290,7 +291,7 @@ fn kind_of_status(status: StatusCode) -> UpstreamErrorKind {
 }
 
 impl UpstreamError {
-    pub(super) fn new(registry: &impl fmt::Display, fault: Fault) -> Self {
+    pub(super) fn new(registry: &impl fmt::Display, fault: UpstreamFault) -> Self {
         Self {
             whose: format!("registry {registry}"),
             fault,
@@ -298,7 +299,7 @@ impl UpstreamError {
     }
 
     /// An error from a host that is not a registry.
-    pub(super) fn of_host(host: &str, fault: Fault) -> Self {
+    pub(super) fn of_host(host: &str, fault: UpstreamFault) -> Self {
         Self {
             whose: format!("host {host}"),
             fault,
@@ -308,17 +309,17 @@ impl UpstreamError {
     /// Whether a later retry from this node may succeed.
     pub fn may_pass(&self) -> bool {
         let unavailable = self.kind() == UpstreamErrorKind::Unavailable;
-        unavailable && !self.fault.is_timed_out() && !matches!(self.fault, Fault::Stopping)
+        unavailable && !self.fault.is_timed_out() && !matches!(self.fault, UpstreamFault::Stopping)
     }
 
     /// Whether this is a rate limit that ends soon enough for a client to wait.
     pub fn is_short_limit(&self) -> bool {
-        matches!(self.fault, Fault::Limited(wait) if wait <= MAX_SHORT_RETRY_AFTER)
+        matches!(self.fault, UpstreamFault::Limited(wait) if wait <= MAX_SHORT_RETRY_AFTER)
     }
 
     /// For a registry that is not configured and therefore never contacted.
     pub fn unknown(registry: &RegistryName) -> Self {
-        Self::new(registry, Fault::Unknown)
+        Self::new(registry, UpstreamFault::Unknown)
     }
 
     /// The class of the error.

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::file::{Located, Validator};
-use darner_service::settings::{Route, RouteTo};
-use darner_service::shutdown::Shutdown;
+use darner_proto::file::{FileLocation, Validator};
+use darner_service::settings::{RouteSettings, RouteTo};
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::stream::BoxStream;
 use http::header::{
     ACCEPT_ENCODING, AUTHORIZATION, COOKIE, IF_MATCH, IF_UNMODIFIED_SINCE, LOCATION, RANGE,
@@ -30,17 +30,17 @@ use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use super::answer::blob_range;
-use super::body::{Body, ByteStream};
+use super::body::{ByteStream, UpstreamBody};
 use super::dial::{Zone, zone};
-use super::error::{Fault, UpstreamError, was_hung_up};
-use super::limit::Slots;
-use super::metrics::{Counts, Kind};
+use super::error::{UpstreamError, UpstreamFault, was_hung_up};
+use super::limit::UpstreamSlots;
+use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::origin::redirected;
-use super::routes::Routes;
+use super::routes::FileRoutes;
 use super::setup::Authorities;
-use super::{BlobBody, retry_policy, version};
+use super::{BlobBody, timeouts, version};
 use crate::sources::bandwidth::Bandwidth;
-use client::Client;
+use client::RouteClient;
 
 /// Timeout for the headers of the final response, redirects included. Some servers generate a file on request, and
 /// clients without the mirror would wait for it.
@@ -56,17 +56,17 @@ const MAX_URL: usize = 8 << 10;
 #[derive(Debug, Clone)]
 pub struct Files {
     /// Replaced when the routes change.
-    current: Arc<RwLock<Arc<Inner>>>,
+    current: Arc<RwLock<Arc<RoutedFileClients>>>,
     bandwidth: Bandwidth,
 }
 
 #[derive(Debug)]
-struct Inner {
-    routes: Routes,
+struct RoutedFileClients {
+    routes: FileRoutes,
     /// One for each route; the last is for URLs without a route.
-    clients: Vec<Arc<Client>>,
-    counts: Counts,
-    slots: Slots,
+    clients: Vec<Arc<RouteClient>>,
+    counts: PerRegistryMetrics,
+    slots: UpstreamSlots,
     stop: CancellationToken,
 }
 
@@ -106,14 +106,14 @@ impl std::fmt::Debug for PassedAnswer {
 impl Files {
     /// Creates the client for these routes, and validates their certificates.
     pub(super) fn new(
-        ways: &[(Route, Authorities)],
-        counts: Counts,
-        shutdown: &Shutdown,
+        ways: &[(RouteSettings, Authorities)],
+        counts: PerRegistryMetrics,
+        shutdown: &ProcessShutdown,
     ) -> Result<Self, UpstreamError> {
-        let inner = Inner {
-            routes: Routes::default(),
+        let inner = RoutedFileClients {
+            routes: FileRoutes::default(),
             clients: Vec::new(),
-            slots: Slots::new(MAX_EXCHANGES, counts.clone()),
+            slots: UpstreamSlots::new(MAX_EXCHANGES, counts.clone()),
             counts,
             stop: shutdown.cancellation(),
         };
@@ -128,13 +128,16 @@ impl Files {
     ///
     /// # Errors
     /// A route cannot be used, and nothing is changed.
-    pub(super) fn reroute(&self, ways: &[(Route, Authorities)]) -> Result<(), UpstreamError> {
+    pub(super) fn reroute(
+        &self,
+        ways: &[(RouteSettings, Authorities)],
+    ) -> Result<(), UpstreamError> {
         let inner = self.inner().rerouted(ways)?;
         *self.current.write() = Arc::new(inner);
         Ok(())
     }
 
-    fn inner(&self) -> Arc<Inner> {
+    fn inner(&self) -> Arc<RoutedFileClients> {
         self.current.read().clone()
     }
 
@@ -168,7 +171,7 @@ impl Files {
 
     /// Checks a location that another node sent for `task`: it must match the task, and this node's routes must allow
     /// sharing it.
-    pub fn vet(&self, task: &Digest, size: u64, located: &Located) -> bool {
+    pub fn vet(&self, task: &Digest, size: u64, located: &FileLocation) -> bool {
         let Ok(url) = Url::parse(&located.url) else {
             return false;
         };
@@ -193,7 +196,7 @@ impl Files {
     /// Also when the file is another version by now.
     pub async fn read(
         &self,
-        located: &Located,
+        located: &FileLocation,
         range: Range<u64>,
         size: u64,
     ) -> Result<BlobBody, UpstreamError> {
@@ -202,12 +205,13 @@ impl Files {
 
     async fn read_by(
         &self,
-        located: &Located,
+        located: &FileLocation,
         part: (Range<u64>, u64),
         shown: Option<&HeaderMap>,
     ) -> Result<BlobBody, UpstreamError> {
         let url = Url::parse(&located.url);
-        let url = url.map_err(|_| UpstreamError::of_host("?", Fault::NotAllowed("its URL")))?;
+        let url =
+            url.map_err(|_| UpstreamError::of_host("?", UpstreamFault::NotAllowed("its URL")))?;
         let validator = located.validator.as_ref();
         let opened = self.inner().read(&url, validator, &part, shown).await;
         let (ranged, range, body) = opened.map_err(|fault| self.blamed(&url, fault))?;
@@ -247,7 +251,7 @@ impl Files {
         found.map_err(|fault| blame(url, fault))
     }
 
-    fn stream(&self, url: &Url, body: Body) -> ByteStream {
+    fn stream(&self, url: &Url, body: UpstreamBody) -> ByteStream {
         let (inner, url) = (self.inner(), url.clone());
         body.into_stream(&self.bandwidth, move |fault| {
             inner.counts.error(fault.kind());
@@ -255,25 +259,25 @@ impl Files {
         })
     }
 
-    fn blamed(&self, url: &Url, fault: Fault) -> UpstreamError {
+    fn blamed(&self, url: &Url, fault: UpstreamFault) -> UpstreamError {
         self.inner().counts.error(fault.kind());
         blame(url, fault)
     }
 }
 
-fn blame(url: &Url, fault: Fault) -> UpstreamError {
+fn blame(url: &Url, fault: UpstreamFault) -> UpstreamError {
     UpstreamError::of_host(url.host_str().unwrap_or_default(), fault)
 }
 
-impl Inner {
+impl RoutedFileClients {
     /// A copy with these routes. Unchanged routes keep their connections.
-    fn rerouted(&self, ways: &[(Route, Authorities)]) -> Result<Self, UpstreamError> {
-        let to = |route: Option<&Route>, authorities: &Authorities| {
-            let same = |client: &&Arc<Client>| {
+    fn rerouted(&self, ways: &[(RouteSettings, Authorities)]) -> Result<Self, UpstreamError> {
+        let to = |route: Option<&RouteSettings>, authorities: &Authorities| {
+            let same = |client: &&Arc<RouteClient>| {
                 client.route.as_ref() == route && client.authorities == *authorities
             };
             let kept = self.clients.iter().find(same).cloned();
-            kept.unwrap_or_else(|| Arc::new(Client::new(route, authorities.clone())))
+            kept.unwrap_or_else(|| Arc::new(RouteClient::new(route, authorities.clone())))
         };
         let clients: Vec<_> = ways
             .iter()
@@ -288,7 +292,7 @@ impl Inner {
         }
         let routes: Vec<_> = ways.iter().map(|(route, _)| route.clone()).collect();
         Ok(Self {
-            routes: Routes::new(&routes),
+            routes: FileRoutes::new(&routes),
             clients,
             counts: self.counts.clone(),
             slots: self.slots.clone(),
@@ -296,36 +300,40 @@ impl Inner {
         })
     }
 
-    fn client(&self, url: &Url) -> &Client {
+    fn client(&self, url: &Url) -> &RouteClient {
         let last = self.routes.len();
         let place = self.routes.way(url).route.map_or(last, |(place, _)| place);
         &self.clients[place]
     }
 
-    fn check(&self, url: &Url) -> Result<(), Fault> {
+    fn check(&self, url: &Url) -> Result<(), UpstreamFault> {
         if !matches!(url.scheme(), "http" | "https") {
-            return Err(Fault::NotAllowed("its scheme is neither http nor https"));
+            return Err(UpstreamFault::NotAllowed(
+                "its scheme is neither http nor https",
+            ));
         }
-        self.routes.may_ask(url).map_err(Fault::NotAllowed)?;
+        self.routes
+            .may_ask(url)
+            .map_err(UpstreamFault::NotAllowed)?;
         self.client(url).guard.check(url)
     }
 
-    async fn addresses(&self, url: &Url) -> Result<Vec<std::net::SocketAddr>, Fault> {
+    async fn addresses(&self, url: &Url) -> Result<Vec<std::net::SocketAddr>, UpstreamFault> {
         self.check(url)?;
         let port = url.port_or_known_default().unwrap_or(0);
         match url.host() {
             Some(url::Host::Domain(name)) => self.client(url).guard.addresses(name, port).await,
             Some(url::Host::Ipv4(address)) => Ok(vec![(address, port).into()]),
             Some(url::Host::Ipv6(address)) => Ok(vec![(address, port).into()]),
-            None => Err(Fault::NotAllowed("it has no host")),
+            None => Err(UpstreamFault::NotAllowed("it has no host")),
         }
     }
 
     /// Sends `HEAD`. Falls back to a `GET` of one byte if the host refuses it (as storage services do for signed URLs),
     /// closes the connection, or sends no size.
-    async fn head(&self, url: &Url, follows: bool) -> Result<FileHead, Fault> {
+    async fn head(&self, url: &Url, follows: bool) -> Result<FileHead, UpstreamFault> {
         let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(false)).await;
-        let _permit = permit.unwrap_or(Err(Fault::Full))?;
+        let _permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
         let none = HeaderMap::new();
         let answer = with_headers_timeout(self.reach(&Method::HEAD, url, &none, follows)).await;
         let mut answer = match answer {
@@ -345,9 +353,9 @@ impl Inner {
         validator: Option<&Validator>,
         (range, size): &(Range<u64>, u64),
         shown: Option<&HeaderMap>,
-    ) -> Result<(bool, Range<u64>, Body), Fault> {
+    ) -> Result<(bool, Range<u64>, UpstreamBody), UpstreamFault> {
         let mut headers = shown.cloned().unwrap_or_default();
-        let value = |text: &str| HeaderValue::from_str(text).map_err(|_| Fault::Changed);
+        let value = |text: &str| HeaderValue::from_str(text).map_err(|_| UpstreamFault::Changed);
         match validator {
             Some(Validator::Tag(tag)) => drop(headers.insert(IF_MATCH, value(tag)?)),
             Some(Validator::Modified(date)) => {
@@ -360,7 +368,7 @@ impl Inner {
             headers.insert(RANGE, value(&range)?);
         }
         let permit = timeout(timeouts::DOWNLOAD_SLOT_WAIT, self.slots.take(true)).await;
-        let permit = permit.unwrap_or(Err(Fault::Full))?;
+        let permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
         let follows = shown.is_none();
         let mut answer =
             with_headers_timeout(self.reach(&Method::GET, url, &headers, follows)).await?;
@@ -372,18 +380,24 @@ impl Inner {
         ];
         let other = validator.is_some_and(|expected| !version::is_of(&headers, expected));
         if gone.contains(&status) || (status.is_success() && other) {
-            return Err(Fault::Changed);
+            return Err(UpstreamFault::Changed);
         }
         if !version::may_be_shared(&headers) && status.is_success() {
-            return Err(Fault::InvalidResponse("content that is not to be shared"));
+            return Err(UpstreamFault::InvalidResponse(
+                "content that is not to be shared",
+            ));
         }
         let (ranged, range) = blob_range(status, &headers, range, *size)?;
         Ok((ranged, range, self.body(answer, Some(permit))))
     }
 
-    fn body(&self, answer: Response, permit: Option<super::limit::Permit>) -> Body {
-        let received = self.counts.bytes(Kind::File);
-        Body::new(answer, received, self.stop.clone(), permit).at_any_rate()
+    fn body(
+        &self,
+        answer: Response,
+        permit: Option<super::limit::UpstreamSlotPermit>,
+    ) -> UpstreamBody {
+        let received = self.counts.bytes(UpstreamRequestKind::File);
+        UpstreamBody::new(answer, received, self.stop.clone(), permit).at_any_rate()
     }
 
     async fn pass(
@@ -392,7 +406,7 @@ impl Inner {
         url: &Url,
         headers: HeaderMap,
         body: Option<reqwest::Body>,
-    ) -> Result<Response, Fault> {
+    ) -> Result<Response, UpstreamFault> {
         let mut request = Request::new(method, url.clone());
         *request.headers_mut() = headers;
         let has_body = body.is_some();
@@ -404,7 +418,7 @@ impl Inner {
                 .stop
                 .run_until_cancelled(sent)
                 .await
-                .unwrap_or(Err(Fault::Stopping)),
+                .unwrap_or(Err(UpstreamFault::Stopping)),
             false => with_headers_timeout(sent).await,
         }
     }
@@ -416,7 +430,7 @@ impl Inner {
         url: &Url,
         headers: &HeaderMap,
         follows: bool,
-    ) -> Result<Response, Fault> {
+    ) -> Result<Response, UpstreamFault> {
         let mut url = url.clone();
         for _ in 0..=MAX_REDIRECTS {
             let response = self.ask(method, &url, headers).await?;
@@ -426,13 +440,14 @@ impl Inner {
             let Some(location) = location else {
                 return Ok(response);
             };
-            let next = redirected(&url, location).ok_or(Fault::Redirect("to an invalid URL"))?;
+            let next =
+                redirected(&url, location).ok_or(UpstreamFault::Redirect("to an invalid URL"))?;
             if url.scheme() == "https" && next.scheme() != "https" {
-                return Err(Fault::Redirect("from https to something else"));
+                return Err(UpstreamFault::Redirect("from https to something else"));
             }
             url = next;
         }
-        Err(Fault::Redirects(MAX_REDIRECTS))
+        Err(UpstreamFault::Redirects(MAX_REDIRECTS))
     }
 
     /// Sends one request.
@@ -441,7 +456,7 @@ impl Inner {
         method: &Method,
         url: &Url,
         headers: &HeaderMap,
-    ) -> Result<Response, Fault> {
+    ) -> Result<Response, UpstreamFault> {
         let mut request = Request::new(method.clone(), url.clone());
         *request.headers_mut() = headers.clone();
         // Versions are told apart by the bytes themselves, not by some encoding of them.
@@ -450,7 +465,7 @@ impl Inner {
         self.exchange(request).await
     }
 
-    async fn exchange(&self, request: Request) -> Result<Response, Fault> {
+    async fn exchange(&self, request: Request) -> Result<Response, UpstreamFault> {
         self.check(request.url())?;
         let method = request.method().clone();
         let client = self.client(request.url()).get()?;
@@ -463,8 +478,9 @@ impl Inner {
             answer = client.execute(again).await;
         }
         let status = answer.as_ref().ok().map(Response::status);
-        self.counts.request(&method, Kind::File, status);
-        answer.map_err(Fault::network)
+        self.counts
+            .request(&method, UpstreamRequestKind::File, status);
+        answer.map_err(UpstreamFault::network)
     }
 }
 
@@ -491,9 +507,11 @@ fn described(answer: &mut Response) -> FileHead {
     }
 }
 
-async fn with_headers_timeout<T>(work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+async fn with_headers_timeout<T>(
+    work: impl Future<Output = Result<T, UpstreamFault>>,
+) -> Result<T, UpstreamFault> {
     let done = timeout(FILE_HEADERS_TIMEOUT, work).await;
-    done.unwrap_or(Err(Fault::TimedOut(FILE_HEADERS_TIMEOUT)))
+    done.unwrap_or(Err(UpstreamFault::TimedOut(FILE_HEADERS_TIMEOUT)))
 }
 
 /// Whether a request carries credentials, which makes its response private to that client.

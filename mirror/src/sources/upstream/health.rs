@@ -12,9 +12,9 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use super::endpoint::Endpoint;
-use super::error::{Fault, UpstreamErrorKind};
-use super::timeouts::Patience;
-use super::{Inner, Upstream};
+use super::error::{UpstreamErrorKind, UpstreamFault};
+use super::timeouts::UpstreamRetryPolicy;
+use super::{RegistryClient, Upstream};
 
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 /// An abandoned request counts as a failure if the registry was silent for this long.
@@ -22,12 +22,12 @@ const SILENCE: Duration = Duration::from_secs(2);
 
 /// The backoff state of one endpoint. Pure.
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(super) struct EndpointHealth {
     rest: Backoff,
     answered: Option<Instant>,
 }
 
-impl Health {
+impl EndpointHealth {
     pub(super) fn is_up(&self, now: Instant) -> bool {
         self.rest.is_over(now)
     }
@@ -49,18 +49,18 @@ impl Health {
 }
 
 /// The order in which one request tries the endpoints.
-pub(super) struct Turns<'a> {
-    inner: &'a Inner,
+pub(super) struct EndpointFailover<'a> {
+    inner: &'a RegistryClient,
     /// Healthy mirrors. They get a short timeout, because another endpoint comes next.
     mirrors: VecDeque<&'a Endpoint>,
     /// Mirrors that timed out or are in backoff. They get the long timeout if the registry is unreachable.
     last: VecDeque<&'a Endpoint>,
     /// The registry's error, if it was unreachable.
-    away: Option<Fault>,
+    away: Option<UpstreamFault>,
 }
 
-impl<'a> Turns<'a> {
-    pub(super) fn new(inner: &'a Inner) -> Self {
+impl<'a> EndpointFailover<'a> {
+    pub(super) fn new(inner: &'a RegistryClient) -> Self {
         let (mirrors, last) = inner.mirrors.iter().partition(|mirror| mirror.is_up());
         Self {
             inner,
@@ -71,20 +71,23 @@ impl<'a> Turns<'a> {
     }
 
     /// The next endpoint to try, with its retry policy.
-    pub(super) fn next(&mut self) -> (&'a Endpoint, Patience) {
+    pub(super) fn next(&mut self) -> (&'a Endpoint, UpstreamRetryPolicy) {
         if let Some(mirror) = self.mirrors.pop_front() {
-            return (mirror, Patience::FIRST);
+            return (mirror, UpstreamRetryPolicy::FIRST);
         }
         let last = self.away.as_ref().and_then(|_| self.last.pop_front());
-        (last.unwrap_or(&self.inner.registry), Patience::LAST)
+        (
+            last.unwrap_or(&self.inner.registry),
+            UpstreamRetryPolicy::LAST,
+        )
     }
 
     /// Records an endpoint's result. Returns the final result, or `None` to try the next endpoint.
     pub(super) fn settle<T>(
         &mut self,
         asked: &'a Endpoint,
-        result: Result<T, Fault>,
-    ) -> Option<Result<T, Fault>> {
+        result: Result<T, UpstreamFault>,
+    ) -> Option<Result<T, UpstreamFault>> {
         if std::ptr::eq(asked, &self.inner.registry) {
             asked.heard(&result);
             return match result {
@@ -100,7 +103,7 @@ impl<'a> Turns<'a> {
                 asked.note(false);
                 return Some(Ok(found));
             }
-            Err(Fault::Stopping) => return Some(Err(Fault::Stopping)),
+            Err(UpstreamFault::Stopping) => return Some(Err(UpstreamFault::Stopping)),
             Err(fault) => fault,
         };
         self.note(asked, &fault);
@@ -112,7 +115,7 @@ impl<'a> Turns<'a> {
         is_over.then(|| self.away.take().map(Err)).flatten()
     }
 
-    fn note(&self, asked: &Endpoint, fault: &Fault) {
+    fn note(&self, asked: &Endpoint, fault: &UpstreamFault) {
         // A mirror may lack content or deny access: that does not count as a failure.
         let failed = matches!(
             fault.kind(),
@@ -157,7 +160,7 @@ impl Upstream {
 
     /// Whether the first endpoint has a free slot for a download.
     pub(super) fn has_room(&self) -> bool {
-        Turns::new(&self.inner).next().0.asker.has_room()
+        EndpointFailover::new(&self.inner).next().0.asker.has_room()
     }
 
     /// Records that the request sent at `then` was abandoned.
@@ -175,7 +178,7 @@ mod tests {
     #[test]
     fn backoff_doubles_and_a_success_resets_it() {
         let mut now = Instant::now();
-        let mut health = Health::default();
+        let mut health = EndpointHealth::default();
         assert!(health.is_up(now));
         for seconds in [5, 10, 20, 40, 60, 60].map(Duration::from_secs) {
             for _ in 0..3 {

@@ -33,10 +33,10 @@ use tokio::time::Instant;
 use url::Url;
 
 use super::answer::CONTENT_DIGEST;
-use super::sign_in::Account;
+use super::sign_in::RegistryAccount;
 use super::{MAX_MANIFEST, Upstream};
 use crate::cache::{LazyCache, expiring_cache};
-use listing::{Listing, MANIFEST};
+use listing::{HubListing, MANIFEST};
 
 /// The size of a file that is redirected to.
 const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
@@ -57,14 +57,14 @@ pub(super) struct Hub {
     base: Url,
     /// Manifests by repository and credential, since access differs between clients. An entry is locked during the
     /// lookup, which coalesces concurrent requests.
-    known: LazyCache<(String, Option<HeaderValue>), Place>,
+    known: LazyCache<(String, Option<HeaderValue>), HubManifestSlot>,
 }
 
-type Place = Arc<Mutex<Option<Known>>>;
+type HubManifestSlot = Arc<Mutex<Option<HubManifest>>>;
 
 /// A manifest generated from the hub's responses.
 #[derive(Debug, Clone)]
-struct Known {
+struct HubManifest {
     bytes: Bytes,
     /// The file path of each blob.
     paths: Arc<HashMap<Digest, String>>,
@@ -72,26 +72,26 @@ struct Known {
 }
 
 /// Why there is no manifest.
-enum Refused {
+enum HubFailure {
     /// An error response, from the hub or generated here.
     Answered(Box<Response>),
     Failed(reqwest::Error),
 }
 
-impl From<reqwest::Error> for Refused {
+impl From<reqwest::Error> for HubFailure {
     fn from(error: reqwest::Error) -> Self {
         Self::Failed(error)
     }
 }
 
-impl From<Response> for Refused {
+impl From<Response> for HubFailure {
     fn from(answer: Response) -> Self {
         Self::Answered(Box::new(answer))
     }
 }
 
 /// Sends requests with one client's credentials.
-struct Caller<'a> {
+struct HubCaller<'a> {
     client: &'a Client,
     shown: Option<HeaderValue>,
 }
@@ -128,7 +128,7 @@ impl Hub {
         if let Some(token) = shown.and_then(token) {
             request.headers_mut().insert(AUTHORIZATION, token);
         }
-        let caller = Caller {
+        let caller = HubCaller {
             client,
             shown: request.headers().get(AUTHORIZATION).cloned(),
         };
@@ -146,13 +146,13 @@ impl Hub {
         };
         match answered {
             Ok(answer) => Ok(with_basic_challenge(answer)),
-            Err(Refused::Answered(answer)) => Ok(with_basic_challenge(*answer)),
-            Err(Refused::Failed(error)) => Err(error),
+            Err(HubFailure::Answered(answer)) => Ok(with_basic_challenge(*answer)),
+            Err(HubFailure::Failed(error)) => Err(error),
         }
     }
 
     /// Checks that the hub is up and accepts the caller's credentials.
-    async fn greet(&self, caller: &Caller<'_>, is_ping: bool) -> Result<Response, Refused> {
+    async fn greet(&self, caller: &HubCaller<'_>, is_ping: bool) -> Result<Response, HubFailure> {
         let answer = caller.get(self.at("api/whoami-v2")).await?;
         let status = answer.status();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
@@ -169,10 +169,10 @@ impl Hub {
 
     async fn manifest(
         &self,
-        caller: &Caller<'_>,
+        caller: &HubCaller<'_>,
         name: &str,
         reference: &str,
-    ) -> Result<Known, Refused> {
+    ) -> Result<HubManifest, HubFailure> {
         let known = self.known(caller, name, FRESH).await?;
         let asked: Option<Digest> = reference.parse().ok();
         match asked.is_some_and(|asked| !asked.matches(&known.bytes)) {
@@ -184,10 +184,10 @@ impl Hub {
     /// A file by its SHA-256. Where the hub redirects to its storage, the caller follows.
     async fn blob(
         &self,
-        caller: &Caller<'_>,
+        caller: &HubCaller<'_>,
         (name, digest): (&str, &str),
         request: &Request,
-    ) -> Result<Response, Refused> {
+    ) -> Result<Response, HubFailure> {
         let revision = Revision::of_name(name).ok_or_else(missing)?;
         let known = self.known(caller, name, KEPT_FOR).await?;
         let digest: Digest = digest.parse().map_err(|_| missing())?;
@@ -213,10 +213,10 @@ impl Hub {
     /// The manifest of a repository, from the cache if it is younger than `limit`.
     async fn known(
         &self,
-        caller: &Caller<'_>,
+        caller: &HubCaller<'_>,
         name: &str,
         limit: Duration,
-    ) -> Result<Known, Refused> {
+    ) -> Result<HubManifest, HubFailure> {
         let key = (name.to_owned(), caller.shown.clone());
         let place = self.known.get_with(key, async { Arc::default() }).await;
         let mut place = place.lock().await;
@@ -227,7 +227,7 @@ impl Hub {
         let revision = Revision::of_name(name).ok_or_else(missing)?;
         let listing = self.listing(caller, &revision).await?;
         let bytes = Bytes::from(serde_json::to_vec(&listing).map_err(|_| missing())?);
-        let known = Known {
+        let known = HubManifest {
             bytes,
             paths: Arc::new(listing.paths()),
             made: Instant::now(),
@@ -236,11 +236,15 @@ impl Hub {
         Ok(known)
     }
 
-    async fn listing(&self, caller: &Caller<'_>, revision: &Revision) -> Result<Listing, Refused> {
+    async fn listing(
+        &self,
+        caller: &HubCaller<'_>,
+        revision: &Revision,
+    ) -> Result<HubListing, HubFailure> {
         let info = self.at(&revision.api("revision"));
         let (info, _) = self.json(caller, info).await?;
         if !revision.is_commit() {
-            return Ok(Listing::new(info, Vec::new()));
+            return Ok(HubListing::new(info, Vec::new()));
         }
         let mut tree = Vec::new();
         let first = self.at(&format!("{}?recursive=true", revision.api("tree")));
@@ -257,7 +261,7 @@ impl Hub {
         if next.is_some() {
             return Err(missing());
         }
-        let listing = Listing::new(info, tree);
+        let listing = HubListing::new(info, tree);
         self.check(caller, revision, &listing).await?;
         Ok(listing)
     }
@@ -266,10 +270,10 @@ impl Hub {
     /// only to clients that may read its content.
     async fn check(
         &self,
-        caller: &Caller<'_>,
+        caller: &HubCaller<'_>,
         revision: &Revision,
-        listing: &Listing,
-    ) -> Result<(), Refused> {
+        listing: &HubListing,
+    ) -> Result<(), HubFailure> {
         let Some(path) = listing.guarded() else {
             return Ok(());
         };
@@ -282,7 +286,11 @@ impl Hub {
     }
 
     /// Fetches a JSON document. Follows redirects, which the hub sends for renamed repositories.
-    async fn json(&self, caller: &Caller<'_>, mut url: Url) -> Result<(Value, HeaderMap), Refused> {
+    async fn json(
+        &self,
+        caller: &HubCaller<'_>,
+        mut url: Url,
+    ) -> Result<(Value, HeaderMap), HubFailure> {
         for _ in 0..=MAX_REDIRECTS {
             if url.origin() != self.base.origin() {
                 break;
@@ -322,7 +330,7 @@ impl Hub {
     }
 }
 
-impl Caller<'_> {
+impl HubCaller<'_> {
     fn request(&self, method: &Method, url: Url) -> Request {
         let mut request = Request::new(method.clone(), url);
         let headers = request.headers_mut();
@@ -356,7 +364,7 @@ fn with_basic_challenge(mut answer: Response) -> Response {
 
 /// Converts Basic credentials into a bearer token: the password is the token.
 fn token(shown: &HeaderValue) -> Option<HeaderValue> {
-    let account = Account::of_basic(shown)?;
+    let account = RegistryAccount::of_basic(shown)?;
     let token = format!("Bearer {}", account.password().reveal());
     let mut token = HeaderValue::try_from(token).ok()?;
     token.set_sensitive(true);
@@ -372,7 +380,7 @@ fn next_page(headers: &HeaderMap) -> Option<&str> {
     })
 }
 
-fn manifest_response(known: &Known, method: &Method) -> Response {
+fn manifest_response(known: &HubManifest, method: &Method) -> Response {
     let digest = Digest::sha256(&known.bytes).to_string();
     let digest = HeaderValue::try_from(digest).unwrap_or(HeaderValue::from_static(""));
     let headers = [
@@ -387,7 +395,7 @@ fn manifest_response(known: &Known, method: &Method) -> Response {
     made(StatusCode::OK, &headers, body)
 }
 
-fn missing() -> Refused {
+fn missing() -> HubFailure {
     made(StatusCode::NOT_FOUND, &[], Bytes::new()).into()
 }
 

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::error::Fault;
-use super::metrics::{Counts, InUse, Kind};
+use super::error::UpstreamFault;
+use super::metrics::{InUse, PerRegistryMetrics, UpstreamRequestKind};
 use super::{Access, Upstream};
 
 /// One in 4 slots is kept free of blob downloads, so that manifests do not queue behind them.
@@ -37,22 +37,22 @@ impl Upstream {
 
 /// Limits concurrent requests to one registry. Clones share the slots.
 #[derive(Debug, Clone)]
-pub(super) struct Slots {
+pub(super) struct UpstreamSlots {
     all: Arc<Semaphore>,
     bulk: Arc<Semaphore>,
-    counts: Counts,
+    counts: PerRegistryMetrics,
 }
 
 /// A slot for one request, held until its body ends.
 #[derive(Debug)]
-pub(super) struct Permit {
+pub(super) struct UpstreamSlotPermit {
     _bulk: Option<OwnedSemaphorePermit>,
     _slot: OwnedSemaphorePermit,
     _in_use: InUse,
 }
 
-impl Slots {
-    pub(super) fn new(max_connections: usize, counts: Counts) -> Self {
+impl UpstreamSlots {
+    pub(super) fn new(max_connections: usize, counts: PerRegistryMetrics) -> Self {
         let all = max_connections.clamp(1, Semaphore::MAX_PERMITS);
         Self {
             all: Arc::new(Semaphore::new(all)),
@@ -70,12 +70,12 @@ impl Slots {
     }
 
     /// Waits for a slot; `bulk` for the body of a blob.
-    pub(super) async fn take(&self, bulk: bool) -> Result<Permit, Fault> {
+    pub(super) async fn take(&self, bulk: bool) -> Result<UpstreamSlotPermit, UpstreamFault> {
         let bulk = match bulk {
             true => Some(acquired(&self.bulk).await?),
             false => None,
         };
-        Ok(Permit {
+        Ok(UpstreamSlotPermit {
             _bulk: bulk,
             _slot: acquired(&self.all).await?,
             _in_use: self.counts.in_use(),
@@ -83,39 +83,39 @@ impl Slots {
     }
 }
 
-async fn acquired(semaphore: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Fault> {
+async fn acquired(semaphore: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, UpstreamFault> {
     let permit = semaphore.clone().acquire_owned().await;
-    permit.map_err(|_| Fault::Full)
+    permit.map_err(|_| UpstreamFault::Full)
 }
 
 /// A class of requests that registries rate limit separately. Docker Hub counts only manifest `GET`s: per account, or
 /// per address for anonymous requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Counted {
-    pub(super) kind: Kind,
+pub(super) struct RateLimitClass {
+    pub(super) kind: UpstreamRequestKind,
     pub(super) is_head: bool,
     pub(super) account: Access,
 }
 
 /// When the rate limit of each class of requests ends.
 #[derive(Debug, Default)]
-pub(super) struct Limits(Mutex<HashMap<Counted, Instant>>);
+pub(super) struct UpstreamRateLimits(Mutex<HashMap<RateLimitClass, Instant>>);
 
-impl Limits {
+impl UpstreamRateLimits {
     /// Fails while this class is rate limited.
-    pub(super) fn check(&self, counted: Counted) -> Result<(), Fault> {
+    pub(super) fn check(&self, counted: RateLimitClass) -> Result<(), UpstreamFault> {
         let until = self.0.lock().get(&counted).copied();
         let left = until.map_or(Duration::ZERO, |until| {
             until.saturating_duration_since(Instant::now())
         });
         match left {
             Duration::ZERO => Ok(()),
-            left => Err(Fault::Limited(left)),
+            left => Err(UpstreamFault::Limited(left)),
         }
     }
 
     /// Backs off from this class for at least `wait`, capped at [`MAX_WAIT`]. Returns the remaining backoff.
-    pub(super) fn keep(&self, counted: Counted, wait: Duration) -> Duration {
+    pub(super) fn keep(&self, counted: RateLimitClass, wait: Duration) -> Duration {
         let now = Instant::now();
         let mut limits = self.0.lock();
         let until = limits.entry(counted).or_insert(now);
@@ -135,10 +135,10 @@ impl Limits {
     }
 }
 
-impl Counted {
+impl RateLimitClass {
     /// Whether other nodes are counted together with this one.
     pub(super) fn is_shared(self) -> bool {
-        self.kind == Kind::Manifest && self.account == Access::Anonymous
+        self.kind == UpstreamRequestKind::Manifest && self.account == Access::Anonymous
     }
 }
 
@@ -156,15 +156,16 @@ pub(super) fn wait(headers: &HeaderMap) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use darner_service::metrics::Metrics;
+    use darner_service::metrics::MetricsRegistry;
     use futures_util::FutureExt as _;
 
     use super::super::metrics::UpstreamMetrics;
     use super::*;
 
-    fn slots(max: usize) -> Slots {
-        let counts = UpstreamMetrics::new(&Metrics::default()).of(&"r.example".parse().unwrap());
-        Slots::new(max, counts)
+    fn slots(max: usize) -> UpstreamSlots {
+        let counts =
+            UpstreamMetrics::new(&MetricsRegistry::default()).of(&"r.example".parse().unwrap());
+        UpstreamSlots::new(max, counts)
     }
 
     #[tokio::test]
@@ -201,7 +202,7 @@ mod tests {
             if let Some(text) = header {
                 headers.insert(RETRY_AFTER, text.parse().unwrap());
             }
-            let limits = Limits::default();
+            let limits = UpstreamRateLimits::default();
             limits.keep(MANIFESTS, wait(&headers));
             tokio::time::advance(Duration::from_millis(seconds * 1000 - 1)).await;
             assert!(limits.check(MANIFESTS).is_err(), "{header:?}");
@@ -211,26 +212,26 @@ mod tests {
         }
     }
 
-    const MANIFESTS: Counted = Counted {
-        kind: Kind::Manifest,
+    const MANIFESTS: RateLimitClass = RateLimitClass {
+        kind: UpstreamRequestKind::Manifest,
         is_head: false,
         account: Access::Anonymous,
     };
 
     #[tokio::test]
     async fn a_limit_is_for_what_it_counts() {
-        let limits = Limits::default();
+        let limits = UpstreamRateLimits::default();
         limits.keep(MANIFESTS, DEFAULT_WAIT);
         for other in [
-            Counted {
+            RateLimitClass {
                 is_head: true,
                 ..MANIFESTS
             },
-            Counted {
-                kind: Kind::Blob,
+            RateLimitClass {
+                kind: UpstreamRequestKind::Blob,
                 ..MANIFESTS
             },
-            Counted {
+            RateLimitClass {
                 account: Access::Configured,
                 ..MANIFESTS
             },

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use darner_proto::pattern::RegistryPattern;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use http::{Method, StatusCode};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-use super::allowance::Allowance;
+use super::allowance::RateLimitQuota;
 use super::error::UpstreamErrorKind;
 
 /// What a request is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
+pub(super) enum UpstreamRequestKind {
     Manifest,
     Blob,
     /// Tag lists and referrers.
@@ -42,7 +42,7 @@ pub(super) struct UpstreamMetrics {
 
 /// The counters as one registry sees them.
 #[derive(Debug, Clone)]
-pub(super) struct Counts {
+pub(super) struct PerRegistryMetrics {
     metrics: UpstreamMetrics,
     registry: Arc<str>,
 }
@@ -77,7 +77,7 @@ struct RegistryLabel {
 }
 
 impl UpstreamMetrics {
-    pub(super) fn new(metrics: &Metrics) -> Self {
+    pub(super) fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
             registry.register(
@@ -125,25 +125,30 @@ impl UpstreamMetrics {
     }
 
     /// All file hosts share one label, because their number is unbounded.
-    pub(super) fn of_files(&self) -> Counts {
-        Counts {
+    pub(super) fn of_files(&self) -> PerRegistryMetrics {
+        PerRegistryMetrics {
             metrics: self.clone(),
             registry: "files".into(),
         }
     }
 
     /// All registries of a pattern share one label, because their number is unbounded.
-    pub(super) fn of(&self, registry: &RegistryPattern) -> Counts {
-        Counts {
+    pub(super) fn of(&self, registry: &RegistryPattern) -> PerRegistryMetrics {
+        PerRegistryMetrics {
             metrics: self.clone(),
             registry: registry.as_str().into(),
         }
     }
 }
 
-impl Counts {
+impl PerRegistryMetrics {
     /// Counts a request; `status` is `None` if there was no response.
-    pub(super) fn request(&self, method: &Method, kind: Kind, status: Option<StatusCode>) {
+    pub(super) fn request(
+        &self,
+        method: &Method,
+        kind: UpstreamRequestKind,
+        status: Option<StatusCode>,
+    ) {
         let label = RequestLabel {
             registry: self.registry.clone(),
             method: if method == Method::HEAD {
@@ -157,7 +162,7 @@ impl Counts {
         self.metrics.requests.get_or_create(&label).inc();
     }
 
-    pub(super) fn bytes(&self, kind: Kind) -> Counter {
+    pub(super) fn bytes(&self, kind: UpstreamRequestKind) -> Counter {
         let label = BytesLabel {
             registry: self.registry.clone(),
             kind: kind.label(),
@@ -183,7 +188,7 @@ impl Counts {
     }
 
     /// Records the quota from the registry's rate limit headers.
-    pub(super) fn allowance(&self, allowance: &Allowance) {
+    pub(super) fn allowance(&self, allowance: &RateLimitQuota) {
         for (gauge, value) in [
             (&self.metrics.allowed, allowance.limit),
             (&self.metrics.remaining, allowance.remaining),
@@ -223,7 +228,7 @@ impl Drop for InUse {
     }
 }
 
-impl Kind {
+impl UpstreamRequestKind {
     fn label(self) -> &'static str {
         match self {
             Self::Manifest => "manifest",

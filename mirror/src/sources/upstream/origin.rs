@@ -6,8 +6,8 @@ use http::HeaderValue;
 use percent_encoding::{CONTROLS, percent_encode};
 use url::{Host, Url};
 
-use super::error::Fault;
-use super::metrics::Kind;
+use super::error::UpstreamFault;
+use super::metrics::UpstreamRequestKind;
 
 /// Registries whose token service is on another host, by the host that is contacted, as their
 /// documentation and their challenges say.
@@ -23,7 +23,7 @@ const DOCKER_HUB: &str = "docker.io";
 
 /// A registry's own address.
 #[derive(Debug)]
-pub(super) struct Origin {
+pub(super) struct RegistryOrigin {
     base: Url,
     /// The path before `/v2/`.
     place: String,
@@ -34,15 +34,17 @@ pub(super) struct Origin {
     token_service: Option<Url>,
 }
 
-impl Origin {
+impl RegistryOrigin {
     /// `text` is `https://host[:port][/prefix][/v2[/project]]`, or `http://` where the operator wrote that.
-    pub(super) fn new(name: &RegistryPattern, text: &str) -> Result<Self, Fault> {
-        let base = Url::parse(text).map_err(|_| Fault::Setup("its url is not a URL"))?;
+    pub(super) fn new(name: &RegistryPattern, text: &str) -> Result<Self, UpstreamFault> {
+        let base = Url::parse(text).map_err(|_| UpstreamFault::Setup("its url is not a URL"))?;
         if !matches!(base.scheme(), "http" | "https") || base.host().is_none() {
-            return Err(Fault::Setup("its url is neither https:// nor http://"));
+            return Err(UpstreamFault::Setup(
+                "its url is neither https:// nor http://",
+            ));
         }
         if has_credentials(&base) || base.query().is_some() || base.fragment().is_some() {
-            return Err(Fault::Setup(
+            return Err(UpstreamFault::Setup(
                 "its url carries more than host, port and prefix; credentials go into username and password_file",
             ));
         }
@@ -57,10 +59,10 @@ impl Origin {
     }
 
     /// Sets the token service that the operator has configured.
-    pub(super) fn with_token_service(self, url: Option<&str>) -> Result<Self, Fault> {
+    pub(super) fn with_token_service(self, url: Option<&str>) -> Result<Self, UpstreamFault> {
         let token_service = url.map(Url::parse).transpose();
         let token_service =
-            token_service.map_err(|_| Fault::Setup("its token_service is not a URL"))?;
+            token_service.map_err(|_| UpstreamFault::Setup("its token_service is not a URL"))?;
         Ok(Self {
             token_service,
             ..self
@@ -169,25 +171,27 @@ impl Origin {
         &self,
         from: &Url,
         location: &HeaderValue,
-        kind: Kind,
-    ) -> Result<Url, Fault> {
+        kind: UpstreamRequestKind,
+    ) -> Result<Url, UpstreamFault> {
         let target = redirected(from, location);
-        let target = target.ok_or(Fault::Redirect("to something that is not a URL"))?;
-        let is_verified_by_digest = kind == Kind::Blob && target.scheme() == "http";
+        let target = target.ok_or(UpstreamFault::Redirect("to something that is not a URL"))?;
+        let is_verified_by_digest = kind == UpstreamRequestKind::Blob && target.scheme() == "http";
         if !is_verified_by_digest && !self.may_use_scheme_of(&target) {
-            return Err(Fault::Redirect("to something that is not https"));
+            return Err(UpstreamFault::Redirect("to something that is not https"));
         }
         if has_credentials(&target) || target.host().is_none() {
-            return Err(Fault::Redirect("to a URL with a user in it, or no host"));
+            return Err(UpstreamFault::Redirect(
+                "to a URL with a user in it, or no host",
+            ));
         }
         Ok(target)
     }
 
     /// A challenge's realm as the URL of the token service, if it is one for this registry: on its
     /// own host, or on the host known to belong to it.
-    pub(super) fn token_service(&self, realm: &str) -> Result<Url, Fault> {
+    pub(super) fn token_service(&self, realm: &str) -> Result<Url, UpstreamFault> {
         let url = Url::parse(realm)
-            .map_err(|_| Fault::InvalidResponse("a token service that is no URL"))?;
+            .map_err(|_| UpstreamFault::InvalidResponse("a token service that is no URL"))?;
         let vetted = !has_credentials(&url)
             && (self.is_given_service(&url)
                 || self.may_use_scheme_of(&url)
@@ -195,12 +199,12 @@ impl Origin {
         if vetted {
             return Ok(url);
         }
-        Err(Fault::Realm(url.origin().ascii_serialization()))
+        Err(UpstreamFault::Realm(url.origin().ascii_serialization()))
     }
 
     /// Like `token_service`, but accepts other hosts too. The flag is true if the service belongs to the registry; only
     /// then does it get credentials.
-    pub(super) fn any_token_service(&self, realm: &str) -> Result<(Url, bool), Fault> {
+    pub(super) fn any_token_service(&self, realm: &str) -> Result<(Url, bool), UpstreamFault> {
         let fault = match self.token_service(realm) {
             Ok(url) => return Ok((url, true)),
             Err(fault) => fault,
@@ -281,8 +285,8 @@ fn has_credentials(url: &Url) -> bool {
 mod tests {
     use super::*;
 
-    fn origin(name: &str, url: &str) -> Origin {
-        Origin::new(&name.parse().unwrap(), url).unwrap()
+    fn origin(name: &str, url: &str) -> RegistryOrigin {
+        RegistryOrigin::new(&name.parse().unwrap(), url).unwrap()
     }
 
     #[test]
@@ -323,7 +327,7 @@ mod tests {
             "https://r.example?x=1",
             "r.example",
         ] {
-            let refused = Origin::new(&"r.example".parse().unwrap(), url);
+            let refused = RegistryOrigin::new(&"r.example".parse().unwrap(), url);
             assert!(refused.is_err(), "{url}");
         }
     }
@@ -420,9 +424,9 @@ mod tests {
         ] {
             let header = HeaderValue::from_static(location);
             for (origin, kind, allowed) in [
-                (&secure, Kind::Manifest, from_secure),
-                (&plain, Kind::Manifest, from_plain),
-                (&secure, Kind::Blob, blob),
+                (&secure, UpstreamRequestKind::Manifest, from_secure),
+                (&plain, UpstreamRequestKind::Manifest, from_plain),
+                (&secure, UpstreamRequestKind::Blob, blob),
             ] {
                 let from = origin.url("a", "blobs/x", None);
                 let found = origin.redirect(&from, &header, kind).is_ok();

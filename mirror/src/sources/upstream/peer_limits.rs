@@ -16,9 +16,9 @@ const MIN_REPORTED_WAIT: Duration = Duration::from_secs(2);
 
 /// When the last accepted report expires.
 #[derive(Debug, Default)]
-pub(super) struct Hearsay(Mutex<Option<Instant>>);
+pub(super) struct PeerReportedLimit(Mutex<Option<Instant>>);
 
-impl Hearsay {
+impl PeerReportedLimit {
     /// Records another node's report that the registry is rate limiting for `wait`.
     pub(super) fn hear(&self, wait: Duration) {
         let now = Instant::now();
@@ -44,7 +44,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn repeated_reports_cannot_block_a_registry() {
-        let reported_limits = Hearsay::default();
+        let reported_limits = PeerReportedLimit::default();
         let mut quiet = 0;
         for _ in 0..650 {
             reported_limits.hear(Duration::from_secs(60));
@@ -56,7 +56,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn short_and_repeated_reports_are_ignored() {
-        let reported_limits = Hearsay::default();
+        let reported_limits = PeerReportedLimit::default();
         reported_limits.hear(Duration::from_millis(1900));
         assert_eq!(reported_limits.left(), Duration::ZERO);
         reported_limits.hear(Duration::from_secs(3));

@@ -12,12 +12,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 
 use super::Access;
 use super::answer::{self, CONTENT_DIGEST};
-use super::ask::{Answer, Ask, Asker, Identity};
-use super::body::{Body, ByteStream};
+use super::ask::{
+    OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
+};
+use super::body::{ByteStream, UpstreamBody};
 use super::challenge::Challenge;
-use super::error::Fault;
-use super::metrics::Kind;
-use super::timeouts::Patience;
+use super::error::UpstreamFault;
+use super::metrics::UpstreamRequestKind;
+use super::timeouts::UpstreamRetryPolicy;
 
 /// A client's request.
 #[derive(Debug)]
@@ -69,14 +71,17 @@ impl std::fmt::Debug for Relayed {
 }
 
 /// An answer before its body has become a stream.
-pub(super) struct Passed {
+pub(super) struct RelayedParts {
     pub(super) status: u16,
     pub(super) headers: HeaderMap,
-    pub(super) body: Body,
+    pub(super) body: UpstreamBody,
 }
 
 /// Passes `request` on.
-pub(super) async fn relay(asker: &Asker, request: Relay) -> Result<Passed, Fault> {
+pub(super) async fn relay(
+    asker: &RegistryRequester,
+    request: Relay,
+) -> Result<RelayedParts, UpstreamFault> {
     let (ask, reference) = ask(asker, request)?;
     match reference {
         Some(reference) => manifest(asker, ask, &reference).await,
@@ -85,7 +90,11 @@ pub(super) async fn relay(asker: &Asker, request: Relay) -> Result<Passed, Fault
 }
 
 /// Relays a manifest request and validates it like a public one. Falls back to `GET` if `HEAD` lacks headers.
-async fn manifest(asker: &Asker, mut ask: Ask, reference: &Reference) -> Result<Passed, Fault> {
+async fn manifest(
+    asker: &RegistryRequester,
+    mut ask: OutgoingRegistryRequest,
+    reference: &Reference,
+) -> Result<RelayedParts, UpstreamFault> {
     let is_head = ask.method == Method::HEAD;
     if is_head {
         match asker.ask(&ask).await {
@@ -102,13 +111,13 @@ async fn manifest(asker: &Asker, mut ask: Ask, reference: &Reference) -> Result<
             Err(fault) if fault.should_try_get() => {}
             Err(fault) => return Err(fault),
         }
-        (ask.method, ask.retry_policy) = (Method::GET, Patience::LAST);
+        (ask.method, ask.retry_policy) = (Method::GET, UpstreamRetryPolicy::LAST);
     }
     let mut answer = asker.ask(&ask).await?;
     if !answer.status.is_success() {
         return passed(asker, answer);
     }
-    let body = std::mem::replace(&mut answer.body, Body::here(Bytes::new()));
+    let body = std::mem::replace(&mut answer.body, UpstreamBody::here(Bytes::new()));
     let manifest = answer::manifest(reference, &answer.headers, body).await?;
     let headers = &mut answer.headers;
     headers.insert(CONTENT_LENGTH, HeaderValue::from(manifest.bytes.len()));
@@ -119,16 +128,19 @@ async fn manifest(asker: &Asker, mut ask: Ask, reference: &Reference) -> Result<
         let value = HeaderValue::try_from(value);
         headers.insert(
             name,
-            value.map_err(|_| Fault::InvalidResponse("an invalid media type"))?,
+            value.map_err(|_| UpstreamFault::InvalidResponse("an invalid media type"))?,
         );
     }
     if !is_head {
-        answer.body = Body::here(manifest.bytes);
+        answer.body = UpstreamBody::here(manifest.bytes);
     }
     passed(asker, answer)
 }
 
-fn passed(asker: &Asker, answer: Answer) -> Result<Passed, Fault> {
+fn passed(
+    asker: &RegistryRequester,
+    answer: UpstreamResponse,
+) -> Result<RelayedParts, UpstreamFault> {
     let mut headers = picked(&answer.headers, &TO_CLIENT);
     for challenge in answer.headers.get_all(WWW_AUTHENTICATE) {
         match Challenge::vet(&asker.wire.origin, challenge) {
@@ -141,7 +153,7 @@ fn passed(asker: &Asker, answer: Answer) -> Result<Passed, Fault> {
             }
         }
     }
-    Ok(Passed {
+    Ok(RelayedParts {
         status: answer.status.as_u16(),
         headers,
         body: answer.body,
@@ -149,13 +161,16 @@ fn passed(asker: &Asker, answer: Answer) -> Result<Passed, Fault> {
 }
 
 /// Builds the upstream request. Also returns the reference if it is for a manifest.
-fn ask(asker: &Asker, request: Relay) -> Result<(Ask, Option<Reference>), Fault> {
+fn ask(
+    asker: &RegistryRequester,
+    request: Relay,
+) -> Result<(OutgoingRegistryRequest, Option<Reference>), UpstreamFault> {
     if !matches!(request.method, Method::GET | Method::HEAD) {
         return Err(Invalid::new("method", "is neither GET nor HEAD").into());
     }
     let (repository, kind, rest) = parsed(&request.path)?;
     let reference = match kind {
-        Kind::Manifest => rest.rsplit('/').next().map(str::parse).transpose()?,
+        UpstreamRequestKind::Manifest => rest.rsplit('/').next().map(str::parse).transpose()?,
         _ => None,
     };
     let repository = asker.wire.origin.repository(&repository);
@@ -164,20 +179,20 @@ fn ask(asker: &Asker, request: Relay) -> Result<(Ask, Option<Reference>), Fault>
         shown.set_sensitive(true);
     }
     let identity = match shown {
-        None if kind == Kind::List => {
-            Identity::AnonymousClient(asker.tokens.key(&repository, Access::Anonymous))
+        None if kind == UpstreamRequestKind::List => {
+            RequestCredentials::AnonymousClient(asker.tokens.key(&repository, Access::Anonymous))
         }
-        shown => Identity::Client(shown),
+        shown => RequestCredentials::Client(shown),
     };
     let url = asker
         .wire
         .origin
         .url(&repository, rest, request.query.as_deref());
     let retry_policy = match request.method {
-        Method::HEAD if reference.is_some() => Patience::LAST.once(),
-        _ => Patience::LAST,
+        Method::HEAD if reference.is_some() => UpstreamRetryPolicy::LAST.once(),
+        _ => UpstreamRetryPolicy::LAST,
     };
-    let ask = Ask {
+    let ask = OutgoingRegistryRequest {
         method: request.method,
         url,
         headers: picked(&request.headers, &TO_UPSTREAM),
@@ -190,24 +205,24 @@ fn ask(asker: &Asker, request: Relay) -> Result<(Ask, Option<Reference>), Fault>
 }
 
 /// Splits a path into the repository, the kind of request, and the rest.
-fn parsed(path: &str) -> Result<(RepositoryName, Kind, &str), Invalid> {
+fn parsed(path: &str) -> Result<(RepositoryName, UpstreamRequestKind, &str), Invalid> {
     let bad = || Invalid::new("path", "is no request of the distribution specification");
     let (rest, last) = path.rsplit_once('/').ok_or_else(bad)?;
     let (repository, what) = rest.rsplit_once('/').ok_or_else(bad)?;
     let kind = match what {
         "manifests" => {
             last.parse::<Reference>()?;
-            Kind::Manifest
+            UpstreamRequestKind::Manifest
         }
         "blobs" => {
             last.parse::<Digest>()?;
-            Kind::Blob
+            UpstreamRequestKind::Blob
         }
         "referrers" => {
             last.parse::<Digest>()?;
-            Kind::List
+            UpstreamRequestKind::List
         }
-        "tags" if last == "list" => Kind::List,
+        "tags" if last == "list" => UpstreamRequestKind::List,
         _ => return Err(bad()),
     };
     Ok((repository.parse()?, kind, &path[repository.len() + 1..]))
@@ -234,25 +249,25 @@ mod tests {
             (
                 "a/manifests/latest".to_owned(),
                 "a",
-                Kind::Manifest,
+                UpstreamRequestKind::Manifest,
                 "manifests/latest".to_owned(),
             ),
             (
                 format!("a/manifests/b/blobs/{digest}"),
                 "a/manifests/b",
-                Kind::Blob,
+                UpstreamRequestKind::Blob,
                 format!("blobs/{digest}"),
             ),
             (
                 "a/b/tags/list".to_owned(),
                 "a/b",
-                Kind::List,
+                UpstreamRequestKind::List,
                 "tags/list".to_owned(),
             ),
             (
                 format!("a/referrers/{digest}"),
                 "a",
-                Kind::List,
+                UpstreamRequestKind::List,
                 format!("referrers/{digest}"),
             ),
         ] {

@@ -1,7 +1,7 @@
 //! The operator's routes: which URLs may be requested, and which URLs name the same file. Pure.
 
 use darner_proto::pattern::{is_host_like, is_like};
-use darner_service::settings::{Route, RouteHost, RouteTo};
+use darner_service::settings::{RouteHost, RouteSettings, RouteTo};
 use url::{Host, Url};
 
 use super::dial::{Zone, zone};
@@ -45,25 +45,25 @@ const SIGNATURES: [(&str, &[&str]); 4] = [
 
 /// The routes, in order of precedence.
 #[derive(Debug, Default)]
-pub(super) struct Routes {
-    routes: Vec<Route>,
+pub(super) struct FileRoutes {
+    routes: Vec<RouteSettings>,
 }
 
 /// The result of matching a URL against the routes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Way<'a> {
+pub(super) struct FileRouteMatch<'a> {
     /// The matching route and its index.
-    pub(super) route: Option<(usize, &'a Route)>,
+    pub(super) route: Option<(usize, &'a RouteSettings)>,
 }
 
-impl Way<'_> {
+impl FileRouteMatch<'_> {
     pub(super) fn to(&self) -> Option<RouteTo> {
         self.route.map(|(_, route)| route.to)
     }
 }
 
-impl Routes {
-    pub(super) fn new(routes: &[Route]) -> Self {
+impl FileRoutes {
+    pub(super) fn new(routes: &[RouteSettings]) -> Self {
         Self {
             routes: routes.to_vec(),
         }
@@ -74,9 +74,9 @@ impl Routes {
     }
 
     /// The first route that fits.
-    pub(super) fn way(&self, url: &Url) -> Way<'_> {
+    pub(super) fn way(&self, url: &Url) -> FileRouteMatch<'_> {
         let mut routes = self.routes.iter().enumerate();
-        Way {
+        FileRouteMatch {
             route: routes.find(|(_, route)| fits(route, url)),
         }
     }
@@ -131,8 +131,8 @@ fn signature(url: &Url) -> &'static [&'static str] {
 }
 
 /// A route that passes requests straight to a host, without sharing.
-pub(super) fn straight((name, port): (String, Option<u16>), private: bool) -> Route {
-    Route {
+pub(super) fn straight((name, port): (String, Option<u16>), private: bool) -> RouteSettings {
+    RouteSettings {
         host: RouteHost { name, port },
         path: "*".to_owned(),
         to: RouteTo::Straight,
@@ -143,7 +143,7 @@ pub(super) fn straight((name, port): (String, Option<u16>), private: bool) -> Ro
 }
 
 /// The most restricted zone that a route's hosts may be in.
-pub(super) fn reach(route: Option<&Route>) -> Zone {
+pub(super) fn reach(route: Option<&RouteSettings>) -> Zone {
     let Some(route) = route else {
         return Zone::Public;
     };
@@ -156,7 +156,7 @@ pub(super) fn reach(route: Option<&Route>) -> Zone {
     }
 }
 
-fn fits(route: &Route, url: &Url) -> bool {
+fn fits(route: &RouteSettings, url: &Url) -> bool {
     let Some(host) = url.host_str() else {
         return false;
     };
@@ -184,8 +184,8 @@ fn is_named(pattern: &str, name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn route(name: &str, port: Option<u16>, path: &str, to: RouteTo) -> Route {
-        Route {
+    fn route(name: &str, port: Option<u16>, path: &str, to: RouteTo) -> RouteSettings {
+        RouteSettings {
             host: RouteHost {
                 name: name.to_owned(),
                 port,
@@ -198,8 +198,8 @@ mod tests {
         }
     }
 
-    fn routes() -> Routes {
-        Routes::new(&[
+    fn routes() -> FileRoutes {
+        FileRoutes::new(&[
             route("files.example", None, "/secret/*", RouteTo::Refuse),
             route("files.example", None, "*", RouteTo::Swarm),
             route("*.cdn.example", Some(8443), "/a/*.bin", RouteTo::Straight),

@@ -9,13 +9,13 @@ use darner_proto::rules::Login;
 use darner_service::{pem, settings};
 
 use super::Upstream;
-use super::error::Fault;
+use super::error::UpstreamFault;
 
 /// The configuration of one registry or pattern. Equal values produce equivalent clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Setup {
+pub struct UpstreamSetup {
     /// The part that a settings file can express.
-    pub settings: settings::Upstream,
+    pub settings: settings::UpstreamSettings,
     /// Authorities to trust in place of the system's, PEM. Overrides `ca_file`.
     pub ca: Option<Arc<str>>,
     /// Overrides the credentials in the settings.
@@ -32,8 +32,8 @@ pub(super) enum Authorities {
     Given(Arc<str>),
 }
 
-impl From<&settings::Upstream> for Setup {
-    fn from(settings: &settings::Upstream) -> Self {
+impl From<&settings::UpstreamSettings> for UpstreamSetup {
+    fn from(settings: &settings::UpstreamSettings) -> Self {
         Self {
             settings: settings.clone(),
             ca: None,
@@ -42,7 +42,7 @@ impl From<&settings::Upstream> for Setup {
     }
 }
 
-impl Setup {
+impl UpstreamSetup {
     /// The configuration of one registry that this pattern covers.
     pub(super) fn of(&self, registry: &RegistryName) -> Self {
         Self {
@@ -55,7 +55,7 @@ impl Setup {
     /// The configuration of one of the registry's mirrors, without the registry's password and client certificate.
     pub(super) fn of_mirror(&self, url: &str) -> Self {
         Self {
-            settings: settings::Upstream {
+            settings: settings::UpstreamSettings {
                 url: url.to_owned(),
                 credentials: None,
                 client_cert_file: None,
@@ -109,12 +109,12 @@ impl Authorities {
     }
 
     /// Their certificates, PEM; `None` for the system's.
-    pub(super) fn pem(&self) -> Result<Option<String>, Fault> {
+    pub(super) fn pem(&self) -> Result<Option<String>, UpstreamFault> {
         match self {
             Self::System => Ok(None),
             Self::File(path) => match pem::read(path) {
                 Ok(pem) => Ok(Some(pem)),
-                Err(error) => Err(Fault::File("ca_file", error)),
+                Err(error) => Err(UpstreamFault::File("ca_file", error)),
             },
             Self::Given(pem) => Ok(Some(pem::tidy(pem))),
         }

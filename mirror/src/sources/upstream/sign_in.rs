@@ -11,18 +11,20 @@ use darner_service::secret::Secret;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use url::Url;
 
-use super::ask::{Answer, Ask, Asker, Identity};
+use super::ask::{
+    OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
+};
 use super::challenge::Challenge;
-use super::credentials::Login;
-use super::error::{Fault, UpstreamError};
-use super::metrics::Kind;
-use super::timeouts::Patience;
+use super::credentials::RegistryCredential;
+use super::error::{UpstreamError, UpstreamFault};
+use super::metrics::UpstreamRequestKind;
+use super::timeouts::UpstreamRetryPolicy;
 use super::token::BASIC_LIFE;
 use super::{Access, Upstream};
 
 /// A user's name and password. Its `Debug` does not show the password.
 #[derive(Debug, Clone)]
-pub struct Account {
+pub struct RegistryAccount {
     username: String,
     password: Secret,
 }
@@ -36,7 +38,7 @@ pub struct SignedIn {
     pub life: Duration,
 }
 
-impl Account {
+impl RegistryAccount {
     /// Parses a Basic `Authorization` header. `None` if the user name is empty, as anonymous clients send it.
     pub fn of_basic(authorization: &HeaderValue) -> Option<Self> {
         let (scheme, encoded) = authorization.to_str().ok()?.split_once(' ')?;
@@ -58,7 +60,7 @@ impl Account {
 
 /// What a sign-in requests access to.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Opens<'a> {
+pub(super) enum SignInScope<'a> {
     /// No repository: only checks the account.
     Nothing,
     /// A repository, to read.
@@ -71,13 +73,13 @@ impl Upstream {
     pub async fn sign_in(
         &self,
         repository: Option<&RepositoryName>,
-        account: &Account,
+        account: &RegistryAccount,
     ) -> Result<Option<SignedIn>, UpstreamError> {
         let asker = &self.inner.registry.asker;
         let repository = repository.map(|name| asker.wire.origin.repository(name));
         let opens = repository
             .as_deref()
-            .map_or(Opens::Nothing, Opens::Repository);
+            .map_or(SignInScope::Nothing, SignInScope::Repository);
         let signed_in = asker.sign_in(opens, account).await;
         signed_in.map_err(|fault| self.inner.blame(fault))
     }
@@ -105,47 +107,47 @@ impl Upstream {
     }
 }
 
-impl Asker {
+impl RegistryRequester {
     /// Signs in with `account`; `None` if the registry requires no authentication.
     pub(super) async fn sign_in(
         &self,
-        opens: Opens<'_>,
-        account: &Account,
-    ) -> Result<Option<SignedIn>, Fault> {
+        opens: SignInScope<'_>,
+        account: &RegistryAccount,
+    ) -> Result<Option<SignedIn>, UpstreamFault> {
         let mut answer = self.ask(&self.asking(opens, None)).await?;
         // A registry that hides repositories from anonymous clients sends its challenge only at `/v2/`.
-        if answer.status == StatusCode::NOT_FOUND && matches!(opens, Opens::Repository(_)) {
+        if answer.status == StatusCode::NOT_FOUND && matches!(opens, SignInScope::Repository(_)) {
             drop(answer);
-            answer = self.ask(&self.asking(Opens::Nothing, None)).await?;
+            answer = self.ask(&self.asking(SignInScope::Nothing, None)).await?;
         }
         let challenge = Challenge::of(&self.wire.origin, &answer.headers)?;
         let refused = answer.status == StatusCode::UNAUTHORIZED;
         let Some(challenge) = challenge.filter(|_| refused) else {
             return match refused || answer.status == StatusCode::FORBIDDEN {
-                true => Err(Fault::Status(answer.status)),
+                true => Err(UpstreamFault::Status(answer.status)),
                 false => Ok(None),
             };
         };
         // Release the connection slot for the next request.
         drop(answer);
-        let login = || Login::Password {
+        let login = || RegistryCredential::Password {
             username: account.username.clone(),
             password: account.password.clone(),
         };
         if let Challenge::Bearer(service) = &challenge {
             let repository = match opens {
-                Opens::Nothing => None,
-                Opens::Repository(name) => Some(name),
+                SignInScope::Nothing => None,
+                SignInScope::Repository(name) => Some(name),
             };
             let token = self.token(repository, service, Some(login())).await?;
             return Ok(Some(token));
         }
         let header = self.wire.basic(&account.username, &account.password)?;
-        if let Opens::Nothing = opens {
+        if let SignInScope::Nothing = opens {
             let asked = self.asking(opens, Some(header.clone()));
             let answer = self.ask(&asked).await?;
             if !answer.status.is_success() {
-                return Err(Fault::Status(answer.status));
+                return Err(UpstreamFault::Status(answer.status));
             }
         }
         Ok(Some(SignedIn {
@@ -158,7 +160,7 @@ impl Asker {
     pub(super) async fn own_credential(
         &self,
         repository: &str,
-    ) -> Result<Option<HeaderValue>, Fault> {
+    ) -> Result<Option<HeaderValue>, UpstreamFault> {
         if !self.has_credentials() {
             return Ok(None);
         }
@@ -166,7 +168,7 @@ impl Asker {
         if let Some(known) = self.tokens.current(&key).await? {
             return Ok(Some(known));
         }
-        let asked = self.asking(Opens::Repository(repository), None);
+        let asked = self.asking(SignInScope::Repository(repository), None);
         let Some(challenge) = Challenge::of(&self.wire.origin, &self.ask(&asked).await?.headers)?
         else {
             return Ok(None);
@@ -175,16 +177,16 @@ impl Asker {
     }
 
     /// The status of an anonymous request to `/v2/`.
-    pub(super) async fn ping(&self) -> Result<StatusCode, Fault> {
-        let answer = self.ask(&self.asking(Opens::Nothing, None)).await?;
+    pub(super) async fn ping(&self) -> Result<StatusCode, UpstreamFault> {
+        let answer = self.ask(&self.asking(SignInScope::Nothing, None)).await?;
         Ok(answer.status)
     }
 
     /// The status of an anonymous request for a repository. It uses a new token, because a cached one may still work
     /// after the registry has stopped issuing them.
-    pub(super) async fn greet(&self, repository: &str) -> Result<StatusCode, Fault> {
-        let opens = Opens::Repository(repository);
-        let Answer {
+    pub(super) async fn greet(&self, repository: &str) -> Result<StatusCode, UpstreamFault> {
+        let opens = SignInScope::Repository(repository);
+        let UpstreamResponse {
             status, headers, ..
         } = self.ask(&self.asking(opens, None)).await?;
         let challenge = match status {
@@ -199,21 +201,27 @@ impl Asker {
         Ok(self.ask(&asked).await?.status)
     }
 
-    fn asking(&self, opens: Opens<'_>, shown: Option<HeaderValue>) -> Ask {
+    fn asking(
+        &self,
+        opens: SignInScope<'_>,
+        shown: Option<HeaderValue>,
+    ) -> OutgoingRegistryRequest {
         let origin = &self.wire.origin;
         // The tag need not exist: the registry checks authentication first.
         let (method, url) = match opens {
-            Opens::Nothing => (Method::GET, origin.ping()),
-            Opens::Repository(name) => (Method::HEAD, origin.url(name, "manifests/latest", None)),
+            SignInScope::Nothing => (Method::GET, origin.ping()),
+            SignInScope::Repository(name) => {
+                (Method::HEAD, origin.url(name, "manifests/latest", None))
+            }
         };
-        Ask {
+        OutgoingRegistryRequest {
             method,
             url,
             headers: HeaderMap::new(),
-            kind: Kind::Manifest,
-            identity: Identity::Client(shown),
+            kind: UpstreamRequestKind::Manifest,
+            identity: RequestCredentials::Client(shown),
             may_queue: false,
-            retry_policy: Patience::LAST,
+            retry_policy: UpstreamRetryPolicy::LAST,
         }
     }
 }
@@ -224,7 +232,7 @@ mod tests {
 
     #[test]
     fn accounts_are_read_as_they_are_sent_and_not_shown() {
-        let of = |text: &str| Account::of_basic(&HeaderValue::from_str(text).unwrap());
+        let of = |text: &str| RegistryAccount::of_basic(&HeaderValue::from_str(text).unwrap());
         let encoded = |text: &str| format!("Basic {}", STANDARD.encode(text));
         let account = of(&encoded("alice:canary:with:colons")).unwrap();
         assert_eq!(account.username, "alice");

@@ -6,39 +6,43 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use darner_proto::name::RegistryName;
-use darner_service::settings::Route;
-use darner_service::shutdown::Shutdown;
+use darner_service::settings::RouteSettings;
+use darner_service::shutdown::ProcessShutdown;
 
-use super::ask::Asker;
-use super::clients::Line;
+use super::ask::RegistryRequester;
+use super::clients::GuardedConnectionPool;
 use super::endpoint::Endpoint;
 use super::error::UpstreamError;
-use super::metrics::{Counts, UpstreamMetrics};
-use super::setup::{Authorities, Setup};
+use super::metrics::{PerRegistryMetrics, UpstreamMetrics};
+use super::setup::{Authorities, UpstreamSetup};
 use super::wildcard::Wildcard;
-use super::{Inner, MAX_PUBLIC, PUBLIC_FOR};
+use super::{MAX_PUBLIC, PUBLIC_FOR, RegistryClient};
 use crate::cache::expiring_cache;
 
 /// The registries, and the operator's routes to other hosts.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Table {
-    pub(super) registries: HashMap<RegistryName, Arc<Inner>>,
+pub(super) struct UpstreamTable {
+    pub(super) registries: HashMap<RegistryName, Arc<RegistryClient>>,
     /// For names that are not in `registries`; the most specific pattern first.
     wildcards: Vec<Arc<Wildcard>>,
-    pub(super) routes: Vec<Route>,
+    pub(super) routes: Vec<RouteSettings>,
 }
 
 /// Creates registry clients.
 #[derive(Debug, Clone)]
-pub(super) struct Maker {
+pub(super) struct RegistryClientFactory {
     pub(super) metrics: UpstreamMetrics,
-    pub(super) shutdown: Shutdown,
+    pub(super) shutdown: ProcessShutdown,
 }
 
-impl Table {
+impl UpstreamTable {
     /// Builds a table for `setups`, and returns the errors of those that were left out. Of duplicate names, the first
     /// wins. An unchanged registry keeps its connections, tokens and rate limits.
-    pub(super) fn with(&self, setups: Vec<Setup>, maker: &Maker) -> (Self, Vec<UpstreamError>) {
+    pub(super) fn with(
+        &self,
+        setups: Vec<UpstreamSetup>,
+        maker: &RegistryClientFactory,
+    ) -> (Self, Vec<UpstreamError>) {
         let mut new = Self {
             routes: self.routes.clone(),
             ..Self::default()
@@ -60,8 +64,8 @@ impl Table {
     fn add(
         &mut self,
         name: RegistryName,
-        setup: Setup,
-        (before, maker): (&Self, &Maker),
+        setup: UpstreamSetup,
+        (before, maker): (&Self, &RegistryClientFactory),
     ) -> Result<(), UpstreamError> {
         if self.registries.contains_key(&name) {
             return Ok(());
@@ -78,7 +82,7 @@ impl Table {
         Ok(())
     }
 
-    fn cover(&mut self, setup: Setup, before: &Self) -> Result<(), UpstreamError> {
+    fn cover(&mut self, setup: UpstreamSetup, before: &Self) -> Result<(), UpstreamError> {
         let pattern = &setup.settings.name;
         let mut wildcards = self.wildcards.iter();
         if wildcards.any(|other| other.setup.settings.name == *pattern) {
@@ -93,7 +97,11 @@ impl Table {
     }
 
     /// The registry of this name, if there is one.
-    pub(super) fn registry(&self, name: &RegistryName, maker: &Maker) -> Option<Arc<Inner>> {
+    pub(super) fn registry(
+        &self,
+        name: &RegistryName,
+        maker: &RegistryClientFactory,
+    ) -> Option<Arc<RegistryClient>> {
         match self.registries.get(name) {
             Some(inner) => Some(inner.clone()),
             None => self.wildcard(name)?.registry(name, maker),
@@ -109,7 +117,7 @@ impl Table {
 
     /// The routes for the file client: first the operator's, then those to the hosts of registries and their token
     /// services, which pass requests straight through.
-    pub(super) fn ways(&self) -> Vec<(Route, Authorities)> {
+    pub(super) fn ways(&self) -> Vec<(RouteSettings, Authorities)> {
         let given = self.routes.iter();
         let given = given.map(|route| {
             let authorities = Authorities::of_file(route.ca_file.as_ref());
@@ -127,23 +135,23 @@ impl Table {
     }
 }
 
-impl Maker {
+impl RegistryClientFactory {
     /// Creates one registry's client. `line` shares connections with other registries.
     pub(super) fn inner(
         &self,
         name: &RegistryName,
-        setup: Setup,
-        (line, counts): (Option<&Line>, Counts),
-    ) -> Result<Inner, UpstreamError> {
-        let endpoint = |setup: &Setup| {
+        setup: UpstreamSetup,
+        (line, counts): (Option<&GuardedConnectionPool>, PerRegistryMetrics),
+    ) -> Result<RegistryClient, UpstreamError> {
+        let endpoint = |setup: &UpstreamSetup| {
             let (line, counts) = (line.cloned(), counts.clone());
-            let asker = Asker::new(setup, line, counts, self.shutdown.cancellation());
+            let asker = RegistryRequester::new(setup, line, counts, self.shutdown.cancellation());
             let asker = asker.map_err(|fault| UpstreamError::new(name, fault));
             asker.map(Endpoint::new)
         };
         let mirrors = setup.settings.mirrors.iter();
         let mirrors = mirrors.map(|url| endpoint(&setup.of_mirror(url)));
-        Ok(Inner {
+        Ok(RegistryClient {
             name: name.clone(),
             registry: endpoint(&setup)?,
             mirrors: mirrors.collect::<Result<_, _>>()?,

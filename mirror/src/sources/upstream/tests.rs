@@ -18,7 +18,7 @@ use std::sync::LazyLock;
 
 use darner_service::settings::Credentials;
 use http::{HeaderMap, Method};
-use scripted::Scripted;
+use scripted::ScriptedRegistry;
 
 use super::*;
 
@@ -36,12 +36,12 @@ pub(crate) fn headers(list: &[(&'static str, &str)]) -> HeaderMap {
 
 struct Client {
     upstreams: Upstreams,
-    metrics: Metrics,
+    metrics: MetricsRegistry,
     upstream: Upstream,
 }
 
-fn settings(url: String) -> settings::Upstream {
-    settings::Upstream::new("r.example".parse().unwrap(), url, 4)
+fn settings(url: String) -> settings::UpstreamSettings {
+    settings::UpstreamSettings::new("r.example".parse().unwrap(), url, 4)
 }
 
 fn credentials() -> Option<Credentials> {
@@ -59,10 +59,10 @@ fn file(text: &str) -> tempfile::TempPath {
     path
 }
 
-fn client(settings: settings::Upstream) -> Client {
-    let metrics = Metrics::default();
+fn client(settings: settings::UpstreamSettings) -> Client {
+    let metrics = MetricsRegistry::default();
     let name = settings.name.one().unwrap();
-    let upstreams = Upstreams::new(&[settings], &metrics, &Shutdown::default()).unwrap();
+    let upstreams = Upstreams::new(&[settings], &metrics, &ProcessShutdown::default()).unwrap();
     let upstream = upstreams.get(&name).unwrap();
     Client {
         upstreams,
@@ -72,13 +72,13 @@ fn client(settings: settings::Upstream) -> Client {
 }
 
 /// A client of `registry` without credentials.
-fn plain(registry: &Scripted) -> Upstream {
+fn plain(registry: &ScriptedRegistry) -> Upstream {
     client(settings(registry.url())).upstream
 }
 
 /// A client of `registry` with the operator's credentials.
-fn configured(registry: &Scripted) -> Upstream {
-    let settings = settings::Upstream {
+fn configured(registry: &ScriptedRegistry) -> Upstream {
+    let settings = settings::UpstreamSettings {
         credentials: credentials(),
         ..settings(registry.url())
     };

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 /// The timeout and retry limit for one endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Patience {
+pub(super) struct UpstreamRetryPolicy {
     /// Timeout for the headers of the final response, including tokens, redirects and retries.
     pub(super) headers: Duration,
     /// Tries after the first.
     pub(super) retries: usize,
 }
 
-impl Patience {
+impl UpstreamRetryPolicy {
     /// For the last endpoint. Some caches send nothing until they have the whole layer, and clients wait for that.
     pub(super) const LAST: Self = Self {
         headers: Duration::from_secs(120),
@@ -33,7 +33,7 @@ impl Patience {
 /// TCP and TLS.
 pub(super) const CONNECT: Duration = Duration::from_secs(3);
 /// A manifest with its body.
-pub(super) const MANIFEST: Duration = Patience::LAST.headers;
+pub(super) const MANIFEST: Duration = UpstreamRetryPolicy::LAST.headers;
 /// The longest wait for a connection slot while a client waits for the response.
 pub(super) const SLOT_WAIT: Duration = Duration::from_secs(8);
 /// The longest wait for a connection slot for a download. It queues behind other downloads, which take long on a slow

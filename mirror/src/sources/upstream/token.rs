@@ -21,14 +21,14 @@ use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use super::Access;
-use super::ask::Asker;
-use super::body::Body;
+use super::ask::RegistryRequester;
+use super::body::UpstreamBody;
 use super::challenge::{Challenge, TokenService};
-use super::credentials::{Keyring, Login};
-use super::error::Fault;
-use super::metrics::Kind;
+use super::credentials::{Keyring, RegistryCredential};
+use super::error::UpstreamFault;
+use super::metrics::UpstreamRequestKind;
 use super::sign_in::SignedIn;
-use super::wire::{Guest, Wire};
+use super::wire::{RedirectTargetToken, RegistryTransport};
 use crate::cache::{LazyCache, expiring_cache, lazy_cache};
 
 /// Repositories of one registry whose tokens are kept.
@@ -48,24 +48,29 @@ const MAX_REPLY: usize = 1 << 20;
 
 /// What a token is good for.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Key {
+pub(super) struct TokenCacheKey {
     pub(super) repository: String,
     pub(super) access: Access,
 }
 
 /// An `Authorization` header that answered a challenge, with its lifetime.
 #[derive(Debug, Clone)]
-struct Grant {
+struct CachedAuthHeader {
     header: HeaderValue,
     life: Duration,
     /// Hash of the credentials that it was issued for; see [`Tokens::mark`].
     login: u64,
 }
 
-struct ByLife;
+struct TokenExpiry;
 
-impl Expiry<Key, Grant> for ByLife {
-    fn expire_after_create(&self, _: &Key, grant: &Grant, _: Instant) -> Option<Duration> {
+impl Expiry<TokenCacheKey, CachedAuthHeader> for TokenExpiry {
+    fn expire_after_create(
+        &self,
+        _: &TokenCacheKey,
+        grant: &CachedAuthHeader,
+        _: Instant,
+    ) -> Option<Duration> {
         Some(grant.life)
     }
 }
@@ -74,9 +79,9 @@ impl Expiry<Key, Grant> for ByLife {
 #[derive(Debug)]
 pub(super) struct Tokens {
     keyring: Keyring,
-    cache: LazyCache<Key, Grant>,
+    cache: LazyCache<TokenCacheKey, CachedAuthHeader>,
     /// Anonymous tokens for redirect targets, by repository.
-    guests: LazyCache<String, Guest>,
+    guests: LazyCache<String, RedirectTargetToken>,
     /// Hashes of rejected credentials, by repository.
     refused: LazyCache<String, u64>,
     marks: RandomState,
@@ -89,7 +94,7 @@ impl Tokens {
             keyring,
             cache: lazy_cache(|| {
                 let cache = Cache::builder().max_capacity(MAX_TOKENS);
-                cache.expire_after(ByLife).build()
+                cache.expire_after(TokenExpiry).build()
             }),
             guests: expiring_cache(MAX_TOKENS, DEFAULT_LIFE),
             refused: expiring_cache(MAX_TOKENS, REFUSED_FOR),
@@ -104,19 +109,19 @@ impl Tokens {
     }
 
     /// The cache key for `repository`. Without credentials every access is anonymous.
-    pub(super) fn key(&self, repository: &str, access: Access) -> Key {
+    pub(super) fn key(&self, repository: &str, access: Access) -> TokenCacheKey {
         let access = match self.keyring.is_empty() {
             false => access,
             true => Access::Anonymous,
         };
-        Key {
+        TokenCacheKey {
             repository: repository.to_owned(),
             access,
         }
     }
 
     /// The cached header and its access. Falls back to the anonymous token if the credentials were rejected.
-    pub(super) async fn kept(&self, key: &Key) -> Option<(HeaderValue, Access)> {
+    pub(super) async fn kept(&self, key: &TokenCacheKey) -> Option<(HeaderValue, Access)> {
         if let Some(grant) = self.cache.get(key).await {
             return Some((grant.header, key.access));
         }
@@ -129,7 +134,10 @@ impl Tokens {
     }
 
     /// The cached header, unless the operator's credentials have changed since it was issued.
-    pub(super) async fn current(&self, key: &Key) -> Result<Option<HeaderValue>, Fault> {
+    pub(super) async fn current(
+        &self,
+        key: &TokenCacheKey,
+    ) -> Result<Option<HeaderValue>, UpstreamFault> {
         let Some(grant) = self.cache.get(key).await else {
             return Ok(None);
         };
@@ -142,7 +150,7 @@ impl Tokens {
     }
 
     /// Evicts a header that the registry has rejected.
-    pub(super) async fn forget(&self, key: &Key, shown: &HeaderValue) {
+    pub(super) async fn forget(&self, key: &TokenCacheKey, shown: &HeaderValue) {
         for access in [Access::Anonymous, Access::Configured] {
             let key = key.of(access);
             let grant = self.cache.get(&key).await;
@@ -153,13 +161,23 @@ impl Tokens {
     }
 
     /// Records that the registry has rejected the operator's credentials.
-    pub(super) async fn refuse(&self, wire: &Wire, key: &Key, fault: &Fault) {
+    pub(super) async fn refuse(
+        &self,
+        wire: &RegistryTransport,
+        key: &TokenCacheKey,
+        fault: &UpstreamFault,
+    ) {
         if let Some(grant) = self.cache.remove(key).await {
             self.note_refused(wire, key, (grant.login, fault)).await;
         }
     }
 
-    async fn note_refused(&self, wire: &Wire, key: &Key, (login, fault): (u64, &Fault)) {
+    async fn note_refused(
+        &self,
+        wire: &RegistryTransport,
+        key: &TokenCacheKey,
+        (login, fault): (u64, &UpstreamFault),
+    ) {
         let before = self.refused.get(&key.repository).await;
         self.refused.insert(key.repository.clone(), login).await;
         if before != Some(login) {
@@ -168,10 +186,14 @@ impl Tokens {
     }
 
     /// Hashes a login, to detect changes without keeping the secret.
-    fn mark(&self, login: Option<&Login>) -> u64 {
+    fn mark(&self, login: Option<&RegistryCredential>) -> u64 {
         let text = match login {
-            Some(Login::Password { username, password }) => (username.as_str(), password.reveal()),
-            Some(Login::Identity(token) | Login::Bearer(token)) => ("", token.reveal()),
+            Some(RegistryCredential::Password { username, password }) => {
+                (username.as_str(), password.reveal())
+            }
+            Some(RegistryCredential::Identity(token) | RegistryCredential::Bearer(token)) => {
+                ("", token.reveal())
+            }
             None => ("", ""),
         };
         self.marks.hash_one(text)
@@ -180,35 +202,40 @@ impl Tokens {
     /// Answers a challenge; `None` if it needs credentials that are not configured.
     pub(super) async fn meet(
         &self,
-        wire: &Wire,
-        key: &Key,
+        wire: &RegistryTransport,
+        key: &TokenCacheKey,
         challenge: &Challenge,
-    ) -> Result<Option<HeaderValue>, Fault> {
+    ) -> Result<Option<HeaderValue>, UpstreamFault> {
         let grant = self.grant(wire, key, challenge);
         let granted = self.cache.try_get_with_by_ref(key, grant).await;
         match granted {
             Ok(grant) => Ok(Some(grant.header)),
-            Err(fault) if matches!(*fault, Fault::NoCredentials) => Ok(None),
-            Err(fault) => Err(Fault::Token(fault)),
+            Err(fault) if matches!(*fault, UpstreamFault::NoCredentials) => Ok(None),
+            Err(fault) => Err(UpstreamFault::Token(fault)),
         }
     }
 
-    async fn grant(&self, wire: &Wire, key: &Key, challenge: &Challenge) -> Result<Grant, Fault> {
+    async fn grant(
+        &self,
+        wire: &RegistryTransport,
+        key: &TokenCacheKey,
+        challenge: &Challenge,
+    ) -> Result<CachedAuthHeader, UpstreamFault> {
         let login = match key.access {
             Access::Configured => self.keyring.login(&key.repository).await?,
             Access::Anonymous => None,
         };
         let mark = self.mark(login.as_ref());
         if login.is_some() && self.refused.get(&key.repository).await == Some(mark) {
-            return Err(Fault::Refused);
+            return Err(UpstreamFault::Refused);
         }
         let is_own = login.is_some();
         let (header, life) = match (challenge, login) {
-            (_, Some(Login::Bearer(token))) => (bearer(token.reveal())?, MAX_LIFE),
-            (Challenge::Basic, Some(Login::Password { username, password })) => {
+            (_, Some(RegistryCredential::Bearer(token))) => (bearer(token.reveal())?, MAX_LIFE),
+            (Challenge::Basic, Some(RegistryCredential::Password { username, password })) => {
                 (wire.basic(&username, &password)?, BASIC_LIFE)
             }
-            (Challenge::Basic, _) => return Err(Fault::NoCredentials),
+            (Challenge::Basic, _) => return Err(UpstreamFault::NoCredentials),
             (Challenge::Bearer(service), login) => {
                 let asked = (Some(&*key.repository), Some(key.access));
                 let fetched = self.fetch(wire, asked, (service, login)).await;
@@ -221,7 +248,7 @@ impl Tokens {
                 fetched?
             }
         };
-        Ok(Grant {
+        Ok(CachedAuthHeader {
             header,
             life,
             login: mark,
@@ -229,21 +256,21 @@ impl Tokens {
     }
 
     /// The cached token for the host that the registry last redirected this repository to.
-    pub(super) async fn guest(&self, key: &Key) -> Option<Guest> {
+    pub(super) async fn guest(&self, key: &TokenCacheKey) -> Option<RedirectTargetToken> {
         self.guests.get(&key.repository).await
     }
 
     /// Fetches and caches an anonymous token for a host that the registry redirected to.
     pub(super) async fn fetch_guest_token(
         &self,
-        wire: &Wire,
-        key: &Key,
+        wire: &RegistryTransport,
+        key: &TokenCacheKey,
         (url, service): (&Url, TokenService),
-    ) -> Result<Guest, Fault> {
+    ) -> Result<RedirectTargetToken, UpstreamFault> {
         let (there, asked) = (repository_at(url), Some(Access::Anonymous));
         let fetched = self.fetch(wire, (there, asked), (&service, None)).await;
-        let (header, _) = fetched.map_err(|fault| Fault::Token(Arc::new(fault)))?;
-        let guest = Guest {
+        let (header, _) = fetched.map_err(|fault| UpstreamFault::Token(Arc::new(fault)))?;
+        let guest = RedirectTargetToken {
             at: url.origin(),
             header,
         };
@@ -255,12 +282,14 @@ impl Tokens {
     /// Fetches a token, for a repository if one is given. `account` selects the rate limit that applies.
     async fn fetch(
         &self,
-        wire: &Wire,
+        wire: &RegistryTransport,
         (repository, account): (Option<&str>, Option<Access>),
-        (service, login): (&TokenService, Option<Login>),
-    ) -> Result<(HeaderValue, Duration), Fault> {
+        (service, login): (&TokenService, Option<RegistryCredential>),
+    ) -> Result<(HeaderValue, Duration), UpstreamFault> {
         if login.is_some() && !service.is_own {
-            return Err(Fault::Realm(service.url.origin().ascii_serialization()));
+            return Err(UpstreamFault::Realm(
+                service.url.origin().ascii_serialization(),
+            ));
         }
         let pull = || Some(format!("repository:{}:pull", repository?));
         let scope = service.scope.clone().or_else(pull);
@@ -269,26 +298,28 @@ impl Tokens {
             asked.push(("service", name.clone()));
         }
         let request = match login {
-            Some(Login::Identity(token)) => refresh(&service.url, &asked, &token),
-            Some(Login::Password { username, password }) => {
+            Some(RegistryCredential::Identity(token)) => refresh(&service.url, &asked, &token),
+            Some(RegistryCredential::Password { username, password }) => {
                 let mut request = query(&service.url, &asked);
                 let header = wire.basic(&username, &password)?;
                 request.headers_mut().insert(AUTHORIZATION, header);
                 request
             }
-            Some(Login::Bearer(_)) | None => query(&service.url, &asked),
+            Some(RegistryCredential::Bearer(_)) | None => query(&service.url, &asked),
         };
-        let response = wire.exchange(request, (Kind::Token, account)).await?;
+        let response = wire
+            .exchange(request, (UpstreamRequestKind::Token, account))
+            .await?;
         if !response.status().is_success() {
-            return Err(Fault::Status(response.status()));
+            return Err(UpstreamFault::Status(response.status()));
         }
-        let received = wire.counts.bytes(Kind::Token);
-        let body = Body::new(response, received, self.stop.clone(), None);
+        let received = wire.counts.bytes(UpstreamRequestKind::Token);
+        let body = UpstreamBody::new(response, received, self.stop.clone(), None);
         read(&body.document(MAX_REPLY).await?)
     }
 }
 
-impl Key {
+impl TokenCacheKey {
     pub(super) fn of(&self, access: Access) -> Self {
         Self {
             repository: self.repository.clone(),
@@ -306,14 +337,14 @@ fn repository_at(url: &Url) -> Option<&str> {
         .find_map(|part| Some(path.rsplit_once(part)?.0))
 }
 
-impl Asker {
+impl RegistryRequester {
     /// Fetches a token for a client's login, or an anonymous one.
     pub(super) async fn token(
         &self,
         repository: Option<&str>,
         service: &TokenService,
-        login: Option<Login>,
-    ) -> Result<SignedIn, Fault> {
+        login: Option<RegistryCredential>,
+    ) -> Result<SignedIn, UpstreamFault> {
         let account = login.is_none().then_some(Access::Anonymous);
         let fetched = self
             .tokens
@@ -345,30 +376,30 @@ fn refresh(service_url: &Url, asked: &[(&str, String)], token: &Secret) -> Reque
     request
 }
 
-fn bearer(token: &str) -> Result<HeaderValue, Fault> {
+fn bearer(token: &str) -> Result<HeaderValue, UpstreamFault> {
     let header = HeaderValue::try_from(format!("Bearer {token}"));
-    let mut header = header.map_err(|_| Fault::NoToken("its token fits into no header"))?;
+    let mut header = header.map_err(|_| UpstreamFault::NoToken("its token fits into no header"))?;
     header.set_sensitive(true);
     Ok(header)
 }
 
 /// The token service's response. It has no `Debug`, so that the token cannot be logged.
 #[derive(Deserialize)]
-struct Reply {
+struct TokenServiceReply {
     token: Option<String>,
     access_token: Option<String>,
     expires_in: Option<Value>,
 }
 
 /// The token in a token service's answer, and for how long it is used.
-fn read(json: &[u8]) -> Result<(HeaderValue, Duration), Fault> {
+fn read(json: &[u8]) -> Result<(HeaderValue, Duration), UpstreamFault> {
     // Drop the parser's error: it may quote the token.
-    let reply: Reply = serde_json::from_slice(json)
-        .map_err(|_| Fault::NoToken("not the JSON of the token specification"))?;
+    let reply: TokenServiceReply = serde_json::from_slice(json)
+        .map_err(|_| UpstreamFault::NoToken("not the JSON of the token specification"))?;
     let token = reply.token.filter(|token| !token.is_empty());
     let token = token
         .or(reply.access_token)
-        .ok_or(Fault::NoToken("it has no token in it"))?;
+        .ok_or(UpstreamFault::NoToken("it has no token in it"))?;
     let seconds = reply.expires_in.as_ref().and_then(seconds);
     // Like other clients, use the minimum if the lifetime is invalid or too short.
     let life = seconds

@@ -17,11 +17,11 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, Signa
 use rustls_platform_verifier::Verifier;
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
-use super::error::Fault;
+use super::error::UpstreamFault;
 
 /// Which authorities are trusted besides the listed ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Beside {
+pub(super) enum ExtraTrustRoots {
     /// Only the listed ones.
     ListedOnly,
     /// The system's too: a private registry may keep its blobs in cloud storage.
@@ -32,38 +32,39 @@ pub(super) enum Beside {
 /// `identity` is the client certificate and its key, PEM.
 pub(super) fn config(
     listed: &str,
-    beside: Beside,
+    beside: ExtraTrustRoots,
     identity: Option<&str>,
-) -> Result<ClientConfig, Fault> {
-    let in_ca = |error| Fault::Pem("ca_file", error);
+) -> Result<ClientConfig, UpstreamFault> {
+    let in_ca = |error| UpstreamFault::Pem("ca_file", error);
     let listed = pem::certificates(listed).map_err(in_ca)?;
     let roots = pem::authorities(&listed).map_err(in_ca)?;
     let provider = Arc::new(default_provider());
-    let nobody = Fault::Setup("its ca_file holds no authority");
+    let nobody = UpstreamFault::Setup("its ca_file holds no authority");
     let chains: Arc<dyn ServerCertVerifier> = match beside {
-        Beside::ListedOnly => {
+        ExtraTrustRoots::ListedOnly => {
             let roots = Arc::new(roots);
             let chains = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
             chains.build().map_err(|_| nobody)?
         }
-        Beside::System => {
+        ExtraTrustRoots::System => {
             let chains = Verifier::new_with_extra_roots(listed.clone(), provider.clone());
             Arc::new(chains.map_err(|_| nobody)?)
         }
     };
-    let unusable = |_| Fault::Setup("its client_cert_file and client_key_file do not go together");
+    let unusable =
+        |_| UpstreamFault::Setup("its client_cert_file and client_key_file do not go together");
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(unusable)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Listed { chains, listed }));
+        .with_custom_certificate_verifier(Arc::new(ListedCertVerifier { chains, listed }));
     let mut config = match identity {
         None => config.with_no_client_auth(),
         Some(pem) => {
             let key = pem::private_key(pem);
-            let key = key.map_err(|error| Fault::Pem("client_key_file", error))?;
+            let key = key.map_err(|error| UpstreamFault::Pem("client_key_file", error))?;
             let chain = pem::certificates(pem);
-            let chain = chain.map_err(|error| Fault::Pem("client_cert_file", error))?;
+            let chain = chain.map_err(|error| UpstreamFault::Pem("client_cert_file", error))?;
             let shown = config.with_client_auth_cert(chain, key);
             shown.map_err(unusable)?
         }
@@ -74,12 +75,12 @@ pub(super) fn config(
 
 /// Accepts a certificate that is listed, or signed by a listed authority.
 #[derive(Debug)]
-struct Listed {
+struct ListedCertVerifier {
     chains: Arc<dyn ServerCertVerifier>,
     listed: Vec<CertificateDer<'static>>,
 }
 
-impl ServerCertVerifier for Listed {
+impl ServerCertVerifier for ListedCertVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

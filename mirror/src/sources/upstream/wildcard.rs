@@ -5,17 +5,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use darner_proto::name::RegistryName;
-use darner_service::settings::Route;
+use darner_service::settings::RouteSettings;
 use darner_service::telemetry::with_causes;
 use parking_lot::Mutex;
 
-use super::Inner;
-use super::clients::Line;
-use super::dial::{Guard, Zone};
+use super::RegistryClient;
+use super::clients::GuardedConnectionPool;
+use super::dial::{DialGuard, Zone};
 use super::error::UpstreamError;
 use super::routes::straight;
-use super::setup::{Authorities, Setup};
-use super::table::Maker;
+use super::setup::{Authorities, UpstreamSetup};
+use super::table::RegistryClientFactory;
 
 /// An evicted registry loses its tokens and rate limits.
 const MAX_KEPT: usize = 100;
@@ -23,20 +23,20 @@ const HTTPS: u16 = 443;
 
 #[derive(Debug)]
 pub(super) struct Wildcard {
-    pub(super) setup: Setup,
-    line: Line,
+    pub(super) setup: UpstreamSetup,
+    line: GuardedConnectionPool,
     /// The most recently used comes last.
-    kept: Mutex<VecDeque<Arc<Inner>>>,
+    kept: Mutex<VecDeque<Arc<RegistryClient>>>,
 }
 
 impl Wildcard {
-    pub(super) fn new(setup: Setup) -> Result<Self, UpstreamError> {
+    pub(super) fn new(setup: UpstreamSetup) -> Result<Self, UpstreamError> {
         // The client chooses the name, not the operator, so its addresses are not trusted.
-        let guard = Guard::within(match setup.settings.private {
+        let guard = DialGuard::within(match setup.settings.private {
             true => Zone::Private,
             false => Zone::Public,
         });
-        let line = Line::new(&setup, guard, false);
+        let line = GuardedConnectionPool::new(&setup, guard, false);
         Ok(Self {
             line: line.map_err(|fault| UpstreamError::new(&setup.settings.name, fault))?,
             setup,
@@ -49,7 +49,11 @@ impl Wildcard {
     }
 
     /// One of its registries.
-    pub(super) fn registry(&self, name: &RegistryName, maker: &Maker) -> Option<Arc<Inner>> {
+    pub(super) fn registry(
+        &self,
+        name: &RegistryName,
+        maker: &RegistryClientFactory,
+    ) -> Option<Arc<RegistryClient>> {
         let mut kept = self.kept.lock();
         let at = kept.iter().position(|inner| inner.name == *name);
         let inner = match at.and_then(|at| kept.remove(at)) {
@@ -63,7 +67,11 @@ impl Wildcard {
         Some(inner)
     }
 
-    fn made(&self, name: &RegistryName, maker: &Maker) -> Option<Arc<Inner>> {
+    fn made(
+        &self,
+        name: &RegistryName,
+        maker: &RegistryClientFactory,
+    ) -> Option<Arc<RegistryClient>> {
         let counts = maker.metrics.of(&self.setup.settings.name);
         let made = maker.inner(name, self.setup.of(name), (Some(&self.line), counts));
         made.map(Arc::new)
@@ -75,7 +83,7 @@ impl Wildcard {
 
     /// The route for direct requests to the pattern's hosts. `None` for the catch-all pattern: most hosts are not
     /// registries, and its route would override how they are handled.
-    pub(super) fn route(&self) -> Option<(Route, Authorities)> {
+    pub(super) fn route(&self) -> Option<(RouteSettings, Authorities)> {
         if self.setup.settings.name.is_every() {
             return None;
         }
@@ -102,11 +110,11 @@ mod tests {
         let cases = names.map(|name| [(name, false, false), (name, true, true)]);
         for (name, private, inside) in cases.concat() {
             let name = name.parse().unwrap();
-            let settings = settings::Upstream {
+            let settings = settings::UpstreamSettings {
                 private,
-                ..settings::Upstream::new(name, "https://*", 4)
+                ..settings::UpstreamSettings::new(name, "https://*", 4)
             };
-            let wildcard = Wildcard::new(Setup::from(&settings)).unwrap();
+            let wildcard = Wildcard::new(UpstreamSetup::from(&settings)).unwrap();
             let is_every = settings.name.is_every();
             assert_eq!(
                 wildcard.route().is_none(),

@@ -14,39 +14,39 @@ use reqwest::{Request, Response};
 use url::Url;
 
 use super::Access;
-use super::allowance::Allowance;
-use super::ask::Ask;
-use super::clients::Line;
-use super::dial::Guard;
-use super::error::Fault;
+use super::allowance::RateLimitQuota;
+use super::ask::OutgoingRegistryRequest;
+use super::clients::GuardedConnectionPool;
+use super::dial::DialGuard;
+use super::error::UpstreamFault;
 use super::hub::Hub;
-use super::limit::{Counted, Limits, wait};
-use super::metrics::{Counts, Kind};
-use super::origin::Origin;
-use super::peer_limits::Hearsay;
+use super::limit::{RateLimitClass, UpstreamRateLimits, wait};
+use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
+use super::origin::RegistryOrigin;
+use super::peer_limits::PeerReportedLimit;
 use super::routes::straight;
-use super::setup::{Authorities, Setup};
+use super::setup::{Authorities, UpstreamSetup};
 
 /// As many as Go's clients follow.
 const MAX_REDIRECTS: usize = 10;
 
 /// One registry's HTTP client.
 #[derive(Debug)]
-pub(super) struct Wire {
-    line: Line,
-    setup: Setup,
-    pub(super) origin: Origin,
+pub(super) struct RegistryTransport {
+    line: GuardedConnectionPool,
+    setup: UpstreamSetup,
+    pub(super) origin: RegistryOrigin,
     /// Set if this upstream is the Hugging Face Hub.
     pub(super) hub: Option<Hub>,
-    limits: Limits,
+    limits: UpstreamRateLimits,
     /// Rate limits that other nodes report.
-    reported_limits: Hearsay,
-    pub(super) counts: Counts,
+    reported_limits: PeerReportedLimit,
+    pub(super) counts: PerRegistryMetrics,
 }
 
 /// The answer at the end of the redirects.
 #[derive(Debug)]
-pub(super) struct Hop {
+pub(super) struct FinalResponse {
     pub(super) response: Response,
     /// Whether it comes from the registry itself, and not from a redirect target.
     pub(super) home: bool,
@@ -56,21 +56,21 @@ pub(super) struct Hop {
 
 /// The `Authorization` headers of a request. Each is sent only to its own host.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Pass {
+pub(super) struct HostAuthHeaders {
     /// For the registry itself.
     pub(super) home: Option<HeaderValue>,
     /// For another host: its anonymous token.
-    pub(super) guest: Option<Guest>,
+    pub(super) guest: Option<RedirectTargetToken>,
 }
 
 /// A token for a host that a registry redirects to.
 #[derive(Debug, Clone)]
-pub(super) struct Guest {
+pub(super) struct RedirectTargetToken {
     pub(super) at: url::Origin,
     pub(super) header: HeaderValue,
 }
 
-impl Pass {
+impl HostAuthHeaders {
     /// For the registry itself.
     pub(super) fn home(header: Option<HeaderValue>) -> Self {
         Self {
@@ -88,23 +88,29 @@ impl Pass {
     }
 }
 
-impl Wire {
+impl RegistryTransport {
     /// Uses the shared `line` if one is given, else creates its own.
-    pub(super) fn new(setup: &Setup, line: Option<Line>, counts: Counts) -> Result<Self, Fault> {
+    pub(super) fn new(
+        setup: &UpstreamSetup,
+        line: Option<GuardedConnectionPool>,
+        counts: PerRegistryMetrics,
+    ) -> Result<Self, UpstreamFault> {
         let settings = &setup.settings;
-        let origin = Origin::new(&settings.name, &settings.url)?;
+        let origin = RegistryOrigin::new(&settings.name, &settings.url)?;
         let origin = origin.with_token_service(settings.token_service.as_deref())?;
         let line = match line {
             Some(line) => line,
-            None => Line::new(setup, Guard::new(&origin), origin.is_loopback())?,
+            None => {
+                GuardedConnectionPool::new(setup, DialGuard::new(&origin), origin.is_loopback())?
+            }
         };
         Ok(Self {
             line,
             hub: Hub::of(settings.name.as_str(), &settings.url),
             setup: setup.clone(),
             origin,
-            limits: Limits::default(),
-            reported_limits: Hearsay::default(),
+            limits: UpstreamRateLimits::default(),
+            reported_limits: PeerReportedLimit::default(),
             counts,
         })
     }
@@ -115,7 +121,7 @@ impl Wire {
     }
 
     /// The routes for direct requests to the registry's host and to its token service.
-    pub(super) fn routes(&self) -> Vec<(settings::Route, Authorities)> {
+    pub(super) fn routes(&self) -> Vec<(settings::RouteSettings, Authorities)> {
         let own = self.origin.route_host();
         // Small files of the hub are no blobs: they are shared by their URL.
         let to = match self.hub {
@@ -124,7 +130,10 @@ impl Wire {
         };
         let own = own.map(|host| {
             let route = straight(host, true);
-            (settings::Route { to, ..route }, self.setup.authorities())
+            (
+                settings::RouteSettings { to, ..route },
+                self.setup.authorities(),
+            )
         });
         let services = self.origin.token_hosts();
         let services = services.map(|host| {
@@ -137,8 +146,8 @@ impl Wire {
     }
 
     /// Records the rate limit headers, and backs off if the quota is used up.
-    fn record_quota(&self, headers: &HeaderMap, counted: Option<Counted>) {
-        let Some(allowance) = Allowance::of(headers) else {
+    fn record_quota(&self, headers: &HeaderMap, counted: Option<RateLimitClass>) {
+        let Some(allowance) = RateLimitQuota::of(headers) else {
             return;
         };
         self.counts.allowance(&allowance);
@@ -148,7 +157,7 @@ impl Wire {
     }
 
     /// Backs off from this class of requests.
-    pub(super) fn back_off(&self, counted: Counted, wait: Duration) {
+    pub(super) fn back_off(&self, counted: RateLimitClass, wait: Duration) {
         self.counts.quiet(self.limits.keep(counted, wait));
     }
 
@@ -163,10 +172,12 @@ impl Wire {
     }
 
     /// Fails while this class of requests is rate limited.
-    fn check(&self, counted: Counted) -> Result<(), Fault> {
+    fn check(&self, counted: RateLimitClass) -> Result<(), UpstreamFault> {
         self.limits.check(counted)?;
         match self.reported_limits.left() {
-            wait if wait > Duration::ZERO && counted.is_shared() => Err(Fault::Limited(wait)),
+            wait if wait > Duration::ZERO && counted.is_shared() => {
+                Err(UpstreamFault::Limited(wait))
+            }
             _ => Ok(()),
         }
     }
@@ -175,10 +186,10 @@ impl Wire {
     /// client's credentials, which have their own limits.
     pub(super) async fn follow(
         &self,
-        ask: &Ask,
-        pass: &Pass,
+        ask: &OutgoingRegistryRequest,
+        pass: &HostAuthHeaders,
         account: Option<Access>,
-    ) -> Result<Hop, Fault> {
+    ) -> Result<FinalResponse, UpstreamFault> {
         let mut url = ask.url.clone();
         let mut home = true;
         for _ in 0..=MAX_REDIRECTS {
@@ -190,7 +201,7 @@ impl Wire {
             }
             let response = self.send(request, (ask.kind, account), home).await?;
             let Some(location) = location(&response) else {
-                return Ok(Hop {
+                return Ok(FinalResponse {
                     response,
                     home,
                     url,
@@ -200,7 +211,7 @@ impl Wire {
             self.line.guard().check(&url)?;
             home = home && self.origin.owns(&url);
         }
-        Err(Fault::Redirects(MAX_REDIRECTS))
+        Err(UpstreamFault::Redirects(MAX_REDIRECTS))
     }
 
     /// Sends a request for a token or a challenge. Follows redirects of a `GET`, without credentials if the host
@@ -208,8 +219,8 @@ impl Wire {
     pub(super) async fn exchange(
         &self,
         mut request: Request,
-        asked: (Kind, Option<Access>),
-    ) -> Result<Response, Fault> {
+        asked: (UpstreamRequestKind, Option<Access>),
+    ) -> Result<Response, UpstreamFault> {
         for _ in 0..=MAX_REDIRECTS {
             let home = self.origin.owns(request.url());
             if !home {
@@ -229,17 +240,17 @@ impl Wire {
             *next.url_mut() = url;
             request = next;
         }
-        Err(Fault::Redirects(MAX_REDIRECTS))
+        Err(UpstreamFault::Redirects(MAX_REDIRECTS))
     }
 
     async fn send(
         &self,
         mut request: Request,
-        (kind, account): (Kind, Option<Access>),
+        (kind, account): (UpstreamRequestKind, Option<Access>),
         home: bool,
-    ) -> Result<Response, Fault> {
+    ) -> Result<Response, UpstreamFault> {
         let method = request.method().clone();
-        let counted = account.map(|account| Counted {
+        let counted = account.map(|account| RateLimitClass {
             kind,
             is_head: method == Method::HEAD,
             account,
@@ -265,7 +276,7 @@ impl Wire {
             if let Some(counted) = counted {
                 self.back_off(counted, wait);
             }
-            let limited = Fault::Limited(wait);
+            let limited = UpstreamFault::Limited(wait);
             tracing::warn!(registry = %self.registry(), "upstream {limited}");
             return Err(limited);
         }
@@ -274,12 +285,12 @@ impl Wire {
 
     /// Classifies a connection error. A registry that rejects the client certificate sends an alert after the handshake
     /// and closes the connection. The request may see the close before the alert.
-    fn failed(&self, error: reqwest::Error, home: bool) -> Fault {
+    fn failed(&self, error: reqwest::Error, home: bool) -> UpstreamFault {
         let ended = error.is_request() && !error.is_connect() && !error.is_timeout();
         if !ended || !home || !self.origin.is_secure() {
-            return match Fault::network(error) {
+            return match UpstreamFault::network(error) {
                 // No redirect was involved: the registry's own name resolved to a forbidden address.
-                Fault::Redirect(_) if home => Fault::Inside,
+                UpstreamFault::Redirect(_) if home => UpstreamFault::Inside,
                 fault => fault,
             };
         }
@@ -287,15 +298,19 @@ impl Wire {
             Some(_) => "does not take the certificate of client_cert_file",
             None => "wants to be shown a certificate: client_cert_file",
         };
-        Fault::Ended(perhaps, error.without_url())
+        UpstreamFault::Ended(perhaps, error.without_url())
     }
 
     /// Builds a Basic `Authorization` header.
-    pub(super) fn basic(&self, user: &str, password: &Secret) -> Result<HeaderValue, Fault> {
+    pub(super) fn basic(
+        &self,
+        user: &str,
+        password: &Secret,
+    ) -> Result<HeaderValue, UpstreamFault> {
         let password = password.reveal();
         // What follows a colon would be taken for the beginning of the password.
         if user.contains(':') {
-            return Err(Fault::Setup("its username has a colon in it"));
+            return Err(UpstreamFault::Setup("its username has a colon in it"));
         }
         let request = self
             .line
@@ -303,9 +318,9 @@ impl Wire {
             .at(true)
             .get(self.origin.url("", "", None));
         let request = request.basic_auth(user, Some(password)).build();
-        let header = request.map_err(|error| Fault::Client(error.without_url()))?;
+        let header = request.map_err(|error| UpstreamFault::Client(error.without_url()))?;
         let header = header.headers().get(AUTHORIZATION).cloned();
-        header.ok_or(Fault::Setup("its credentials fit into no header"))
+        header.ok_or(UpstreamFault::Setup("its credentials fit into no header"))
     }
 }
 

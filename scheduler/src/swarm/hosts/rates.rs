@@ -20,7 +20,7 @@ const FASTEST: u64 = 50_000_000_000;
 
 /// One host's upload load and throughput.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::swarm) struct Rates {
+pub(in crate::swarm) struct HostUploadRates {
     /// Upload slots in use at its last report.
     pub(in crate::swarm) busy: u32,
     reported_at: Option<Duration>,
@@ -33,14 +33,20 @@ pub(in crate::swarm) struct Rates {
 
 /// Slow-moving averages over all reporting hosts.
 #[derive(Debug, Default)]
-pub(super) struct Usual {
+pub(super) struct ClusterAverageRates {
     own: Option<u64>,
     seen: Option<u64>,
 }
 
-impl Rates {
+impl HostUploadRates {
     /// Records a load report. With all slots in use, the report also measures the link's capacity.
-    pub(super) fn loaded(&mut self, now: Duration, load: Load, slots: u32, usual: &mut Usual) {
+    pub(super) fn loaded(
+        &mut self,
+        now: Duration,
+        load: Load,
+        slots: u32,
+        usual: &mut ClusterAverageRates,
+    ) {
         let passed = self.reported_at.map_or(0, |reported_at| {
             let passed = now.saturating_sub(reported_at).as_millis();
             u64::try_from(passed).unwrap_or(u64::MAX)
@@ -55,7 +61,7 @@ impl Rates {
     }
 
     /// Records the throughput that a child measured.
-    pub(super) fn seen(&mut self, now: Duration, rate: u64, usual: &mut Usual) {
+    pub(super) fn seen(&mut self, now: Duration, rate: u64, usual: &mut ClusterAverageRates) {
         if now >= self.seen_at + SEEN_TTL {
             self.seen = None;
         }
@@ -65,13 +71,13 @@ impl Rates {
     }
 
     /// Whether its self-reported throughput is less than half the cluster average.
-    pub(super) fn is_slow(&self, usual: &Usual) -> bool {
+    pub(super) fn is_slow(&self, usual: &ClusterAverageRates) -> bool {
         let known = self.own.zip(usual.own);
         known.is_some_and(|(rate, usual)| rate < usual / 2)
     }
 
     /// Its throughput as children measure it, in percent of the cluster average; 100 if unknown.
-    pub(super) fn pace(&self, now: Duration, usual: &Usual) -> u32 {
+    pub(super) fn pace(&self, now: Duration, usual: &ClusterAverageRates) -> u32 {
         let fresh = now < self.seen_at + SEEN_TTL;
         match self.seen.zip(usual.seen).filter(|_| fresh) {
             Some((rate, usual)) if rate < usual => {
@@ -103,8 +109,11 @@ mod tests {
 
     #[test]
     fn low_measured_throughput_lowers_the_pace_for_a_minute() {
-        let (mut usual, mut fast, mut slow) =
-            (Usual::default(), Rates::default(), Rates::default());
+        let (mut usual, mut fast, mut slow) = (
+            ClusterAverageRates::default(),
+            HostUploadRates::default(),
+            HostUploadRates::default(),
+        );
         assert_eq!(slow.pace(at(1), &usual), 100, "nothing is known");
         for _ in 0..200 {
             for _ in 0..9 {
@@ -119,8 +128,11 @@ mod tests {
 
     #[test]
     fn only_a_host_with_all_slots_taken_shows_what_its_link_gives() {
-        let (mut usual, mut fast, mut slow) =
-            (Usual::default(), Rates::default(), Rates::default());
+        let (mut usual, mut fast, mut slow) = (
+            ClusterAverageRates::default(),
+            HostUploadRates::default(),
+            HostUploadRates::default(),
+        );
         let load = |busy, sent_bytes| Load { busy, sent_bytes };
         for second in 0..100 {
             fast.loaded(at(second), load(8, 100 * MB), 8, &mut usual);

@@ -4,9 +4,9 @@ use darner_proto::id::TaskId;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{LeaseClaim, SchedulerMessage};
 
-use super::super::{Counted, SessionId, Swarm};
+use super::super::{SchedulerMetricEvent, SchedulerState, SessionId};
 
-impl Swarm {
+impl SchedulerState {
     /// Reconciles the lease that a joining node claims, if any, with the one on record.
     pub(in crate::swarm) fn claim(
         &mut self,
@@ -86,7 +86,7 @@ impl Swarm {
             missing.subtract(&participant.held);
         }
         if missing.is_empty() || task.shunned.contains(&session) {
-            self.count(Counted::LeaseRevoked);
+            self.count(SchedulerMetricEvent::LeaseRevoked);
             let revoked = SchedulerMessage::LeaseRevoked {
                 task: *id,
                 lease: claim.lease,

@@ -3,11 +3,11 @@
 use darner_proto::id::TaskId;
 use darner_proto::scheduler::{ReturnReason, SchedulerMessage};
 
-use super::super::{Counted, SessionId, Swarm};
-use super::Lease;
+use super::super::{SchedulerMetricEvent, SchedulerState, SessionId};
+use super::GrantedLease;
 use super::sourcing::MAX_TRIES_PER_HOST;
 
-impl Swarm {
+impl SchedulerState {
     /// The holder returned the lease. A return with another lease number is stale and ignored.
     pub(in crate::swarm) fn lease_returned(
         &mut self,
@@ -22,7 +22,7 @@ impl Swarm {
         let Some(lease) = self.end_lease(id, session) else {
             return;
         };
-        self.count(Counted::LeaseReturned);
+        self.count(SchedulerMetricEvent::LeaseReturned);
         let now = self.now;
         let Some(task) = self.tasks.get_mut(id) else {
             return;
@@ -53,14 +53,14 @@ impl Swarm {
         {
             let sourcing = &mut task.sourcing;
             sourcing.failed(&lease.host, MAX_TRIES_PER_HOST, ReturnReason::Reader);
-            self.count(Counted::LeaseReturned);
+            self.count(SchedulerMetricEvent::LeaseReturned);
         }
     }
 
     /// The holder has the whole content.
     pub(in crate::swarm) fn finish_lease(&mut self, id: &TaskId, session: SessionId) {
         if self.end_lease(id, session).is_some() {
-            self.count(Counted::LeaseDone);
+            self.count(SchedulerMetricEvent::LeaseDone);
         }
     }
 
@@ -95,7 +95,7 @@ impl Swarm {
         let Some(lease) = self.end_lease(id, session) else {
             return;
         };
-        self.count(Counted::LeaseRevoked);
+        self.count(SchedulerMetricEvent::LeaseRevoked);
         let revoked = SchedulerMessage::LeaseRevoked {
             task: *id,
             lease: lease.number,
@@ -111,7 +111,7 @@ impl Swarm {
         }
     }
 
-    pub(super) fn end_lease(&mut self, id: &TaskId, session: SessionId) -> Option<Lease> {
+    pub(super) fn end_lease(&mut self, id: &TaskId, session: SessionId) -> Option<GrantedLease> {
         let task = self.tasks.get_mut(id)?;
         let at = task.leases.iter().position(|one| one.holder == session)?;
         let lease = task.leases.remove(at);
@@ -132,7 +132,7 @@ impl Swarm {
             expired.extend(late.map(|lease| (*id, lease.holder, lease.host.clone())));
         }
         for (id, holder, host) in expired {
-            self.count(Counted::LeaseExpired);
+            self.count(SchedulerMetricEvent::LeaseExpired);
             self.revoke(&id, holder);
             if let Some(task) = self.tasks.get_mut(&id) {
                 task.sourcing.failed(&host, 1, ReturnReason::Unavailable);

@@ -5,8 +5,8 @@ use darner_proto::id::TaskId;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{self, SchedulerMessage};
 
-use super::super::hosts::Attendant;
-use super::super::{SessionId, Swarm};
+use super::super::hosts::ConnectedNode;
+use super::super::{SchedulerState, SessionId};
 use super::READ_AHEAD;
 
 /// A smaller share is not worth its own reader: nodes read this much with one request.
@@ -24,7 +24,7 @@ fn pieces_in(bytes: u64, size: u64) -> u32 {
     Geometry::of(size).pieces_in(bytes).max(16)
 }
 
-impl Swarm {
+impl SchedulerState {
     /// How many of `readers`, from the front, may start at once on `needed` pieces.
     pub(super) fn at_once(
         &self,
@@ -116,7 +116,7 @@ impl Swarm {
             .into_iter()
             .take(wanted)
             .skip(before)
-            .map(Attendant::session)
+            .map(ConnectedNode::session)
             .filter(|seed| !self.takes_part(*seed, id) && !self.inventory.holds(*seed, id))
             .filter(|seed| !self.is_reading(id, *seed) && !self.is_useless(id, *seed))
             .collect();

@@ -11,8 +11,8 @@ use std::time::Duration;
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::scheduler::ReturnReason;
 
-use super::super::hosts::Attendant;
-use super::super::{SessionId, Swarm};
+use super::super::hosts::ConnectedNode;
+use super::super::{SchedulerState, SessionId};
 use super::ORPHAN_GRACE;
 use super::seeds::divide;
 
@@ -38,7 +38,7 @@ const EXHAUSTED_RESEND: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(in crate::swarm) enum Sourcing {
     /// Candidates may remain.
-    Seeking(Search),
+    Seeking(ReaderSearch),
     /// No candidate is left.
     Exhausted {
         /// When the task became exhausted.
@@ -52,7 +52,7 @@ pub(in crate::swarm) enum Sourcing {
 
 /// Failed attempts so far, and the backoff.
 #[derive(Debug, Default)]
-pub(in crate::swarm) struct Search {
+pub(in crate::swarm) struct ReaderSearch {
     not_before: Duration,
     /// Readers in a row without one piece gained.
     tries: u32,
@@ -64,19 +64,19 @@ pub(in crate::swarm) struct Search {
 
 impl Default for Sourcing {
     fn default() -> Self {
-        Self::Seeking(Search::default())
+        Self::Seeking(ReaderSearch::default())
     }
 }
 
 impl Sourcing {
-    fn search(&self) -> Option<&Search> {
+    fn search(&self) -> Option<&ReaderSearch> {
         match self {
             Self::Seeking(search) => Some(search),
             Self::Exhausted { .. } => None,
         }
     }
 
-    fn search_mut(&mut self) -> Option<&mut Search> {
+    fn search_mut(&mut self) -> Option<&mut ReaderSearch> {
         match self {
             Self::Seeking(search) => Some(search),
             Self::Exhausted { .. } => None,
@@ -147,7 +147,7 @@ impl Sourcing {
     }
 }
 
-impl Swarm {
+impl SchedulerState {
     /// Leases the pieces that are neither held nor leased, if the task has participants and is not backing off.
     pub(in crate::swarm) fn source(&mut self, id: &TaskId) {
         let Some(task) = self.tasks.get(id) else {
@@ -192,7 +192,7 @@ impl Swarm {
             return Vec::new();
         };
         let seeds = self.hosts.seeds_for(id);
-        let seeds = seeds.into_iter().map(Attendant::session);
+        let seeds = seeds.into_iter().map(ConnectedNode::session);
         let mirrors = task.order.iter().copied();
         let mut ranked: Vec<_> = seeds
             .chain(mirrors.filter(|session| !self.is_seed(*session)))

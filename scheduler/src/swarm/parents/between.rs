@@ -11,14 +11,14 @@
 use darner_proto::id::{Role, TaskId};
 
 use super::super::selection::{MAX_PARENTS, nearness};
-use super::super::tasks::{Participant, Task};
-use super::super::{SessionId, Swarm, mix};
+use super::super::tasks::{Participant, ScheduledTask};
+use super::super::{SchedulerState, SessionId, mix};
 use super::{HostNumber, WINDOW};
 
 /// A link that can be split: both ends are each other's parents.
-type Link = (SessionId, SessionId);
+type MutualLink = (SessionId, SessionId);
 
-impl Swarm {
+impl SchedulerState {
     /// Splits links until the child has the maximum of parents or no link is left. A later round notifies the two ends;
     /// until then they keep serving each other.
     pub(super) fn split_links_for(&mut self, id: &TaskId, child: SessionId) {
@@ -40,7 +40,7 @@ impl Swarm {
     }
 
     /// Links between other nodes, those near the child first.
-    fn links_to_split(&self, id: &TaskId, child: SessionId) -> Vec<Link> {
+    fn links_to_split(&self, id: &TaskId, child: SessionId) -> Vec<MutualLink> {
         let (Some(task), Some(node)) = (self.tasks.get(id), self.hosts.get(child)) else {
             return Vec::new();
         };
@@ -68,12 +68,12 @@ impl Swarm {
     /// One of the links of `one` that can be split for the child.
     fn link_of(
         &self,
-        task: &Task,
+        task: &ScheduledTask,
         me: &Participant,
         child: SessionId,
         one: SessionId,
         chance: u64,
-    ) -> Option<Link> {
+    ) -> Option<MutualLink> {
         let theirs = self.linkable(task, me, child, one)?.parents();
         let number = self.hosts.get(one)?.number;
         let first = usize::try_from(mix(chance, 0) % theirs.len().max(1) as u64).unwrap_or(0);
@@ -88,7 +88,7 @@ impl Swarm {
     /// The participant, if it is an incomplete mirror without recent failures that is not linked to the child.
     fn linkable<'a>(
         &self,
-        task: &'a Task,
+        task: &'a ScheduledTask,
         me: &Participant,
         child: SessionId,
         session: SessionId,
@@ -109,7 +109,7 @@ impl Swarm {
         open.then_some(them)
     }
 
-    fn split(&mut self, id: &TaskId, (one, other): Link, child: SessionId) {
+    fn split(&mut self, id: &TaskId, (one, other): MutualLink, child: SessionId) {
         let number = |session| self.hosts.get(session).map(|node| node.number);
         let numbers = (number(one), number(other), number(child));
         let (Some(one_number), Some(other_number), Some(new)) = numbers else {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use darner_proto::id::{HostId, SigningKey, TaskId};
 
-use super::super::tasks::Task;
-use super::super::{SessionId, Swarm};
+use super::super::tasks::ScheduledTask;
+use super::super::{SchedulerState, SessionId};
 
 /// Keys named to one child.
 const MAX_SIGNERS: usize = 64;
@@ -14,7 +14,7 @@ const MAX_HOLDER_SIGNERS: usize = 16;
 
 pub(super) type Signers<'a> = BTreeMap<&'a HostId, SigningKey>;
 
-impl Swarm {
+impl SchedulerState {
     /// The trusted signers: seeds, and hosts that have read the content under a lease. Without seeds, also the child's
     /// parents and some participants and holders.
     ///
@@ -23,7 +23,7 @@ impl Swarm {
     pub(super) fn signers<'a>(
         &'a self,
         id: &TaskId,
-        task: &'a Task,
+        task: &'a ScheduledTask,
         parents: &'a [SessionId],
     ) -> Signers<'a> {
         let no_seed = self.hosts.seed_count() == 0;

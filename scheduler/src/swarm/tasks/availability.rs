@@ -9,13 +9,13 @@ const _: () = assert!(MAX_HOSTS <= u16::MAX as usize);
 
 /// Copies of each piece among the participants that are not shunned.
 #[derive(Debug)]
-pub(super) struct Availability {
+pub(super) struct PieceCopyCounts {
     copies: Box<[u16]>,
     /// Pieces with no such copy.
     pub(super) unheld: PieceSet,
 }
 
-impl Availability {
+impl PieceCopyCounts {
     pub(super) fn new(pieces: u32) -> Self {
         Self {
             copies: vec![0; pieces as usize].into(),

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use darner_proto::scheduler::{Join, ReturnReason};
 
 use super::super::numbers::HostNumber;
-use super::super::{SessionId, Swarm};
-use super::Task;
+use super::super::{SchedulerState, SessionId};
+use super::ScheduledTask;
 
 /// Conflicting sizes tracked per task.
 const MAX_DISSENT: usize = 4;
 /// The hosts that claim each conflicting size.
-pub(super) type Dissent = BTreeMap<u64, BTreeSet<HostNumber>>;
+pub(super) type ConflictingSizes = BTreeMap<u64, BTreeSet<HostNumber>>;
 
-impl Task {
+impl ScheduledTask {
     /// How many uninvited participants stand behind the task's size.
     fn backing(&self) -> usize {
         let participants = self.participants.values();
@@ -21,7 +21,7 @@ impl Task {
     }
 }
 
-impl Swarm {
+impl SchedulerState {
     /// The first node to join sets the size. Nodes that claim another size are refused until they outnumber those that
     /// back the current one; then the task starts over.
     pub(super) fn agrees_on_size(&mut self, session: SessionId, join: &Join) -> bool {

@@ -50,7 +50,7 @@ fn all_children_get_parents_without_further_messages() {
     let mut turns = 0;
     while cluster.swarm.is_behind() && turns < 1000 {
         cluster.now += TURN;
-        cluster.apply(Event::Turn);
+        cluster.apply(SchedulerEvent::Turn);
         turns += 1;
     }
     assert!((1..1000).contains(&turns), "{turns} turns");

@@ -183,10 +183,10 @@ fn one_node_cannot_ban_another_and_two_can() {
     for _ in 0..5 {
         cluster.fail("m-1", "m-2", FailureKind::WrongBytes);
     }
-    assert!(!cluster.counted.contains(&Counted::Banned));
+    assert!(!cluster.counted.contains(&SchedulerMetricEvent::Banned));
     cluster.heard.clear();
     cluster.fail("m-3", "m-2", FailureKind::WrongLength);
-    assert!(cluster.counted.contains(&Counted::Banned));
+    assert!(cluster.counted.contains(&SchedulerMetricEvent::Banned));
     cluster.join("m-4", join(10, &[]));
     cluster.pass(2000);
     for mirror in ["m-1", "m-3", "m-4"] {
@@ -209,7 +209,7 @@ fn one_node_cannot_ban_another_and_two_can() {
     );
     cluster.leave("m-4", Outcome::Failed);
     cluster.now += Duration::from_secs(3601);
-    cluster.apply(Event::Tick);
+    cluster.apply(SchedulerEvent::Tick);
     cluster.join("m-4", join(10, &[]));
     assert!(
         cluster
@@ -225,7 +225,7 @@ fn accusations_of_hosts_that_were_never_ones_parents_do_not_count() {
     cluster.fail("m-1", "m-4", FailureKind::WrongBytes);
     cluster.fail("m-3", "m-4", FailureKind::WrongBytes);
     cluster.fail("m-4", "m-1", FailureKind::WrongBytes);
-    assert!(!cluster.counted.contains(&Counted::Banned));
+    assert!(!cluster.counted.contains(&SchedulerMetricEvent::Banned));
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn bans_come_at_most_three_a_minute() {
     let bans = cluster
         .counted
         .iter()
-        .filter(|one| **one == Counted::Banned)
+        .filter(|one| **one == SchedulerMetricEvent::Banned)
         .count();
     assert_eq!(bans, 3);
 }

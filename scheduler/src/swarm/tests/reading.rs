@@ -156,7 +156,11 @@ fn a_lease_without_progress_passes_on_and_one_with_does_not() {
         lease: lease.lease,
     };
     assert!(heard.contains(&revoked), "{heard:?}");
-    assert!(cluster.counted.contains(&Counted::LeaseExpired));
+    assert!(
+        cluster
+            .counted
+            .contains(&SchedulerMetricEvent::LeaseExpired)
+    );
     let (second, again) = cluster.leases().remove(0);
     assert!(second != first && again.lease > lease.lease);
     // The old holder's return of the expired lease is ignored.

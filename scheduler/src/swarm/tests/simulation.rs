@@ -19,14 +19,14 @@ const SHORT: u32 = 50;
 
 /// What the nodes know of a lease they hold.
 #[derive(Debug, Clone)]
-struct Known {
+struct NodeSideLease {
     number: u64,
     ranges: PieceSet,
 }
 
 /// The nodes' side of the run.
 struct World {
-    swarm: Swarm,
+    swarm: SchedulerState,
     seed: u64,
     drawn: u64,
     now: Duration,
@@ -34,9 +34,9 @@ struct World {
     /// Live sessions and their hosts.
     sessions: BTreeMap<SessionId, HostId>,
     held: HashMap<(SessionId, TaskId), PieceSet>,
-    leases: HashMap<(SessionId, TaskId), Known>,
+    leases: HashMap<(SessionId, TaskId), NodeSideLease>,
     parents: HashMap<(SessionId, TaskId), Vec<HostId>>,
-    counted: Vec<Counted>,
+    counted: Vec<SchedulerMetricEvent>,
     highest: u64,
     /// Nodes send only true reports.
     honest: bool,
@@ -49,13 +49,13 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let options = Options {
+        let options = SchedulerOptions {
             scheduler: id("scheduler"),
             settle: Duration::from_millis(mix(seed, 1) % 1000),
             first_lease: FIRST_LEASE,
         };
         Self {
-            swarm: Swarm::new(Duration::ZERO, options),
+            swarm: SchedulerState::new(Duration::ZERO, options),
             seed,
             drawn: 0,
             now: Duration::ZERO,
@@ -112,20 +112,20 @@ impl World {
             let session = SessionId(self.next);
             self.next += 1;
             self.sessions.insert(session, host.id.clone());
-            return self.apply(Event::Message(session, NodeMessage::Hello(host)));
+            return self.apply(SchedulerEvent::Message(session, NodeMessage::Hello(host)));
         }
         if kind < 5 {
-            return self.apply(Event::Tick);
+            return self.apply(SchedulerEvent::Tick);
         }
         let Some(session) = self.some_session() else {
             return;
         };
         if kind == 5 && self.draw(3) == 0 {
             self.forget(session);
-            return self.apply(Event::Closed(session));
+            return self.apply(SchedulerEvent::Closed(session));
         }
         let message = self.some_message(session, kind);
-        self.apply(Event::Message(session, message));
+        self.apply(SchedulerEvent::Message(session, message));
     }
 
     fn some_message(&mut self, session: SessionId, kind: u64) -> NodeMessage {
@@ -201,7 +201,7 @@ impl World {
         for (session, task) in std::mem::take(&mut self.failed) {
             if self.held.contains_key(&(session, task)) {
                 let leave = self.leaving(session, task, Outcome::Failed);
-                self.apply(Event::Message(session, leave));
+                self.apply(SchedulerEvent::Message(session, leave));
             }
         }
     }
@@ -269,18 +269,18 @@ impl World {
         self.complete.retain(|(one, _)| *one != session);
     }
 
-    fn apply(&mut self, event: Event) {
+    fn apply(&mut self, event: SchedulerEvent) {
         self.take_in(event);
         self.check();
     }
 
-    fn take_in(&mut self, event: Event) {
+    fn take_in(&mut self, event: SchedulerEvent) {
         let actions = self.swarm.apply(self.now, event);
         for action in actions {
             match action {
-                Action::Close(session, _) => self.forget(session),
-                Action::Count(counted) => self.counted.push(counted),
-                Action::Send(session, message) => self.receive(session, message),
+                SchedulerAction::Close(session, _) => self.forget(session),
+                SchedulerAction::Count(counted) => self.counted.push(counted),
+                SchedulerAction::Send(session, message) => self.receive(session, message),
             }
         }
     }
@@ -297,7 +297,7 @@ impl World {
                 );
                 self.highest = self.highest.max(lease.lease);
                 assert!(lease.lease >= FIRST_LEASE && !lease.ranges.is_empty());
-                let known = Known {
+                let known = NodeSideLease {
                     number: lease.lease,
                     ranges: scenario::held(PIECES, &lease.ranges),
                 };
@@ -453,13 +453,13 @@ fn random_runs_reach_every_kind_of_end() {
         counted.extend(world.counted);
     }
     for kind in [
-        Counted::LeaseGranted(Role::Seed),
-        Counted::LeaseGranted(Role::Mirror),
-        Counted::LeaseExpired,
-        Counted::LeaseReturned,
-        Counted::LeaseRevoked,
-        Counted::LeaseDone,
-        Counted::Banned,
+        SchedulerMetricEvent::LeaseGranted(Role::Seed),
+        SchedulerMetricEvent::LeaseGranted(Role::Mirror),
+        SchedulerMetricEvent::LeaseExpired,
+        SchedulerMetricEvent::LeaseReturned,
+        SchedulerMetricEvent::LeaseRevoked,
+        SchedulerMetricEvent::LeaseDone,
+        SchedulerMetricEvent::Banned,
     ] {
         assert!(counted.contains(&kind), "{kind:?} never happened");
     }

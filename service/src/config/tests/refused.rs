@@ -27,7 +27,7 @@ address = "https://10.0.0.2:7423/x"
     .variable("DARNER_ADMIN__LISTEN", "here")
     .set("pieces.upload_slots=0")
     .set("store.scrub_share=101")
-    .faults(Command::Up);
+    .faults(ProcessCommand::Up);
     let expected = [
         "darner.toml:1: data_dir: is an integer, not a string",
         "darner.toml:3: [registry] listen: \"localhost:7420\" is not an IP address and port",
@@ -52,7 +52,7 @@ address = "https://10.0.0.2:7423/x"
 #[test]
 fn invalid_toml_is_reported_by_line_and_does_not_hide_other_faults() {
     let faults = given("data_dir = \n[node]\nid = \"a b\"\nid = \"c\"\n[registry\n[store]\n")
-        .faults(Command::Manager);
+        .faults(ProcessCommand::Manager);
     let starts = [
         "darner.toml:1: is not TOML",
         "darner.toml:3: [node] id: \"a b\"",
@@ -70,7 +70,7 @@ fn a_missing_file_is_reported() {
     let mut given = given("");
     given.sources.file = Some(given.directory.path().join("other.toml"));
     given.refused(
-        Command::Mirror,
+        ProcessCommand::Mirror,
         "other.toml: ",
         "cannot be read: No such file",
     );
@@ -82,27 +82,27 @@ fn mistyped_variables_and_flags_are_found_and_unrelated_ones_ignored() {
     given_up()
         .variable("DARNER_REGISTRY_LISTEN", "127.0.0.1:1")
         .refused(
-            Command::Up,
+            ProcessCommand::Up,
             "DARNER_REGISTRY_LISTEN: ",
             "did you mean DARNER_REGISTRY__LISTEN?",
         );
     given_up().variable("DARNER_STORE__CAPACTY", "1").refused(
-        Command::Up,
+        ProcessCommand::Up,
         "DARNER_STORE__CAPACTY: ",
         "did you mean DARNER_STORE__CAPACITY?",
     );
     given_up().set("registry.capacity=1").refused(
-        Command::Up,
+        ProcessCommand::Up,
         "--set registry.capacity: ",
         "did you mean store.capacity?",
     );
     given_up().set("registry.listen").refused(
-        Command::Up,
+        ProcessCommand::Up,
         "--set registry.listen: ",
         "has no value",
     );
     given_up().set("registry..listen=1").refused(
-        Command::Up,
+        ProcessCommand::Up,
         "--set registry..listen: ",
         "names no setting",
     );
@@ -112,15 +112,15 @@ fn mistyped_variables_and_flags_are_found_and_unrelated_ones_ignored() {
         .variable("DARNER_MANAGER_PORT", "tcp://10.0.0.1:7423")
         .variable("DARNER_MANAGER_PORT_7423_TCP_ADDR", "10.0.0.1")
         .variable("DARNER_PORT", "tcp://10.0.0.1:7423")
-        .load(Command::Up);
+        .load(ProcessCommand::Up);
 }
 
 #[test]
 fn a_member_needs_a_certificate_source() {
     let file = "[pieces]\nadvertise = \"10.0.0.5:7421\"\n";
     for (command, role) in [
-        (Command::Scheduler, Role::Scheduler),
-        (Command::Mirror, Role::Mirror),
+        (ProcessCommand::Scheduler, Role::Scheduler),
+        (ProcessCommand::Mirror, Role::Mirror),
     ] {
         given(file).refused(
             command,
@@ -148,10 +148,10 @@ fn a_member_needs_a_certificate_source() {
                 .load(command);
         }
     }
-    given("").load(Command::Manager);
+    given("").load(ProcessCommand::Manager);
     let given = given("[identity]\ninsecure = \"yes\"\n");
     given.refused(
-        Command::Manager,
+        ProcessCommand::Manager,
         "darner.toml:2: ",
         "is a string, not true or false",
     );
@@ -167,23 +167,35 @@ fn addresses_are_encrypted_unless_plain_text_is_meant() {
     joining(Role::Scheduler)
         .set("manager.address=http://m:1")
         .set("scheduler.advertise=s:1")
-        .refused(Command::Scheduler, "--set manager.address: ", "is http://");
+        .refused(
+            ProcessCommand::Scheduler,
+            "--set manager.address: ",
+            "is http://",
+        );
     given("")
         .set(INSECURE)
         .set(manager)
         .set("scheduler.advertise=s:1")
-        .refused(Command::Scheduler, "--set manager.address: ", "is https://");
+        .refused(
+            ProcessCommand::Scheduler,
+            "--set manager.address: ",
+            "is https://",
+        );
     joining(Role::Mirror)
         .set(manager)
         .set("pieces.advertise=n:1")
         .set("scheduler.addresses=http://s:1")
-        .refused(Command::Mirror, "--set scheduler.addresses: ", "is http://");
+        .refused(
+            ProcessCommand::Mirror,
+            "--set scheduler.addresses: ",
+            "is http://",
+        );
 }
 
 #[test]
 fn the_api_is_open_to_other_hosts_only_when_plain_text_is_meant() {
     let listen = "manager.api_listen=10.0.0.5:7000";
-    for command in [Command::Up, Command::Manager] {
+    for command in [ProcessCommand::Up, ProcessCommand::Manager] {
         given("").set(listen).refused(
             command,
             "--set manager.api_listen: ",
@@ -193,20 +205,24 @@ fn the_api_is_open_to_other_hosts_only_when_plain_text_is_meant() {
     }
     for key in ["pieces", "scheduler", "manager", "registry"] {
         let listen = format!("{key}.listen=10.0.0.5:7000");
-        given("").set(&listen).load(Command::Up);
+        given("").set(&listen).load(ProcessCommand::Up);
     }
 }
 
 #[test]
 fn up_issues_its_own_certificates() {
     let files = "[identity]\ncertificate = \"a\"\nkey = \"b\"\nca = \"c\"\n";
-    given(files).refused(Command::Up, "darner.toml:2: ", "issues certificates itself");
+    given(files).refused(
+        ProcessCommand::Up,
+        "darner.toml:2: ",
+        "issues certificates itself",
+    );
 }
 
 #[test]
 fn a_wildcard_listener_needs_an_advertised_address() {
     given("").set(INSECURE).refused(
-        Command::Mirror,
+        ProcessCommand::Mirror,
         "darner.toml: ",
         "[pieces] advertise: must be set to host:port",
     );
@@ -214,11 +230,11 @@ fn a_wildcard_listener_needs_an_advertised_address() {
         .set(INSECURE)
         .set("manager.address=http://m:1")
         .refused(
-            Command::Scheduler,
+            ProcessCommand::Scheduler,
             "darner.toml: ",
             "[scheduler] advertise: must be set",
         );
-    given("").set(INSECURE).load(Command::Scheduler);
+    given("").set(INSECURE).load(ProcessCommand::Scheduler);
     for wrong in [
         "0.0.0.0:7421",
         "[::]:7421",
@@ -229,7 +245,7 @@ fn a_wildcard_listener_needs_an_advertised_address() {
         given("")
             .set(INSECURE)
             .set(&format!("pieces.advertise={wrong}"))
-            .refused(Command::Mirror, "--set pieces.advertise: ", "");
+            .refused(ProcessCommand::Mirror, "--set pieces.advertise: ", "");
     }
 }
 
@@ -237,7 +253,7 @@ fn a_wildcard_listener_needs_an_advertised_address() {
 fn the_default_upstream_must_be_known() {
     let file = "[registry]\n\ndefault_upstream = \"r.example\"\n";
     given(file).refused(
-        Command::Up,
+        ProcessCommand::Up,
         "darner.toml:3: [registry] default_upstream: ",
         "not known",
     );
@@ -301,8 +317,13 @@ fn invalid_upstreams_are_refused_with_the_reason() {
             .with_file("secret", "hunter2")
             .with_file("empty", "\n");
         let origin = format!("darner.toml:{line}: ");
-        given.refused(Command::Up, &origin, message);
-        assert!(!given.faults(Command::Up).concat().contains("hunter2"));
+        given.refused(ProcessCommand::Up, &origin, message);
+        assert!(
+            !given
+                .faults(ProcessCommand::Up)
+                .concat()
+                .contains("hunter2")
+        );
     }
     let (certificate, other_key) = (certificate().0, certificate().1);
     let pair =
@@ -310,8 +331,12 @@ fn invalid_upstreams_are_refused_with_the_reason() {
     given(pair)
         .with_file("a", &certificate)
         .with_file("b", &other_key)
-        .refused(Command::Up, "darner.toml:4: ", "does not match");
-    given("[upstream]\nname = \"r\"\n").refused(Command::Up, "darner.toml:1: ", "two brackets");
+        .refused(ProcessCommand::Up, "darner.toml:4: ", "does not match");
+    given("[upstream]\nname = \"r\"\n").refused(
+        ProcessCommand::Up,
+        "darner.toml:1: ",
+        "two brackets",
+    );
 }
 
 #[test]
@@ -348,7 +373,7 @@ fn invalid_registry_patterns_are_refused() {
         let origin = format!("darner.toml:{line}: ");
         given(&format!("[[upstream]]\n{text}\n"))
             .with_file("password", "secret")
-            .refused(Command::Up, &origin, message);
+            .refused(ProcessCommand::Up, &origin, message);
     }
 }
 
@@ -408,7 +433,11 @@ fn values_of_another_kind_or_out_of_range_are_refused() {
         ),
     ];
     for (text, line, message) in wrong {
-        given(text).refused(Command::Up, &format!("darner.toml:{line}: "), message);
+        given(text).refused(
+            ProcessCommand::Up,
+            &format!("darner.toml:{line}: "),
+            message,
+        );
     }
 }
 
@@ -417,7 +446,7 @@ fn settings_without_a_default_are_required() {
     let mut given = given("");
     given.sources.environment.clear();
     given.sources.machine.host_name = None;
-    let faults = given.faults(Command::Up);
+    let faults = given.faults(ProcessCommand::Up);
     assert_eq!(
         faults,
         [
@@ -428,12 +457,12 @@ fn settings_without_a_default_are_required() {
     given
         .set("node.id=a")
         .variable("XDG_STATE_HOME", "/state")
-        .load(Command::Up);
+        .load(ProcessCommand::Up);
 }
 
 #[test]
 fn a_file_of_another_kind_does_not_flood() {
-    let faults = given(&"what is this?\n".repeat(500)).faults(Command::Up);
+    let faults = given(&"what is this?\n".repeat(500)).faults(ProcessCommand::Up);
     assert!(faults.len() <= 51, "{}", faults.len());
     assert!(faults.last().unwrap().ends_with("more"));
 }
@@ -441,9 +470,9 @@ fn a_file_of_another_kind_does_not_flood() {
 #[test]
 fn an_invalid_seal_key_is_refused_and_not_printed() {
     let given = |text: &str| given("[manager]\nseal_key_file = \"seal\"\n").with_file("seal", text);
-    given(&"0f".repeat(32)).load(Command::Manager);
+    given(&"0f".repeat(32)).load(ProcessCommand::Manager);
     for wrong in ["hunter2", &"0f".repeat(31), &"hg".repeat(32)] {
-        let faults = given(wrong).faults(Command::Manager);
+        let faults = given(wrong).faults(ProcessCommand::Manager);
         assert!(faults[0].contains("64 hexadecimal digits"), "{faults:#?}");
         assert!(!faults.concat().contains(wrong));
     }
@@ -453,12 +482,12 @@ fn an_invalid_seal_key_is_refused_and_not_printed() {
 fn a_manager_has_one_database_and_its_url_is_not_repeated() {
     let faults = given("[manager]\ndatabase = \"a.db\"\npostgres_url_file = \"url\"\n[identity]\ninsecure = true\n")
         .with_file("url", "postgres://darner@db/darner")
-        .faults(Command::Manager);
+        .faults(ProcessCommand::Manager);
     assert_eq!(faults.len(), 1, "{faults:#?}");
     assert!(faults[0].contains("are both set"), "{faults:#?}");
     let faults = given("[manager]\npostgres_url_file = \"url\"\n[identity]\ninsecure = true\n")
         .with_file("url", "mysql://darner:hunter2@db/darner")
-        .faults(Command::Manager);
+        .faults(ProcessCommand::Manager);
     assert_eq!(faults.len(), 1, "{faults:#?}");
     assert!(!faults[0].contains("hunter2"), "{faults:#?}");
 }
@@ -467,7 +496,9 @@ fn a_manager_has_one_database_and_its_url_is_not_repeated() {
 fn gossip_needs_one_identity_a_member_to_join_and_short_labels() {
     let key = "0f".repeat(32);
     let right = "[identity]\ncluster_key_file = \"key\"\n[pieces]\nadvertise = \"10.0.0.5:7421\"\n[gossip]\nenabled = true\njoin = [\"10.0.0.6:7421\", \"mirrors.example:7421\"]\n";
-    let settings = given(right).with_file("key", &key).load(Command::Mirror);
+    let settings = given(right)
+        .with_file("key", &key)
+        .load(ProcessCommand::Mirror);
     assert_eq!(
         settings.gossip.join,
         ["10.0.0.6:7421", "mirrors.example:7421"]
@@ -475,7 +506,7 @@ fn gossip_needs_one_identity_a_member_to_join_and_short_labels() {
     let behind = given(right)
         .with_file("key", &key)
         .set("gossip.kubernetes_service=darner/mirrors")
-        .load(Command::Mirror);
+        .load(ProcessCommand::Mirror);
     let service = behind.gossip.kubernetes_service.as_deref();
     assert_eq!(service, Some("darner/mirrors"));
     let api = behind.gossip.kubernetes_api;
@@ -503,7 +534,7 @@ fn gossip_needs_one_identity_a_member_to_join_and_short_labels() {
         let faults = given(right)
             .with_file("key", &key)
             .set(also)
-            .faults(Command::Mirror);
+            .faults(ProcessCommand::Mirror);
         assert_eq!(faults.len(), 1, "{setting}: {faults:#?}");
         let section = setting.split('.').next().unwrap();
         assert!(faults[0].contains(section), "{setting}: {faults:#?}");
@@ -512,11 +543,13 @@ fn gossip_needs_one_identity_a_member_to_join_and_short_labels() {
         let labels = (0..8).map(|number| format!("label-{number} = \"{}\"", "x".repeat(100)));
         labels.collect::<Vec<_>>().join(", ")
     });
-    let faults = given(&long).with_file("key", &key).faults(Command::Mirror);
+    let faults = given(&long)
+        .with_file("key", &key)
+        .faults(ProcessCommand::Mirror);
     assert!(faults[0].contains("longer than 512 bytes"), "{faults:#?}");
     let faults = given(right)
         .with_file("key", "hunter2")
-        .faults(Command::Mirror);
+        .faults(ProcessCommand::Mirror);
     assert!(faults[0].contains("64 hexadecimal digits"), "{faults:#?}");
     assert!(!faults.concat().contains("hunter2"));
 }
@@ -529,12 +562,12 @@ fn a_registry_with_logins_is_known_or_may_come_with_the_managers_rules() {
             .set("pieces.advertise=10.0.0.5:7421")
     };
     mirror().refused(
-        Command::Mirror,
+        ProcessCommand::Mirror,
         "darner.toml:2: ",
         "needs an [[upstream]] of that name",
     );
     let ruled = mirror().set("manager.address=http://10.0.0.2:7423");
-    assert_eq!(ruled.load(Command::Mirror).registry.logins.len(), 1);
+    assert_eq!(ruled.load(ProcessCommand::Mirror).registry.logins.len(), 1);
 }
 
 #[test]
@@ -556,7 +589,7 @@ ca_file = "/nowhere/ca.pem"
 hosts = "files.example"
 "#,
     )
-    .faults(Command::Up);
+    .faults(ProcessCommand::Up);
     let expected = [
         "darner.toml:2: [proxy] listen: 0.0.0.0:7425 can be reached from other hosts",
         "darner.toml:4: [[route]] host: \"http://files.example\" is not a host",
@@ -584,10 +617,10 @@ fn openid_connect_settings_are_complete_and_use_tls() {
         "oidc.admin_groups=a,b",
     ];
     let with = |flags: &[&str]| flags.iter().fold(given(""), |given, flag| given.set(flag));
-    let oidc = with(&WHOLE).load(Command::Manager).oidc.unwrap();
+    let oidc = with(&WHOLE).load(ProcessCommand::Manager).oidc.unwrap();
     assert_eq!(oidc.admin_groups, ["a", "b"]);
     assert_eq!(oidc.scopes, ["openid", "profile", "email"]);
-    assert!(given("").load(Command::Manager).oidc.is_none());
+    assert!(given("").load(ProcessCommand::Manager).oidc.is_none());
     for (flags, expected) in [
         (&WHOLE[..2], "[oidc] public_url: must be set"),
         (&WHOLE[1..], "[oidc] issuer: must be set"),
@@ -599,7 +632,7 @@ fn openid_connect_settings_are_complete_and_use_tls() {
         ),
         (&["oidc.client_id="], "oidc.client_id: \"\" is not"),
     ] {
-        let faults = with(flags).faults(Command::Manager);
+        let faults = with(flags).faults(ProcessCommand::Manager);
         let found = faults.iter().any(|fault| fault.contains(expected));
         assert!(found, "{flags:?}: {faults:?}");
     }
@@ -613,9 +646,9 @@ fn an_api_open_to_other_hosts_needs_a_certificate() {
         .set(listen)
         .set(certificate)
         .set(key)
-        .load(Command::Manager);
+        .load(ProcessCommand::Manager);
     for half in [certificate, key] {
-        let faults = given("").set(half).faults(Command::Manager);
+        let faults = given("").set(half).faults(ProcessCommand::Manager);
         let found = faults.iter().any(|fault| fault.contains("go together"));
         assert!(found, "{faults:?}");
     }

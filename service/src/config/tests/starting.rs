@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn no_two_listeners_want_one_port() {
     let one = "[registry]\nlisten = \"127.0.0.1:7430\"\n";
-    for command in [Command::Up, Command::Mirror] {
+    for command in [ProcessCommand::Up, ProcessCommand::Mirror] {
         given(one)
             .set(INSECURE)
             .set("pieces.advertise=10.0.0.5:7421")
@@ -15,28 +15,30 @@ fn no_two_listeners_want_one_port() {
                 "127.0.0.1:7430 is taken by [admin] listen, 127.0.0.1:7430",
             );
     }
-    given(one).load(Command::Manager);
-    given(one).set("admin.listen=127.0.0.1:0").load(Command::Up);
+    given(one).load(ProcessCommand::Manager);
+    given(one)
+        .set("admin.listen=127.0.0.1:0")
+        .load(ProcessCommand::Up);
     given("").set("manager.api_listen=127.0.0.1:7422").refused(
-        Command::Up,
+        ProcessCommand::Up,
         "--set manager.api_listen: ",
         "[scheduler] listen",
     );
     given("")
         .set("registry.listen=0.0.0.0:5000")
         .set("proxy.listen=127.0.0.1:5000")
-        .refused(Command::Up, "--set proxy.listen: ", "0.0.0.0:5000");
+        .refused(ProcessCommand::Up, "--set proxy.listen: ", "0.0.0.0:5000");
     // A mirror schedules only where it gossips.
     let mirror = || {
         let given = given("").set(INSECURE).set("registry.listen=0.0.0.0:7422");
         given.set("pieces.advertise=10.0.0.5:7421")
     };
-    mirror().load(Command::Mirror);
+    mirror().load(ProcessCommand::Mirror);
     mirror()
         .set("gossip.enabled=true")
         .set("scheduler.advertise=10.0.0.5:7422")
         .refused(
-            Command::Mirror,
+            ProcessCommand::Mirror,
             "--set registry.listen: ",
             "[scheduler] listen",
         );
@@ -55,13 +57,13 @@ fn a_member_without_a_certificate_needs_a_join_token() {
     let named = "[identity]\ntoken_file = \"token\"\n";
     for (command, role, other, kept) in [
         (
-            Command::Mirror,
+            ProcessCommand::Mirror,
             Role::Mirror,
             Role::Seed,
             "identity-mirror.pem",
         ),
         (
-            Command::Scheduler,
+            ProcessCommand::Scheduler,
             Role::Scheduler,
             Role::Mirror,
             "identity-scheduler.pem",
@@ -93,9 +95,9 @@ fn a_member_without_a_certificate_needs_a_join_token() {
 fn a_manager_takes_only_a_list_of_tokens() {
     let listed = "[manager]\njoin_tokens_file = \"tokens\"\n";
     let with = |text: &str| given(listed).with_file("tokens", text);
-    with(&token(Role::Seed)).load(Command::Manager);
+    with(&token(Role::Seed)).load(ProcessCommand::Manager);
     let faulty = || with(&format!("{}\nhunter2\n", token(Role::Seed)));
-    for command in [Command::Manager, Command::Up] {
+    for command in [ProcessCommand::Manager, ProcessCommand::Up] {
         faulty().refused(
             command,
             "darner.toml:2: ",
@@ -122,7 +124,7 @@ fn start_faults_are_reported_at_their_setting() {
             fault("proxy.ca_key", "is wrong"),
         ]
     };
-    let error = check(Command::Up, &given.sources, start).unwrap_err();
+    let error = check(ProcessCommand::Up, &given.sources, start).unwrap_err();
     let told = error.faults.iter().map(|fault| fault.setting.as_str());
     let expected = [
         "[proxy] ca_key",

@@ -1,5 +1,5 @@
 use super::*;
-use darner_proto::holdings::Share;
+use darner_proto::holdings::HeldBlobMask;
 
 fn key(n: u32) -> ImageKey {
     ImageKey {
@@ -12,7 +12,7 @@ fn held(n: u32, blobs: &[bool]) -> Arc<HeldImage> {
     Arc::new(HeldImage {
         key: key(n),
         names: Vec::new(),
-        blobs: Share::of(blobs.iter().copied()),
+        blobs: HeldBlobMask::of(blobs.iter().copied()),
     })
 }
 

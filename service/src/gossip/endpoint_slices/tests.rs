@@ -1,5 +1,5 @@
 use super::*;
-use crate::kubernetes::testing::{Asked, FakeApi, serve};
+use crate::kubernetes::testing::{FakeApi, FakeApiRequest, serve};
 
 const FIRST: &str = r#"{"kind": "EndpointSliceList", "metadata": {"continue": "more=&"}, "items": [
   {"addressType": "IPv4", "ports": [{"name": "metrics", "port": 7430}, {"name": "pieces", "port": 7421}],
@@ -12,7 +12,7 @@ const FIRST: &str = r#"{"kind": "EndpointSliceList", "metadata": {"continue": "m
 const SECOND: &str = r#"{"metadata": {}, "items": [
   {"addressType": "IPv6", "ports": [{"name": "", "port": 9}], "endpoints": [{"addresses": ["fd00::8"]}]}]}"#;
 
-fn answer(asked: Asked) -> (u16, String) {
+fn answer(asked: FakeApiRequest) -> (u16, String) {
     let path = "apis/discovery.k8s.io/v1/namespaces/mirrors/endpointslices";
     assert_eq!(asked.path, path);
     let pairs: Vec<_> = url::form_urlencoded::parse(asked.query.as_bytes()).collect();

@@ -4,7 +4,7 @@ mod network;
 
 use super::*;
 use darner_proto::gossip::MAX_MEMBERS;
-use network::{Death, Network, member};
+use network::{MemberExit, Network, member};
 
 /// The share of members that leave or fail, and are replaced, in a minute.
 const CHURN_PER_MINUTE: f64 = 0.1;
@@ -47,7 +47,7 @@ fn seeds(members: u32) -> u64 {
 #[test]
 fn members_that_leave_or_are_killed_are_detected_within_five_seconds() {
     for members in [3, 6, 30, 100] {
-        for death in [Death::Leaves, Death::Killed] {
+        for death in [MemberExit::Leaves, MemberExit::Killed] {
             for seed in 0..seeds(members) {
                 let mut network = Network::settled(seed, members);
                 network.run(Duration::from_secs(3));
@@ -69,7 +69,7 @@ fn members_that_fall_silent_are_detected_within_five_seconds() {
         for seed in 0..seeds(members) {
             let mut network = Network::settled(seed, members);
             network.run(Duration::from_secs(3));
-            network.end(1, Death::Silent);
+            network.end(1, MemberExit::Silent);
             let took = network.until(Duration::from_secs(12), converged);
             assert!(
                 took <= Duration::from_secs(5),
@@ -108,7 +108,11 @@ fn overloaded_members_do_not_go_down() {
 
 #[test]
 fn failures_in_a_large_cluster_are_detected_within_twenty_seconds() {
-    for (death, seed) in [(Death::Leaves, 1), (Death::Killed, 2), (Death::Silent, 3)] {
+    for (death, seed) in [
+        (MemberExit::Leaves, 1),
+        (MemberExit::Killed, 2),
+        (MemberExit::Silent, 3),
+    ] {
         let mut network = Network::settled(seed, 300);
         network.run(Duration::from_secs(5));
         network.end(1, death);
@@ -137,7 +141,7 @@ fn a_member_that_was_cut_off_rejoins_without_affecting_others() {
 #[test]
 fn a_restarted_member_replaces_its_earlier_generation() {
     let mut network = Network::settled(4, 20);
-    network.end(2, Death::Killed);
+    network.end(2, MemberExit::Killed);
     network.run(Duration::from_millis(300));
     network.join(2);
     let took = network.until(Duration::from_secs(5), converged);
@@ -233,7 +237,8 @@ fn churn(members: u32, minutes: f64) -> f64 {
     let changes = (f64::from(members) * CHURN_PER_MINUTE * minutes) as u32;
     let pause = Duration::from_secs_f64(60.0 * minutes / f64::from(changes));
     for change in 0..changes {
-        let death = [Death::Leaves, Death::Killed, Death::Silent][change as usize % 3];
+        let death =
+            [MemberExit::Leaves, MemberExit::Killed, MemberExit::Silent][change as usize % 3];
         let goes = network.anybody();
         network.end(goes, death);
         network.join(members + change);

@@ -30,7 +30,7 @@ fn trusting(directory: &Path) -> TlsConnector {
 }
 
 /// Whether a client that trusts the authority in `directory` accepts `local` as `name`.
-async fn takes(local: &Local, directory: &Path, name: &str) -> bool {
+async fn takes(local: &LocalTlsServer, directory: &Path, name: &str) -> bool {
     let listener = TcpListener::bind((LOOPBACK, 0)).await.unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();
     let name = ServerName::try_from(name.to_owned()).unwrap();
@@ -49,7 +49,7 @@ async fn takes(local: &Local, directory: &Path, name: &str) -> bool {
 async fn clients_that_trust_the_authority_accept_the_mirror_for_this_machine_only() {
     let directory = tempfile::tempdir().unwrap();
     let place = directory.path().join("registry-tls");
-    let local = Local::open(&place, LOOPBACK).unwrap();
+    let local = LocalTlsServer::open(&place, LOOPBACK).unwrap();
     for name in ["127.0.0.1", "::1", "localhost"] {
         assert!(takes(&local, &place, name).await, "{name}");
     }
@@ -57,7 +57,7 @@ async fn clients_that_trust_the_authority_accept_the_mirror_for_this_machine_onl
         assert!(!takes(&local, &place, name).await, "{name}");
     }
     let other = tempfile::tempdir().unwrap();
-    Local::open(other.path(), LOOPBACK).unwrap();
+    LocalTlsServer::open(other.path(), LOOPBACK).unwrap();
     assert!(!takes(&local, other.path(), "127.0.0.1").await);
     for file in [KEY, AUTHORITY] {
         let mode = fs::metadata(place.join(file)).unwrap().permissions().mode();
@@ -71,10 +71,10 @@ async fn clients_that_trust_the_authority_accept_the_mirror_for_this_machine_onl
 async fn it_outlives_the_process_and_its_certificates_are_renewed() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
-    let first = Local::open(path, LOOPBACK).unwrap();
+    let first = LocalTlsServer::open(path, LOOPBACK).unwrap();
     let authority = authority_of(path);
     fs::remove_file(path.join(AUTHORITY)).unwrap();
-    let second = Local::open(path, LOOPBACK).unwrap();
+    let second = LocalTlsServer::open(path, LOOPBACK).unwrap();
     assert_eq!(authority_of(path), authority);
     assert!(takes(&first, path, "127.0.0.1").await);
     assert!(takes(&second, path, "127.0.0.1").await);
@@ -98,7 +98,7 @@ fn an_authority_that_expires_soon_is_replaced() {
     let long_ago = SystemTime::now() - AUTHORITY_FOR + AUTHORITY_LEAST / 2;
     make(path, &addresses, long_ago).unwrap();
     let old = authority_of(path);
-    Local::open(path, LOOPBACK).unwrap();
+    LocalTlsServer::open(path, LOOPBACK).unwrap();
     assert_ne!(authority_of(path), old);
 }
 
@@ -107,12 +107,12 @@ fn an_unusable_authority_is_refused_and_kept() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let elsewhere: IpAddr = "192.0.2.7".parse().unwrap();
-    Local::open(path, elsewhere).unwrap();
-    Local::open(path, LOOPBACK).unwrap();
-    let refused = Local::open(path, "192.0.2.8".parse().unwrap()).unwrap_err();
+    LocalTlsServer::open(path, elsewhere).unwrap();
+    LocalTlsServer::open(path, LOOPBACK).unwrap();
+    let refused = LocalTlsServer::open(path, "192.0.2.8".parse().unwrap()).unwrap_err();
     assert!(matches!(refused, LocalError::Elsewhere { .. }), "{refused}");
     fs::write(path.join(KEY), "nonsense").unwrap();
-    let refused = Local::open(path, LOOPBACK).unwrap_err();
+    let refused = LocalTlsServer::open(path, LOOPBACK).unwrap_err();
     assert!(matches!(refused, LocalError::Damaged(_)), "{refused}");
     assert_eq!(fs::read_to_string(path.join(KEY)).unwrap(), "nonsense");
 }

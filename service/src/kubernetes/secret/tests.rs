@@ -3,15 +3,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::super::testing::{Asked, FakeApi, NAMESPACE, serve};
+use super::super::testing::{FakeApi, FakeApiRequest, NAMESPACE, serve};
 use super::*;
 
 /// The Secrets of a fake API server, with the version of each.
 #[derive(Default)]
-struct Kept(BTreeMap<String, (u64, BTreeMap<String, String>)>);
+struct FakeSecretStore(BTreeMap<String, (u64, BTreeMap<String, String>)>);
 
-impl Kept {
-    fn answer(&mut self, asked: &Asked) -> (u16, String) {
+impl FakeSecretStore {
+    fn answer(&mut self, asked: &FakeApiRequest) -> (u16, String) {
         let list = format!("api/v1/namespaces/{NAMESPACE}/secrets");
         let rest = asked.path.strip_prefix(&list).expect("a Secret");
         let name = match rest.strip_prefix('/') {
@@ -48,8 +48,8 @@ impl Kept {
     }
 }
 
-async fn server() -> (FakeApi, Arc<Mutex<Kept>>) {
-    let kept = Arc::new(Mutex::new(Kept::default()));
+async fn server() -> (FakeApi, Arc<Mutex<FakeSecretStore>>) {
+    let kept = Arc::new(Mutex::new(FakeSecretStore::default()));
     let shared = kept.clone();
     let fake = serve(move |asked| shared.lock().answer(&asked)).await;
     (fake, kept)

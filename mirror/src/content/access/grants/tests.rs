@@ -50,7 +50,7 @@ struct Request {
     /// The number of its tenant.
     repository: usize,
     credential: Option<Credential>,
-    target: Target,
+    target: AccessTarget,
 }
 
 struct World {
@@ -148,10 +148,10 @@ impl Model {
         let repository = request.repository;
         let last_yes = self.last_yes(repository, credential);
         let within = |limit: Duration| last_yes.is_some_and(|when| now - when < limit);
-        if request.target == Target::Linked && within(5 * MINUTE) {
+        if request.target == AccessTarget::Linked && within(5 * MINUTE) {
             return Outcome::Content;
         }
-        let known = [Target::Linked, Target::Tag { known: true }];
+        let known = [AccessTarget::Linked, AccessTarget::Tag { known: true }];
         let known = known.contains(&request.target);
         let is_up = matches!(world.registry, Registry::Up | Registry::Empty);
         if known && within(60 * MINUTE) && (world.down_lately || !is_up) {
@@ -203,11 +203,11 @@ const CLIENTS: [Client; 4] = [
     Client::Distant,
     Client::Docker,
 ];
-const TARGETS: [Target; 4] = [
-    Target::Linked,
-    Target::Unlinked,
-    Target::Tag { known: true },
-    Target::Tag { known: false },
+const TARGETS: [AccessTarget; 4] = [
+    AccessTarget::Linked,
+    AccessTarget::Unlinked,
+    AccessTarget::Tag { known: true },
+    AccessTarget::Tag { known: false },
 ];
 const REGISTRIES: [Registry; 4] = [
     Registry::Up,
@@ -241,7 +241,7 @@ fn tell(
             client: Client::Containerd,
             repository,
             credential: Some(own),
-            target: Target::Unlinked,
+            target: AccessTarget::Unlinked,
         };
         let outcomes = (
             decide(grants, world, MINUTE, &request),
@@ -312,7 +312,7 @@ fn places() -> impl Iterator<Item = (usize, Registry, bool)> {
     registries.flat_map(|(registry, lately)| [0, 1].map(|tenant| (tenant, registry, lately)))
 }
 
-fn triples(stories: &[Story]) -> impl Iterator<Item = (Story, Client, Target)> {
+fn triples(stories: &[Story]) -> impl Iterator<Item = (Story, Client, AccessTarget)> {
     let of_client = |story| CLIENTS.map(|client| (story, client));
     let pairs = stories.iter().copied().flat_map(of_client);
     pairs.flat_map(|(story, client)| TARGETS.map(|target| (story, client, target)))

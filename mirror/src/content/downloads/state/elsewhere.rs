@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use darner_proto::id::HostId;
 
-use super::links::Link;
-use super::requests::{Manner, Request, Stage};
-use super::{Action, Task};
+use super::links::ParentLink;
+use super::requests::{ParentRequest, ParentRequestKind, ParentRequestStage};
+use super::{DownloadAction, DownloadState};
 
 /// A reservation is probed for once it has waited both this long and `PROBE_AFTER_PIECES` piece transfer times.
 const PROBE_AFTER: Duration = Duration::from_millis(30);
@@ -28,12 +28,12 @@ const RECHECK_AFTER: Duration = Duration::from_millis(5);
 
 /// The backoff between probes.
 #[derive(Debug, Default)]
-pub(super) struct Elsewhere {
+pub(super) struct ParentProbeBackoff {
     pause: Duration,
     not_before: Duration,
 }
 
-impl Elsewhere {
+impl ParentProbeBackoff {
     /// The earliest time for the next probe.
     pub(super) fn not_before(&self) -> Duration {
         self.not_before
@@ -51,14 +51,15 @@ impl Elsewhere {
     }
 }
 
-impl Task {
+impl DownloadState {
     /// Probes for the longest-queued pieces, if an idle parent has them.
-    pub(super) fn probe_idle_parent(&mut self, now: Duration, out: &mut Vec<Action>) {
+    pub(super) fn probe_idle_parent(&mut self, now: Duration, out: &mut Vec<DownloadAction>) {
         if self.gives_way || now < self.elsewhere.not_before {
             return;
         }
         let long = PROBE_AFTER.max(self.piece_time.unwrap_or(MAX_BACKOFF) * PROBE_AFTER_PIECES);
-        let waiting = |request: &&Request| matches!(request.stage, Stage::Waiting(_));
+        let waiting =
+            |request: &&ParentRequest| matches!(request.stage, ParentRequestStage::Waiting(_));
         let waiting = self.requests.values().filter(waiting);
         let first = waiting.map(|request| request.moved_at).min();
         let due = first.unwrap_or(now) + long;
@@ -71,19 +72,19 @@ impl Task {
             self.elsewhere.not_before = now + RECHECK_AFTER;
             return;
         };
-        self.ask(now, parent, wanted, Manner::Probe, out);
+        self.ask(now, parent, wanted, ParentRequestKind::Probe, out);
     }
 
     fn find_probe(&self, now: Duration, long: Duration) -> Option<(HostId, Vec<u32>)> {
-        if self.requests.values().any(Request::is_pending_probe) {
+        if self.requests.values().any(ParentRequest::is_pending_probe) {
             return None;
         }
-        let waits = |request: &&Request| {
-            matches!(request.stage, Stage::Waiting(_))
+        let waits = |request: &&ParentRequest| {
+            matches!(request.stage, ParentRequestStage::Waiting(_))
                 && now.saturating_sub(request.moved_at) >= long
         };
         let mut waiting = self.requests.values().filter(waits);
-        let free = |link: &&Link| {
+        let free = |link: &&ParentLink| {
             link.in_flight == 0 && link.can_be_asked(now) && !link.slow && !link.is_seed
         };
         let mut free: Vec<_> = self.links.values().filter(free).collect();

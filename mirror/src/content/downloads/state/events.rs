@@ -1,19 +1,19 @@
-//! The events and actions exchanged between [`super::Task`] and the driver.
+//! The events and actions exchanged between [`super::DownloadState`] and the driver.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::file::Supply;
+use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
-use crate::sources::swarm::sessions::{Input, TaskEvent};
+use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 
 /// Upstream traffic of the whole node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Upstream {
+pub struct NodeUpstreamTotals {
     /// Bytes so far.
     pub bytes: u64,
     /// Reads under way.
@@ -22,7 +22,7 @@ pub struct Upstream {
 
 /// An input to the state machine.
 #[derive(Debug)]
-pub enum Event {
+pub enum DownloadEvent {
     /// A message from the scheduler, or notice that there is none.
     Scheduler(TaskEvent),
     /// A parent has these pieces.
@@ -88,7 +88,7 @@ pub enum Event {
         /// How many.
         bytes: u64,
         /// The node's totals, these bytes included.
-        node: Upstream,
+        node: NodeUpstreamTotals,
     },
     /// A read has ended.
     ReadEnded {
@@ -122,7 +122,7 @@ pub enum Event {
         downloads: u32,
     },
     /// Another source for the content is known.
-    Supplied(Supply),
+    Supplied(ContentOrigin),
     /// Time has passed.
     Tick,
 }
@@ -143,7 +143,7 @@ pub enum RequestEnd {
 
 /// An output of the state machine, for the driver to carry out.
 #[derive(Debug, PartialEq)]
-pub enum Action {
+pub enum DownloadAction {
     /// Open the availability stream of a parent.
     Subscribe(Host),
     /// Close it.
@@ -168,14 +168,14 @@ pub enum Action {
         /// The pieces.
         pieces: Range<u32>,
         /// Where from, best first.
-        sources: Vec<Supply>,
+        sources: Vec<ContentOrigin>,
         /// Other reads of this content are running, so this one must not wait for a connection slot.
         beside: bool,
     },
     /// Stop a read.
     CancelRead(u64),
     /// Tell the scheduler.
-    Tell(Input),
+    Tell(SessionInput),
     /// Tell a parent that its copy may be corrupt.
     Doubt(Host),
     /// Withhold all bytes from readers until the whole digest has matched.
@@ -183,12 +183,12 @@ pub enum Action {
     /// Every piece is held.
     Complete,
     /// The download has failed.
-    Fail(Failure),
+    Fail(SourceFailure),
 }
 
 /// Why a task failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Failure {
+pub enum SourceFailure {
     /// No node could read it from upstream.
     NoSource(ReturnReason),
     /// There was no progress for too long.

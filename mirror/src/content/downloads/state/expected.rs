@@ -7,7 +7,7 @@ use darner_proto::piece_set::PieceSet;
 
 /// The signed hash run of each missing piece, if known.
 #[derive(Debug)]
-pub(super) struct Expected {
+pub(super) struct ExpectedHashes {
     runs: Vec<Option<Arc<PieceRun>>>,
     /// The pieces that have a run. Most lookups need only this compact set.
     known: PieceSet,
@@ -15,7 +15,7 @@ pub(super) struct Expected {
     untrusted: PieceSet,
 }
 
-impl Expected {
+impl ExpectedHashes {
     pub(super) fn new(pieces: u32) -> Self {
         Self {
             runs: vec![None; pieces as usize],

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use darner_proto::scheduler::Lease;
 
-use super::reads::Read;
-use super::{Action, Task};
+use super::reads::RunningRangeRead;
+use super::{DownloadAction, DownloadState};
 
 /// The number of a lease that a task takes for itself. Schedulers count from one.
 pub(super) const SELF_GRANTED: u64 = 0;
@@ -15,12 +15,12 @@ pub(super) const SELF_GRANTED: u64 = 0;
 pub(super) struct HeldLease {
     pub(super) number: u64,
     pub(super) ranges: Vec<Range<u32>>,
-    pub(super) extent: Extent,
+    pub(super) extent: LeaseExtent,
 }
 
 /// How much of a lease is read from upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
+pub(super) enum LeaseExtent {
     /// All of it; parents are not asked for these pieces.
     All,
     /// Only until a parent delivers again; parents are asked for the rest meanwhile. Otherwise a stall of a few seconds
@@ -28,8 +28,8 @@ pub(super) enum Extent {
     UntilParentDelivers,
 }
 
-impl Task {
-    pub(super) fn leased(&mut self, now: Duration, lease: Lease, out: &mut Vec<Action>) {
+impl DownloadState {
+    pub(super) fn leased(&mut self, now: Duration, lease: Lease, out: &mut Vec<DownloadAction>) {
         // Ignore a stale lease.
         if lease.lease < self.newest_lease {
             return;
@@ -51,24 +51,24 @@ impl Task {
             .collect();
         for number in outside {
             self.reads.remove(&number);
-            out.push(Action::CancelRead(number));
+            out.push(DownloadAction::CancelRead(number));
         }
         self.lease = Some(HeldLease {
             number: lease.lease,
             ranges,
-            extent: Extent::All,
+            extent: LeaseExtent::All,
         });
     }
 
-    pub(super) fn drop_lease(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn drop_lease(&mut self, out: &mut Vec<DownloadAction>) {
         self.lease = None;
         for number in std::mem::take(&mut self.reads).into_keys() {
-            out.push(Action::CancelRead(number));
+            out.push(DownloadAction::CancelRead(number));
         }
     }
 
     /// Leases all missing pieces to this node without a scheduler.
-    pub(super) fn take_own_lease(&mut self, extent: Extent) {
+    pub(super) fn take_own_lease(&mut self, extent: LeaseExtent) {
         self.lease = Some(HeldLease {
             number: SELF_GRANTED,
             ranges: self.held.complement().runs(),
@@ -78,9 +78,9 @@ impl Task {
 
     /// A parent has delivered a piece: a stall fallback finishes its running reads and starts no more.
     pub(super) fn parent_delivered(&mut self) {
-        let stuck = |lease: &&mut HeldLease| lease.extent == Extent::UntilParentDelivers;
+        let stuck = |lease: &&mut HeldLease| lease.extent == LeaseExtent::UntilParentDelivers;
         if let Some(lease) = self.lease.as_mut().filter(stuck) {
-            lease.ranges = self.reads.values().map(Read::pieces).collect();
+            lease.ranges = self.reads.values().map(RunningRangeRead::pieces).collect();
             if lease.ranges.is_empty() {
                 self.lease = None;
             }

@@ -14,8 +14,8 @@ use darner_proto::scheduler::{FailureKind, Parent};
 
 use super::picker::PER_PARENT;
 use super::requests::SMOOTHING;
-use super::{Action, Input, Task};
-pub(super) use table::Links;
+use super::{DownloadAction, DownloadState, SessionInput};
+pub(super) use table::ParentLinks;
 
 /// An availability stream that ended early is opened again after this, doubling.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -29,12 +29,12 @@ const WAIT_STEP: Duration = Duration::from_millis(5);
 
 /// One parent.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct ParentLink {
     pub(super) host: Arc<Host>,
     pub(super) is_seed: bool,
     /// Its position in the scheduler's order, best first.
     pub(super) order: usize,
-    stream: Stream,
+    stream: ParentStreamState,
     /// The missing pieces that it has.
     pub(super) has: PieceSet,
     /// Piece hashes signed by hosts we do not trust.
@@ -59,7 +59,7 @@ pub(super) struct Link {
 
 /// The availability stream of a parent.
 #[derive(Debug, PartialEq)]
-enum Stream {
+enum ParentStreamState {
     Open,
     /// The parent has announced all pieces.
     Done,
@@ -73,13 +73,13 @@ enum Stream {
     },
 }
 
-impl Link {
+impl ParentLink {
     fn new(host: Arc<Host>, order: usize, pieces: u32) -> Self {
         Self {
             is_seed: host.role == Role::Seed,
             host,
             order,
-            stream: Stream::Open,
+            stream: ParentStreamState::Open,
             has: PieceSet::empty(pieces),
             untrusted: BTreeMap::new(),
             in_flight: 0,
@@ -124,11 +124,14 @@ impl Link {
 
     /// Whether its availability stream is open or complete.
     pub(super) fn is_connected(&self) -> bool {
-        matches!(self.stream, Stream::Open | Stream::Done)
+        matches!(
+            self.stream,
+            ParentStreamState::Open | ParentStreamState::Done
+        )
     }
 
     pub(super) fn is_dropped(&self) -> bool {
-        matches!(self.stream, Stream::Dropped { .. })
+        matches!(self.stream, ParentStreamState::Dropped { .. })
     }
 
     /// Forgets a piece that this node now holds.
@@ -138,7 +141,7 @@ impl Link {
     }
 }
 
-impl Task {
+impl DownloadState {
     /// Whether the piece is held or its hash is known.
     pub fn knows(&self, index: u32) -> bool {
         self.held.contains(index) || self.expected.contains(index)
@@ -146,7 +149,7 @@ impl Task {
 
     /// The scheduler's list replaces the one before. A parent that is sending stays until it is
     /// done: what is in flight is not thrown away.
-    pub(super) fn set_parents(&mut self, parents: Vec<Parent>, out: &mut Vec<Action>) {
+    pub(super) fn set_parents(&mut self, parents: Vec<Parent>, out: &mut Vec<DownloadAction>) {
         let gone: Vec<_> = self
             .links
             .values()
@@ -159,14 +162,14 @@ impl Task {
             .collect();
         for id in gone {
             self.links.remove(&id);
-            out.push(Action::Unsubscribe(id));
+            out.push(DownloadAction::Unsubscribe(id));
         }
         for (order, parent) in parents.into_iter().enumerate() {
             match self.links.get_mut(&parent.host.id) {
                 // A host that restarted elsewhere is a new parent.
                 Some(link) if link.host.address != parent.host.address => {
                     let id = parent.host.id.clone();
-                    out.push(Action::Unsubscribe(id.clone()));
+                    out.push(DownloadAction::Unsubscribe(id.clone()));
                     self.links.remove(&id);
                     self.add_parent_at(parent.host, order, out);
                 }
@@ -177,20 +180,20 @@ impl Task {
     }
 
     /// Adds a parent that no scheduler named.
-    pub(super) fn add_parent(&mut self, host: Host, out: &mut Vec<Action>) {
+    pub(super) fn add_parent(&mut self, host: Host, out: &mut Vec<DownloadAction>) {
         if !self.links.contains(&host.id) {
             self.add_parent_at(host, 0, out);
         }
     }
 
-    fn add_parent_at(&mut self, host: Host, order: usize, out: &mut Vec<Action>) {
+    fn add_parent_at(&mut self, host: Host, order: usize, out: &mut Vec<DownloadAction>) {
         if host.id == self.me {
             return;
         }
-        let link = Link::new(Arc::new(host.clone()), order, self.geometry.pieces());
+        let link = ParentLink::new(Arc::new(host.clone()), order, self.geometry.pieces());
         self.links.insert(host.id.clone(), link);
         self.new_parent_at = self.last_event_at;
-        out.push(Action::Subscribe(host));
+        out.push(DownloadAction::Subscribe(host));
     }
 
     /// Handles [`Event::Offered`] without taking ownership of the offer.
@@ -201,7 +204,7 @@ impl Task {
         available: &[Range<u32>],
         runs: impl IntoIterator<Item = (Arc<PieceRun>, bool)>,
         received_bytes: u64,
-    ) -> Vec<Action> {
+    ) -> Vec<DownloadAction> {
         let mut out = Vec::new();
         if self.ended {
             return out;
@@ -253,26 +256,26 @@ impl Task {
     }
 
     /// Resubscribes to parents that sent untrusted hashes, because the set of trusted signers has changed.
-    pub(super) fn resubscribe_untrusted(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn resubscribe_untrusted(&mut self, out: &mut Vec<DownloadAction>) {
         for link in self
             .links
             .values_mut()
             .filter(|link| !link.untrusted.is_empty())
         {
             link.untrusted.clear();
-            link.stream = Stream::Open;
-            out.push(Action::Unsubscribe(link.host.id.clone()));
-            out.push(Action::Subscribe(Host::clone(&link.host)));
+            link.stream = ParentStreamState::Open;
+            out.push(DownloadAction::Unsubscribe(link.host.id.clone()));
+            out.push(DownloadAction::Subscribe(Host::clone(&link.host)));
         }
     }
 
     /// Falls back to untrusted hashes, because no trusted ones have arrived. The whole digest decides in the end.
-    pub(super) fn accept_untrusted_hashes(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn accept_untrusted_hashes(&mut self, out: &mut Vec<DownloadAction>) {
         if self.links.values().all(|link| link.untrusted.is_empty()) {
             return;
         }
         self.unvouched = true;
-        out.push(Action::Unvouch);
+        out.push(DownloadAction::Unvouch);
         let mut links: Vec<_> = self.links.values_mut().collect();
         links.sort_by_key(|link| link.order);
         for link in links {
@@ -287,7 +290,7 @@ impl Task {
         now: Duration,
         parent: &HostId,
         failure: Option<FailureKind>,
-        out: &mut Vec<Action>,
+        out: &mut Vec<DownloadAction>,
     ) {
         let Some(link) = self.links.get_mut(parent) else {
             return;
@@ -296,10 +299,10 @@ impl Task {
             return;
         }
         match failure {
-            None => link.stream = Stream::Done,
+            None => link.stream = ParentStreamState::Done,
             Some(kind) => {
                 let pause = RETRY_PAUSE * 2u32.pow(link.strikes.min(4));
-                link.stream = Stream::Broken {
+                link.stream = ParentStreamState::Broken {
                     retry_at: now + pause,
                 };
                 self.strike(now, parent, kind, out);
@@ -312,16 +315,16 @@ impl Task {
         }
     }
 
-    pub(super) fn retry_links(&mut self, now: Duration, out: &mut Vec<Action>) {
+    pub(super) fn retry_links(&mut self, now: Duration, out: &mut Vec<DownloadAction>) {
         for link in self.links.values_mut() {
             let due = match link.stream {
-                Stream::Broken { retry_at } => now >= retry_at,
-                Stream::Dropped { until } => until.is_some_and(|until| now >= until),
-                Stream::Open | Stream::Done => false,
+                ParentStreamState::Broken { retry_at } => now >= retry_at,
+                ParentStreamState::Dropped { until } => until.is_some_and(|until| now >= until),
+                ParentStreamState::Open | ParentStreamState::Done => false,
             };
             if due {
-                link.stream = Stream::Open;
-                out.push(Action::Subscribe(Host::clone(&link.host)));
+                link.stream = ParentStreamState::Open;
+                out.push(DownloadAction::Subscribe(Host::clone(&link.host)));
             }
         }
     }
@@ -333,7 +336,7 @@ impl Task {
         now: Duration,
         parent: &HostId,
         kind: FailureKind,
-        out: &mut Vec<Action>,
+        out: &mut Vec<DownloadAction>,
     ) {
         let Some(link) = self.links.get_mut(parent) else {
             return;
@@ -341,17 +344,17 @@ impl Task {
         link.strikes += 1;
         let wrong = matches!(kind, FailureKind::WrongBytes | FailureKind::WrongLength);
         if kind == FailureKind::WrongBytes {
-            out.push(Action::Doubt(Host::clone(&link.host)));
+            out.push(DownloadAction::Doubt(Host::clone(&link.host)));
         }
         if wrong || link.strikes >= MAX_STRIKES {
             let until = (!wrong).then_some(now + DROPPED_FOR);
-            link.stream = Stream::Dropped { until };
+            link.stream = ParentStreamState::Dropped { until };
             link.has = PieceSet::empty(self.geometry.pieces());
             link.untrusted.clear();
-            out.push(Action::Unsubscribe(parent.clone()));
+            out.push(DownloadAction::Unsubscribe(parent.clone()));
         }
         if wrong || link.strikes >= 2 {
-            out.push(Action::Tell(Input::ParentFailed(
+            out.push(DownloadAction::Tell(SessionInput::ParentFailed(
                 self.id,
                 parent.clone(),
                 kind,

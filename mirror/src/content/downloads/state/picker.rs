@@ -16,11 +16,11 @@ use std::time::Duration;
 use darner_proto::id::HostId;
 use darner_proto::piece_set::PieceSet;
 
-use super::lease::Extent;
-use super::links::Link;
-use super::reads::Read;
-use super::requests::{Manner, Request, Stage};
-use super::{Action, Task};
+use super::lease::LeaseExtent;
+use super::links::ParentLink;
+use super::reads::RunningRangeRead;
+use super::requests::{ParentRequest, ParentRequestKind, ParentRequestStage};
+use super::{DownloadAction, DownloadState};
 
 /// Pieces reserved by one request: room for the parent to choose.
 const MAX_RESERVATION: usize = 16;
@@ -37,9 +37,9 @@ const NEAR: u32 = 16;
 /// Beyond the pieces near a reader, compare the rarity of at most this many.
 const RARITY_SAMPLE: usize = 48;
 
-impl Task {
+impl DownloadState {
     /// Asks parents for pieces until nothing more can usefully be asked for.
-    pub(super) fn ask_parents(&mut self, now: Duration, out: &mut Vec<Action>) {
+    pub(super) fn ask_parents(&mut self, now: Duration, out: &mut Vec<DownloadAction>) {
         let reads_for_others = !self.reads.is_empty() && self.cursors.is_empty();
         if reads_for_others {
             return;
@@ -55,7 +55,7 @@ impl Task {
     }
 
     /// Until this time, offers from peers can be delayed without effect, because no further request could be sent. That
-    /// assumes no other event, and that [`Task::wake_at`] is honoured. It does not apply to offers from seeds, or while
+    /// assumes no other event, and that [`DownloadState::wake_at`] is honoured. It does not apply to offers from seeds, or while
     /// this node holds a lease.
     pub fn occupied_until(&self) -> Duration {
         if self.lease.is_some() {
@@ -65,7 +65,7 @@ impl Task {
     }
 
     /// Sends queued requests. Returns whether the request limits are exhausted.
-    fn ask_in_turn(&mut self, now: Duration, out: &mut Vec<Action>) -> bool {
+    fn ask_in_turn(&mut self, now: Duration, out: &mut Vec<DownloadAction>) -> bool {
         if self.requests.len() >= self.at_once() {
             return true;
         }
@@ -90,7 +90,11 @@ impl Task {
                 self.pass_over(now, &wanted);
                 self.release_reservations(&wanted, out);
             }
-            let manner = if hedge { Manner::Hedge } else { Manner::Queued };
+            let manner = if hedge {
+                ParentRequestKind::Hedge
+            } else {
+                ParentRequestKind::Queued
+            };
             self.ask(now, parent, wanted, manner, out);
         }
         self.requests.len() >= self.at_once()
@@ -110,8 +114,8 @@ impl Task {
         now: Duration,
         parent: HostId,
         wanted: Vec<u32>,
-        manner: Manner,
-        out: &mut Vec<Action>,
+        manner: ParentRequestKind,
+        out: &mut Vec<DownloadAction>,
     ) {
         let request = self.number();
         let known = |index: &u32| Some((*index, self.expected.get(*index)?.clone()));
@@ -121,17 +125,17 @@ impl Task {
             return;
         };
         link.in_flight += 1;
-        out.push(Action::Fetch {
+        out.push(DownloadAction::Fetch {
             request,
             parent: link.host.clone(),
             want,
-            at_once: manner == Manner::Probe,
+            at_once: manner == ParentRequestKind::Probe,
         });
         let vouched = self.expected.are_vouched_for(&wanted);
-        let stage = Stage::Waiting(wanted.into());
+        let stage = ParentRequestStage::Waiting(wanted.into());
         self.requests.add(
             request,
-            Request {
+            ParentRequest {
                 parent,
                 stage,
                 manner,
@@ -146,21 +150,23 @@ impl Task {
         let mut taken = self.held.clone();
         if let Some(lease) = &self.lease {
             let ranges = match lease.extent {
-                Extent::All => lease.ranges.clone(),
-                Extent::UntilParentDelivers => self.reads.values().map(Read::pieces).collect(),
+                LeaseExtent::All => lease.ranges.clone(),
+                LeaseExtent::UntilParentDelivers => {
+                    self.reads.values().map(RunningRangeRead::pieces).collect()
+                }
             };
             for range in ranges {
                 taken.insert_range(range);
             }
         }
-        for index in self.requests.values().flat_map(Request::pieces) {
+        for index in self.requests.values().flat_map(ParentRequest::pieces) {
             taken.insert(index);
         }
         taken
     }
 
     fn next_request(&self, now: Duration, taken: &PieceSet) -> Option<(HostId, Vec<u32>, bool)> {
-        let usable = |link: &&Link| link.can_be_asked(now);
+        let usable = |link: &&ParentLink| link.can_be_asked(now);
         let mut links: Vec<_> = self.links.values().filter(usable).collect();
         links.sort_by_key(|link| link.rank());
         let fresh = links
@@ -171,7 +177,7 @@ impl Task {
     }
 
     /// A reservation of pieces that have not been requested yet.
-    fn fresh_from(&self, link: &Link, taken: &PieceSet) -> Option<Vec<u32>> {
+    fn fresh_from(&self, link: &ParentLink, taken: &PieceSet) -> Option<Vec<u32>> {
         if link.has.len_beyond(taken) == 0 {
             return None;
         }
@@ -189,8 +195,8 @@ impl Task {
     fn second_choice<'a>(
         &self,
         now: Duration,
-        mut idle: Vec<&'a Link>,
-    ) -> Option<(&'a Link, Vec<u32>, bool)> {
+        mut idle: Vec<&'a ParentLink>,
+    ) -> Option<(&'a ParentLink, Vec<u32>, bool)> {
         idle.retain(|link| link.in_flight == 0);
         // Parents that ignored requests come last, or two of them would trade the request forever.
         idle.sort_by_key(|link| link.passed_over);
@@ -206,7 +212,7 @@ impl Task {
     fn leave_to_peers(&self, useful: &mut PieceSet) {
         let mut at_peers = PieceSet::empty(useful.pieces());
         let mut peers = 0;
-        let helpful = |link: &&Link| !link.is_seed && !link.is_dropped() && !link.slow;
+        let helpful = |link: &&ParentLink| !link.is_seed && !link.is_dropped() && !link.slow;
         for link in self.links.values().filter(helpful) {
             at_peers.union(&link.has);
             peers += u32::from(!link.has.is_empty());
@@ -282,17 +288,17 @@ impl Task {
     }
 
     /// The reservations queued at parents.
-    fn waits(&self, now: Duration) -> Vec<Waits<'_>> {
+    fn waits(&self, now: Duration) -> Vec<QueuedReservation<'_>> {
         let late_after = self.hedge_after();
         let waiting = self.requests.values().filter_map(|request| {
-            let Stage::Waiting(want) = &request.stage else {
+            let ParentRequestStage::Waiting(want) = &request.stage else {
                 return None;
             };
             if request.is_pending_probe() {
                 return None;
             }
             let parent = self.links.get(&request.parent);
-            Some(Waits {
+            Some(QueuedReservation {
                 parent: &request.parent,
                 want: want.indexes(),
                 slow: parent.is_some_and(|parent| parent.slow),
@@ -305,7 +311,7 @@ impl Task {
 }
 
 /// A reservation that waits at a parent.
-struct Waits<'a> {
+struct QueuedReservation<'a> {
     parent: &'a HostId,
     want: &'a [u32],
     /// That parent is slow.
@@ -316,9 +322,9 @@ struct Waits<'a> {
     late: bool,
 }
 
-impl Waits<'_> {
+impl QueuedReservation<'_> {
     /// The part that `link` may steal.
-    fn tail_for(&self, link: &Link) -> &[u32] {
+    fn tail_for(&self, link: &ParentLink) -> &[u32] {
         let to_seed = link.is_seed;
         // Pieces stolen from a seed or a slow parent do not go back there.
         let back = link.slow || (to_seed && !self.at_seed);
@@ -334,8 +340,8 @@ impl Waits<'_> {
 
 /// Queued pieces for this idle parent to take over: the second half of the longest reservation, or all of it if it is
 /// late, or is queued at a seed and this is a peer.
-fn steal(waits: &[Waits<'_>], link: &Link) -> Option<Vec<u32>> {
-    let of = |one: &Waits<'_>| {
+fn steal(waits: &[QueuedReservation<'_>], link: &ParentLink) -> Option<Vec<u32>> {
+    let of = |one: &QueuedReservation<'_>| {
         let has = |index: &&u32| link.has.contains(**index);
         one.tail_for(link).iter().filter(has).count()
     };

@@ -8,9 +8,11 @@ use std::ops::Range;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::ReturnReason;
 
-use super::lease::{Extent, SELF_GRANTED};
-use super::{Action, Duration, Failure, Input, Task, Upstream};
-pub(super) use streams::Streams;
+use super::lease::{LeaseExtent, SELF_GRANTED};
+use super::{
+    DownloadAction, DownloadState, Duration, NodeUpstreamTotals, SessionInput, SourceFailure,
+};
+pub(super) use streams::ReadParallelism;
 
 /// The minimum and maximum size of a full range request, which also has at least `READ_PIECES` pieces: few requests per
 /// blob, and a broken one costs little. The size grows with the registry's latency.
@@ -38,14 +40,14 @@ const LEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tracks the pieces read from upstream that have no second copy yet.
 #[derive(Debug)]
-pub(super) struct Lead {
+pub(super) struct UnreplicatedPieces {
     /// Read here, and not yet sent to any child.
     alone: PieceSet,
     children: u32,
     copied_at: Duration,
 }
 
-impl Lead {
+impl UnreplicatedPieces {
     pub(super) fn new(pieces: u32) -> Self {
         Self {
             alone: PieceSet::empty(pieces),
@@ -79,14 +81,14 @@ impl Lead {
 
 /// A read in progress.
 #[derive(Debug)]
-pub(super) struct Read {
+pub(super) struct RunningRangeRead {
     pieces: Range<u32>,
     asked_at: Duration,
     /// When the registry answered, and after how long.
     answered: Option<(Duration, Duration)>,
 }
 
-impl Read {
+impl RunningRangeRead {
     pub(super) fn pieces(&self) -> Range<u32> {
         self.pieces.clone()
     }
@@ -99,9 +101,9 @@ impl Read {
     }
 }
 
-impl Task {
+impl DownloadState {
     /// Starts as many reads as the lease and the connection limit allow.
-    pub(super) fn begin_reads(&mut self, now: Duration, out: &mut Vec<Action>) {
+    pub(super) fn begin_reads(&mut self, now: Duration, out: &mut Vec<DownloadAction>) {
         let Some(lease) = &self.lease else { return };
         if self.lead.is_long(now) || self.sources.is_empty() {
             return;
@@ -124,13 +126,13 @@ impl Task {
                 left -= end - start;
                 let read = self.number();
                 let beside = !self.reads.is_empty();
-                let begun = Read {
+                let begun = RunningRangeRead {
                     pieces: start..end,
                     asked_at: now,
                     answered: None,
                 };
                 self.reads.insert(read, begun);
-                out.push(Action::Read {
+                out.push(DownloadAction::Read {
                     read,
                     pieces: start..end,
                     sources: self.sources.clone(),
@@ -170,7 +172,7 @@ impl Task {
 
     /// Reads that are not nearly over.
     fn full_reads(&self) -> usize {
-        let missing = |read: &Read| {
+        let missing = |read: &RunningRangeRead| {
             let pieces = read.pieces.clone();
             pieces.filter(|index| !self.held.contains(*index)).count()
         };
@@ -202,7 +204,7 @@ impl Task {
     }
 
     /// Bytes have come from upstream.
-    pub(super) fn read_bytes(&mut self, now: Duration, bytes: u64, node: Upstream) {
+    pub(super) fn read_bytes(&mut self, now: Duration, bytes: u64, node: NodeUpstreamTotals) {
         self.read_bytes += bytes;
         self.last_progress = now;
         let all = self.reads.len() >= self.streams.allowed();
@@ -211,7 +213,7 @@ impl Task {
 
     /// Returns a lease for which no source has arrived. A file's URL comes from the nodes that want it, not from the
     /// scheduler, and another lease holder may receive it.
-    pub(super) fn return_unsupplied(&mut self, now: Duration, out: &mut Vec<Action>) {
+    pub(super) fn return_unsupplied(&mut self, now: Duration, out: &mut Vec<DownloadAction>) {
         let waited = now.saturating_sub(self.leased_at);
         let Some(lease) = &self.lease else { return };
         if !self.sources.is_empty() || waited < SUPPLY_TIMEOUT {
@@ -220,7 +222,9 @@ impl Task {
         let (number, reason) = (lease.number, ReturnReason::Unavailable);
         self.drop_lease(out);
         if number != SELF_GRANTED {
-            out.push(Action::Tell(Input::LeaseReturn(self.id, number, reason)));
+            out.push(DownloadAction::Tell(SessionInput::LeaseReturn(
+                self.id, number, reason,
+            )));
         }
     }
 
@@ -247,7 +251,7 @@ impl Task {
         now: Duration,
         read: u64,
         ranged: bool,
-        out: &mut Vec<Action>,
+        out: &mut Vec<DownloadAction>,
     ) {
         let all = 0..self.geometry.pieces();
         let Some(begun) = self.reads.get_mut(&read) else {
@@ -269,7 +273,7 @@ impl Task {
                 .collect();
             for number in others {
                 self.reads.remove(&number);
-                out.push(Action::CancelRead(number));
+                out.push(DownloadAction::CancelRead(number));
             }
         }
     }
@@ -279,7 +283,7 @@ impl Task {
         now: Duration,
         read: u64,
         result: Result<(), ReturnReason>,
-        out: &mut Vec<Action>,
+        out: &mut Vec<DownloadAction>,
     ) {
         let Some(ended) = self.reads.remove(&read) else {
             return;
@@ -294,19 +298,21 @@ impl Task {
         let number = lease.number;
         match result {
             // This was only a stall fallback; parents may still recover.
-            Err(_) if lease.extent == Extent::UntilParentDelivers => self.drop_lease(out),
+            Err(_) if lease.extent == LeaseExtent::UntilParentDelivers => self.drop_lease(out),
             Err(reason) if number == SELF_GRANTED => {
                 self.drop_lease(out);
-                self.fail(Failure::NoSource(reason), out);
+                self.fail(SourceFailure::NoSource(reason), out);
             }
             Err(reason) => {
                 self.drop_lease(out);
-                out.push(Action::Tell(Input::LeaseReturn(self.id, number, reason)));
+                out.push(DownloadAction::Tell(SessionInput::LeaseReturn(
+                    self.id, number, reason,
+                )));
             }
             // A read that succeeded without its pieces would be restarted forever.
             Ok(()) if missing => {
                 self.drop_lease(out);
-                out.push(Action::Tell(Input::LeaseReturn(
+                out.push(DownloadAction::Tell(SessionInput::LeaseReturn(
                     self.id,
                     number,
                     ReturnReason::Reader,

@@ -14,9 +14,9 @@ use std::time::Duration;
 use darner_proto::id::HostId;
 use darner_proto::scheduler::FailureKind;
 
-use super::links::Link;
-use super::{Action, Input, RequestEnd, Task};
-pub(super) use table::Requests;
+use super::links::ParentLink;
+use super::{DownloadAction, DownloadState, RequestEnd, SessionInput};
+pub(super) use table::ParentRequests;
 
 /// At most 5 % of the pieces are hedged, but small content may have `LEAST_HEDGED`.
 const HEDGED_PART: u32 = 20;
@@ -36,10 +36,10 @@ pub(super) const SMOOTHING: u32 = 4;
 
 /// A request to a parent.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct ParentRequest {
     pub(super) parent: HostId,
-    pub(super) stage: Stage,
-    pub(super) manner: Manner,
+    pub(super) stage: ParentRequestStage,
+    pub(super) manner: ParentRequestKind,
     /// All expected hashes are trusted.
     pub(super) vouched: bool,
     /// When it was sent, was answered, or last delivered a piece.
@@ -48,7 +48,7 @@ pub(super) struct Request {
 
 /// The kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Manner {
+pub(super) enum ParentRequestKind {
     /// It waits in the parent's queue.
     Queued,
     /// It waits in the queue too, and duplicates a piece that is late at another parent.
@@ -59,23 +59,23 @@ pub(super) enum Manner {
 
 /// How far a request is.
 #[derive(Debug)]
-pub(super) enum Stage {
+pub(super) enum ParentRequestStage {
     /// The parent may choose among these, in this order of preference.
-    Waiting(Pieces),
+    Waiting(ParentRequestPieces),
     /// The parent is sending these; pieces are removed as they arrive.
-    Receiving(Pieces),
+    Receiving(ParentRequestPieces),
 }
 
 /// The pieces of a request. Every arriving piece is looked up in every request and nearly always misses, so a bit
 /// filter answers first.
 #[derive(Debug)]
-pub(super) struct Pieces {
+pub(super) struct ParentRequestPieces {
     indexes: Vec<u32>,
     /// One bit for each `index % 64`. Bits of removed pieces stay set.
     digits: u64,
 }
 
-impl Pieces {
+impl ParentRequestPieces {
     fn digits_of(indexes: &[u32]) -> u64 {
         indexes
             .iter()
@@ -101,37 +101,41 @@ impl Pieces {
     }
 }
 
-impl From<Vec<u32>> for Pieces {
+impl From<Vec<u32>> for ParentRequestPieces {
     fn from(indexes: Vec<u32>) -> Self {
         let digits = Self::digits_of(&indexes);
         Self { indexes, digits }
     }
 }
 
-impl Request {
+impl ParentRequest {
     /// Whether this is an unanswered probe.
     pub(super) fn is_pending_probe(&self) -> bool {
-        self.manner == Manner::Probe && matches!(self.stage, Stage::Waiting(_))
+        self.manner == ParentRequestKind::Probe
+            && matches!(self.stage, ParentRequestStage::Waiting(_))
     }
 
     /// The pieces that it may deliver.
     pub(super) fn pieces(&self) -> impl Iterator<Item = u32> + '_ {
-        let (Stage::Waiting(pieces) | Stage::Receiving(pieces)) = &self.stage;
+        let (ParentRequestStage::Waiting(pieces) | ParentRequestStage::Receiving(pieces)) =
+            &self.stage;
         pieces.indexes.iter().copied()
     }
 }
 
-impl Task {
+impl DownloadState {
     /// The parent is sending `pieces`. Releases the rest of its reservation, and removes these from other reservations.
     pub(super) fn chosen(
         &mut self,
         now: Duration,
         number: u64,
         pieces: &Range<u32>,
-        out: &mut Vec<Action>,
+        out: &mut Vec<DownloadAction>,
     ) {
         let on_its_way = |index: u32| {
-            let receiving = |request: &&Request| matches!(request.stage, Stage::Receiving(_));
+            let receiving = |request: &&ParentRequest| {
+                matches!(request.stage, ParentRequestStage::Receiving(_))
+            };
             let mut others = self.requests.values().filter(receiving);
             self.held.contains(index) || others.any(|one| one.pieces().any(|at| at == index))
         };
@@ -141,14 +145,14 @@ impl Task {
         };
         // Another parent was faster: a new request is cheaper than receiving the pieces twice.
         let manner = request.manner;
-        if needed.is_empty() && manner != Manner::Hedge {
+        if needed.is_empty() && manner != ParentRequestKind::Hedge {
             return self.cancel_request(number, out);
         }
         let left = pieces.clone().filter(|at| !self.held.contains(*at));
-        request.stage = Stage::Receiving(left.collect::<Vec<_>>().into());
+        request.stage = ParentRequestStage::Receiving(left.collect::<Vec<_>>().into());
         let waited = now.saturating_sub(request.moved_at);
         request.moved_at = now;
-        if manner == Manner::Probe {
+        if manner == ParentRequestKind::Probe {
             self.elsewhere.found();
         }
         if let Some(link) = self.links.get_mut(&request.parent) {
@@ -159,10 +163,10 @@ impl Task {
     }
 
     /// Times an arrived piece and removes it from all requests.
-    pub(super) fn arrived(&mut self, now: Duration, index: u32, out: &mut Vec<Action>) {
+    pub(super) fn arrived(&mut self, now: Duration, index: u32, out: &mut Vec<DownloadAction>) {
         let mut took = None;
         for request in self.requests.values_mut() {
-            if let Stage::Receiving(pieces) = &mut request.stage
+            if let ParentRequestStage::Receiving(pieces) = &mut request.stage
                 && pieces.contains(index)
             {
                 pieces.indexes.retain(|one| *one != index);
@@ -183,7 +187,7 @@ impl Task {
         now: Duration,
         request: u64,
         end: RequestEnd,
-        out: &mut Vec<Action>,
+        out: &mut Vec<DownloadAction>,
     ) {
         let Some(request) = self.requests.remove(request) else {
             return;
@@ -191,7 +195,7 @@ impl Task {
         if request.is_pending_probe() {
             self.elsewhere.refused(now);
         }
-        let Request {
+        let ParentRequest {
             parent,
             stage,
             manner,
@@ -212,7 +216,9 @@ impl Task {
                     link.strikes = 0;
                     link.slow = false;
                 }
-                RequestEnd::Busy { .. } if manner == Manner::Probe => link.refused_at = now,
+                RequestEnd::Busy { .. } if manner == ParentRequestKind::Probe => {
+                    link.refused_at = now
+                }
                 RequestEnd::Busy { again } => {
                     link.passed_over = 0;
                     let pause = BUSY_PAUSE * 2u32.pow(link.busy.min(6));
@@ -228,7 +234,8 @@ impl Task {
                     self.busy_until = self.busy_until.max(link.busy_until);
                 }
                 RequestEnd::Failed(FailureKind::NotHeld) => {
-                    let (Stage::Waiting(pieces) | Stage::Receiving(pieces)) = stage;
+                    let (ParentRequestStage::Waiting(pieces)
+                    | ParentRequestStage::Receiving(pieces)) = stage;
                     for index in pieces.indexes {
                         link.has.remove(index);
                     }
@@ -250,7 +257,7 @@ impl Task {
     pub(super) fn pass_over(&mut self, now: Duration, pieces: &[u32]) {
         let deadline = self.hedge_after();
         for request in self.requests.values() {
-            let Stage::Waiting(want) = &request.stage else {
+            let ParentRequestStage::Waiting(want) = &request.stage else {
                 continue;
             };
             let late = now.saturating_sub(request.moved_at) >= deadline;
@@ -265,10 +272,11 @@ impl Task {
 
     /// Marks the parent of a late piece as slow, so that it is asked last, and reports it so that the scheduler can
     /// replace it.
-    pub(super) fn hedged(&mut self, index: u32, out: &mut Vec<Action>) {
+    pub(super) fn hedged(&mut self, index: u32, out: &mut Vec<DownloadAction>) {
         self.hedges += 1;
         let late = self.requests.values().find(|request| {
-            matches!(request.stage, Stage::Receiving(_)) && request.pieces().any(|at| at == index)
+            matches!(request.stage, ParentRequestStage::Receiving(_))
+                && request.pieces().any(|at| at == index)
         });
         let Some(parent) = late.map(|late| late.parent.clone()) else {
             return;
@@ -276,31 +284,31 @@ impl Task {
         if let Some(link) = self.links.get_mut(&parent)
             && !std::mem::replace(&mut link.slow, true)
         {
-            let slow = Input::ParentFailed(self.id, parent, FailureKind::Slow);
-            out.push(Action::Tell(slow));
+            let slow = SessionInput::ParentFailed(self.id, parent, FailureKind::Slow);
+            out.push(DownloadAction::Tell(slow));
         }
     }
 
     /// A piece that is late at another parent and that the idle `link` has. A budget limits how much of the content is
     /// downloaded twice.
-    pub(super) fn hedge(&self, now: Duration, link: &Link) -> Option<u32> {
+    pub(super) fn hedge(&self, now: Duration, link: &ParentLink) -> Option<u32> {
         let budget = (self.geometry.pieces() / HEDGED_PART).max(LEAST_HEDGED);
         if self.hedges >= budget {
             return None;
         }
         let deadline = self.hedge_after();
-        let late = |request: &&Request| {
-            request.manner != Manner::Hedge
+        let late = |request: &&ParentRequest| {
+            request.manner != ParentRequestKind::Hedge
                 && request.parent != link.host.id
-                && matches!(request.stage, Stage::Receiving(_))
+                && matches!(request.stage, ParentRequestStage::Receiving(_))
                 && now.saturating_sub(request.moved_at) >= deadline
         };
         let twice = |index: &u32| {
-            let with = |request: &&Request| request.pieces().any(|one| one == *index);
+            let with = |request: &&ParentRequest| request.pieces().any(|one| one == *index);
             self.requests.values().filter(with).count() > 1
         };
         let late = self.requests.values().filter(late);
-        late.flat_map(Request::pieces)
+        late.flat_map(ParentRequest::pieces)
             .find(|index| link.has.contains(*index) && !twice(index))
     }
 
@@ -311,11 +319,11 @@ impl Task {
     }
 
     /// Removes `pieces` from all reservations, and cancels requests that become empty.
-    pub(super) fn release_reservations(&mut self, pieces: &[u32], out: &mut Vec<Action>) {
+    pub(super) fn release_reservations(&mut self, pieces: &[u32], out: &mut Vec<DownloadAction>) {
         let mut empty = Vec::new();
-        let digits = Pieces::digits_of(pieces);
+        let digits = ParentRequestPieces::digits_of(pieces);
         for (number, request) in self.requests.iter_mut() {
-            if let Stage::Waiting(want) = &mut request.stage
+            if let ParentRequestStage::Waiting(want) = &mut request.stage
                 && want.remove(pieces, digits)
             {
                 empty.push(number);
@@ -327,12 +335,12 @@ impl Task {
     }
 
     /// Cancels a request without penalising its parent.
-    pub(super) fn cancel_request(&mut self, number: u64, out: &mut Vec<Action>) {
+    pub(super) fn cancel_request(&mut self, number: u64, out: &mut Vec<DownloadAction>) {
         if let Some(request) = self.requests.remove(number) {
             if let Some(link) = self.links.get_mut(&request.parent) {
                 link.in_flight = link.in_flight.saturating_sub(1);
             }
-            out.push(Action::CancelFetch(number));
+            out.push(DownloadAction::CancelFetch(number));
         }
     }
 }

@@ -18,7 +18,7 @@ const NAMES: [(&str, Role); 4] = [
 ];
 
 #[derive(Debug, Clone)]
-enum Step {
+enum RandomDownloadStep {
     Offer {
         parent: usize,
         first: u32,
@@ -37,7 +37,7 @@ enum Step {
     Pass(u64),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = RandomDownloadStep> {
     let end = prop_oneof![
         Just(RequestEnd::Busy { again: None }),
         Just(RequestEnd::Failed(FailureKind::Unreachable)),
@@ -46,30 +46,30 @@ fn step() -> impl Strategy<Value = Step> {
     ];
     prop_oneof![
         3 => (0..4usize, 0..PIECES, 1..6u32)
-            .prop_map(|(parent, first, count)| Step::Offer { parent, first, count }),
-        3 => (0..9usize, 0..9usize).prop_map(|(which, choice)| Step::Answer { which, choice }),
-        3 => (0..9usize).prop_map(Step::Deliver),
-        1 => (0..9usize, end).prop_map(|(which, end)| Step::End { which, end }),
-        1 => (0..3usize).prop_map(Step::Close),
-        2 => (0..900u64).prop_map(Step::Pass),
+            .prop_map(|(parent, first, count)| RandomDownloadStep::Offer { parent, first, count }),
+        3 => (0..9usize, 0..9usize).prop_map(|(which, choice)| RandomDownloadStep::Answer { which, choice }),
+        3 => (0..9usize).prop_map(RandomDownloadStep::Deliver),
+        1 => (0..9usize, end).prop_map(|(which, end)| RandomDownloadStep::End { which, end }),
+        1 => (0..3usize).prop_map(RandomDownloadStep::Close),
+        2 => (0..900u64).prop_map(RandomDownloadStep::Pass),
     ]
 }
 
-struct Asked {
+struct OpenTestFetch {
     parent: String,
     want: Vec<u32>,
     chosen: Option<u32>,
 }
 
-struct World {
-    task: Task,
+struct RandomDownloadRun {
+    task: DownloadState,
     now: u64,
     trusted: PieceSet,
-    open: BTreeMap<u64, Asked>,
+    open: BTreeMap<u64, OpenTestFetch>,
     ended: bool,
 }
 
-impl World {
+impl RandomDownloadRun {
     fn new() -> Self {
         let mut world = Self {
             task: task(u64::from(PIECES)),
@@ -82,10 +82,10 @@ impl World {
         world
     }
 
-    fn apply(&mut self, event: Event) {
+    fn apply(&mut self, event: DownloadEvent) {
         for action in self.task.apply(at(self.now), event) {
             match action {
-                Action::Fetch {
+                DownloadAction::Fetch {
                     request,
                     parent,
                     want,
@@ -94,7 +94,7 @@ impl World {
                     for (index, _) in &want {
                         assert!(self.trusted.contains(*index), "its hash is not trusted");
                     }
-                    let asked = Asked {
+                    let asked = OpenTestFetch {
                         parent: parent.id.to_string(),
                         want: want.iter().map(|(index, _)| *index).collect(),
                         chosen: None,
@@ -102,10 +102,10 @@ impl World {
                     assert!(!asked.want.is_empty());
                     self.open.insert(request, asked);
                 }
-                Action::CancelFetch(request) => {
+                DownloadAction::CancelFetch(request) => {
                     self.open.remove(&request);
                 }
-                Action::Complete | Action::Fail(_) => self.ended = true,
+                DownloadAction::Complete | DownloadAction::Fail(_) => self.ended = true,
                 _ => {}
             }
         }
@@ -119,9 +119,9 @@ impl World {
         self.open.keys().nth(which).copied()
     }
 
-    fn take(&mut self, step: Step) {
+    fn take(&mut self, step: RandomDownloadStep) {
         match step {
-            Step::Offer {
+            RandomDownloadStep::Offer {
                 parent,
                 first,
                 count,
@@ -130,7 +130,7 @@ impl World {
                 self.trusted.insert_range(pieces.clone());
                 self.apply(offer(NAMES[parent].0, pieces, true));
             }
-            Step::Answer { which, choice } => {
+            RandomDownloadStep::Answer { which, choice } => {
                 let Some(request) = self.nth(which) else {
                     return;
                 };
@@ -139,21 +139,21 @@ impl World {
                     let piece = asked.want[choice % asked.want.len()];
                     asked.chosen = Some(piece);
                     let pieces = piece..piece + 1;
-                    self.apply(Event::Chosen { request, pieces });
+                    self.apply(DownloadEvent::Chosen { request, pieces });
                 }
             }
-            Step::Deliver(which) => {
+            RandomDownloadStep::Deliver(which) => {
                 let Some(request) = self.nth(which) else {
                     return;
                 };
                 if let Some(index) = self.open[&request].chosen {
                     self.open.remove(&request);
-                    self.apply(Event::Arrived { index });
+                    self.apply(DownloadEvent::Arrived { index });
                     let end = RequestEnd::Done;
-                    self.apply(Event::RequestEnded { request, end });
+                    self.apply(DownloadEvent::RequestEnded { request, end });
                 }
             }
-            Step::End { which, end } => {
+            RandomDownloadStep::End { which, end } => {
                 let Some(request) = self.nth(which) else {
                     return;
                 };
@@ -161,16 +161,16 @@ impl World {
                 let wrong = matches!(end, RequestEnd::Failed(_));
                 if !(wrong && self.open[&request].parent == "seed") {
                     self.open.remove(&request);
-                    self.apply(Event::RequestEnded { request, end });
+                    self.apply(DownloadEvent::RequestEnded { request, end });
                 }
             }
-            Step::Close(parent) => self.apply(Event::LinkClosed {
+            RandomDownloadStep::Close(parent) => self.apply(DownloadEvent::LinkClosed {
                 parent: NAMES[parent].0.parse().expect("valid"),
                 failure: Some(FailureKind::Unreachable),
             }),
-            Step::Pass(ms) => {
+            RandomDownloadStep::Pass(ms) => {
                 self.now += ms;
-                self.apply(Event::Tick);
+                self.apply(DownloadEvent::Tick);
             }
         }
     }
@@ -183,18 +183,18 @@ impl World {
             if self.ended {
                 return;
             }
-            let seed = |(_, asked): &(&u64, &Asked)| asked.parent == "seed";
+            let seed = |(_, asked): &(&u64, &OpenTestFetch)| asked.parent == "seed";
             let at = self.open.iter().position(|one| seed(&one));
             match at {
                 Some(which) => {
-                    self.take(Step::Answer { which, choice: 0 });
+                    self.take(RandomDownloadStep::Answer { which, choice: 0 });
                     if let Some(request) = self.nth(which)
                         && self.open[&request].parent == "seed"
                     {
-                        self.take(Step::Deliver(which));
+                        self.take(RandomDownloadStep::Deliver(which));
                     }
                 }
-                None => self.take(Step::Pass(100)),
+                None => self.take(RandomDownloadStep::Pass(100)),
             }
             // Requests to silent parents time out, as in the driver.
             if self.now % 3000 < 100 {
@@ -204,7 +204,7 @@ impl World {
                     .position(|(_, asked)| asked.parent != "seed");
                 let end = RequestEnd::Failed(FailureKind::Slow);
                 if let Some(which) = silent {
-                    self.take(Step::End { which, end });
+                    self.take(RandomDownloadStep::End { which, end });
                 }
             }
         }
@@ -216,7 +216,7 @@ proptest! {
 
     #[test]
     fn while_a_holder_lives_the_task_completes(steps in prop::collection::vec(step(), 1..60)) {
-        let mut world = World::new();
+        let mut world = RandomDownloadRun::new();
         for step in steps {
             if !world.ended {
                 world.take(step);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use darner_proto::id::Host;
 
-use super::lease::Extent;
-use super::links::Link;
-use super::{Action, Failure, REPORT_EVERY, Task};
+use super::lease::LeaseExtent;
+use super::links::ParentLink;
+use super::{DownloadAction, DownloadState, REPORT_EVERY, SourceFailure};
 
 /// How long a task waits for a scheduler before it falls back.
 pub(super) const ALONE_GRACE: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ const WAITING_ELSEWHERE: Duration = Duration::from_secs(30);
 /// Without any progress this long the task fails.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
-impl Task {
+impl DownloadState {
     /// A read is waiting for the registry, or a parent is busy. That counts as progress. But local clients wait only a
     /// limited time for another node, because the registry may admit this node sooner.
     pub(super) fn waiting(&mut self, now: Duration) {
@@ -40,7 +40,7 @@ impl Task {
         }
     }
 
-    pub(super) fn tick(&mut self, now: Duration, out: &mut Vec<Action>) {
+    pub(super) fn tick(&mut self, now: Duration, out: &mut Vec<DownloadAction>) {
         let idle = now.saturating_sub(self.last_progress);
         self.fall_back_without_scheduler(now, out);
         self.retry_links(now, out);
@@ -65,11 +65,11 @@ impl Task {
         let stuck = idle.min(now.saturating_sub(tried)) >= STUCK_AFTER;
         if stuck && self.lease.is_none() && !self.cursors.is_empty() {
             tracing::warn!(task = %self.id, "download stalled: reading upstream without a lease from a scheduler");
-            self.take_own_lease(Extent::UntilParentDelivers);
+            self.take_own_lease(LeaseExtent::UntilParentDelivers);
             self.last_fallback_at = now;
         }
         if idle >= GIVE_UP_AFTER {
-            self.fail(Failure::Stalled, out);
+            self.fail(SourceFailure::Stalled, out);
         }
         if now.saturating_sub(self.last_report) >= REPORT_EVERY {
             self.report(now, out);
@@ -84,19 +84,27 @@ impl Task {
     }
 
     /// Without a scheduler: the seed that would own the task, then the next, then upstream.
-    pub(super) fn fall_back_without_scheduler(&mut self, now: Duration, out: &mut Vec<Action>) {
+    pub(super) fn fall_back_without_scheduler(
+        &mut self,
+        now: Duration,
+        out: &mut Vec<DownloadAction>,
+    ) {
         let Some(alone) = &mut self.alone else { return };
         let idle = now.saturating_sub(self.last_progress);
-        let moves = idle < OWNER_GRACE && self.links.values().any(Link::is_connected);
+        let moves = idle < OWNER_GRACE && self.links.values().any(ParentLink::is_connected);
         if now < alone.next_step || self.lease.is_some() || moves {
             return;
         }
         alone.next_step = now + OWNER_GRACE;
         // Skip owners that have already failed as parents.
-        let may_help = |owner: &Host| self.links.get(&owner.id).is_none_or(Link::is_connected);
+        let may_help = |owner: &Host| {
+            self.links
+                .get(&owner.id)
+                .is_none_or(ParentLink::is_connected)
+        };
         alone.owners.retain(may_help);
         if alone.owners.is_empty() {
-            self.take_own_lease(Extent::All);
+            self.take_own_lease(LeaseExtent::All);
         } else {
             let owner = alone.owners.remove(0);
             self.add_parent(owner, out);

@@ -3,21 +3,21 @@
 use super::tests::{at, fetches, geometry_of, offer, parents};
 use super::*;
 use darner_proto::digest::Digest;
-use darner_proto::file::Located;
+use darner_proto::file::FileLocation;
 use darner_proto::id::Role;
 use darner_proto::scheduler::Lease;
 use std::sync::Arc;
 
 /// A file download that has no source yet.
-fn file_task() -> Task {
+fn file_task() -> DownloadState {
     let me = "me".parse().expect("valid");
     let geometry = geometry_of(4);
     let held = PieceSet::empty(geometry.pieces());
-    Task::new(at(0), Digest::File([1; 32]), me, held, geometry, Vec::new())
+    DownloadState::new(at(0), Digest::File([1; 32]), me, held, geometry, Vec::new())
 }
 
-fn lease_of_file(number: u64) -> Event {
-    Event::Scheduler(TaskEvent::Lease(Lease {
+fn lease_of_file(number: u64) -> DownloadEvent {
+    DownloadEvent::Scheduler(TaskEvent::Lease(Lease {
         task: Digest::File([1; 32]),
         size: 0,
         lease: number,
@@ -27,9 +27,9 @@ fn lease_of_file(number: u64) -> Event {
     }))
 }
 
-fn returned(actions: &[Action]) -> Vec<u64> {
+fn returned(actions: &[DownloadAction]) -> Vec<u64> {
     let returned = actions.iter().filter_map(|action| match action {
-        Action::Tell(Input::LeaseReturn(_, number, _)) => Some(*number),
+        DownloadAction::Tell(SessionInput::LeaseReturn(_, number, _)) => Some(*number),
         _ => None,
     });
     returned.collect()
@@ -38,17 +38,22 @@ fn returned(actions: &[Action]) -> Vec<u64> {
 #[test]
 fn a_file_lease_waits_for_the_url() {
     let mut task = file_task();
-    let is_read = |action: &Action| matches!(action, Action::Read { .. });
+    let is_read = |action: &DownloadAction| matches!(action, DownloadAction::Read { .. });
     let waiting = task.apply(at(10), lease_of_file(1));
     assert!(!waiting.iter().any(is_read));
-    assert!(!task.apply(at(2000), Event::Tick).iter().any(is_read));
-    let supply = Supply::File(Arc::new(Located {
+    assert!(
+        !task
+            .apply(at(2000), DownloadEvent::Tick)
+            .iter()
+            .any(is_read)
+    );
+    let supply = ContentOrigin::File(Arc::new(FileLocation {
         url: "https://files.example/a".to_owned(),
         validator: None,
     }));
-    let reads = task.apply(at(2100), Event::Supplied(supply.clone()));
+    let reads = task.apply(at(2100), DownloadEvent::Supplied(supply.clone()));
     let sources = reads.iter().find_map(|action| match action {
-        Action::Read { sources, .. } => Some(sources.clone()),
+        DownloadAction::Read { sources, .. } => Some(sources.clone()),
         _ => None,
     });
     assert_eq!(sources, Some(vec![supply]));
@@ -60,11 +65,11 @@ fn a_file_lease_without_a_url_is_returned() {
     task.apply(at(10), lease_of_file(1));
     // Renewing the lease does not restart the wait for the URL.
     task.apply(at(2000), lease_of_file(1));
-    assert!(returned(&task.apply(at(2900), Event::Tick)).is_empty());
-    assert_eq!(returned(&task.apply(at(3100), Event::Tick)), [1]);
+    assert!(returned(&task.apply(at(2900), DownloadEvent::Tick)).is_empty());
+    assert_eq!(returned(&task.apply(at(3100), DownloadEvent::Tick)), [1]);
     task.apply(at(3200), lease_of_file(2));
-    assert!(returned(&task.apply(at(6100), Event::Tick)).is_empty());
-    assert_eq!(returned(&task.apply(at(6300), Event::Tick)), [2]);
+    assert!(returned(&task.apply(at(6100), DownloadEvent::Tick)).is_empty());
+    assert_eq!(returned(&task.apply(at(6300), DownloadEvent::Tick)), [2]);
 }
 
 #[test]
@@ -73,8 +78,8 @@ fn untrusted_hashes_are_never_used_for_a_file() {
     task.apply(at(0), parents(&[("a", Role::Mirror)]));
     task.apply(at(10), offer("a", 0..4, false));
     for ms in [1000, 2000, 4000, 8000] {
-        let actions = task.apply(at(ms), Event::Tick);
-        assert!(!actions.contains(&Action::Unvouch));
+        let actions = task.apply(at(ms), DownloadEvent::Tick);
+        assert!(!actions.contains(&DownloadAction::Unvouch));
         assert!(fetches(&actions).is_empty());
     }
 }

@@ -31,11 +31,11 @@ fn host(name: &str, role: Role) -> Host {
     }
 }
 
-pub(super) fn task(pieces: u64) -> Task {
+pub(super) fn task(pieces: u64) -> DownloadState {
     let geometry = Geometry::of(pieces * PIECE);
     let me = "me".parse().expect("valid");
     let held = PieceSet::empty(geometry.pieces());
-    Task::new(
+    DownloadState::new(
         at(0),
         Digest::sha256(b"content"),
         me,
@@ -56,30 +56,30 @@ fn source(repository: &str) -> Source {
     }
 }
 
-pub(super) fn parents(names: &[(&str, Role)]) -> Event {
+pub(super) fn parents(names: &[(&str, Role)]) -> DownloadEvent {
     let parents = names.iter().map(|(name, role)| Parent {
         host: host(name, *role),
         complete: false,
     });
-    Event::Scheduler(TaskEvent::Parents {
+    DownloadEvent::Scheduler(TaskEvent::Parents {
         parents: parents.collect(),
         signers: Vec::new(),
     })
 }
 
-pub(super) fn offer(parent: &str, pieces: Range<u32>, trusted: bool) -> Event {
+pub(super) fn offer(parent: &str, pieces: Range<u32>, trusted: bool) -> DownloadEvent {
     offer_with_hash(parent, pieces, 0, trusted)
 }
 
 /// `parent` offers these pieces, each with a hash that repeats the byte `hash`.
-fn offer_with_hash(parent: &str, pieces: Range<u32>, hash: u8, trusted: bool) -> Event {
+fn offer_with_hash(parent: &str, pieces: Range<u32>, hash: u8, trusted: bool) -> DownloadEvent {
     let run = Arc::new(PieceRun {
         first: pieces.start,
         hashes: vec![[hash; 32]; pieces.len()],
         signer: "seed".parse().expect("valid"),
         signature: Vec::new(),
     });
-    Event::Offered {
+    DownloadEvent::Offered {
         parent: parent.parse().expect("valid"),
         available: vec![pieces],
         runs: vec![(run, trusted)],
@@ -87,8 +87,8 @@ fn offer_with_hash(parent: &str, pieces: Range<u32>, hash: u8, trusted: bool) ->
     }
 }
 
-fn lease(number: u64, ranges: Vec<Range<u32>>) -> Event {
-    Event::Scheduler(TaskEvent::Lease(Lease {
+fn lease(number: u64, ranges: Vec<Range<u32>>) -> DownloadEvent {
+    DownloadEvent::Scheduler(TaskEvent::Lease(Lease {
         task: Digest::sha256(b"content"),
         size: 0,
         lease: number,
@@ -99,11 +99,11 @@ fn lease(number: u64, ranges: Vec<Range<u32>>) -> Event {
 }
 
 /// What each parent was asked for.
-pub(super) fn fetches(actions: &[Action]) -> Vec<(u64, String, Vec<u32>)> {
+pub(super) fn fetches(actions: &[DownloadAction]) -> Vec<(u64, String, Vec<u32>)> {
     actions
         .iter()
         .filter_map(|action| match action {
-            Action::Fetch {
+            DownloadAction::Fetch {
                 request,
                 parent,
                 want,
@@ -118,19 +118,19 @@ pub(super) fn fetches(actions: &[Action]) -> Vec<(u64, String, Vec<u32>)> {
         .collect()
 }
 
-fn reads(actions: &[Action]) -> Vec<(u64, Range<u32>)> {
+fn reads(actions: &[DownloadAction]) -> Vec<(u64, Range<u32>)> {
     actions
         .iter()
         .filter_map(|action| match action {
-            Action::Read { read, pieces, .. } => Some((*read, pieces.clone())),
+            DownloadAction::Read { read, pieces, .. } => Some((*read, pieces.clone())),
             _ => None,
         })
         .collect()
 }
 
-fn reports_failure(actions: &[Action], kind: FailureKind) -> bool {
+fn reports_failure(actions: &[DownloadAction], kind: FailureKind) -> bool {
     actions.iter().any(
-        |action| matches!(action, Action::Tell(Input::ParentFailed(_, _, told)) if *told == kind),
+        |action| matches!(action, DownloadAction::Tell(SessionInput::ParentFailed(_, _, told)) if *told == kind),
     )
 }
 
@@ -163,7 +163,7 @@ fn parents_are_asked_for_different_pieces_and_peers_before_seeds() {
 fn downloads_of_one_node_share_its_requests() {
     let asked = |downloads: u32| {
         let mut task = task(1000);
-        task.apply(at(0), Event::Beside { downloads });
+        task.apply(at(0), DownloadEvent::Beside { downloads });
         let names: Vec<_> = (0..30).map(|n| format!("p-{n}")).collect();
         let named: Vec<_> = names
             .iter()
@@ -191,9 +191,9 @@ fn what_the_parent_did_not_choose_is_asked_for_again() {
         let pieces = index..index + 1;
         let end = RequestEnd::Done;
         for event in [
-            Event::Chosen { request, pieces },
-            Event::Arrived { index },
-            Event::RequestEnded { request, end },
+            DownloadEvent::Chosen { request, pieces },
+            DownloadEvent::Arrived { index },
+            DownloadEvent::RequestEnded { request, end },
         ] {
             let asked = fetches(&task.apply(at(2), event));
             again.extend(asked.iter().flat_map(|(_, _, wanted)| wanted.clone()));
@@ -215,9 +215,9 @@ fn a_piece_is_not_asked_for_before_its_hash_is_trusted() {
         let both = [("peer", Role::Mirror), ("seed", Role::Seed)];
         task.apply(at(0), parents(&both[..if with_seed { 2 } else { 1 }]));
         assert_eq!(fetches(&task.apply(at(0), offer("peer", 0..4, false))), []);
-        assert_eq!(task.apply(at(timeout - 1), Event::Tick), []);
-        let actions = task.apply(at(timeout), Event::Tick);
-        assert!(actions.contains(&Action::Unvouch), "{actions:?}");
+        assert_eq!(task.apply(at(timeout - 1), DownloadEvent::Tick), []);
+        let actions = task.apply(at(timeout), DownloadEvent::Tick);
+        assert!(actions.contains(&DownloadAction::Unvouch), "{actions:?}");
         assert!(!fetches(&actions).is_empty());
     }
 }
@@ -227,7 +227,7 @@ fn readers_come_first() {
     let mut task = task(100);
     task.apply(
         at(0),
-        Event::Cursor {
+        DownloadEvent::Cursor {
             reader: 1,
             piece: Some(50),
         },
@@ -243,9 +243,9 @@ fn a_wrong_byte_ends_a_parent_for_the_task() {
     task.apply(at(0), parents(&[("liar", Role::Mirror)]));
     task.apply(at(1), offer("liar", 0..8, true));
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
-    let actions = task.apply(at(2), Event::RequestEnded { request: 1, end });
+    let actions = task.apply(at(2), DownloadEvent::RequestEnded { request: 1, end });
     assert!(reports_failure(&actions, FailureKind::WrongBytes));
-    assert!(actions.contains(&Action::Doubt(host("liar", Role::Mirror))));
+    assert!(actions.contains(&DownloadAction::Doubt(host("liar", Role::Mirror))));
     assert!(fetches(&actions).is_empty());
     assert_eq!(fetches(&task.apply(at(3), offer("liar", 0..8, true))), []);
 }
@@ -257,13 +257,13 @@ fn a_busy_parent_is_asked_again_soon_without_a_strike() {
     task.apply(at(1), offer("seed", 0..2, true));
     let actions = task.apply(
         at(2),
-        Event::RequestEnded {
+        DownloadEvent::RequestEnded {
             request: 1,
             end: RequestEnd::Busy { again: None },
         },
     );
     assert!(fetches(&actions).is_empty());
-    assert_eq!(fetches(&task.apply(at(102), Event::Tick)).len(), 1);
+    assert_eq!(fetches(&task.apply(at(102), DownloadEvent::Tick)).len(), 1);
 }
 
 #[test]
@@ -278,12 +278,12 @@ fn a_late_request_is_hedged_at_another_parent_once() {
         1
     );
     let (request, pieces) = (1, 0..1);
-    task.apply(at(2), Event::Chosen { request, pieces });
+    task.apply(at(2), DownloadEvent::Chosen { request, pieces });
     assert_eq!(fetches(&task.apply(at(3), offer("other", 0..1, true))), []);
-    let actions = task.apply(at(2100), Event::Tick);
+    let actions = task.apply(at(2100), DownloadEvent::Tick);
     assert_eq!(fetches(&actions), [(2, "other".to_owned(), vec![0])]);
     assert!(reports_failure(&actions, FailureKind::Slow));
-    assert_eq!(fetches(&task.apply(at(2200), Event::Tick)), []);
+    assert_eq!(fetches(&task.apply(at(2200), DownloadEvent::Tick)), []);
 }
 
 #[test]
@@ -295,7 +295,10 @@ fn what_waits_at_one_parent_is_asked_of_another_that_is_idle() {
     );
     task.apply(at(1), offer("seed", 0..1, true));
     let actions = task.apply(at(2), offer("peer", 0..1, true));
-    assert!(actions.contains(&Action::CancelFetch(1)), "{actions:?}");
+    assert!(
+        actions.contains(&DownloadAction::CancelFetch(1)),
+        "{actions:?}"
+    );
     assert_eq!(fetches(&actions), [(2, "peer".to_owned(), vec![0])]);
 }
 
@@ -315,7 +318,7 @@ fn a_request_tries_every_parent_before_retrying_a_silent_one() {
         asked.extend(fetches(&task.apply(at(1), offer(name, 0..1, true))));
     }
     for tick in 1..65 {
-        asked.extend(fetches(&task.apply(at(tick * 100), Event::Tick)));
+        asked.extend(fetches(&task.apply(at(tick * 100), DownloadEvent::Tick)));
     }
     let order: Vec<_> = asked.iter().map(|(_, parent, _)| parent.as_str()).collect();
     assert_eq!(order, ["a", "b", "c", "a"]);
@@ -326,9 +329,10 @@ fn a_read_that_fails_gives_the_lease_back() {
     let mut task = task(4);
     task.apply(at(0), lease(7, vec![0..4]));
     let result = Err(ReturnReason::Unavailable);
-    let actions = task.apply(at(1), Event::ReadEnded { read: 1, result });
-    let returned = Input::LeaseReturn(Digest::sha256(b"content"), 7, ReturnReason::Unavailable);
-    assert_eq!(actions, [Action::Tell(returned)]);
+    let actions = task.apply(at(1), DownloadEvent::ReadEnded { read: 1, result });
+    let returned =
+        SessionInput::LeaseReturn(Digest::sha256(b"content"), 7, ReturnReason::Unavailable);
+    assert_eq!(actions, [DownloadAction::Tell(returned)]);
 }
 
 #[test]
@@ -336,7 +340,7 @@ fn without_a_scheduler_the_seeds_are_asked_in_order_then_upstream() {
     let mut task = task(4);
     task.apply(
         at(0),
-        Event::Cursor {
+        DownloadEvent::Cursor {
             reader: 1,
             piece: Some(0),
         },
@@ -344,17 +348,17 @@ fn without_a_scheduler_the_seeds_are_asked_in_order_then_upstream() {
     let owners = vec![host("s-1", Role::Seed), host("s-2", Role::Seed)];
     task.apply(
         at(0),
-        Event::Scheduler(TaskEvent::Alone {
+        DownloadEvent::Scheduler(TaskEvent::Alone {
             owners,
             expected: true,
         }),
     );
-    assert_eq!(task.apply(at(500), Event::Tick), []);
-    let asked = task.apply(at(1000), Event::Tick);
-    assert_eq!(asked, [Action::Subscribe(host("s-1", Role::Seed))]);
-    let asked = task.apply(at(4000), Event::Tick);
-    assert_eq!(asked, [Action::Subscribe(host("s-2", Role::Seed))]);
-    assert_eq!(reads(&task.apply(at(7000), Event::Tick)).len(), 1);
+    assert_eq!(task.apply(at(500), DownloadEvent::Tick), []);
+    let asked = task.apply(at(1000), DownloadEvent::Tick);
+    assert_eq!(asked, [DownloadAction::Subscribe(host("s-1", Role::Seed))]);
+    let asked = task.apply(at(4000), DownloadEvent::Tick);
+    assert_eq!(asked, [DownloadAction::Subscribe(host("s-2", Role::Seed))]);
+    assert_eq!(reads(&task.apply(at(7000), DownloadEvent::Tick)).len(), 1);
 }
 
 #[test]
@@ -364,7 +368,7 @@ fn where_no_scheduler_is_configured_upstream_is_read_at_once() {
         owners: Vec::new(),
         expected: false,
     };
-    let actions = task.apply(at(0), Event::Scheduler(alone));
+    let actions = task.apply(at(0), DownloadEvent::Scheduler(alone));
     assert_eq!(reads(&actions), [(1, 0..4)]);
 }
 
@@ -375,14 +379,14 @@ fn owners_that_cannot_be_reached_are_not_waited_for() {
         owners: vec![host("s-1", Role::Seed), host("s-2", Role::Seed)],
         expected: false,
     };
-    let gone = |parent: &str| Event::LinkClosed {
+    let gone = |parent: &str| DownloadEvent::LinkClosed {
         parent: parent.parse().expect("valid"),
         failure: Some(FailureKind::Unreachable),
     };
-    let asked = task.apply(at(0), Event::Scheduler(alone));
-    assert_eq!(asked, [Action::Subscribe(host("s-1", Role::Seed))]);
+    let asked = task.apply(at(0), DownloadEvent::Scheduler(alone));
+    assert_eq!(asked, [DownloadAction::Subscribe(host("s-1", Role::Seed))]);
     let asked = task.apply(at(1), gone("s-1"));
-    assert!(asked.contains(&Action::Subscribe(host("s-2", Role::Seed))));
+    assert!(asked.contains(&DownloadAction::Subscribe(host("s-2", Role::Seed))));
     assert_eq!(reads(&asked), []);
     assert_eq!(reads(&task.apply(at(2), gone("s-2"))), [(1, 0..4)]);
 }
@@ -395,19 +399,22 @@ fn a_parent_that_is_lost_with_the_scheduler_does_not_shorten_the_wait_for_that()
         owners: vec![host("s-1", Role::Seed)],
         expected: true,
     };
-    task.apply(at(0), Event::Scheduler(alone));
-    let gone = Event::LinkClosed {
+    task.apply(at(0), DownloadEvent::Scheduler(alone));
+    let gone = DownloadEvent::LinkClosed {
         parent: "s-1".parse().expect("valid"),
         failure: Some(FailureKind::Unreachable),
     };
     assert_eq!(reads(&task.apply(at(1), gone)), []);
-    assert_eq!(reads(&task.apply(at(900), Event::Tick)), []);
-    let retried = Event::LinkClosed {
+    assert_eq!(reads(&task.apply(at(900), DownloadEvent::Tick)), []);
+    let retried = DownloadEvent::LinkClosed {
         parent: "s-1".parse().expect("valid"),
         failure: Some(FailureKind::Unreachable),
     };
     assert_eq!(reads(&task.apply(at(901), retried)), []);
-    assert_eq!(reads(&task.apply(at(1000), Event::Tick)), [(1, 0..4)]);
+    assert_eq!(
+        reads(&task.apply(at(1000), DownloadEvent::Tick)),
+        [(1, 0..4)]
+    );
 }
 
 #[test]
@@ -418,11 +425,14 @@ fn a_seed_that_pauses_is_waited_for_before_upstream_is_read_once_more() {
         owners: Vec::new(),
         expected: true,
     };
-    task.apply(at(0), Event::Scheduler(alone));
+    task.apply(at(0), DownloadEvent::Scheduler(alone));
     task.apply(at(1), offer("s-1", 0..1, true));
-    task.apply(at(900), Event::Arrived { index: 0 });
-    assert_eq!(reads(&task.apply(at(3800), Event::Tick)), []);
-    assert_eq!(reads(&task.apply(at(3900), Event::Tick)), [(2, 1..4)]);
+    task.apply(at(900), DownloadEvent::Arrived { index: 0 });
+    assert_eq!(reads(&task.apply(at(3800), DownloadEvent::Tick)), []);
+    assert_eq!(
+        reads(&task.apply(at(3900), DownloadEvent::Tick)),
+        [(2, 1..4)]
+    );
 }
 
 #[test]
@@ -430,21 +440,23 @@ fn the_last_piece_completes_the_task_and_releases_everything() {
     let mut task = task(2);
     task.apply(at(0), parents(&[("seed", Role::Seed)]));
     task.apply(at(1), offer("seed", 0..2, true));
-    task.apply(at(2), Event::Arrived { index: 0 });
-    let actions = task.apply(at(3), Event::Arrived { index: 1 });
-    assert_eq!(actions.last(), Some(&Action::Complete));
-    assert!(actions.contains(&Action::Unsubscribe("seed".parse().expect("valid"))));
-    assert_eq!(task.apply(at(9000), Event::Tick), []);
+    task.apply(at(2), DownloadEvent::Arrived { index: 0 });
+    let actions = task.apply(at(3), DownloadEvent::Arrived { index: 1 });
+    assert_eq!(actions.last(), Some(&DownloadAction::Complete));
+    assert!(actions.contains(&DownloadAction::Unsubscribe("seed".parse().expect("valid"))));
+    assert_eq!(task.apply(at(9000), DownloadEvent::Tick), []);
 }
 
 #[test]
 fn no_source_fails_a_task_that_has_nothing_under_way() {
     let mut task = task(2);
-    let none = Event::Scheduler(TaskEvent::NoSource(ReturnReason::Refused));
+    let none = DownloadEvent::Scheduler(TaskEvent::NoSource(ReturnReason::Refused));
     let actions = task.apply(at(1), none);
     assert_eq!(
         actions.last(),
-        Some(&Action::Fail(Failure::NoSource(ReturnReason::Refused)))
+        Some(&DownloadAction::Fail(SourceFailure::NoSource(
+            ReturnReason::Refused
+        )))
     );
 }
 
@@ -452,18 +464,18 @@ fn no_source_fails_a_task_that_has_nothing_under_way() {
 fn a_parent_that_could_not_be_reached_gets_another_chance() {
     let mut task = task(8);
     task.apply(at(0), parents(&[("seed", Role::Seed)]));
-    let gone = || Event::LinkClosed {
+    let gone = || DownloadEvent::LinkClosed {
         parent: "seed".parse().expect("valid"),
         failure: Some(FailureKind::Unreachable),
     };
     let mut now = 0;
-    let mut subscribed = |task: &mut Task, until: u64| {
+    let mut subscribed = |task: &mut DownloadState, until: u64| {
         while now < until {
             now += 100;
-            let actions = task.apply(at(now), Event::Tick);
+            let actions = task.apply(at(now), DownloadEvent::Tick);
             if actions
                 .iter()
-                .any(|one| matches!(one, Action::Subscribe(_)))
+                .any(|one| matches!(one, DownloadAction::Subscribe(_)))
             {
                 return true;
             }
@@ -479,7 +491,7 @@ fn a_parent_that_could_not_be_reached_gets_another_chance() {
     assert!(
         actions
             .iter()
-            .any(|one| matches!(one, Action::Unsubscribe(_)))
+            .any(|one| matches!(one, DownloadAction::Unsubscribe(_)))
     );
     assert!(!subscribed(&mut task, 7_900));
     assert!(subscribed(&mut task, 8_200));

@@ -1,11 +1,11 @@
 //! Whether clients wait for a download, which decides its priority.
 
-use super::{Duration, Task};
+use super::{DownloadState, Duration};
 
 /// A child with waiting clients sends its next request within this time.
 const WANTED_FOR: Duration = Duration::from_secs(2);
 
-impl Task {
+impl DownloadState {
     /// Whether clients of this node read along.
     pub fn has_readers(&self) -> bool {
         !self.cursors.is_empty()

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 pub(crate) const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 #[derive(Default)]
-struct Shelf {
+struct FakeRegistryState {
     content: HashMap<String, (String, Bytes)>,
     tags: HashMap<String, Digest>,
     /// The accepted `Authorization` values, by private repository.
@@ -32,7 +32,7 @@ struct Shelf {
 /// The registry. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Fake {
-    shelf: Arc<Mutex<Shelf>>,
+    shelf: Arc<Mutex<FakeRegistryState>>,
     pub(crate) address: SocketAddr,
 }
 
@@ -51,21 +51,21 @@ impl Fake {
             address: listener.local_addr().unwrap(),
         };
         let routes = Router::new().fallback(serve).with_state(fake.clone());
-        darner_service::shutdown::Shutdown::default()
+        darner_service::shutdown::ProcessShutdown::default()
             .spawn(async move { axum::serve(listener, routes).await });
         fake
     }
 
-    fn shelf(&self) -> MutexGuard<'_, Shelf> {
+    fn shelf(&self) -> MutexGuard<'_, FakeRegistryState> {
         self.shelf.lock()
     }
 
     /// A mirror's settings for this registry.
-    pub(crate) fn settings(&self, tag_ttl: Duration) -> settings::Upstream {
+    pub(crate) fn settings(&self, tag_ttl: Duration) -> settings::UpstreamSettings {
         let url = format!("http://{}", self.address);
-        settings::Upstream {
+        settings::UpstreamSettings {
             tag_ttl,
-            ..settings::Upstream::new("reg.test".parse().unwrap(), url, 16)
+            ..settings::UpstreamSettings::new("reg.test".parse().unwrap(), url, 16)
         }
     }
 
@@ -231,7 +231,7 @@ async fn serve(State(fake): State<Fake>, request: Request) -> Response<Body> {
     response
 }
 
-fn find(shelf: &Shelf, rest: &str) -> Option<(String, String, Bytes)> {
+fn find(shelf: &FakeRegistryState, rest: &str) -> Option<(String, String, Bytes)> {
     let (repository, reference) = rest
         .split_once("/manifests/")
         .or_else(|| rest.split_once("/blobs/"))?;

@@ -8,7 +8,7 @@ async fn an_index_does_not_decide_a_manifests_media_type() {
     let image = fake.image("a", 1000);
     let plain = fake.put("a", IMAGE, br#"{"schemaVersion":2,"layers":[]}"#);
     fake.tag("a", "plain", plain);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
     found(node.tag("a", "plain").await);
     // The same manifests in another repository, in an index with wrong media types.
@@ -39,7 +39,7 @@ async fn where_manifests_differ_about_a_size_upstream_is_asked() {
     });
     let wrong = fake.put("a", IMAGE, wrong.to_string().as_bytes());
     fake.tag("a", "wrong", wrong);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     for tags in [["v1", "wrong"], ["wrong", "v1"]] {
         for tag in tags {
             found(node.tag("a", tag).await);

@@ -6,16 +6,16 @@ fn latest() -> Tag {
     "v1".parse().unwrap()
 }
 
-async fn ordered(node: &Node) -> ResolveReply {
+async fn ordered(node: &ResolverTestNode) -> ResolveReply {
     node.resolver.manifest_now(&source("a"), &latest()).await
 }
 
 #[tokio::test]
 async fn a_missing_tag_is_asked_for_once_by_a_crowd_and_is_there_when_it_is_pushed() {
     let fake = Fake::start().await;
-    let owner = Node::start("owner", &fake, MINUTE, &[]).await;
+    let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let seeds = std::slice::from_ref(&owner.host);
-    let node = Node::start_as(("me", Role::Mirror), &fake, MINUTE, seeds).await;
+    let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, seeds).await;
     let crowd = (0..100).map(|_| node.tag("a", "v1"));
     for reply in futures_util::future::join_all(crowd).await {
         assert_eq!(reply, ResolveReply::NotFound);
@@ -32,10 +32,10 @@ async fn a_missing_tag_is_asked_for_once_by_a_crowd_and_is_there_when_it_is_push
 async fn an_order_refreshes_the_tag_and_so_do_notified_mirrors() {
     let fake = Fake::start().await;
     let before = fake.image("a", 10);
-    let owner = Node::start("owner", &fake, MINUTE, &[]).await;
+    let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let seeds = std::slice::from_ref(&owner.host);
-    let mirror = Node::start_as(("me", Role::Mirror), &fake, MINUTE, seeds).await;
-    let held = async |node: &Node| found(node.tag("a", "v1").await).digest;
+    let mirror = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, seeds).await;
+    let held = async |node: &ResolverTestNode| found(node.tag("a", "v1").await).digest;
     assert_eq!(held(&mirror).await, before.manifest);
 
     let after = fake.put("a", IMAGE, br#"{"schemaVersion":2}"#);
@@ -59,7 +59,7 @@ async fn an_order_refreshes_the_tag_and_so_do_notified_mirrors() {
 async fn an_order_by_tag_fails_while_upstream_is_down() {
     let fake = Fake::start().await;
     let image = fake.image("a", 10);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(ordered(&node).await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     let reply = ordered(&node).await;

@@ -6,7 +6,7 @@ use super::*;
 async fn while_upstream_is_down_what_it_last_said_is_served_as_stale() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let node = Node::start("me", &fake, Duration::ZERO, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
     found(node.tag("a", "v1").await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     let tag = found(node.tag("a", "v1").await);
@@ -23,7 +23,7 @@ async fn while_upstream_is_down_what_it_last_said_is_served_as_stale() {
 async fn what_is_known_does_not_wait_again_for_a_registry_that_is_away() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
-    let node = Node::start("me", &fake, Duration::ZERO, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
     found(node.tag("a", "v1").await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     assert!(found(node.tag("a", "v1").await).stale);
@@ -45,7 +45,7 @@ async fn what_is_known_does_not_wait_again_for_a_registry_that_is_away() {
 async fn without_upstream_a_verdict_lasts_a_day_and_no_longer() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let node = Node::start("me", &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     let hours_ago = |hours: u64| freshness::now_ms() - hours * 3_600_000;
@@ -61,12 +61,12 @@ async fn without_upstream_a_verdict_lasts_a_day_and_no_longer() {
 }
 
 /// A node with `public_registry` set and a `tag_ttl` of zero.
-async fn beside_public(fake: &Fake) -> Node {
-    let settings = settings::Upstream {
+async fn beside_public(fake: &Fake) -> ResolverTestNode {
+    let settings = settings::UpstreamSettings {
         public_registry: true,
         ..fake.settings(Duration::ZERO)
     };
-    Node::start_with(("me", Role::Seed), settings, &[]).await
+    ResolverTestNode::start_with(("me", Role::Seed), settings, &[]).await
 }
 
 #[tokio::test]
@@ -140,11 +140,13 @@ async fn a_refusal_from_a_seed_without_records_keeps_ours() {
         found(node.tag(repository, "v1").await);
     }
     let ask = async || {
-        let request = node.resolver.request(&source("a"), &v1(), Ask::Owner);
+        let request = node
+            .resolver
+            .request(&source("a"), &v1(), ResolveMode::Owner);
         let answer = node.resolver.ask_node(&seed.host, &request, MINUTE);
         answer.await.expect("an answer")
     };
     fake.fail(Some(StatusCode::FORBIDDEN));
-    assert!(matches!(ask().await, Answer::Unavailable { .. }));
+    assert!(matches!(ask().await, LookupAnswer::Unavailable { .. }));
     found(node.held("a", v1()).await);
 }

@@ -5,16 +5,16 @@ use crate::content::store::TagRecord;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-async fn keeping(name: &str, fake: &Fake, keep_removed: Duration) -> Node {
-    let settings = settings::Upstream {
+async fn keeping(name: &str, fake: &Fake, keep_removed: Duration) -> ResolverTestNode {
+    let settings = settings::UpstreamSettings {
         keep_removed,
         ..fake.settings(Duration::ZERO)
     };
-    Node::start_with((name, Role::Seed), settings, &[]).await
+    ResolverTestNode::start_with((name, Role::Seed), settings, &[]).await
 }
 
 /// Backdates the node's records of `a` by `days`.
-fn age(node: &Node, image: &fake::Image, days: u32) {
+fn age(node: &ResolverTestNode, image: &fake::Image, days: u32) {
     let then = freshness::now_ms() - u64::from(days) * 24 * 3_600_000;
     node.store.set_public(&source("a"), then).unwrap();
     let record = TagRecord {
@@ -25,9 +25,9 @@ fn age(node: &Node, image: &fake::Image, days: u32) {
     node.store.set_tag(&source("a"), &tag, &record).unwrap();
 }
 
-fn all_of(image: &fake::Image) -> [Target; 3] {
-    let manifest = Target::Manifest(Reference::Digest(image.manifest));
-    [v1(), manifest, Target::Blob(image.layer)]
+fn all_of(image: &fake::Image) -> [ResolveTarget; 3] {
+    let manifest = ResolveTarget::Manifest(Reference::Digest(image.manifest));
+    [v1(), manifest, ResolveTarget::Blob(image.layer)]
 }
 
 #[tokio::test]
@@ -42,8 +42,11 @@ async fn it_is_served_for_as_long_as_it_is_to_be_kept() {
         for target in all_of(&image) {
             let answer = node.resolver.look_up(&source("a"), target).await;
             match answer {
-                Answer::Removed(found) => assert!(is_kept && found.stale),
-                other => assert!(!is_kept && matches!(other, Answer::NotFound), "{other:?}"),
+                LookupAnswer::Removed(found) => assert!(is_kept && found.stale),
+                other => assert!(
+                    !is_kept && matches!(other, LookupAnswer::NotFound),
+                    "{other:?}"
+                ),
             }
         }
     }
@@ -66,7 +69,7 @@ async fn it_is_not_served_without_keep_removed_or_if_private() {
     age(&plain, &image, 1);
     for (node, target) in [(&plain, v1()), (&keeping, v1())] {
         let answer = node.resolver.look_up(&source("a"), target).await;
-        assert!(matches!(answer, Answer::NotFound), "{answer:?}");
+        assert!(matches!(answer, LookupAnswer::NotFound), "{answer:?}");
     }
 }
 
@@ -75,11 +78,11 @@ async fn it_is_not_served_without_keep_removed_or_if_private() {
 async fn upstream_is_not_asked_for_it_at_every_pull() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let settings = settings::Upstream {
+    let settings = settings::UpstreamSettings {
         keep_removed: DAY,
         ..fake.settings(MINUTE)
     };
-    let node = Node::start_with(("me", Role::Seed), settings, &[]).await;
+    let node = ResolverTestNode::start_with(("me", Role::Seed), settings, &[]).await;
     found(node.tag("a", "v1").await);
     fake.remove("a");
     let hour_ago = freshness::now_ms() - 3_600_000;
@@ -88,7 +91,7 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
     for _ in 0..3 {
         for target in all_of(&image) {
             let answer = node.resolver.look_up(&source("a"), target).await;
-            assert!(matches!(answer, Answer::Removed(_)), "{answer:?}");
+            assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
         }
     }
     assert_eq!(fake.asked("HEAD ") - before, 3);
@@ -106,16 +109,20 @@ async fn passing_it_on_does_not_extend_its_lifetime() {
     let holders = std::slice::from_ref(&holder.host);
     for target in all_of(&image) {
         let asked = (&source("a"), &target);
-        let away = node.resolver.youngest(holders, asked, Limit::Stretched);
+        let away = node
+            .resolver
+            .youngest(holders, asked, StalenessLimit::Stretched);
         assert!(away.await.is_none());
-        let removed = node.resolver.youngest(holders, asked, Limit::Removed);
+        let removed = node
+            .resolver
+            .youngest(holders, asked, StalenessLimit::Removed);
         assert!(removed.await.is_some());
         let answer = node.resolver.look_up(&source("a"), target).await;
-        assert!(matches!(answer, Answer::Removed(_)), "{answer:?}");
+        assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
     }
-    let since = |node: &Node| node.store.public_since(&source("a")).unwrap();
+    let since = |node: &ResolverTestNode| node.store.public_since(&source("a")).unwrap();
     assert!(since(&node) <= since(&holder));
     let tag = "v1".parse().unwrap();
-    let checked = |node: &Node| node.store.tag(&source("a"), &tag).unwrap().checked_ms;
+    let checked = |node: &ResolverTestNode| node.store.tag(&source("a"), &tag).unwrap().checked_ms;
     assert!(checked(&node) <= checked(&holder));
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Makes the node's record of `v1` point to another digest.
-fn mislead(node: &Node, repository: &str, digest: Digest) {
+fn mislead(node: &ResolverTestNode, repository: &str, digest: Digest) {
     let record = crate::content::store::TagRecord {
         digest,
         checked_ms: freshness::now_ms(),
@@ -19,13 +19,13 @@ async fn without_seeds_each_asks_what_a_tag_means_and_one_reads_the_manifest() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let mirror = |name| (name, Role::Mirror);
-    let owner = Node::start_as(mirror("owner"), &fake, MINUTE, &[]).await;
+    let owner = ResolverTestNode::start_as(mirror("owner"), &fake, MINUTE, &[]).await;
     found(owner.tag("a", "v1").await);
     let other = fake.put("a", IMAGE, br#"{"schemaVersion":2}"#);
     mislead(&owner, "a", other);
     let owners = std::slice::from_ref(&owner.host);
     for name in ["one", "two", "three"] {
-        let node = Node::start_as(mirror(name), &fake, MINUTE, owners).await;
+        let node = ResolverTestNode::start_as(mirror(name), &fake, MINUTE, owners).await;
         let tag = found(node.tag("a", "v1").await);
         assert_eq!((tag.digest, tag.stale), (image.manifest, false));
     }
@@ -37,13 +37,13 @@ async fn a_tag_from_a_mirror_is_stale_and_used_only_in_an_outage() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let mirror = |name| (name, Role::Mirror);
-    let holder = Node::start_as(mirror("holder"), &fake, MINUTE, &[]).await;
+    let holder = ResolverTestNode::start_as(mirror("holder"), &fake, MINUTE, &[]).await;
     found(holder.tag("a", "v1").await);
-    let node = Node::start_as(mirror("me"), &fake, MINUTE, &[]).await;
+    let node = ResolverTestNode::start_as(mirror("me"), &fake, MINUTE, &[]).await;
     let holders = std::slice::from_ref(&holder.host);
     let told = node
         .resolver
-        .youngest(holders, (&source("a"), &v1()), Limit::Stretched)
+        .youngest(holders, (&source("a"), &v1()), StalenessLimit::Stretched)
         .await;
     assert!(told.unwrap().stale);
     // This node passes it on as stale, too.
@@ -58,9 +58,9 @@ async fn a_tag_from_a_mirror_is_stale_and_used_only_in_an_outage() {
 async fn a_mirrors_not_found_is_checked_upstream() {
     let (fake, empty) = (Fake::start().await, Fake::start().await);
     let image = fake.image("a", 1000);
-    let owner = Node::start_as(("owner", Role::Mirror), &empty, MINUTE, &[]).await;
+    let owner = ResolverTestNode::start_as(("owner", Role::Mirror), &empty, MINUTE, &[]).await;
     let owners = std::slice::from_ref(&owner.host);
-    let node = Node::start_as(("me", Role::Mirror), &fake, MINUTE, owners).await;
+    let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, owners).await;
     let layer = node.resolver.blob(&source("a"), &image.layer).await;
     assert_eq!(found(layer).size, 1000);
     assert_eq!(empty.asked("HEAD "), 1);
@@ -70,14 +70,14 @@ async fn a_mirrors_not_found_is_checked_upstream() {
 async fn the_next_seed_knows_a_tag_when_the_one_that_asked_for_it_is_gone() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
-    let one = Node::start("one", &fake, MINUTE, &[]).await;
-    let two = Node::start("two", &fake, MINUTE, std::slice::from_ref(&one.host)).await;
+    let one = ResolverTestNode::start("one", &fake, MINUTE, &[]).await;
+    let two = ResolverTestNode::start("two", &fake, MINUTE, std::slice::from_ref(&one.host)).await;
     let seeds = vec![one.host.clone(), two.host.clone()];
     for seed in [&one, &two] {
         seed.membership.send_modify(|members| {
-            *members = Arc::new(Membership {
+            *members = Arc::new(ClusterView {
                 seeds: seeds.clone(),
-                ..Membership::default()
+                ..ClusterView::default()
             });
         });
     }
@@ -96,6 +96,6 @@ async fn the_next_seed_knows_a_tag_when_the_one_that_asked_for_it_is_gone() {
     assert_eq!((fake.asked("HEAD "), fake.asked("GET ")), (1, 1));
     owner.shutdown.drain();
     fake.fail(Some(StatusCode::BAD_GATEWAY));
-    let new = Node::start_as(("new", Role::Mirror), &fake, MINUTE, &seeds).await;
+    let new = ResolverTestNode::start_as(("new", Role::Mirror), &fake, MINUTE, &seeds).await;
     assert_eq!(found(new.tag("a", "v1").await).digest, image.manifest);
 }

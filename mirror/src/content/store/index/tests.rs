@@ -1,10 +1,10 @@
 use super::*;
 
-fn set(key: &[u8], value: &[u8]) -> Change {
-    Change::set(IndexTable::PieceMaps, key.to_vec(), value.to_vec())
+fn set(key: &[u8], value: &[u8]) -> IndexChange {
+    IndexChange::set(IndexTable::PieceMaps, key.to_vec(), value.to_vec())
 }
 
-fn open(directory: &Path) -> (StoreIndex, Loaded) {
+fn open(directory: &Path) -> (StoreIndex, LoadedIndex) {
     let path = directory.join("index.redb");
     StoreIndex::open(&path, &directory.join("aside")).unwrap()
 }
@@ -20,7 +20,7 @@ fn changes_are_visible_at_once_and_persist() {
     assert_eq!(get(&index, b"a"), Some(b"1".to_vec()));
     index.commit(vec![set(b"a", b"2")]).unwrap();
     assert_eq!(get(&index, b"a"), Some(b"2".to_vec()));
-    let remove = Change::remove(IndexTable::PieceMaps, b"b".to_vec());
+    let remove = IndexChange::remove(IndexTable::PieceMaps, b"b".to_vec());
     index.submit(vec![remove]).unwrap();
     assert_eq!(get(&index, b"b"), None);
     assert_eq!(index.get(IndexTable::Blobs, b"a"), None);
@@ -39,7 +39,7 @@ fn concurrent_commits_all_persist() {
             let index = &index;
             scope.spawn(move || {
                 for number in 0..20u8 {
-                    let change = Change::set(IndexTable::Blobs, vec![writer, number], vec![1]);
+                    let change = IndexChange::set(IndexTable::Blobs, vec![writer, number], vec![1]);
                     index.commit(vec![change]).unwrap();
                 }
             });

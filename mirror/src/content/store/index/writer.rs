@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use redb::{Database, ReadableDatabase as _};
 
-use super::{Change, IndexTable, StoreError, open_database};
+use super::{IndexChange, IndexTable, StoreError, open_database};
 
 /// Changes for which no caller waits are written within this time: the most that a power failure
 /// loses.
@@ -18,7 +18,7 @@ const WRITE_WITHIN: Duration = Duration::from_secs(5);
 const MAX_WAITING: usize = 8 << 20;
 
 type TableKey = (IndexTable, Vec<u8>);
-type Changes = HashMap<TableKey, Option<Vec<u8>>>;
+type PendingIndexChanges = HashMap<TableKey, Option<Vec<u8>>>;
 
 #[derive(Debug)]
 pub(super) struct IndexShared {
@@ -35,11 +35,11 @@ pub(super) struct IndexShared {
 #[derive(Debug, Default)]
 struct WriteQueue {
     /// By key, so that a value that changes often takes no more space.
-    waiting: Changes,
+    waiting: PendingIndexChanges,
     waiting_bytes: usize,
     since: Option<Instant>,
     /// The batch in progress.
-    writing: Changes,
+    writing: PendingIndexChanges,
     urgent: bool,
     /// The number of the current or next batch.
     next: u64,
@@ -53,7 +53,7 @@ struct WriteQueue {
 
 impl WriteQueue {
     /// Returns whether the writer must be woken.
-    fn add(&mut self, changes: Vec<Change>) -> bool {
+    fn add(&mut self, changes: Vec<IndexChange>) -> bool {
         let before = (self.urgent, self.since.is_some());
         for change in changes {
             self.waiting_bytes += change.key.len() + change.value.as_ref().map_or(0, Vec::len);
@@ -88,7 +88,7 @@ impl IndexShared {
         self.queue.lock()
     }
 
-    pub(super) fn submit(&self, changes: Vec<Change>) -> Result<(), StoreError> {
+    pub(super) fn submit(&self, changes: Vec<IndexChange>) -> Result<(), StoreError> {
         let mut queue = self.queue();
         if queue.add(changes) {
             self.wake.notify_one();
@@ -96,7 +96,7 @@ impl IndexShared {
         queue.failed().map_or(Ok(()), Err)
     }
 
-    pub(super) fn commit(&self, changes: Vec<Change>) -> Result<(), StoreError> {
+    pub(super) fn commit(&self, changes: Vec<IndexChange>) -> Result<(), StoreError> {
         let mut queue = self.queue();
         queue.add(changes);
         if queue.waiting.is_empty() && queue.writing.is_empty() {
@@ -152,9 +152,9 @@ impl IndexShared {
 }
 
 #[derive(Debug)]
-pub(super) struct Writer(pub(super) Arc<IndexShared>);
+pub(super) struct IndexWriter(pub(super) Arc<IndexShared>);
 
-impl Writer {
+impl IndexWriter {
     /// Writes until the index is closed.
     pub(super) fn run(self) {
         while let Some(closing) = self.wait() {

@@ -1,6 +1,6 @@
 //! The limits on a store's size, configured or by default.
 
-use super::Space;
+use super::DiskSpace;
 
 /// The highest default capacity, chosen so as not to surprise operators who configured none.
 const DEFAULT_CAPACITY: u64 = 100 << 30;
@@ -17,7 +17,11 @@ pub(in crate::content::store) struct StoreLimits {
 impl StoreLimits {
     /// The limits of a store that takes `used` bytes already. These count as free, and the capacity
     /// never falls below them because the disk has filled up: a restart must not cause eviction.
-    pub(in crate::content::store) fn new(configured: Option<u64>, space: Space, used: u64) -> Self {
+    pub(in crate::content::store) fn new(
+        configured: Option<u64>,
+        space: DiskSpace,
+        used: u64,
+    ) -> Self {
         let available = space.free.saturating_add(used);
         Self {
             capacity: configured.unwrap_or((available / 2).max(used).min(DEFAULT_CAPACITY)),

@@ -1,13 +1,13 @@
 use darner_proto::digest::Digest;
 
 use super::{Ledger, LedgerBlob, footprint};
-use crate::content::store::terms::Terms;
+use crate::content::store::terms::RetentionTerms;
 
 /// At most 1/N of the store may be pinned. The rest is for pulls.
 const PINNED_SHARE: u64 = 2;
 
 impl Ledger {
-    pub(in crate::content::store) fn terms(&mut self) -> &mut Terms {
+    pub(in crate::content::store) fn terms(&mut self) -> &mut RetentionTerms {
         &mut self.terms
     }
 

@@ -9,8 +9,8 @@ fn digest(number: u32) -> Digest {
     Digest::sha256(&number.to_be_bytes())
 }
 
-fn space(free: u64, total: u64) -> Space {
-    Space { free, total }
+fn space(free: u64, total: u64) -> DiskSpace {
+    DiskSpace { free, total }
 }
 
 #[test]
@@ -51,7 +51,10 @@ fn evicts_when_other_programs_fill_the_disk() {
         reserve: 100 * MIB,
     });
     for number in 0..10 {
-        assert_eq!(ledger.reserve(10 * MIB, GIB, false), Room::Granted);
+        assert_eq!(
+            ledger.reserve(10 * MIB, GIB, false),
+            SpaceReservation::Granted
+        );
         ledger.allocated(10 * MIB);
         let last_use = ledger.stamp(u64::from(number));
         let size = 10 * MIB;
@@ -64,16 +67,22 @@ fn evicts_when_other_programs_fill_the_disk() {
         [0, 1].map(|number| Victim::Blob(digest(number), 10 * MIB))
     );
     // The disk is still short of space after the store has freed what it could.
-    assert_eq!(ledger.reserve(10 * MIB, 50 * MIB, true), Room::Full);
+    assert_eq!(
+        ledger.reserve(10 * MIB, 50 * MIB, true),
+        SpaceReservation::Full
+    );
     assert!(matches!(
         ledger.reserve(10 * MIB, 105 * MIB, false),
-        Room::After(victims) if victims == [Victim::Blob(digest(2), 10 * MIB)]
+        SpaceReservation::After(victims) if victims == [Victim::Blob(digest(2), 10 * MIB)]
     ));
     // Reserved space that is not used yet is not granted again.
-    assert_eq!(ledger.reserve(10 * MIB, 110 * MIB, false), Room::Granted);
+    assert_eq!(
+        ledger.reserve(10 * MIB, 110 * MIB, false),
+        SpaceReservation::Granted
+    );
     assert!(matches!(
         ledger.reserve(10 * MIB, 110 * MIB, false),
-        Room::After(_)
+        SpaceReservation::After(_)
     ));
 }
 
@@ -109,9 +118,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn make_room(ledger: &mut Ledger, size: u64) -> bool {
     loop {
         match ledger.reserve(size, u64::MAX, false) {
-            Room::Granted => break,
-            Room::Full => return false,
-            Room::After(victims) => assert!(!victims.is_empty()),
+            SpaceReservation::Granted => break,
+            SpaceReservation::Full => return false,
+            SpaceReservation::After(victims) => assert!(!victims.is_empty()),
         }
     }
     ledger.allocated(size);

@@ -13,7 +13,7 @@ use darner_proto::geometry::Geometry;
 
 use super::super::blocking;
 use super::super::error::StoreError;
-use super::{Partial, PartialShared, PartialState};
+use super::{PartialContent, PartialShared, PartialState};
 
 impl PartialShared {
     /// Writes the new bytes of `part`, which starts at byte `from` of a piece. Returns how many
@@ -71,9 +71,9 @@ impl PartialState {
     }
 }
 
-impl Partial {
+impl PartialContent {
     /// Writes a part of a piece that is still arriving, which starts at byte `from` of it. Returns
-    /// how many bytes of the piece can be read now. Fails like [`Partial::write`].
+    /// how many bytes of the piece can be read now. Fails like [`PartialContent::write`].
     pub async fn write_part(&self, index: u32, from: u64, part: Bytes) -> Result<u64, StoreError> {
         let shared = self.shared.clone();
         blocking(move || shared.write_part(index, from, &part)).await?

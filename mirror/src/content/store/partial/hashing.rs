@@ -9,14 +9,14 @@ use super::{PartialShared, PartialStage};
 
 /// The digest of all pieces before `next`.
 #[derive(Debug)]
-pub(super) struct Hashing {
+pub(super) struct RunningDigest {
     hasher: Hasher,
     next: u32,
     /// For pieces that are read back.
     buffer: Vec<u8>,
 }
 
-impl Hashing {
+impl RunningDigest {
     pub(super) fn new(digest: &Digest) -> Self {
         Self {
             hasher: digest.hasher(),
@@ -87,7 +87,7 @@ impl PartialShared {
         }
     }
 
-    fn continue_hashing(&self, hashing: &mut Hashing, piece: u32) -> Result<(), StoreError> {
+    fn continue_hashing(&self, hashing: &mut RunningDigest, piece: u32) -> Result<(), StoreError> {
         for index in hashing.next..piece {
             let hot = self.hot.lock().take(index);
             match hot {
@@ -99,7 +99,7 @@ impl PartialShared {
         Ok(())
     }
 
-    fn hash_from_disk(&self, hashing: &mut Hashing, index: u32) -> Result<(), StoreError> {
+    fn hash_from_disk(&self, hashing: &mut RunningDigest, index: u32) -> Result<(), StoreError> {
         let mut hasher = hashing.hasher.clone();
         let range = self.geometry.bytes_of(index);
         let take = |bytes: &[u8]| hasher.update(bytes);

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::super::done;
 use super::super::error::StoreError;
-use super::{Partial, PartialShared, PartialStage};
+use super::{PartialContent, PartialShared, PartialStage};
 
 #[derive(Debug)]
 pub struct WrittenPieces<E> {
@@ -102,7 +102,7 @@ impl PartialShared {
     }
 }
 
-impl Partial {
+impl PartialContent {
     /// Writes pieces. For each, `state` first returns its signed hash, after checking the piece or by hashing and
     /// signing it; it may block. Writing ends at the first piece that it refuses. The signed hash is stored with the
     /// piece, so that the piece can be checked after a restart. Pieces that are held already are skipped.
@@ -114,7 +114,7 @@ impl Partial {
     /// # Errors
     /// [`StoreError::Missing`] if a piece has the wrong length or the hash is for another one;
     /// [`StoreError::Changed`] if it differs from bytes that readers have received; [`StoreError::Gone`] after
-    /// [`Partial::discard`]; [`StoreError::Full`] and [`StoreError::Io`] from the disk.
+    /// [`PartialContent::discard`]; [`StoreError::Full`] and [`StoreError::Io`] from the disk.
     pub async fn write<E: Send + 'static>(
         &self,
         pieces: Vec<(u32, Bytes)>,

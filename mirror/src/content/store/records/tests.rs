@@ -7,8 +7,8 @@ fn source(number: usize) -> Source {
     }
 }
 
-fn records(bounds: Bounds) -> StoreRecords {
-    let mut records = StoreRecords::load(&Loaded::default());
+fn records(bounds: RecordLimits) -> StoreRecords {
+    let mut records = StoreRecords::load(&LoadedIndex::default());
     records.bounds = bounds;
     records
 }
@@ -26,7 +26,7 @@ fn blob(number: u32) -> Digest {
 }
 
 /// The contents of an index after these changes.
-fn index(changes: &[Change]) -> Loaded {
+fn index(changes: &[IndexChange]) -> LoadedIndex {
     let mut rows = std::collections::BTreeMap::new();
     for change in changes {
         rows.insert((change.table, change.key.clone()), change.value.clone());
@@ -37,17 +37,17 @@ fn index(changes: &[Change]) -> Loaded {
             .filter_map(|((_, key), value)| Some((key.clone(), value.clone()?)))
             .collect()
     };
-    Loaded {
+    LoadedIndex {
         repositories: of(IndexTable::Repositories),
         tags: of(IndexTable::Tags),
         links: of(IndexTable::Links),
-        ..Loaded::default()
+        ..LoadedIndex::default()
     }
 }
 
 #[test]
 fn least_recently_used_repository_is_evicted() {
-    let mut records = records(Bounds {
+    let mut records = records(RecordLimits {
         repositories: 3,
         per_repository: 100,
         records: 100,
@@ -81,7 +81,7 @@ fn least_recently_used_repository_is_evicted() {
 
 #[test]
 fn repository_over_its_limit_drops_its_oldest_records() {
-    let mut records = records(Bounds {
+    let mut records = records(RecordLimits {
         repositories: 3,
         per_repository: 10,
         records: 100,
@@ -104,7 +104,7 @@ fn repository_over_its_limit_drops_its_oldest_records() {
 
 #[test]
 fn total_record_limit_evicts_other_repositories() {
-    let mut records = records(Bounds {
+    let mut records = records(RecordLimits {
         repositories: 10,
         per_repository: 10,
         records: 8,
@@ -145,14 +145,14 @@ fn unchanged_records_are_not_written() {
 
 #[test]
 fn invalid_rows_are_skipped() {
-    let loaded = Loaded {
+    let loaded = LoadedIndex {
         repositories: vec![(b"no slash".to_vec(), vec![1]), (vec![0xff], vec![])],
         tags: vec![
             (b"a.io/b\0latest".to_vec(), vec![9]),
             (b"a.io/b".to_vec(), vec![]),
         ],
         links: vec![(b"a.io/b\0\x01short".to_vec(), link(1).encode())],
-        ..Loaded::default()
+        ..LoadedIndex::default()
     };
     let records = StoreRecords::load(&loaded);
     assert_eq!(records.sources(), []);

@@ -53,7 +53,11 @@ async fn the_order_of_use_survives_a_restart() {
     }
     drop(fixture.store.get(&first));
     drop(fixture.store);
-    let store = Store::open(options(&fixture.path, 10 * PIECE), &Metrics::default()).unwrap();
+    let store = ContentStore::open(
+        options(&fixture.path, 10 * PIECE),
+        &MetricsRegistry::default(),
+    )
+    .unwrap();
     let mut events = store.events();
     put(&store, PIECE, 50).await;
     assert_eq!(withdrawn(&mut events), others[..2]);
@@ -132,8 +136,8 @@ async fn repeated_disk_failures_suspend_writes() {
 #[tokio::test]
 async fn metrics_match_events() {
     let directory = tempfile::tempdir().unwrap();
-    let metrics = Metrics::default();
-    let store = Store::open(options(directory.path(), 2 * PIECE), &metrics).unwrap();
+    let metrics = MetricsRegistry::default();
+    let store = ContentStore::open(options(directory.path(), 2 * PIECE), &metrics).unwrap();
     put(&store, PIECE, 1).await;
     put(&store, PIECE, 2).await;
     put(&store, 5000, 3).await;

@@ -36,7 +36,7 @@ async fn pinned_or_differently_sized_content_keeps_its_copy() {
     let digest = put(store, MIB, 1).await;
     let other = outside(&fixture, b"short");
     assert!(!store.take_from_runtime(&digest, other).unwrap());
-    let term = Term::lasting(std::time::Duration::from_secs(60), true);
+    let term = RetentionTerm::lasting(std::time::Duration::from_secs(60), true);
     store.set_term(&digest, MIB, term).unwrap();
     let file = outside(&fixture, &bytes(MIB, 1));
     assert!(!store.take_from_runtime(&digest, file).unwrap());

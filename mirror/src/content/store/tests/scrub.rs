@@ -10,10 +10,10 @@ const SOON: Duration = Duration::from_millis(50);
 /// Enough for every step on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn scrubbed(path: &Path, every: Duration) -> Store {
+fn scrubbed(path: &Path, every: Duration) -> ContentStore {
     let schedule = ScrubSchedule { every, share: 100 };
     let options = options(path, 1 << 30).scrubbed(schedule);
-    Store::open(options, &Metrics::default()).unwrap()
+    ContentStore::open(options, &MetricsRegistry::default()).unwrap()
 }
 
 /// Flips a bit of a blob without replacing the file, like a failing disk.
@@ -49,7 +49,7 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
     }
 }
 
-fn pass(store: &Store) -> Option<ScrubPass> {
+fn pass(store: &ContentStore) -> Option<ScrubPass> {
     let kept = store.inner.index.get(IndexTable::State, b"scrub")?;
     ScrubPass::decode(&kept)
 }
@@ -101,7 +101,7 @@ async fn pass_resumes_after_a_restart() {
         after: Some(digests[0]),
         done: false,
     };
-    let change = Change::set(IndexTable::State, b"scrub".to_vec(), half_way.encode());
+    let change = IndexChange::set(IndexTable::State, b"scrub".to_vec(), half_way.encode());
     store.inner.index.commit(vec![change]).unwrap();
     drop(store);
     for digest in &digests {
@@ -143,7 +143,7 @@ async fn scrubbing_pauses_during_downloads() {
         after: None,
         done: false,
     };
-    let change = Change::set(IndexTable::State, b"scrub".to_vec(), begun.encode());
+    let change = IndexChange::set(IndexTable::State, b"scrub".to_vec(), begun.encode());
     store.inner.index.commit(vec![change]).unwrap();
     rot(&blob(&path, &digest), 5);
     let sample = Sample::new(9000, 7);

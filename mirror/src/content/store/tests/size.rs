@@ -36,7 +36,7 @@ fn fill(path: &Path) {
 }
 
 /// The fastest of several attempts counts, since other processes may slow down the rest.
-fn opens_within(path: &Path, bound: Duration, times: usize) -> Store {
+fn opens_within(path: &Path, bound: Duration, times: usize) -> ContentStore {
     let mut shortest = Duration::MAX;
     for _ in 1..times {
         let (took, _) = open_large(path);
@@ -49,9 +49,13 @@ fn opens_within(path: &Path, bound: Duration, times: usize) -> Store {
     store
 }
 
-fn open_large(path: &Path) -> (Duration, Store) {
+fn open_large(path: &Path) -> (Duration, ContentStore) {
     let begun = Instant::now();
-    let store = Store::open(options(path, BLOBS * SIZE).leaving(0), &Metrics::default()).unwrap();
+    let store = ContentStore::open(
+        options(path, BLOBS * SIZE).leaving(0),
+        &MetricsRegistry::default(),
+    )
+    .unwrap();
     (begun.elapsed(), store)
 }
 

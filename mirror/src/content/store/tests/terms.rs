@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn term(until_ms: u64, pinned: bool) -> Term {
-    Term { until_ms, pinned }
+fn term(until_ms: u64, pinned: bool) -> RetentionTerm {
+    RetentionTerm { until_ms, pinned }
 }
 
 #[tokio::test]
@@ -21,7 +21,7 @@ async fn pinned_content_is_not_evicted_before_its_term_ends() {
     store.flush().await;
     let path = fixture.path.clone();
     drop(fixture.store);
-    let store = Store::open(options(&path, 10 * MIB), &Metrics::default()).unwrap();
+    let store = ContentStore::open(options(&path, 10 * MIB), &MetricsRegistry::default()).unwrap();
     assert_eq!(store.term(&pinned), Some(term(until, true)));
     for seed in 30..60 {
         put(&store, MIB, seed).await;

@@ -10,7 +10,7 @@ use darner_proto::piece_set::PieceSet;
 
 /// A child, identified by a hash of its host id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Child(pub u64);
+pub struct UploadChildId(pub u64);
 
 /// The state of one content on this node.
 #[derive(Debug, Clone, Copy)]
@@ -23,16 +23,19 @@ pub struct Holding<'a> {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub enum Event<'a> {
+pub enum UploadEvent<'a> {
     /// A child starts to follow a content.
-    Watched { child: Child, holding: Holding<'a> },
+    Watched {
+        child: UploadChildId,
+        holding: Holding<'a>,
+    },
     /// A child stops following a content.
-    Unwatched { child: Child, task: TaskId },
+    Unwatched { child: UploadChildId, task: TaskId },
     /// A child requests a run of any of these pieces.
     Asked {
         /// A new number, chosen by the driver.
         request: u64,
-        child: Child,
+        child: UploadChildId,
         wait: Wait,
         holding: Holding<'a>,
         /// In the child's order of preference.
@@ -49,7 +52,7 @@ pub enum Event<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum UploadAction {
     /// Send these pieces.
     Send { request: u64, pieces: Range<u32> },
     /// Answer "busy".

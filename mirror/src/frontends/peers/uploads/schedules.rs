@@ -12,7 +12,7 @@ const PIECES: u32 = 12;
 const SLOTS: u32 = 3;
 
 #[derive(Debug, Clone)]
-enum AccessStep {
+enum UploadScheduleStep {
     Ask {
         child: u64,
         wait: Wait,
@@ -35,22 +35,22 @@ fn wait() -> impl Strategy<Value = Wait> {
     ]
 }
 
-fn step() -> impl Strategy<Value = AccessStep> {
+fn step() -> impl Strategy<Value = UploadScheduleStep> {
     prop_oneof![
-        4 => (0..5u64, wait(), 0..PIECES, 1..6u32).prop_map(|(child, wait, first, count)| AccessStep::Ask {
+        4 => (0..5u64, wait(), 0..PIECES, 1..6u32).prop_map(|(child, wait, first, count)| UploadScheduleStep::Ask {
             child,
             wait,
             want: first..(first + count).min(PIECES),
         }),
-        2 => (0..PIECES).prop_map(AccessStep::Gain),
-        1 => (0..5u64).prop_map(AccessStep::Watch),
-        3 => (0..8usize, any::<bool>()).prop_map(|(which, sent)| AccessStep::End { which, sent }),
-        2 => (0..400u64).prop_map(AccessStep::Pass),
+        2 => (0..PIECES).prop_map(UploadScheduleStep::Gain),
+        1 => (0..5u64).prop_map(UploadScheduleStep::Watch),
+        3 => (0..8usize, any::<bool>()).prop_map(|(which, sent)| UploadScheduleStep::End { which, sent }),
+        2 => (0..400u64).prop_map(UploadScheduleStep::Pass),
     ]
 }
 
 /// A model of the driver that checks the invariants.
-struct World {
+struct UploadModel {
     uploads: Uploads,
     source: bool,
     held: PieceSet,
@@ -62,7 +62,7 @@ struct World {
     served: BTreeSet<u64>,
 }
 
-impl World {
+impl UploadModel {
     fn new(source: bool) -> Self {
         Self {
             uploads: Uploads::new(SLOTS),
@@ -76,10 +76,10 @@ impl World {
         }
     }
 
-    fn apply(&mut self, event: Event<'_>) {
+    fn apply(&mut self, event: UploadEvent<'_>) {
         for action in self.uploads.apply(at(self.now), event) {
             match action {
-                Action::Send { request, pieces } => {
+                UploadAction::Send { request, pieces } => {
                     let want = self.open.remove(&request).expect("it waited");
                     assert!(!pieces.is_empty());
                     for piece in pieces {
@@ -89,7 +89,7 @@ impl World {
                     self.sending.insert(request);
                     self.served.insert(request);
                 }
-                Action::Busy { request, .. } | Action::NotHeld { request } => {
+                UploadAction::Busy { request, .. } | UploadAction::NotHeld { request } => {
                     self.open.remove(&request).expect("it waited");
                 }
             }
@@ -101,29 +101,31 @@ impl World {
         assert!(self.open.len() <= places, "the queue is too long");
     }
 
-    fn take(&mut self, step: AccessStep) {
-        if let AccessStep::Gain(piece) = step {
+    fn take(&mut self, step: UploadScheduleStep) {
+        if let UploadScheduleStep::Gain(piece) = step {
             self.held.insert(piece);
         }
         let held = self.held.clone();
         match step {
-            AccessStep::Ask { child, wait, want } => {
+            UploadScheduleStep::Ask { child, wait, want } => {
                 self.last += 1;
                 self.open.insert(self.last, want.clone());
-                self.apply(Event::Asked {
+                self.apply(UploadEvent::Asked {
                     request: self.last,
-                    child: Child(child),
+                    child: UploadChildId(child),
                     wait,
                     holding: holding(&held, self.source),
                     want: &[want],
                 });
             }
-            AccessStep::Gain(_) => self.apply(Event::Has(holding(&held, self.source))),
-            AccessStep::Watch(child) => self.apply(Event::Watched {
-                child: Child(child),
+            UploadScheduleStep::Gain(_) => {
+                self.apply(UploadEvent::Has(holding(&held, self.source)))
+            }
+            UploadScheduleStep::Watch(child) => self.apply(UploadEvent::Watched {
+                child: UploadChildId(child),
                 holding: holding(&held, self.source),
             }),
-            AccessStep::End { which, sent } => {
+            UploadScheduleStep::End { which, sent } => {
                 let live: Vec<_> = self
                     .sending
                     .iter()
@@ -136,14 +138,14 @@ impl World {
                 self.open.remove(&request);
                 let sent = self.sending.remove(&request) && sent;
                 self.apply(if sent {
-                    Event::Sent { request }
+                    UploadEvent::Sent { request }
                 } else {
-                    Event::Gone { request }
+                    UploadEvent::Gone { request }
                 });
             }
-            AccessStep::Pass(ms) => {
+            UploadScheduleStep::Pass(ms) => {
                 self.now += ms;
-                self.apply(Event::Tick);
+                self.apply(UploadEvent::Tick);
             }
         }
     }
@@ -152,10 +154,10 @@ impl World {
     fn settle(&mut self) {
         for _ in 0..100 {
             if let Some(request) = self.sending.pop_first() {
-                self.apply(Event::Sent { request });
+                self.apply(UploadEvent::Sent { request });
             } else if let Some(due) = self.uploads.next() {
                 self.now = self.now.max(due.as_millis() as u64 + 1);
-                self.apply(Event::Tick);
+                self.apply(UploadEvent::Tick);
             } else {
                 break;
             }
@@ -172,7 +174,7 @@ proptest! {
         source in any::<bool>(),
         steps in prop::collection::vec(step(), 1..60),
     ) {
-        let mut world = World::new(source);
+        let mut world = UploadModel::new(source);
         for step in steps {
             world.take(step);
         }
@@ -182,7 +184,7 @@ proptest! {
         for piece in held {
             let before = world.last;
             for _ in 0..2 {
-                world.take(AccessStep::Ask { child: 9, wait: Wait::Background, want: piece..piece + 1 });
+                world.take(UploadScheduleStep::Ask { child: 9, wait: Wait::Background, want: piece..piece + 1 });
                 world.settle();
                 if world.served.contains(&world.last) {
                     break;

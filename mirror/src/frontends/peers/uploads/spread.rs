@@ -14,7 +14,7 @@ use std::time::Duration;
 use darner_proto::geometry::Geometry;
 use darner_proto::piece_set::PieceSet;
 
-use super::{Child, Holding, Withheld};
+use super::{Holding, UploadChildId, Withheld};
 
 #[derive(Debug)]
 pub(super) struct PieceSpread {
@@ -30,7 +30,7 @@ pub(super) struct PieceSpread {
     /// Pieces that may still be reserved.
     closed: BTreeSet<u32>,
     /// The number of open availability streams, by child.
-    watchers: BTreeMap<Child, u32>,
+    watchers: BTreeMap<UploadChildId, u32>,
     /// When the newest unsent piece was announced; see [`PieceSpread::look`].
     newest: Duration,
     used_at: Duration,
@@ -40,7 +40,7 @@ pub(super) struct PieceSpread {
 #[derive(Debug, Clone, Default)]
 struct Reservation {
     /// The child for which it is reserved until `open_at`.
-    owner: Option<Child>,
+    owner: Option<UploadChildId>,
     open_at: Duration,
     /// When it was assigned to the owner.
     given_at: Duration,
@@ -57,13 +57,13 @@ const MAX_CHILDREN: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct RoundRobin {
     /// The turn in which each child last had a piece.
-    turns: BTreeMap<Child, u64>,
+    turns: BTreeMap<UploadChildId, u64>,
     turn: u64,
 }
 
 impl RoundRobin {
-    fn next(&mut self, children: impl Iterator<Item = Child>) -> Option<Child> {
-        let last_turn = |child: &Child| self.turns.get(child).copied();
+    fn next(&mut self, children: impl Iterator<Item = UploadChildId>) -> Option<UploadChildId> {
+        let last_turn = |child: &UploadChildId| self.turns.get(child).copied();
         let next = children.min_by_key(last_turn)?;
         self.turn += 1;
         self.turns.insert(next, self.turn);
@@ -169,7 +169,7 @@ impl PieceSpread {
     pub(super) fn call(
         &mut self,
         now: Duration,
-        (child, want, since): (Child, &[u32], Option<Duration>),
+        (child, want, since): (UploadChildId, &[u32], Option<Duration>),
         until: Duration,
     ) -> bool {
         let old = since.is_some_and(|since| self.newest <= since);
@@ -215,11 +215,11 @@ impl PieceSpread {
         u32::try_from(self.watchers.len()).unwrap_or(u32::MAX)
     }
 
-    pub(super) fn watched(&mut self, child: Child) {
+    pub(super) fn watched(&mut self, child: UploadChildId) {
         *self.watchers.entry(child).or_default() += 1;
     }
 
-    pub(super) fn unwatched(&mut self, child: Child) {
+    pub(super) fn unwatched(&mut self, child: UploadChildId) {
         if let Some(streams) = self.watchers.get_mut(&child) {
             *streams -= 1;
             if *streams == 0 {
@@ -276,7 +276,7 @@ impl PieceSpread {
         self.closed.retain(is_closed);
     }
 
-    pub(super) fn withheld(&self, now: Duration, child: Child) -> Option<Withheld> {
+    pub(super) fn withheld(&self, now: Duration, child: UploadChildId) -> Option<Withheld> {
         if self.closed.is_empty() {
             return None;
         }
@@ -299,7 +299,7 @@ impl PieceSpread {
 
     /// Whether a child that sent its request at `asked_at` may get the piece. If it was reserved
     /// for another child then, that child may have passed it on since, so a new request is needed.
-    fn is_open(&self, child: Child, index: u32, asked_at: Duration) -> bool {
+    fn is_open(&self, child: UploadChildId, index: u32, asked_at: Duration) -> bool {
         self.turn(index)
             .is_none_or(|turn| turn.owner == Some(child) || asked_at >= turn.open_at)
     }
@@ -308,7 +308,7 @@ impl PieceSpread {
     /// request; `None` if one can be sent already.
     pub(super) fn frees_at(
         &self,
-        child: Child,
+        child: UploadChildId,
         want: &[u32],
         asked_at: Duration,
     ) -> Option<Duration> {
@@ -326,7 +326,7 @@ impl PieceSpread {
     /// The wanted run that was sent least often; of equal ones, the first in the child's order.
     pub(super) fn choose(
         &self,
-        child: Child,
+        child: UploadChildId,
         want: &[u32],
         asked_at: Duration,
         most: u32,
@@ -359,7 +359,7 @@ impl PieceSpread {
     pub(super) fn begun(
         &mut self,
         now: Duration,
-        child: Child,
+        child: UploadChildId,
         run: Range<u32>,
         relay: Duration,
     ) -> Option<Duration> {

@@ -32,18 +32,18 @@ fn a_new_piece_of_a_source_goes_to_one_child_at_first() {
     for child in [1, 2] {
         uploads.apply(
             at(0),
-            Event::Watched {
-                child: Child(child),
+            UploadEvent::Watched {
+                child: UploadChildId(child),
                 holding: holding(&held, true),
             },
         );
     }
     for piece in [0, 1] {
         held.insert(piece);
-        uploads.apply(at(1), Event::Has(holding(&held, true)));
+        uploads.apply(at(1), UploadEvent::Has(holding(&held, true)));
     }
     let of = |uploads: &Uploads, child, ms| {
-        let withheld = uploads.withheld(at(ms), &task(), Child(child));
+        let withheld = uploads.withheld(at(ms), &task(), UploadChildId(child));
         withheld.map(|withheld| withheld.pieces.iter().collect::<Vec<_>>())
     };
     assert_eq!(of(&uploads, 1, 2), Some(vec![1]));
@@ -63,19 +63,22 @@ fn layers_of_one_piece_go_to_all_children_in_turn() {
             ..holding(held, true)
         };
         for child in 0..4 {
-            let (child, holding) = (Child(child), of_layer(&none));
-            uploads.apply(at(0), Event::Watched { child, holding });
+            let (child, holding) = (UploadChildId(child), of_layer(&none));
+            uploads.apply(at(0), UploadEvent::Watched { child, holding });
         }
-        uploads.apply(at(1), Event::Has(of_layer(&all)));
-        let mut owners =
-            (0..4).filter(|child| uploads.withheld(at(2), &task, Child(*child)).is_none());
+        uploads.apply(at(1), UploadEvent::Has(of_layer(&all)));
+        let mut owners = (0..4).filter(|child| {
+            uploads
+                .withheld(at(2), &task, UploadChildId(*child))
+                .is_none()
+        });
         layers[owners.next().expect("one child has it") as usize] += 1;
         assert_eq!(owners.next(), None);
     }
     assert_eq!(layers, [3; 4]);
 }
 
-fn ask(uploads: &mut Uploads, ms: u64, asked: (u64, u64), want: Range<u32>) -> Vec<Action> {
+fn ask(uploads: &mut Uploads, ms: u64, asked: (u64, u64), want: Range<u32>) -> Vec<UploadAction> {
     ask_for(uploads, ms, asked, (want, true))
 }
 
@@ -84,13 +87,13 @@ fn ask_for(
     ms: u64,
     (request, child): (u64, u64),
     (want, awaited): (Range<u32>, bool),
-) -> Vec<Action> {
+) -> Vec<UploadAction> {
     let held = PieceSet::full(4);
     uploads.apply(
         at(ms),
-        Event::Asked {
+        UploadEvent::Asked {
             request,
-            child: Child(child),
+            child: UploadChildId(child),
             wait: if awaited {
                 Wait::Queued
             } else {
@@ -103,10 +106,10 @@ fn ask_for(
 }
 
 /// Advances the time until the action, which must be the next one.
-fn until_told(uploads: &mut Uploads, action: Action) -> Duration {
+fn until_told(uploads: &mut Uploads, action: UploadAction) -> Duration {
     loop {
         let due = uploads.next().expect("a request is queued");
-        let actions = uploads.apply(due, Event::Tick);
+        let actions = uploads.apply(due, UploadEvent::Tick);
         if !actions.is_empty() {
             assert_eq!(actions, [action]);
             return due;
@@ -117,7 +120,7 @@ fn until_told(uploads: &mut Uploads, action: Action) -> Duration {
 #[test]
 fn a_second_copy_waits_while_the_first_is_passed_on() {
     let mut uploads = Uploads::new(16);
-    let send = |request, piece| Action::Send {
+    let send = |request, piece| UploadAction::Send {
         request,
         pieces: piece..piece + 1,
     };
@@ -125,12 +128,12 @@ fn a_second_copy_waits_while_the_first_is_passed_on() {
     assert_eq!(ask(&mut uploads, 1, (2, 2), 0..2), [send(2, 1)]);
     assert_eq!(ask(&mut uploads, 2, (3, 3), 0..2), []);
     let again = Duration::ZERO;
-    let busy = Action::Busy { request: 3, again };
+    let busy = UploadAction::Busy { request: 3, again };
     let due = until_told(&mut uploads, busy);
     let later = due.as_millis() as u64 + 1;
     // The uplink is busy with pieces that no other node has.
     assert_eq!(ask(&mut uploads, later, (4, 3), 0..2), []);
-    let sent = uploads.apply(at(later + 1), Event::Sent { request: 1 });
+    let sent = uploads.apply(at(later + 1), UploadEvent::Sent { request: 1 });
     assert_eq!(sent, [send(4, 0)]);
 }
 
@@ -139,9 +142,9 @@ fn a_source_has_more_slots_for_what_it_has_not_sent() {
     let mut uploads = Uploads::new(16);
     let held = PieceSet::full(64);
     let ask = |uploads: &mut Uploads, source, request: u64, piece| {
-        let asked = Event::Asked {
+        let asked = UploadEvent::Asked {
             request,
-            child: Child(request),
+            child: UploadChildId(request),
             wait: Wait::Queued,
             holding: holding(&held, source),
             want: &[piece..piece + 1],
@@ -164,9 +167,9 @@ fn what_a_source_has_not_sent_takes_no_slot_from_other_content() {
     let mut uploads = Uploads::new(16);
     let held = PieceSet::full(64);
     let ask = |uploads: &mut Uploads, request: u64, holding, piece| {
-        let asked = Event::Asked {
+        let asked = UploadEvent::Asked {
             request,
-            child: Child(request),
+            child: UploadChildId(request),
             wait: Wait::Queued,
             holding,
             want: &[piece..piece + 1],
@@ -189,16 +192,16 @@ fn one_child_has_two_places_in_the_queue() {
     assert_eq!(ask(&mut uploads, 0, (2, 2), 1..4), []);
     assert_eq!(ask(&mut uploads, 0, (3, 2), 1..4), []);
     let third = ask(&mut uploads, 0, (4, 2), 1..4);
-    assert!(matches!(third[..], [Action::Busy { request: 4, .. }]));
+    assert!(matches!(third[..], [UploadAction::Busy { request: 4, .. }]));
 }
 
 /// Completes uploads until none starts any more. Returns the order in which they started.
 fn served(uploads: &mut Uploads, ms: u64, first: u64) -> Vec<u64> {
     let (mut order, mut request) = (vec![first], first);
     loop {
-        let actions = uploads.apply(at(ms), Event::Sent { request });
+        let actions = uploads.apply(at(ms), UploadEvent::Sent { request });
         let begun = actions.iter().find_map(|action| match action {
-            Action::Send { request, .. } => Some(*request),
+            UploadAction::Send { request, .. } => Some(*request),
             _ => None,
         });
         let Some(next) = begun else { return order };
@@ -223,9 +226,9 @@ fn immediate_requests_are_never_queued() {
     let mut uploads = Uploads::new(1);
     let held = PieceSet::full(4);
     let at_once = |uploads: &mut Uploads, ms, request, child| {
-        let asked = Event::Asked {
+        let asked = UploadEvent::Asked {
             request,
-            child: Child(child),
+            child: UploadChildId(child),
             wait: Wait::Immediate,
             holding: holding(&held, false),
             want: std::slice::from_ref(&(0..4)),
@@ -233,9 +236,12 @@ fn immediate_requests_are_never_queued() {
         uploads.apply(at(ms), asked)
     };
     let sent = at_once(&mut uploads, 1, 1, 1);
-    assert!(matches!(sent[..], [Action::Send { request: 1, .. }]));
+    assert!(matches!(sent[..], [UploadAction::Send { request: 1, .. }]));
     let refused = at_once(&mut uploads, 1, 2, 2);
-    assert!(matches!(refused[..], [Action::Busy { request: 2, .. }]));
+    assert!(matches!(
+        refused[..],
+        [UploadAction::Busy { request: 2, .. }]
+    ));
     assert_eq!((uploads.sending(), uploads.waiting()), (1, 0));
     assert_eq!(ask(&mut uploads, 1, (3, 3), 0..4), []);
     assert_eq!(served(&mut uploads, 2, 1), [1, 3]);
@@ -246,7 +252,10 @@ fn immediate_requests_are_never_queued() {
         next += 1;
     }
     let refused = at_once(&mut uploads, 3, 100, 100);
-    assert!(matches!(refused[..], [Action::Busy { request: 100, .. }]));
+    assert!(matches!(
+        refused[..],
+        [UploadAction::Busy { request: 100, .. }]
+    ));
 }
 
 #[test]
@@ -268,9 +277,9 @@ fn on_a_slow_link_too_a_source_sends_everything_once_before_anything_twice() {
     let mut held = PieceSet::empty(16);
     let ask = |uploads: &mut Uploads, now, number, want: Range<u32>, held: &PieceSet| {
         let want = [want];
-        let asked = Event::Asked {
+        let asked = UploadEvent::Asked {
             request: number,
-            child: Child(number),
+            child: UploadChildId(number),
             wait: Wait::Queued,
             holding: holding(held, true),
             want: &want,
@@ -282,7 +291,7 @@ fn on_a_slow_link_too_a_source_sends_everything_once_before_anything_twice() {
     for piece in 0..8 {
         ask(&mut uploads, now, request, piece..piece + 1, &held);
         now += 333;
-        uploads.apply(at(now), Event::Sent { request });
+        uploads.apply(at(now), UploadEvent::Sent { request });
         request += 1;
     }
     held.insert_range(8..16);
@@ -296,9 +305,9 @@ fn on_a_slow_link_too_a_source_sends_everything_once_before_anything_twice() {
     let (mut order, mut request) = (vec![1], 1);
     for _ in 0..8 {
         now += 333;
-        let actions = uploads.apply(at(now), Event::Sent { request });
+        let actions = uploads.apply(at(now), UploadEvent::Sent { request });
         let begun = actions.iter().find_map(|action| match action {
-            Action::Send { request, .. } => Some(*request),
+            UploadAction::Send { request, .. } => Some(*request),
             _ => None,
         });
         request = begun.expect("a request is queued");
@@ -319,8 +328,8 @@ fn a_full_queue_drops_background_requests() {
     }
     let (last, next) = (1 + places, 2 + places);
     let last = if last % 2 == 1 { last } else { last - 1 };
-    let busy = |actions: &[Action]| match actions {
-        [Action::Busy { request, .. }] => *request,
+    let busy = |actions: &[UploadAction]| match actions {
+        [UploadAction::Busy { request, .. }] => *request,
         other => panic!("{other:?}"),
     };
     let patient = ask_for(&mut uploads, 0, (next, next), (0..4, false));
@@ -333,8 +342,8 @@ fn a_full_queue_drops_background_requests() {
 /// A source with two children.
 fn source_of(uploads: &mut Uploads, held: &PieceSet) {
     for child in [1, 2] {
-        let (child, holding) = (Child(child), holding(held, true));
-        uploads.apply(at(0), Event::Watched { child, holding });
+        let (child, holding) = (UploadChildId(child), holding(held, true));
+        uploads.apply(at(0), UploadEvent::Watched { child, holding });
     }
 }
 
@@ -343,10 +352,10 @@ fn ask_of(
     ms: u64,
     (request, child): (u64, u64),
     (held, want): (&PieceSet, Range<u32>),
-) -> Vec<Action> {
-    let asked = Event::Asked {
+) -> Vec<UploadAction> {
+    let asked = UploadEvent::Asked {
         request,
-        child: Child(child),
+        child: UploadChildId(child),
         wait: Wait::Queued,
         holding: holding(held, true),
         want: &[want],
@@ -364,16 +373,16 @@ fn a_queued_child_is_told_to_retry_for_a_new_piece() {
     for (request, child, piece) in [(1, 2, 0), (2, 3, 1)] {
         let want = (&held, piece..piece + 1);
         let sent = ask_of(&mut uploads, 0, (request, child), want);
-        assert!(matches!(sent[..], [Action::Send { .. }]));
+        assert!(matches!(sent[..], [UploadAction::Send { .. }]));
     }
     assert_eq!(ask_of(&mut uploads, 1, (3, 1), (&held, 0..2)), []);
     held.insert(2);
-    let gained = Event::Has(holding(&held, true));
+    let gained = UploadEvent::Has(holding(&held, true));
     let (request, again) = (3, RETRY_DELAY);
-    let busy = Action::Busy { request, again };
+    let busy = UploadAction::Busy { request, again };
     assert_eq!(uploads.apply(at(2), gained), [busy]);
     let sent = ask_of(&mut uploads, 3, (4, 1), (&held, 0..3));
-    assert!(matches!(sent[..], [Action::Send { request: 4, .. }]));
+    assert!(matches!(sent[..], [UploadAction::Send { request: 4, .. }]));
     // No pieces were added since its request, so it waits, like a child that does not need the
     // others.
     assert_eq!(ask_of(&mut uploads, 4, (5, 1), (&held, 0..1)), []);

@@ -1,9 +1,9 @@
 //! Tokens and their contents, without a registry.
 
 use axum::http::Request;
-use darner_service::metrics::Metrics;
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use proptest::prelude::*;
 
 use super::*;
@@ -17,9 +17,15 @@ fn name(text: &str) -> RegistryName {
 /// With a login for one of two registries.
 fn logins() -> Logins {
     let named = ["one.test", "other.test"];
-    let of = |text: &&str| settings::Upstream::new(name(text).into(), format!("https://{text}"), 4);
+    let of = |text: &&str| {
+        settings::UpstreamSettings::new(name(text).into(), format!("https://{text}"), 4)
+    };
     let upstreams: Vec<_> = named.iter().map(of).collect();
-    let upstreams = Upstreams::new(&upstreams, &Metrics::default(), &Shutdown::default());
+    let upstreams = Upstreams::new(
+        &upstreams,
+        &MetricsRegistry::default(),
+        &ProcessShutdown::default(),
+    );
     let logins = Logins::new(
         &[name("one.test")],
         &name("other.test"),
@@ -88,7 +94,7 @@ async fn ping_without_a_token_gets_a_challenge() {
         "Bearer realm=\"http://127.0.0.1:7420/token\",service=\"darner\""
     );
     let mut secured = parts("/v2/", None);
-    secured.extensions.insert(Caller::Stranger);
+    secured.extensions.insert(PeerCaller::Stranger);
     let response = met(&logins, &mut secured).await.unwrap();
     let asked = response.headers()[header::WWW_AUTHENTICATE]
         .to_str()

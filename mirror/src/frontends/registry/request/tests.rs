@@ -26,7 +26,7 @@ fn source_of(path: &str) -> String {
     request(path).source.to_string()
 }
 
-fn refused(path: &str) -> (u16, Code) {
+fn refused(path: &str) -> (u16, OciErrorCode) {
     let refusal = parse_path(path).expect_err(path);
     (refusal.status.as_u16(), refusal.code)
 }
@@ -153,7 +153,7 @@ fn registries_that_are_not_configured() {
         "/v2/a/manifests/v1?ns=localhost:22",
         "/v2/a/manifests/v1?ns=docker.io:443",
     ] {
-        assert_eq!(refused(path), (404, Code::NameUnknown), "{path}");
+        assert_eq!(refused(path), (404, OciErrorCode::NameUnknown), "{path}");
     }
     let long = "a".repeat(300);
     for ns in [
@@ -172,7 +172,7 @@ fn registries_that_are_not_configured() {
         &long,
     ] {
         let path = format!("/v2/a/manifests/v1?ns={ns}");
-        assert_eq!(refused(&path), (400, Code::NameInvalid), "{path}");
+        assert_eq!(refused(&path), (400, OciErrorCode::NameInvalid), "{path}");
     }
 }
 
@@ -192,7 +192,7 @@ fn invalid_names() {
         "/v2/a_/tags/list",
         &long,
     ] {
-        assert_eq!(refused(path), (400, Code::NameInvalid), "{path}");
+        assert_eq!(refused(path), (400, OciErrorCode::NameInvalid), "{path}");
     }
 }
 
@@ -206,7 +206,11 @@ fn invalid_references() {
         "/v2/a/manifests/a/b",
         &long,
     ] {
-        assert_eq!(refused(path), (404, Code::ManifestUnknown), "{path}");
+        assert_eq!(
+            refused(path),
+            (404, OciErrorCode::ManifestUnknown),
+            "{path}"
+        );
     }
     for path in [
         "/v2/a/manifests/sha256:00",
@@ -217,10 +221,10 @@ fn invalid_references() {
         "/v2/a/blobs/",
         "/v2/a/referrers/x",
     ] {
-        assert_eq!(refused(path), (400, Code::DigestInvalid), "{path}");
+        assert_eq!(refused(path), (400, OciErrorCode::DigestInvalid), "{path}");
     }
     let upper = format!("/v2/a/blobs/sha256:{}", HEX.replace('0', "A"));
-    assert_eq!(refused(&upper), (400, Code::DigestInvalid));
+    assert_eq!(refused(&upper), (400, OciErrorCode::DigestInvalid));
 }
 
 #[test]
@@ -235,7 +239,7 @@ fn unknown_paths() {
         "/v2/a/tags/list/",
     ] {
         let (status, code) = refused(path);
-        assert_eq!((status, code), (404, Code::Unsupported), "{path}");
+        assert_eq!((status, code), (404, OciErrorCode::Unsupported), "{path}");
     }
     let long = format!("/v2/a/tags/list?last={}", "a".repeat(5000));
     assert_eq!(refused(&long).0, 414);
@@ -256,7 +260,7 @@ fn methods_and_bodies() {
         let refusal = check_method(&method, &none).expect_err("refused");
         assert_eq!(
             (refusal.status.as_u16(), refusal.code),
-            (405, Code::Unsupported)
+            (405, OciErrorCode::Unsupported)
         );
     }
     let with = |name: header::HeaderName, value: &str| {

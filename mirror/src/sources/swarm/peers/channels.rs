@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use darner_proto::id::Host;
-use darner_service::identity::{Caller, ConnectError, Connector, Stream};
-use darner_service::shutdown::Shutdown;
+use darner_service::identity::{ConnectError, Connector, PeerCaller, PeerStream};
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Response};
 use parking_lot::{Mutex, MutexGuard};
@@ -27,27 +27,27 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node's connections. Clones share them.
 #[derive(Debug, Clone)]
-pub(super) struct Channels(Arc<Inner>);
+pub(super) struct PieceConnectionPool(Arc<PiecePoolInner>);
 
 #[derive(Debug)]
-struct Inner {
+struct PiecePoolInner {
     connector: Connector,
-    shutdown: Shutdown,
-    idle: Mutex<Idle>,
+    shutdown: ProcessShutdown,
+    idle: Mutex<IdlePieceConnections>,
 }
 
 /// Idle connections by address, the most recently used last.
 #[derive(Debug, Default)]
-struct Idle {
-    channels: HashMap<String, Vec<(Instant, Stream)>>,
+struct IdlePieceConnections {
+    channels: HashMap<String, Vec<(Instant, PeerStream)>>,
     count: usize,
     /// Whether the cleanup task is running.
     watched: bool,
 }
 
-impl Channels {
-    pub(super) fn new(connector: Connector, shutdown: Shutdown) -> Self {
-        Self(Arc::new(Inner {
+impl PieceConnectionPool {
+    pub(super) fn new(connector: Connector, shutdown: ProcessShutdown) -> Self {
+        Self(Arc::new(PiecePoolInner {
             connector,
             shutdown,
             idle: Mutex::default(),
@@ -60,7 +60,7 @@ impl Channels {
         host: &Host,
         path: &str,
         headers: &HeaderMap,
-    ) -> Result<(Response<()>, Body), PeerError> {
+    ) -> Result<(Response<()>, PeerResponseBody), PeerError> {
         let request = head::request(&host.address, path, headers);
         // The peer may close a connection just as it is reused. Piece requests are idempotent, so retrying is safe.
         while let Some(mut stream) = self.idle_to(&host.address) {
@@ -80,11 +80,11 @@ impl Channels {
     fn answer(
         &self,
         host: &Host,
-        stream: Stream,
+        stream: PeerStream,
         head: Head,
         buffered: BytesMut,
-    ) -> Result<(Response<()>, Body), PeerError> {
-        let mut body = Body {
+    ) -> Result<(Response<()>, PeerResponseBody), PeerError> {
+        let mut body = PeerResponseBody {
             left: head.length,
             buffered: buffered.freeze(),
             stream: Some(stream),
@@ -96,16 +96,16 @@ impl Channels {
         Ok((head.response, body))
     }
 
-    fn idle_to(&self, address: &str) -> Option<Stream> {
+    fn idle_to(&self, address: &str) -> Option<PeerStream> {
         self.idle().take(address)
     }
 
-    fn idle(&self) -> MutexGuard<'_, Idle> {
+    fn idle(&self) -> MutexGuard<'_, IdlePieceConnections> {
         self.0.idle.lock()
     }
 
     /// Returns a connection to the pool.
-    fn keep(&self, address: String, stream: Stream) {
+    fn keep(&self, address: String, stream: PeerStream) {
         let mut idle = self.idle();
         let kept = idle.channels.get(&address).map_or(0, Vec::len);
         if kept >= IDLE_PER_PEER || idle.count >= MAX_IDLE {
@@ -121,10 +121,10 @@ impl Channels {
     }
 
     /// Drops closed and expired connections until none is idle.
-    async fn watch(self, shutdown: Shutdown) {
+    async fn watch(self, shutdown: ProcessShutdown) {
         loop {
             tokio::select! {
-                () = shutdown.draining() => return *self.idle() = Idle::default(),
+                () = shutdown.draining() => return *self.idle() = IdlePieceConnections::default(),
                 () = tokio::time::sleep(CLEANUP_INTERVAL) => {}
             }
             let mut idle = self.idle();
@@ -137,9 +137,9 @@ impl Channels {
     }
 }
 
-impl Idle {
+impl IdlePieceConnections {
     /// Takes a usable connection to `address`.
-    fn take(&mut self, address: &str) -> Option<Stream> {
+    fn take(&mut self, address: &str) -> Option<PeerStream> {
         let channels = self.channels.get_mut(address)?;
         while let Some((since, mut stream)) = channels.pop() {
             self.count -= 1;
@@ -165,14 +165,14 @@ fn is_unexpired(since: Instant) -> bool {
 }
 
 /// Whether the peer has neither sent data nor closed the connection.
-fn is_quiet(stream: &mut Stream) -> bool {
+fn is_quiet(stream: &mut PeerStream) -> bool {
     stream.read(&mut [0]).now_or_never().is_none()
 }
 
 /// Checks the peer's certificate, since addresses get reused.
-fn check_peer(stream: &Stream, host: &Host) -> Result<(), PeerError> {
+fn check_peer(stream: &PeerStream, host: &Host) -> Result<(), PeerError> {
     match stream.caller() {
-        Caller::Known(peer) if peer.id != host.id => Err(PeerError::Another(peer.id)),
+        PeerCaller::Known(peer) if peer.id != host.id => Err(PeerError::Another(peer.id)),
         _ => Ok(()),
     }
 }
@@ -187,10 +187,10 @@ impl From<ConnectError> for PeerError {
 }
 
 /// A response head, and the bytes that were read after it.
-type Answered = (Result<Head, PeerError>, BytesMut);
+type HeadAndRest = (Result<Head, PeerError>, BytesMut);
 
 /// Sends a request and reads the response head. An error means that no byte of a response arrived.
-async fn exchange(stream: &mut Stream, request: &[u8]) -> io::Result<Answered> {
+async fn exchange(stream: &mut PeerStream, request: &[u8]) -> io::Result<HeadAndRest> {
     stream.write_all(request).await?;
     stream.flush().await?;
     let mut buffered = BytesMut::with_capacity(MAX_HEAD);
@@ -216,17 +216,17 @@ fn cut_off() -> PeerError {
 
 /// A response body.
 #[derive(Debug)]
-pub(super) struct Body {
+pub(super) struct PeerResponseBody {
     /// Bytes that have not been read yet.
     left: u64,
     /// Bytes that were read together with the head.
     buffered: Bytes,
-    stream: Option<Stream>,
+    stream: Option<PeerStream>,
     /// The pool and address to return the connection to; `None` if it cannot be reused.
-    pool: Option<(Channels, String)>,
+    pool: Option<(PieceConnectionPool, String)>,
 }
 
-impl Body {
+impl PeerResponseBody {
     /// Bytes that have not been read yet.
     pub(super) fn left(&self) -> u64 {
         self.left

@@ -6,7 +6,7 @@ use darner_proto::id::{Host, TaskId};
 use darner_proto::peer::HELD_BYTES;
 use http::Method;
 
-use super::{PeerError, Peers, Request, header};
+use super::{PeerError, PeerRequest, Peers, header};
 
 impl Peers {
     /// Asks `host` to hold content, for `term` if given. Returns how many bytes it has; the caller repeats the request
@@ -22,7 +22,7 @@ impl Peers {
         if let Some(term) = term {
             path.push_str(&format!("&seconds={}", term.as_secs().max(1)));
         }
-        let asked = Request::new(Method::POST, path);
+        let asked = PeerRequest::new(Method::POST, path);
         let answer = self.about(host, task, None, asked).await?;
         header(&answer, HELD_BYTES)
     }

@@ -9,7 +9,8 @@ use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Source;
 use darner_proto::peer::{
-    Ask, PrivateReply, PrivateRequest, ResolveReply, ResolveRequest, SILENT_AFTER, TICKET, Target,
+    PrivateReply, PrivateRequest, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
+    SILENT_AFTER, TICKET,
 };
 use darner_proto::wire;
 use http::{HeaderValue, Method, Response};
@@ -18,7 +19,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{PeerError, Peers, Request, read_bounded};
+use super::{PeerError, PeerRequest, Peers, read_bounded};
 
 /// A ticket is renewed when less than this is left of its lifetime.
 const MARGIN: Duration = Duration::from_secs(5);
@@ -29,25 +30,25 @@ const MAX_HELD: usize = 10_000;
 pub type Credential = Arc<dyn Fn(&Source) -> Option<HeaderValue> + Send + Sync>;
 
 /// The ticket cache.
-pub(super) struct Permits {
+pub(super) struct SeedTicketCache {
     pub(super) credential: Credential,
-    held: Mutex<HashMap<(HostId, TaskId), Permit>>,
+    held: Mutex<HashMap<(HostId, TaskId), CachedTicket>>,
 }
 
 #[derive(Clone)]
-struct Permit {
+struct CachedTicket {
     source: Source,
     ticket: HeaderValue,
     until: Instant,
 }
 
-impl std::fmt::Debug for Permits {
+impl std::fmt::Debug for SeedTicketCache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Permits")
     }
 }
 
-impl Permits {
+impl SeedTicketCache {
     pub(super) fn new(credential: Credential) -> Self {
         Self {
             credential,
@@ -55,12 +56,12 @@ impl Permits {
         }
     }
 
-    fn get(&self, key: &(HostId, TaskId)) -> Option<Permit> {
+    fn get(&self, key: &(HostId, TaskId)) -> Option<CachedTicket> {
         let held = self.held.lock();
         held.get(key).cloned()
     }
 
-    fn put(&self, key: (HostId, TaskId), permit: Permit) {
+    fn put(&self, key: (HostId, TaskId), permit: CachedTicket) {
         let mut held = self.held.lock();
         if held.len() >= MAX_HELD {
             let now = Instant::now();
@@ -85,9 +86,9 @@ impl Peers {
         request: &PrivateRequest,
     ) -> Result<PrivateReply, PeerError> {
         let body = wire::PrivateRequest::from(request).encode_to_vec();
-        let asked = Request {
+        let asked = PeerRequest {
             body: body.into(),
-            ..Request::new(Method::POST, "/resolve".to_owned())
+            ..PeerRequest::new(Method::POST, "/resolve".to_owned())
         };
         let exchange = async { read_bounded(self.send(seed, asked).await?).await };
         let bytes = tokio::time::timeout(SILENT_AFTER, exchange)
@@ -104,7 +105,7 @@ impl Peers {
         host: &Host,
         task: &TaskId,
         source: Option<&Source>,
-        mut asked: Request,
+        mut asked: PeerRequest,
     ) -> Result<Response<Incoming>, PeerError> {
         if let Some(ticket) = self.ticket(host, task, source).await? {
             asked.headers.insert(TICKET, ticket);
@@ -139,7 +140,7 @@ impl Peers {
         };
         let key = (seed.id.clone(), *task);
         let held = permits.get(&key);
-        let fresh = |permit: &&Permit| Instant::now() + MARGIN < permit.until;
+        let fresh = |permit: &&CachedTicket| Instant::now() + MARGIN < permit.until;
         if let Some(permit) = held.as_ref().filter(fresh) {
             return Ok(Some(permit.ticket.clone()));
         }
@@ -153,17 +154,17 @@ impl Peers {
 
     async fn prove(
         &self,
-        permits: &Permits,
+        permits: &SeedTicketCache,
         seed: &Host,
         (task, source): (&TaskId, Source),
-    ) -> Result<Permit, PeerError> {
+    ) -> Result<CachedTicket, PeerError> {
         let shown = (permits.credential)(&source).ok_or(PeerError::NotHeld)?;
         let authorization = shown.to_str().map_err(|_| PeerError::NotHeld)?.to_owned();
         let request = PrivateRequest {
             request: ResolveRequest {
                 source: source.clone(),
-                target: Target::Blob(*task),
-                ask: Ask::Owner,
+                target: ResolveTarget::Blob(*task),
+                ask: ResolveMode::Owner,
                 quiet: Duration::ZERO,
             },
             authorization,
@@ -176,7 +177,7 @@ impl Peers {
         let mut ticket = HeaderValue::try_from(ticket)
             .map_err(|_| Invalid::new("ticket", "is not a valid header value"))?;
         ticket.set_sensitive(true);
-        Ok(Permit {
+        Ok(CachedTicket {
             source,
             ticket,
             until: asked + life,

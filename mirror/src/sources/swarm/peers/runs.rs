@@ -9,7 +9,7 @@ use darner_proto::peer::{CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, TICKET, 
 use http::{HeaderMap, HeaderValue, Response};
 use tokio::time::timeout;
 
-use super::channels::Body;
+use super::channels::PeerResponseBody;
 use super::{ANSWER_TIMEOUT, PeerError, Peers, accepted, header};
 
 /// A run has at most this many pieces: 4 MiB of the smallest.
@@ -22,7 +22,7 @@ pub struct PieceBody {
     pub pieces: Range<u32>,
     /// The content's size as the peer has it.
     pub size: u64,
-    body: Body,
+    body: PeerResponseBody,
 }
 
 impl PieceBody {
@@ -75,7 +75,11 @@ impl Peers {
 }
 
 /// Parses which run a response carries, and checks that it is part of `want`.
-fn run(want: &[Range<u32>], response: &Response<()>, body: Body) -> Result<PieceBody, PeerError> {
+fn run(
+    want: &[Range<u32>],
+    response: &Response<()>,
+    body: PeerResponseBody,
+) -> Result<PieceBody, PeerError> {
     let bad = || Invalid::new("piece run", "is not what was asked for");
     let first = u32::try_from(header(response, FIRST_PIECE)?).map_err(|_| bad())?;
     let count = u32::try_from(header(response, PIECE_COUNT)?).map_err(|_| bad())?;

@@ -10,7 +10,7 @@ use darner_proto::id::{Host, HostId};
 use darner_proto::rendezvous;
 use darner_proto::scheduler::NodeMessage;
 
-use super::{KEEPERS, Output};
+use super::{KEEPERS, SessionOutput};
 
 /// Turns (tenths of a second) before the next scheduler is asked too. One that must first ask the nodes takes up to
 /// eight.
@@ -21,11 +21,11 @@ const MAX_ASKED: usize = 4;
 /// Searches in progress. They are few, since callers time out.
 #[derive(Debug, Default)]
 pub(super) struct Finds {
-    open: BTreeMap<u64, Find>,
+    open: BTreeMap<u64, PendingFind>,
 }
 
 #[derive(Debug)]
-struct Find {
+struct PendingFind {
     key: Digest,
     asked: BTreeSet<HostId>,
     /// The asked schedulers that have not answered yet.
@@ -39,9 +39,9 @@ impl Finds {
         connected: &BTreeSet<HostId>,
         request: u64,
         key: Digest,
-        out: &mut Vec<Output>,
+        out: &mut Vec<SessionOutput>,
     ) {
-        let mut find = Find {
+        let mut find = PendingFind {
             key,
             asked: BTreeSet::new(),
             waiting: BTreeSet::new(),
@@ -50,7 +50,7 @@ impl Finds {
         if find.ask(connected, request, out) {
             self.open.insert(request, find);
         } else {
-            out.push(Output::Found(request, Vec::new()));
+            out.push(SessionOutput::Found(request, Vec::new()));
         }
     }
 
@@ -60,18 +60,18 @@ impl Finds {
         scheduler: &HostId,
         request: u64,
         holders: Vec<Host>,
-        out: &mut Vec<Output>,
+        out: &mut Vec<SessionOutput>,
     ) {
-        let asked = |find: &&mut Find| find.waiting.contains(scheduler);
+        let asked = |find: &&mut PendingFind| find.waiting.contains(scheduler);
         let Some(find) = self.open.get_mut(&request).filter(asked) else {
             return;
         };
         if !holders.is_empty() {
             self.open.remove(&request);
-            out.push(Output::Found(request, holders));
+            out.push(SessionOutput::Found(request, holders));
         } else if !find.goes_on_without(connected, scheduler, request, out) {
             self.open.remove(&request);
-            out.push(Output::Found(request, Vec::new()));
+            out.push(SessionOutput::Found(request, Vec::new()));
         }
     }
 
@@ -80,13 +80,13 @@ impl Finds {
         &mut self,
         connected: &BTreeSet<HostId>,
         scheduler: &HostId,
-        out: &mut Vec<Output>,
+        out: &mut Vec<SessionOutput>,
     ) {
         self.open.retain(|request, find| {
             let goes_on = !find.waiting.contains(scheduler)
                 || find.goes_on_without(connected, scheduler, *request, out);
             if !goes_on {
-                out.push(Output::Found(*request, Vec::new()));
+                out.push(SessionOutput::Found(*request, Vec::new()));
             }
             goes_on
         });
@@ -97,7 +97,7 @@ impl Finds {
         !self.open.is_empty()
     }
 
-    pub(super) fn turn(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<Output>) {
+    pub(super) fn turn(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<SessionOutput>) {
         for (request, find) in &mut self.open {
             find.turns += 1;
             if find.turns == HEDGE_TURNS {
@@ -107,9 +107,14 @@ impl Finds {
     }
 }
 
-impl Find {
+impl PendingFind {
     /// Asks one more scheduler; `false` if none is left.
-    fn ask(&mut self, connected: &BTreeSet<HostId>, request: u64, out: &mut Vec<Output>) -> bool {
+    fn ask(
+        &mut self,
+        connected: &BTreeSet<HostId>,
+        request: u64,
+        out: &mut Vec<SessionOutput>,
+    ) -> bool {
         if self.asked.len() >= MAX_ASKED {
             return false;
         }
@@ -121,7 +126,7 @@ impl Find {
         self.asked.insert(next.clone());
         self.waiting.insert(next.clone());
         let key = self.key;
-        out.push(Output::Send(
+        out.push(SessionOutput::Send(
             next.clone(),
             NodeMessage::Find { request, key },
         ));
@@ -133,7 +138,7 @@ impl Find {
         connected: &BTreeSet<HostId>,
         scheduler: &HostId,
         request: u64,
-        out: &mut Vec<Output>,
+        out: &mut Vec<SessionOutput>,
     ) -> bool {
         self.waiting.remove(scheduler);
         self.ask(connected, request, out) || !self.waiting.is_empty()

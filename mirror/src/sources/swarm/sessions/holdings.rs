@@ -15,7 +15,7 @@ use darner_proto::id::HostId;
 use darner_proto::rendezvous;
 use darner_proto::scheduler::NodeMessage;
 
-use super::Output;
+use super::SessionOutput;
 
 /// Schedulers that know of one key.
 pub(super) const KEEPERS: usize = 2;
@@ -28,13 +28,13 @@ const MAX_IMMEDIATE: u32 = 8;
 
 /// The held keys and the pending announcements.
 #[derive(Debug, Default)]
-pub(super) struct Holdings {
+pub(super) struct KeyAnnouncer {
     keys: BTreeSet<Digest>,
     /// Added or removed keys that have not been announced yet.
     unannounced: BTreeSet<Digest>,
     /// Announcements since the last turn.
     told: u32,
-    listings: BTreeMap<HostId, Listing>,
+    listings: BTreeMap<HostId, PendingListing>,
     /// Schedulers that were connected before: all nodes reconnect to them at the same moment.
     seen: BTreeSet<HostId>,
     reconnect_delay: u32,
@@ -42,13 +42,13 @@ pub(super) struct Holdings {
 
 /// The pending announcements for one scheduler.
 #[derive(Debug)]
-struct Listing {
+struct PendingListing {
     /// Turns to wait before the first part.
     wait: u32,
     parts: VecDeque<NodeMessage>,
 }
 
-impl Holdings {
+impl KeyAnnouncer {
     pub(super) fn with_delay(reconnect_delay: u32) -> Self {
         Self {
             reconnect_delay,
@@ -62,7 +62,7 @@ impl Holdings {
         connected: &BTreeSet<HostId>,
         scheduler: &HostId,
         keys: Vec<Digest>,
-        out: &mut Vec<Output>,
+        out: &mut Vec<SessionOutput>,
     ) {
         self.replace(keys);
         if connected.is_empty() {
@@ -84,7 +84,7 @@ impl Holdings {
             }
         }
         let is_new = self.seen.insert(scheduler.clone());
-        let listing = Listing {
+        let listing = PendingListing {
             wait: if is_new { 0 } else { self.reconnect_delay },
             parts: listing(&its),
         };
@@ -124,7 +124,7 @@ impl Holdings {
         &mut self,
         connected: &BTreeSet<HostId>,
         keys: Vec<Digest>,
-        out: &mut Vec<Output>,
+        out: &mut Vec<SessionOutput>,
     ) {
         self.keys.extend(&keys);
         self.news(connected, keys, out);
@@ -135,7 +135,7 @@ impl Holdings {
         &mut self,
         connected: &BTreeSet<HostId>,
         keys: Vec<Digest>,
-        out: &mut Vec<Output>,
+        out: &mut Vec<SessionOutput>,
     ) {
         for key in &keys {
             self.keys.remove(key);
@@ -151,7 +151,12 @@ impl Holdings {
         self.keys = keys;
     }
 
-    fn news(&mut self, connected: &BTreeSet<HostId>, keys: Vec<Digest>, out: &mut Vec<Output>) {
+    fn news(
+        &mut self,
+        connected: &BTreeSet<HostId>,
+        keys: Vec<Digest>,
+        out: &mut Vec<SessionOutput>,
+    ) {
         if self.unannounced.is_empty() && self.told < MAX_IMMEDIATE && keys.len() <= PART {
             self.tell(connected, keys, out);
         } else {
@@ -160,22 +165,30 @@ impl Holdings {
     }
 
     /// Announces or withdraws each key, according to whether it is held now.
-    fn tell(&mut self, connected: &BTreeSet<HostId>, keys: Vec<Digest>, out: &mut Vec<Output>) {
+    fn tell(
+        &mut self,
+        connected: &BTreeSet<HostId>,
+        keys: Vec<Digest>,
+        out: &mut Vec<SessionOutput>,
+    ) {
         self.told += 1;
         let (held, gone): (Vec<_>, _) = keys.into_iter().partition(|key| self.keys.contains(key));
         for (scheduler, keys) in by_keeper(connected, &held) {
             // A scheduler must not take an unfinished listing for complete.
             let listed = !self.listings.contains_key(scheduler);
             let message = NodeMessage::Inventory { keys, listed };
-            out.push(Output::Send(scheduler.clone(), message));
+            out.push(SessionOutput::Send(scheduler.clone(), message));
         }
         for (scheduler, keys) in by_keeper(connected, &gone) {
-            out.push(Output::Send(scheduler.clone(), NodeMessage::Withdraw(keys)));
+            out.push(SessionOutput::Send(
+                scheduler.clone(),
+                NodeMessage::Withdraw(keys),
+            ));
         }
     }
 
     /// Sends the next batch of changes, and the next part of each listing.
-    pub(super) fn turn(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<Output>) {
+    pub(super) fn turn(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<SessionOutput>) {
         self.told = 0;
         let news: Vec<_> = self.unannounced.iter().take(PART).copied().collect();
         if let Some(last) = news.last() {
@@ -197,13 +210,13 @@ impl Holdings {
         !(self.listings.is_empty() && self.unannounced.is_empty())
     }
 
-    fn next_part(&mut self, scheduler: &HostId, out: &mut Vec<Output>) {
+    fn next_part(&mut self, scheduler: &HostId, out: &mut Vec<SessionOutput>) {
         let Some(listing) = self.listings.get_mut(scheduler) else {
             return;
         };
         if let Some(part) = listing.parts.pop_front() {
             let part = still_true(part, &self.keys);
-            out.push(Output::Send(scheduler.clone(), part));
+            out.push(SessionOutput::Send(scheduler.clone(), part));
         }
         if listing.parts.is_empty() {
             self.listings.remove(scheduler);
@@ -211,10 +224,13 @@ impl Holdings {
     }
 
     fn queue(&mut self, scheduler: HostId, parts: impl IntoIterator<Item = NodeMessage>) {
-        let listing = self.listings.entry(scheduler).or_insert_with(|| Listing {
-            wait: 0,
-            parts: VecDeque::new(),
-        });
+        let listing = self
+            .listings
+            .entry(scheduler)
+            .or_insert_with(|| PendingListing {
+                wait: 0,
+                parts: VecDeque::new(),
+            });
         // Only the last part may mark the listing as complete, so new parts go before it.
         let ends =
             |part: &mut NodeMessage| matches!(part, NodeMessage::Inventory { listed: true, .. });
@@ -281,13 +297,13 @@ mod tests {
     use super::*;
 
     /// Applies the announcements in `out` to a model of what each scheduler knows.
-    fn told(out: &[Output], knows: &mut BTreeMap<HostId, BTreeSet<Digest>>) {
+    fn told(out: &[SessionOutput], knows: &mut BTreeMap<HostId, BTreeSet<Digest>>) {
         for output in out {
             match output {
-                Output::Send(to, NodeMessage::Inventory { keys, .. }) => {
+                SessionOutput::Send(to, NodeMessage::Inventory { keys, .. }) => {
                     knows.entry(to.clone()).or_default().extend(keys);
                 }
-                Output::Send(to, NodeMessage::Withdraw(keys)) => {
+                SessionOutput::Send(to, NodeMessage::Withdraw(keys)) => {
                     let known = knows.entry(to.clone()).or_default();
                     known.retain(|key| !keys.contains(key));
                 }
@@ -296,7 +312,7 @@ mod tests {
         }
     }
 
-    fn drain(holdings: &mut Holdings, knows: &mut BTreeMap<HostId, BTreeSet<Digest>>) {
+    fn drain(holdings: &mut KeyAnnouncer, knows: &mut BTreeMap<HostId, BTreeSet<Digest>>) {
         for _ in 0..40 {
             let mut out = Vec::new();
             holdings.turn(&BTreeSet::new(), &mut out);
@@ -310,7 +326,7 @@ mod tests {
         let keys: Vec<_> = (0u32..3000)
             .map(|n| Digest::sha256(&n.to_be_bytes()))
             .collect();
-        let mut holdings = Holdings::with_delay(3);
+        let mut holdings = KeyAnnouncer::with_delay(3);
         let mut connected = BTreeSet::new();
         let mut knows: BTreeMap<HostId, BTreeSet<Digest>> = BTreeMap::new();
         for (name, comes) in [
@@ -348,7 +364,7 @@ mod tests {
     #[test]
     fn thousands_of_changes_are_batched() {
         let keys = (0u32..20_000).map(|n| Digest::sha256(&n.to_be_bytes()));
-        let (mut holdings, mut knows) = (Holdings::default(), BTreeMap::new());
+        let (mut holdings, mut knows) = (KeyAnnouncer::default(), BTreeMap::new());
         let scheduler: HostId = "a".parse().expect("valid");
         let connected = BTreeSet::from([scheduler.clone()]);
         let mut expected = BTreeSet::new();
@@ -391,7 +407,7 @@ mod tests {
             .map(|n| Digest::sha256(&n.to_be_bytes()))
             .collect();
         for another_comes in [false, true] {
-            let (mut holdings, mut knows) = (Holdings::default(), BTreeMap::new());
+            let (mut holdings, mut knows) = (KeyAnnouncer::default(), BTreeMap::new());
             let [first, second] = ["a", "b"].map(|name| name.parse::<HostId>().expect("valid"));
             let mut connected = BTreeSet::from([first.clone()]);
             let mut out = Vec::new();
@@ -423,7 +439,7 @@ mod tests {
         let keys: Vec<_> = (0u32..3000)
             .map(|n| Digest::sha256(&n.to_be_bytes()))
             .collect();
-        let mut holdings = Holdings::with_delay(2);
+        let mut holdings = KeyAnnouncer::with_delay(2);
         let (nobody, scheduler) = (BTreeSet::new(), "a".parse().expect("valid"));
         let mut out = Vec::new();
         holdings.up(&nobody, &scheduler, keys.clone(), &mut out);
@@ -437,7 +453,7 @@ mod tests {
             parts.push(out.iter().any(|output| {
                 matches!(
                     output,
-                    Output::Send(_, NodeMessage::Inventory { listed: true, .. })
+                    SessionOutput::Send(_, NodeMessage::Inventory { listed: true, .. })
                 )
             }));
             out.clear();
@@ -446,7 +462,10 @@ mod tests {
         assert_eq!(parts, [false; 5]);
         assert!(matches!(
             out.as_slice(),
-            [Output::Send(_, NodeMessage::Inventory { listed: true, .. })]
+            [SessionOutput::Send(
+                _,
+                NodeMessage::Inventory { listed: true, .. }
+            )]
         ));
     }
 }

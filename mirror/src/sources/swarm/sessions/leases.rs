@@ -3,12 +3,12 @@
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::scheduler::{Lease, LeaseClaim, NodeMessage, ReturnReason};
 
-use super::{Output, Sessions, TaskEvent};
+use super::{SessionOutput, Sessions, TaskEvent};
 
 impl Sessions {
-    pub(super) fn lease(&mut self, scheduler: HostId, lease: Lease, out: &mut Vec<Output>) {
+    pub(super) fn lease(&mut self, scheduler: HostId, lease: Lease, out: &mut Vec<SessionOutput>) {
         let Some(registration) = self.tasks.get_mut(&lease.task) else {
-            return out.push(Output::Begin(scheduler, lease));
+            return out.push(SessionOutput::Begin(scheduler, lease));
         };
         let claim = LeaseClaim {
             lease: lease.lease,
@@ -20,7 +20,7 @@ impl Sessions {
         }
         if registration.scheduler.as_ref() == Some(&scheduler) {
             registration.join.lease = Some(claim);
-            out.push(Output::Notify(lease.task, TaskEvent::Lease(lease)));
+            out.push(SessionOutput::Notify(lease.task, TaskEvent::Lease(lease)));
         } else {
             registration.attend_also(scheduler, claim, out);
         }
@@ -31,7 +31,7 @@ impl Sessions {
         scheduler: &HostId,
         task: TaskId,
         lease: u64,
-        out: &mut Vec<Output>,
+        out: &mut Vec<SessionOutput>,
     ) {
         let Some(registration) = self.tasks.get_mut(&task) else {
             return;
@@ -44,7 +44,7 @@ impl Sessions {
         if claim.is_some_and(|claim| claim.lease == lease) {
             registration.join.lease = None;
         }
-        out.push(Output::Notify(task, TaskEvent::LeaseRevoked(lease)));
+        out.push(SessionOutput::Notify(task, TaskEvent::LeaseRevoked(lease)));
     }
 
     pub(super) fn lease_return(
@@ -52,7 +52,7 @@ impl Sessions {
         task: TaskId,
         lease: u64,
         reason: ReturnReason,
-        out: &mut Vec<Output>,
+        out: &mut Vec<SessionOutput>,
     ) {
         if let Some(registration) = self.tasks.get_mut(&task) {
             registration.join.lease = None;

@@ -15,7 +15,7 @@ const MAX_MEASURED: usize = 32;
 
 /// The bytes and time for each parent since the last report; a list, since they are few.
 #[derive(Debug, Default)]
-pub(super) struct Rates(Vec<(HostId, Received)>);
+pub(super) struct ParentRateMeter(Vec<(HostId, Received)>);
 
 #[derive(Debug, Clone, Copy)]
 struct Received {
@@ -23,7 +23,7 @@ struct Received {
     took: Duration,
 }
 
-impl Rates {
+impl ParentRateMeter {
     /// A transfer from `parent` has ended.
     pub(super) fn received(&mut self, parent: HostId, bytes: u64, took: Duration) {
         if bytes < MIN_TRANSFER || took.is_zero() {
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn transfers_of_one_parent_add_up_and_small_ones_do_not_count() {
-        let mut rates = Rates::default();
+        let mut rates = ParentRateMeter::default();
         rates.received(id("a"), 3 << 20, Duration::from_secs(1));
         rates.received(id("a"), 1 << 20, Duration::from_secs(1));
         rates.received(id("b"), 1000, Duration::from_millis(1));
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn the_eight_that_sent_most_are_told() {
-        let mut rates = Rates::default();
+        let mut rates = ParentRateMeter::default();
         for n in 1..=20 {
             rates.received(id(&format!("p-{n}")), n << 20, Duration::from_secs(1));
         }

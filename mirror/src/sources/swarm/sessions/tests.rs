@@ -33,7 +33,7 @@ fn join(content: &[u8]) -> Join {
 
 fn two_schedulers() -> Sessions {
     let mut sessions = Sessions::default();
-    sessions.apply(Input::Schedulers(vec![
+    sessions.apply(SessionInput::Schedulers(vec![
         (id("s-1"), "http://s-1".to_owned()),
         (id("s-2"), "http://s-2".to_owned()),
     ]));
@@ -47,16 +47,16 @@ fn alone() -> TaskEvent {
     }
 }
 
-fn up(sessions: &mut Sessions, name: &str) -> Vec<Output> {
-    sessions.apply(Input::Up {
+fn up(sessions: &mut Sessions, name: &str) -> Vec<SessionOutput> {
+    sessions.apply(SessionInput::Up {
         scheduler: id(name),
         keys: Vec::new(),
     })
 }
 
-fn joined_at(out: &[Output]) -> Option<(HostId, Join)> {
+fn joined_at(out: &[SessionOutput]) -> Option<(HostId, Join)> {
     out.iter().find_map(|output| match output {
-        Output::Send(to, NodeMessage::Join(join)) => Some((to.clone(), join.clone())),
+        SessionOutput::Send(to, NodeMessage::Join(join)) => Some((to.clone(), join.clone())),
         _ => None,
     })
 }
@@ -75,8 +75,8 @@ fn owned_by_second() -> Join {
 fn a_task_without_a_scheduler_is_told_so_and_joins_when_one_comes() {
     let mut sessions = two_schedulers();
     let join = join(b"content");
-    let out = sessions.apply(Input::Join(join.clone()));
-    assert_eq!(out, [Output::Notify(join.task, alone())]);
+    let out = sessions.apply(SessionInput::Join(join.clone()));
+    assert_eq!(out, [SessionOutput::Notify(join.task, alone())]);
     assert_eq!(
         joined_at(&up(&mut sessions, "s-1")),
         Some((id("s-1"), join))
@@ -87,9 +87,9 @@ fn a_task_without_a_scheduler_is_told_so_and_joins_when_one_comes() {
 fn a_task_does_not_wait_for_a_scheduler_that_is_long_gone() {
     let mut sessions = two_schedulers();
     let expected = |sessions: &mut Sessions, content: &[u8]| {
-        let out = sessions.apply(Input::Join(join(content)));
+        let out = sessions.apply(SessionInput::Join(join(content)));
         match &out[..] {
-            [Output::Notify(_, TaskEvent::Alone { expected, .. })] => *expected,
+            [SessionOutput::Notify(_, TaskEvent::Alone { expected, .. })] => *expected,
             _ => panic!("{out:?}"),
         }
     };
@@ -97,12 +97,12 @@ fn a_task_does_not_wait_for_a_scheduler_that_is_long_gone() {
         assert!(expected(&mut sessions, lost));
         for _ in 0..EXPECT_TURNS {
             assert!(sessions.waits());
-            sessions.apply(Input::Turn);
+            sessions.apply(SessionInput::Turn);
         }
         assert!(!sessions.waits());
         assert!(!expected(&mut sessions, &[lost[0], 1]));
         up(&mut sessions, "s-1");
-        sessions.apply(Input::Down(id("s-1")));
+        sessions.apply(SessionInput::Down(id("s-1")));
     }
 }
 
@@ -110,11 +110,11 @@ fn a_task_does_not_wait_for_a_scheduler_that_is_long_gone() {
 fn a_task_whose_scheduler_is_replaced_expects_the_new_one() {
     let mut sessions = two_schedulers();
     up(&mut sessions, "s-1");
-    sessions.apply(Input::Join(join(b"content")));
+    sessions.apply(SessionInput::Join(join(b"content")));
     let others = vec![(id("s-3"), "http://s-3".to_owned())];
-    let out = sessions.apply(Input::Schedulers(others));
+    let out = sessions.apply(SessionInput::Schedulers(others));
     let told = out.iter().find_map(|output| match output {
-        Output::Notify(_, event) => Some(event.clone()),
+        SessionOutput::Notify(_, event) => Some(event.clone()),
         _ => None,
     });
     assert_eq!(told, Some(alone()));
@@ -132,16 +132,16 @@ fn the_managers_seeds_may_help_until_a_scheduler_has_spoken() {
     };
     let mut sessions = Sessions::default();
     let helpers = |sessions: &mut Sessions, content: &[u8]| {
-        let out = sessions.apply(Input::Join(join(content)));
+        let out = sessions.apply(SessionInput::Join(join(content)));
         match &out[..] {
-            [Output::Notify(_, TaskEvent::Alone { owners, .. })] => owners.clone(),
+            [SessionOutput::Notify(_, TaskEvent::Alone { owners, .. })] => owners.clone(),
             _ => panic!("{out:?}"),
         }
     };
     sessions.presume(&[seed("a")]);
     assert_eq!(helpers(&mut sessions, b"1"), [seed("a")]);
     let spoken = SchedulerMessage::Members(vec![seed("b")]);
-    sessions.apply(Input::Received(id("s-1"), spoken));
+    sessions.apply(SessionInput::Received(id("s-1"), spoken));
     sessions.presume(&[seed("a")]);
     assert_eq!(helpers(&mut sessions, b"2"), [seed("b")]);
 }
@@ -152,10 +152,13 @@ fn a_reconnect_tells_everything_gained_and_the_lease() {
     up(&mut sessions, "s-1");
     let join = join(b"content");
     let task = join.task;
-    sessions.apply(Input::Join(join));
+    sessions.apply(SessionInput::Join(join));
     let lease = lease_of(task);
-    sessions.apply(Input::Received(id("s-1"), SchedulerMessage::Lease(lease)));
-    sessions.apply(Input::Gained(Progress {
+    sessions.apply(SessionInput::Received(
+        id("s-1"),
+        SchedulerMessage::Lease(lease),
+    ));
+    sessions.apply(SessionInput::Gained(Progress {
         task,
         gained: vec![0..2],
         upstream_bytes: 9,
@@ -163,8 +166,8 @@ fn a_reconnect_tells_everything_gained_and_the_lease() {
         rates: Vec::new(),
         queued: false,
     }));
-    let out = sessions.apply(Input::Down(id("s-1")));
-    assert!(out.contains(&Output::Notify(task, alone())));
+    let out = sessions.apply(SessionInput::Down(id("s-1")));
+    assert!(out.contains(&SessionOutput::Notify(task, alone())));
     let (_, again) = joined_at(&up(&mut sessions, "s-1")).expect("joins again");
     assert_eq!(again.held.runs(), [0..2]);
     assert_eq!(
@@ -182,8 +185,8 @@ fn what_parents_sent_is_told_with_the_next_progress_and_once() {
     up(&mut sessions, "s-1");
     let join = join(b"content");
     let task = join.task;
-    sessions.apply(Input::Join(join));
-    let fetched = Input::Fetched {
+    sessions.apply(SessionInput::Join(join));
+    let fetched = SessionInput::Fetched {
         task,
         parent: id("m-1"),
         bytes: 3 << 20,
@@ -191,7 +194,7 @@ fn what_parents_sent_is_told_with_the_next_progress_and_once() {
     };
     assert!(sessions.apply(fetched).is_empty(), "it costs no message");
     let mut gain = |piece| {
-        let gained = Input::Gained(Progress {
+        let gained = SessionInput::Gained(Progress {
             task,
             gained: vec![piece..piece + 1],
             upstream_bytes: 0,
@@ -200,7 +203,7 @@ fn what_parents_sent_is_told_with_the_next_progress_and_once() {
             queued: false,
         });
         match sessions.apply(gained).pop() {
-            Some(Output::Send(_, NodeMessage::Progress(progress))) => progress.rates,
+            Some(SessionOutput::Send(_, NodeMessage::Progress(progress))) => progress.rates,
             other => panic!("{other:?}"),
         }
     };
@@ -218,7 +221,7 @@ fn a_task_moves_to_its_owner_when_that_comes_up_and_away_when_it_goes() {
     up(&mut sessions, "s-1");
     let join = owned_by_second();
     let task = join.task;
-    let out = sessions.apply(Input::Join(join));
+    let out = sessions.apply(SessionInput::Join(join));
     assert_eq!(joined_at(&out).expect("joins").0, id("s-1"));
     let out = up(&mut sessions, "s-2");
     assert_eq!(joined_at(&out).expect("moves").0, id("s-2"));
@@ -226,8 +229,8 @@ fn a_task_moves_to_its_owner_when_that_comes_up_and_away_when_it_goes() {
         task,
         outcome: Outcome::Abandoned,
     };
-    assert!(out.contains(&Output::Send(id("s-1"), left)));
-    let out = sessions.apply(Input::Down(id("s-2")));
+    assert!(out.contains(&SessionOutput::Send(id("s-1"), left)));
+    let out = sessions.apply(SessionInput::Down(id("s-2")));
     assert_eq!(joined_at(&out).expect("moves back").0, id("s-1"));
 }
 
@@ -239,7 +242,7 @@ fn a_node_with_thousands_of_tasks_joins_a_new_scheduler_with_few_at_a_time() {
         .map(|n| {
             let join = join(&n.to_be_bytes());
             let task = join.task;
-            sessions.apply(Input::Join(join));
+            sessions.apply(SessionInput::Join(join));
             task
         })
         .collect();
@@ -247,14 +250,14 @@ fn a_node_with_thousands_of_tasks_joins_a_new_scheduler_with_few_at_a_time() {
     let mut out = up(&mut sessions, "s-1");
     while !out.is_empty() {
         let joins = out.iter().filter_map(|output| match output {
-            Output::Send(_, NodeMessage::Join(join)) => Some(join.task),
+            SessionOutput::Send(_, NodeMessage::Join(join)) => Some(join.task),
             _ => None,
         });
         let before = joined.len();
         joined.extend(joins);
         assert!(joined.len() - before <= JOINS);
         out = match sessions.waits() {
-            true => sessions.apply(Input::Turn),
+            true => sessions.apply(SessionInput::Turn),
             false => Vec::new(),
         };
     }
@@ -265,38 +268,38 @@ fn a_node_with_thousands_of_tasks_joins_a_new_scheduler_with_few_at_a_time() {
 fn a_search_ends_when_its_scheduler_does() {
     let mut sessions = two_schedulers();
     up(&mut sessions, "s-1");
-    sessions.apply(Input::Find {
+    sessions.apply(SessionInput::Find {
         request: 5,
         key: Digest::sha256(b"x"),
     });
     assert!(
         sessions
-            .apply(Input::Down(id("s-1")))
-            .contains(&Output::Found(5, Vec::new()))
+            .apply(SessionInput::Down(id("s-1")))
+            .contains(&SessionOutput::Found(5, Vec::new()))
     );
-    let out = sessions.apply(Input::Find {
+    let out = sessions.apply(SessionInput::Find {
         request: 6,
         key: Digest::sha256(b"x"),
     });
-    assert_eq!(out, [Output::Found(6, Vec::new())]);
+    assert_eq!(out, [SessionOutput::Found(6, Vec::new())]);
 }
 
 /// The schedulers that a search is sent to.
-fn asked(out: &[Output]) -> Vec<HostId> {
-    let asked = |output: &Output| match output {
-        Output::Send(to, NodeMessage::Find { .. }) => Some(to.clone()),
+fn asked(out: &[SessionOutput]) -> Vec<HostId> {
+    let asked = |output: &SessionOutput| match output {
+        SessionOutput::Send(to, NodeMessage::Find { .. }) => Some(to.clone()),
         _ => None,
     };
     out.iter().filter_map(asked).collect()
 }
 
-fn found(sessions: &mut Sessions, scheduler: &HostId, holders: &[Host]) -> Vec<Output> {
+fn found(sessions: &mut Sessions, scheduler: &HostId, holders: &[Host]) -> Vec<SessionOutput> {
     let holders = holders.to_vec();
     let answer = SchedulerMessage::Found {
         request: 5,
         holders,
     };
-    sessions.apply(Input::Received(scheduler.clone(), answer))
+    sessions.apply(SessionInput::Received(scheduler.clone(), answer))
 }
 
 fn holder() -> Host {
@@ -318,16 +321,18 @@ fn a_search_falls_back_to_the_second_scheduler() {
         up(&mut sessions, "s-1");
         up(&mut sessions, "s-2");
         let key = join.task;
-        let out = sessions.apply(Input::Find { request: 5, key });
+        let out = sessions.apply(SessionInput::Find { request: 5, key });
         assert_eq!(asked(&out), [id("s-2")]);
         let out = match what {
             "knows nobody" => found(&mut sessions, &id("s-2"), &[]),
-            "is gone" => sessions.apply(Input::Down(id("s-2"))),
-            _ => (0..3).flat_map(|_| sessions.apply(Input::Turn)).collect(),
+            "is gone" => sessions.apply(SessionInput::Down(id("s-2"))),
+            _ => (0..3)
+                .flat_map(|_| sessions.apply(SessionInput::Turn))
+                .collect(),
         };
         assert_eq!(asked(&out), [id("s-1")], "{what}");
         let out = found(&mut sessions, &id("s-1"), &[holder()]);
-        assert_eq!(out, [Output::Found(5, vec![holder()])]);
+        assert_eq!(out, [SessionOutput::Found(5, vec![holder()])]);
         // A late answer is ignored.
         assert!(found(&mut sessions, &id("s-2"), &[holder()]).is_empty());
     }
@@ -339,12 +344,12 @@ fn a_search_without_holders_ends_empty_and_ignores_unasked_schedulers() {
     up(&mut sessions, "s-1");
     up(&mut sessions, "s-2");
     let key = owned_by_second().task;
-    sessions.apply(Input::Find { request: 5, key });
+    sessions.apply(SessionInput::Find { request: 5, key });
     // It was not asked.
     assert!(found(&mut sessions, &id("s-1"), &[holder()]).is_empty());
     assert_eq!(asked(&found(&mut sessions, &id("s-2"), &[])), [id("s-1")]);
     let out = found(&mut sessions, &id("s-1"), &[]);
-    assert_eq!(out, [Output::Found(5, Vec::new())]);
+    assert_eq!(out, [SessionOutput::Found(5, Vec::new())]);
 }
 
 #[test]
@@ -354,10 +359,10 @@ fn the_word_of_a_scheduler_on_a_task_that_is_not_its_own_changes_nothing() {
     up(&mut sessions, "s-2");
     let join = owned_by_second();
     let task = join.task;
-    sessions.apply(Input::Join(join));
-    let notified = |out: Vec<Output>| {
+    sessions.apply(SessionInput::Join(join));
+    let notified = |out: Vec<SessionOutput>| {
         out.iter()
-            .any(|output| matches!(output, Output::Notify(..)))
+            .any(|output| matches!(output, SessionOutput::Notify(..)))
     };
     let lies = [
         SchedulerMessage::Parents {
@@ -373,9 +378,9 @@ fn the_word_of_a_scheduler_on_a_task_that_is_not_its_own_changes_nothing() {
         },
     ];
     for lie in lies {
-        let out = sessions.apply(Input::Received(id("s-1"), lie.clone()));
+        let out = sessions.apply(SessionInput::Received(id("s-1"), lie.clone()));
         assert!(!notified(out), "{lie:?}");
-        let out = sessions.apply(Input::Received(id("nobody"), lie.clone()));
+        let out = sessions.apply(SessionInput::Received(id("nobody"), lie.clone()));
         assert!(!notified(out), "{lie:?} of a scheduler that nobody named");
     }
     let parents = SchedulerMessage::Parents {
@@ -383,7 +388,7 @@ fn the_word_of_a_scheduler_on_a_task_that_is_not_its_own_changes_nothing() {
         parents: Vec::new(),
         signers: Vec::new(),
     };
-    let out = sessions.apply(Input::Received(id("s-2"), parents));
+    let out = sessions.apply(SessionInput::Received(id("s-2"), parents));
     assert!(notified(out), "its own scheduler's word counts");
 }
 
@@ -392,29 +397,29 @@ fn a_scheduler_that_comes_and_goes_costs_the_others_nothing_of_what_they_know() 
     let names = ["s-1", "s-2", "s-3"];
     let mut sessions = Sessions::default();
     let schedulers = names.map(|name| (id(name), format!("http://{name}")));
-    sessions.apply(Input::Schedulers(schedulers.to_vec()));
+    sessions.apply(SessionInput::Schedulers(schedulers.to_vec()));
     let keys: Vec<_> = (0u32..100)
         .map(|n| Digest::sha256(&n.to_be_bytes()))
         .collect();
-    let come = |name| Input::Up {
+    let come = |name| SessionInput::Up {
         scheduler: id(name),
         keys: keys.clone(),
     };
     let mut out = sessions.apply(come("s-1"));
     out.extend(sessions.apply(come("s-2")));
     out.extend(sessions.apply(come("s-3")));
-    out.extend(sessions.apply(Input::Down(id("s-3"))));
+    out.extend(sessions.apply(SessionInput::Down(id("s-3"))));
     for _ in 0..100 {
-        out.extend(sessions.apply(Input::Turn));
+        out.extend(sessions.apply(SessionInput::Turn));
     }
     for name in ["s-1", "s-2"] {
         let mut known = std::collections::BTreeSet::new();
         for output in &out {
             match output {
-                Output::Send(to, NodeMessage::Inventory { keys, .. }) if *to == id(name) => {
+                SessionOutput::Send(to, NodeMessage::Inventory { keys, .. }) if *to == id(name) => {
                     known.extend(keys.iter().copied());
                 }
-                Output::Send(to, NodeMessage::Withdraw(keys)) if *to == id(name) => {
+                SessionOutput::Send(to, NodeMessage::Withdraw(keys)) if *to == id(name) => {
                     known.retain(|key| !keys.contains(key));
                 }
                 _ => {}
@@ -427,10 +432,10 @@ fn a_scheduler_that_comes_and_goes_costs_the_others_nothing_of_what_they_know() 
 #[test]
 fn a_scheduler_that_leaves_the_set_is_disconnected() {
     let mut sessions = two_schedulers();
-    let out = sessions.apply(Input::Schedulers(vec![(
+    let out = sessions.apply(SessionInput::Schedulers(vec![(
         id("s-1"),
         "http://s-1".to_owned(),
     )]));
-    assert_eq!(out, [Output::Disconnect(id("s-2"))]);
+    assert_eq!(out, [SessionOutput::Disconnect(id("s-2"))]);
     assert!(up(&mut sessions, "s-2").is_empty());
 }

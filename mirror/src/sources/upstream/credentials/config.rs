@@ -9,7 +9,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use darner_service::secret::Secret;
 use serde::Deserialize;
 
-use super::Login;
+use super::RegistryCredential;
 
 /// With `=` at the end or without, as Kubernetes reads it.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -38,8 +38,8 @@ struct Auth {
 
 /// What a file says of a registry.
 #[derive(Debug)]
-pub(super) enum Entry {
-    Login(Login),
+pub(super) enum DockerConfigEntry {
+    Login(RegistryCredential),
     /// The name of the credential helper to run.
     Helper(String),
 }
@@ -64,12 +64,12 @@ impl DockerConfig {
 
     /// The entry for a repository of a registry that is called any of `hosts`: a helper of its own,
     /// else the entry with the longest path, else the default credential store.
-    pub(super) fn find(&self, hosts: &[String], repository: &str) -> Option<Entry> {
+    pub(super) fn find(&self, hosts: &[String], repository: &str) -> Option<DockerConfigEntry> {
         for host in hosts {
             let helper = self.cred_helpers.iter();
             let mut helper = helper.filter(|(key, _)| parts(key) == (host.as_str(), ""));
             if let Some((_, name)) = helper.next() {
-                return is_name(name).then(|| Entry::Helper(name.clone()));
+                return is_name(name).then(|| DockerConfigEntry::Helper(name.clone()));
             }
         }
         let best = self.auths.iter().filter_map(|(key, auth)| {
@@ -78,20 +78,22 @@ impl DockerConfig {
         });
         let best = best.max_by_key(|(rank, _)| *rank);
         if let Some((_, login)) = best {
-            return Some(Entry::Login(login));
+            return Some(DockerConfigEntry::Login(login));
         }
         let store = self.creds_store.as_ref().filter(|name| is_name(name));
-        store.cloned().map(Entry::Helper)
+        store.cloned().map(DockerConfigEntry::Helper)
     }
 }
 
 impl Auth {
-    fn login(&self) -> Option<Login> {
+    fn login(&self) -> Option<RegistryCredential> {
         if !self.registrytoken.is_empty() {
-            return Some(Login::Bearer(Secret::new(&self.registrytoken)));
+            return Some(RegistryCredential::Bearer(Secret::new(&self.registrytoken)));
         }
         if !self.identitytoken.is_empty() {
-            return Some(Login::Identity(Secret::new(&self.identitytoken)));
+            return Some(RegistryCredential::Identity(Secret::new(
+                &self.identitytoken,
+            )));
         }
         if self.auth.is_empty() {
             return password(&self.username, &self.password);
@@ -104,8 +106,8 @@ impl Auth {
     }
 }
 
-fn password(username: &str, password: &str) -> Option<Login> {
-    (!username.is_empty()).then(|| Login::Password {
+fn password(username: &str, password: &str) -> Option<RegistryCredential> {
+    (!username.is_empty()).then(|| RegistryCredential::Password {
         username: username.to_owned(),
         password: Secret::new(password),
     })
@@ -166,12 +168,16 @@ mod tests {
         let hosts: Vec<_> = hosts.iter().map(|host| (*host).to_owned()).collect();
         let entry = DockerConfig::parse(json.as_bytes())?.find(&hosts, repository)?;
         Some(match entry {
-            Entry::Helper(name) => format!("helper {name}"),
-            Entry::Login(Login::Password { username, password }) => {
+            DockerConfigEntry::Helper(name) => format!("helper {name}"),
+            DockerConfigEntry::Login(RegistryCredential::Password { username, password }) => {
                 format!("{username} {}", password.reveal())
             }
-            Entry::Login(Login::Identity(token)) => format!("identity {}", token.reveal()),
-            Entry::Login(Login::Bearer(token)) => format!("bearer {}", token.reveal()),
+            DockerConfigEntry::Login(RegistryCredential::Identity(token)) => {
+                format!("identity {}", token.reveal())
+            }
+            DockerConfigEntry::Login(RegistryCredential::Bearer(token)) => {
+                format!("bearer {}", token.reveal())
+            }
         })
     }
 

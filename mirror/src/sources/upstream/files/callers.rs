@@ -3,12 +3,15 @@
 
 use std::ops::Range;
 
-use darner_proto::file::Located;
+use darner_proto::file::FileLocation;
 use http::{HeaderMap, Method};
 use tokio::time::timeout;
 use url::Url;
 
-use super::{FILE_HEADERS_TIMEOUT, Fault, FileHead, Files, Inner, described, with_headers_timeout};
+use super::{
+    FILE_HEADERS_TIMEOUT, FileHead, Files, RoutedFileClients, UpstreamFault, described,
+    with_headers_timeout,
+};
 use crate::sources::upstream::{BlobBody, UpstreamError};
 
 impl Files {
@@ -24,7 +27,7 @@ impl Files {
     /// As there.
     pub async fn read_as(
         &self,
-        located: &Located,
+        located: &FileLocation,
         part: (Range<u64>, u64),
         shown: &HeaderMap,
     ) -> Result<BlobBody, UpstreamError> {
@@ -32,10 +35,10 @@ impl Files {
     }
 }
 
-impl Inner {
-    async fn head_as(&self, url: &Url, shown: &HeaderMap) -> Result<FileHead, Fault> {
+impl RoutedFileClients {
+    async fn head_as(&self, url: &Url, shown: &HeaderMap) -> Result<FileHead, UpstreamFault> {
         let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(false)).await;
-        let _permit = permit.unwrap_or(Err(Fault::Full))?;
+        let _permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
         let mut answer = with_headers_timeout(self.ask(&Method::HEAD, url, shown)).await?;
         Ok(described(&mut answer))
     }

@@ -3,14 +3,14 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use darner_service::settings::Route;
+use darner_service::settings::RouteSettings;
 
-use super::Fault;
+use super::UpstreamFault;
 use crate::sources::upstream::clients::tolerant;
-use crate::sources::upstream::dial::{Guard, Zone};
+use crate::sources::upstream::dial::{DialGuard, Zone};
 use crate::sources::upstream::routes::reach;
 use crate::sources::upstream::setup::Authorities;
-use crate::sources::upstream::trust::{self, Beside};
+use crate::sources::upstream::trust::{self, ExtraTrustRoots};
 
 /// TCP and TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,25 +20,25 @@ const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 
 /// Builds its HTTP client on first use, because that holds its own copy of the system's certificates.
 #[derive(Debug)]
-pub(super) struct Client {
-    pub(super) route: Option<Route>,
+pub(super) struct RouteClient {
+    pub(super) route: Option<RouteSettings>,
     pub(super) authorities: Authorities,
-    pub(super) guard: Guard,
+    pub(super) guard: DialGuard,
     made: OnceLock<reqwest::Client>,
 }
 
-impl Client {
+impl RouteClient {
     /// `route` is `None` for URLs without a route.
-    pub(super) fn new(route: Option<&Route>, authorities: Authorities) -> Self {
+    pub(super) fn new(route: Option<&RouteSettings>, authorities: Authorities) -> Self {
         Self {
             authorities,
             route: route.cloned(),
-            guard: Guard::within(reach(route)),
+            guard: DialGuard::within(reach(route)),
             made: OnceLock::new(),
         }
     }
 
-    pub(super) fn get(&self) -> Result<&reqwest::Client, Fault> {
+    pub(super) fn get(&self) -> Result<&reqwest::Client, UpstreamFault> {
         if let Some(client) = self.made.get() {
             return Ok(client);
         }
@@ -46,7 +46,7 @@ impl Client {
         Ok(self.made.get_or_init(|| new))
     }
 
-    fn make(&self) -> Result<reqwest::Client, Fault> {
+    fn make(&self) -> Result<reqwest::Client, UpstreamFault> {
         let inside = reach(self.route.as_ref()) != Zone::Public;
         let builder = || {
             let builder = reqwest::Client::builder()
@@ -62,14 +62,14 @@ impl Client {
             if inside { builder.no_proxy() } else { builder }
         };
         if let Some(listed) = self.authorities.pem()? {
-            let trust = trust::config(&listed, Beside::ListedOnly, None)?;
+            let trust = trust::config(&listed, ExtraTrustRoots::ListedOnly, None)?;
             let client = builder().tls_backend_preconfigured(trust).build();
-            return client.map_err(Fault::Client);
+            return client.map_err(UpstreamFault::Client);
         }
         // A machine without certificates still reads what is at http://.
         builder()
             .build()
             .or_else(|_| builder().tls_certs_only([]).build())
-            .map_err(Fault::Client)
+            .map_err(UpstreamFault::Client)
     }
 }

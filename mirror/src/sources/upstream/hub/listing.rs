@@ -27,7 +27,7 @@ const OPEN: [&str; 2] = [".gitattributes", "README.md"];
 /// A revision and its files.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Listing {
+pub(crate) struct HubListing {
     schema_version: u32,
     media_type: String,
     layers: Vec<Layer>,
@@ -55,7 +55,7 @@ pub(crate) struct File {
     pub(crate) digest: Option<Digest>,
 }
 
-impl Listing {
+impl HubListing {
     pub(super) fn new(mut info: Value, mut tree: Vec<Value>) -> Self {
         if let Value::Object(info) = &mut info {
             info.retain(|name, _| !LEFT_OUT.contains(&name.as_str()));
@@ -145,7 +145,7 @@ mod tests {
             large("onnx/copy.bin", &hash, 7),
             json!({"type": "file", "path": "strange", "size": -1, "oid": "d"}),
         ];
-        let listing = Listing::new(json!({"sha": "1", "likes": 5, "spaces": []}), tree);
+        let listing = HubListing::new(json!({"sha": "1", "likes": 5, "spaces": []}), tree);
         let written = serde_json::to_value(&listing).unwrap();
         assert_eq!(
             written["layers"],
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn public_files_do_not_prove_access() {
         let small = |path: &str| json!({"type": "file", "path": path, "size": 1, "oid": "e"});
-        let listing = |tree| Listing::new(json!({}), tree);
+        let listing = |tree| HubListing::new(json!({}), tree);
         assert_eq!(listing(vec![small("README.md")]).guarded(), None);
         let both = listing(vec![small("README.md"), small("config.json")]);
         assert_eq!(both.guarded(), Some("config.json"));

@@ -1,11 +1,11 @@
-use super::scripted::{Scripted, Seen, answer};
+use super::scripted::{ScriptedRegistry, ScriptedRequest, answer};
 use super::*;
 
 const MANIFEST: &str = r#"{"layers":[]}"#;
 
 /// A registry that requires `token`, and its token service, in one server.
-async fn token_registry(token: &'static str) -> Scripted {
-    Scripted::start(move |seen, _| {
+async fn token_registry(token: &'static str) -> ScriptedRegistry {
+    ScriptedRegistry::start(move |seen, _| {
         if seen.path == "/token" {
             let reply = format!(r#"{{"token":"{token}","expires_in":300}}"#);
             return answer(200, &[], reply);
@@ -23,7 +23,7 @@ fn challenge(realm: &str) -> axum::response::Response {
     answer(401, &[("www-authenticate", &text)], "{}")
 }
 
-fn at<'a>(seen: &'a [Seen], path: &str) -> Vec<&'a Seen> {
+fn at<'a>(seen: &'a [ScriptedRequest], path: &str) -> Vec<&'a ScriptedRequest> {
     seen.iter().filter(|seen| seen.path == path).collect()
 }
 
@@ -50,9 +50,9 @@ async fn a_token_is_fetched_once_and_used_again() {
 
 #[tokio::test]
 async fn a_token_service_that_has_moved_is_followed_without_credentials() {
-    let moved = Scripted::start(|_, _| answer(200, &[], r#"{"token":"t"}"#)).await;
+    let moved = ScriptedRegistry::start(|_, _| answer(200, &[], r#"{"token":"t"}"#)).await;
     let there = format!("{}/new?service=reg", moved.url_as_localhost());
-    let registry = Scripted::start(move |seen, _| match &*seen.path {
+    let registry = ScriptedRegistry::start(move |seen, _| match &*seen.path {
         "/token" => answer(302, &[("location", &there)], ""),
         _ if seen.header("authorization") == "Bearer t" => {
             answer(200, &[("content-type", "application/x")], MANIFEST)
@@ -71,7 +71,7 @@ async fn a_token_service_that_has_moved_is_followed_without_credentials() {
 
 #[tokio::test]
 async fn of_a_project_the_whole_name_is_asked_for() {
-    let registry = Scripted::start(move |seen, _| match &*seen.path {
+    let registry = ScriptedRegistry::start(move |seen, _| match &*seen.path {
         "/token" => answer(200, &[], r#"{"token":"t"}"#),
         _ if !seen.header("authorization").is_empty() => {
             answer(200, &[("content-type", "application/x")], MANIFEST)
@@ -128,7 +128,7 @@ async fn tokens_belong_to_repository_and_access() {
 
 #[tokio::test]
 async fn a_refused_token_is_replaced_once() {
-    let registry = Scripted::start(|seen, before| {
+    let registry = ScriptedRegistry::start(|seen, before| {
         if seen.path == "/token" {
             return answer(200, &[], format!(r#"{{"access_token":"t{before}"}}"#));
         }
@@ -157,7 +157,7 @@ async fn a_refused_token_is_replaced_once() {
 #[tokio::test]
 async fn a_password_is_shown_only_in_the_operators_name() {
     let basic = "Basic b3BlcmF0b3I6Y2FuYXJ5LTVlY3JlNw==";
-    let registry = Scripted::start(move |seen, _| match seen.header("authorization") {
+    let registry = ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
         shown if shown == basic => answer(200, &[("content-type", "a/b")], MANIFEST),
         _ => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "{}"),
     })
@@ -179,9 +179,10 @@ async fn a_password_is_shown_only_in_the_operators_name() {
 
 #[tokio::test]
 async fn a_refused_password_is_not_shown_over_and_over() {
-    let registry =
-        Scripted::start(|_, _| answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "{}"))
-            .await;
+    let registry = ScriptedRegistry::start(|_, _| {
+        answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "{}")
+    })
+    .await;
     let upstream = configured(&registry);
     for requests in [2, 3] {
         let denied = upstream
@@ -196,9 +197,9 @@ async fn a_refused_password_is_not_shown_over_and_over() {
 
 #[tokio::test]
 async fn a_token_service_elsewhere_gets_no_credentials() {
-    let elsewhere = Scripted::start(|_, _| answer(200, &[], r#"{"token":"x"}"#)).await;
+    let elsewhere = ScriptedRegistry::start(|_, _| answer(200, &[], r#"{"token":"x"}"#)).await;
     let realm = format!("{}/token", elsewhere.url_as_localhost());
-    let registry = Scripted::start(move |_, _| challenge(&realm)).await;
+    let registry = ScriptedRegistry::start(move |_, _| challenge(&realm)).await;
     let refused = configured(&registry);
     let refused = refused
         .manifest(&repository(), &tag(), Access::Configured)
@@ -213,14 +214,14 @@ async fn a_token_service_elsewhere_gets_no_credentials() {
 
 #[tokio::test]
 async fn a_token_service_that_the_operator_names_may_be_elsewhere() {
-    let elsewhere = Scripted::start(|_, _| answer(200, &[], r#"{"token":"x"}"#)).await;
+    let elsewhere = ScriptedRegistry::start(|_, _| answer(200, &[], r#"{"token":"x"}"#)).await;
     let realm = format!("{}/token", elsewhere.url_as_localhost());
-    let registry = Scripted::start(move |seen, _| match seen.header("authorization") {
+    let registry = ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
         "Bearer x" => answer(200, &[("content-type", "application/x")], MANIFEST),
         _ => challenge(&realm),
     })
     .await;
-    let upstream = client(settings::Upstream {
+    let upstream = client(settings::UpstreamSettings {
         token_service: Some(elsewhere.url_as_localhost()),
         credentials: credentials(),
         ..settings(registry.url())
@@ -239,7 +240,7 @@ async fn a_token_service_that_the_operator_names_may_be_elsewhere() {
 
 #[tokio::test]
 async fn a_token_service_that_refuses_is_a_denial() {
-    let registry = Scripted::start(|seen, _| match seen.path.as_str() {
+    let registry = ScriptedRegistry::start(|seen, _| match seen.path.as_str() {
         "/token" => answer(401, &[], "{}"),
         _ => challenge(&format!("http://{}/token", seen.header("host"))),
     })
@@ -260,7 +261,7 @@ async fn nonsense_from_a_token_service_is_not_quoted() {
         format!("<html>{CANARY}</html>"),
         huge,
     ] {
-        let registry = Scripted::start(move |seen, _| match seen.path.as_str() {
+        let registry = ScriptedRegistry::start(move |seen, _| match seen.path.as_str() {
             "/token" => answer(200, &[], reply.clone()),
             _ => challenge(&format!("http://{}/token", seen.header("host"))),
         })
@@ -278,7 +279,7 @@ async fn nonsense_from_a_token_service_is_not_quoted() {
 #[tokio::test]
 async fn secrets_are_in_no_debug_text() {
     let registry = token_registry(CANARY).await;
-    let client = client(settings::Upstream {
+    let client = client(settings::UpstreamSettings {
         credentials: credentials(),
         ..settings(registry.url())
     });
@@ -296,7 +297,7 @@ async fn secrets_are_in_no_debug_text() {
 #[tokio::test]
 async fn rejected_credentials_do_not_block_public_content() {
     for refusal in [401, 403, 400] {
-        let registry = Scripted::start(move |seen, _| match seen.path.as_str() {
+        let registry = ScriptedRegistry::start(move |seen, _| match seen.path.as_str() {
             "/token" if seen.header("authorization").is_empty() => {
                 answer(200, &[], r#"{"token":"anybodys"}"#)
             }
@@ -322,11 +323,12 @@ async fn rejected_credentials_do_not_block_public_content() {
 
 #[tokio::test]
 async fn a_changed_password_counts_at_once() {
-    let registry =
-        Scripted::start(|_, _| answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""))
-            .await;
+    let registry = ScriptedRegistry::start(|_, _| {
+        answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "")
+    })
+    .await;
     let path = file("one");
-    let upstream = client(settings::Upstream {
+    let upstream = client(settings::UpstreamSettings {
         credentials: Some(Credentials {
             username: "me".to_owned(),
             password_file: path.to_path_buf(),

@@ -1,6 +1,6 @@
 use futures_util::StreamExt as _;
 
-use super::scripted::{Scripted, Seen, answer, chunked, cut, hanging};
+use super::scripted::{ScriptedRegistry, ScriptedRequest, answer, chunked, cut, hanging};
 use super::*;
 
 const BLOB: &[u8] = b"0123456789";
@@ -10,7 +10,7 @@ fn digest() -> Digest {
 }
 
 /// A storage host's answer, with ranges.
-fn stored(seen: &Seen) -> axum::response::Response {
+fn stored(seen: &ScriptedRequest) -> axum::response::Response {
     let range = seen.header("range").strip_prefix("bytes=");
     let Some((first, last)) = range.and_then(|range| range.split_once('-')) else {
         return answer(200, &[], BLOB);
@@ -45,7 +45,7 @@ async fn open(upstream: &Upstream, range: Range<u64>) -> Result<BlobBody, Upstre
 
 #[tokio::test]
 async fn ranges_are_asked_for_and_the_whole_is_not_one() {
-    let registry = Scripted::start(|seen, _| stored(seen)).await;
+    let registry = ScriptedRegistry::start(|seen, _| stored(seen)).await;
     let upstream = plain(&registry);
     let part = open(&upstream, 2..5).await.unwrap();
     assert_eq!((part.ranged, part.range.clone()), (true, 2..5));
@@ -61,7 +61,7 @@ async fn ranges_are_asked_for_and_the_whole_is_not_one() {
 
 #[tokio::test]
 async fn an_empty_blob_is_a_blob() {
-    let registry = Scripted::start(|_, _| answer(200, &[], "")).await;
+    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], "")).await;
     let upstream = plain(&registry);
     let empty = Digest::sha256(b"");
     let body = upstream.blob(&repository(), &empty, 0..0, 0).await.unwrap();
@@ -71,7 +71,7 @@ async fn an_empty_blob_is_a_blob() {
 
 #[tokio::test]
 async fn an_upstream_without_ranges_sends_everything() {
-    let registry = Scripted::start(|_, _| answer(200, &[], BLOB)).await;
+    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], BLOB)).await;
     let body = open(&plain(&registry), 2..5).await.unwrap();
     assert_eq!((body.ranged, body.range.clone()), (false, 0..10));
     assert_eq!(read(body).await.0, BLOB);
@@ -88,7 +88,7 @@ async fn answers_to_something_else_are_invalid() {
         || answer(416, &[("content-range", "bytes */1")], ""),
     ];
     for script in scripts {
-        let registry = Scripted::start(move |_, _| script()).await;
+        let registry = ScriptedRegistry::start(move |_, _| script()).await;
         let error = open(&plain(&registry), 2..5).await.unwrap_err();
         assert_eq!(error.kind(), UpstreamErrorKind::Invalid, "{error}");
     }
@@ -97,7 +97,7 @@ async fn answers_to_something_else_are_invalid() {
 #[tokio::test]
 async fn a_refused_range_falls_back_to_the_whole_blob() {
     for status in [400, 403, 405, 416, 501] {
-        let registry = Scripted::start(move |seen, _| match seen.header("range") {
+        let registry = ScriptedRegistry::start(move |seen, _| match seen.header("range") {
             "" => answer(200, &[("content-encoding", "gzip")], BLOB),
             _ => answer(status, &[], ""),
         })
@@ -119,7 +119,7 @@ async fn a_refused_range_falls_back_to_the_whole_blob() {
 
 #[tokio::test]
 async fn ranges_outside_the_blob_are_not_asked_for() {
-    let registry = Scripted::start(|seen, _| stored(seen)).await;
+    let registry = ScriptedRegistry::start(|seen, _| stored(seen)).await;
     let upstream = plain(&registry);
     for range in [3..3, 5..11] {
         assert!(open(&upstream, range).await.is_err());
@@ -130,7 +130,8 @@ async fn ranges_outside_the_blob_are_not_asked_for() {
 #[tokio::test]
 async fn a_cut_body_ends_with_an_error() {
     let registry =
-        Scripted::start(|_, _| answer(200, &[("content-length", "10")], cut(b"0123"))).await;
+        ScriptedRegistry::start(|_, _| answer(200, &[("content-length", "10")], cut(b"0123")))
+            .await;
     let body = open(&plain(&registry), 0..10).await.unwrap();
     let (bytes, error) = read(body).await;
     assert_eq!(bytes, b"0123");
@@ -143,7 +144,8 @@ async fn a_body_of_another_length_ends_with_an_error() {
         (&b"0123"[..], UpstreamErrorKind::Unavailable),
         (&b"0123456789abc"[..], UpstreamErrorKind::Invalid),
     ] {
-        let registry = Scripted::start(move |_, _| answer(200, &[], chunked(sent.to_vec()))).await;
+        let registry =
+            ScriptedRegistry::start(move |_, _| answer(200, &[], chunked(sent.to_vec()))).await;
         let body = open(&plain(&registry), 0..10).await.unwrap();
         assert_eq!(read(body).await.1.unwrap().kind(), kind);
     }
@@ -151,9 +153,9 @@ async fn a_body_of_another_length_ends_with_an_error() {
 
 #[tokio::test]
 async fn a_redirect_to_another_host_takes_the_range_but_no_credentials() {
-    let storage = Scripted::start(|seen, _| stored(seen)).await;
+    let storage = ScriptedRegistry::start(|seen, _| stored(seen)).await;
     let location = format!("{}/bucket/x?sig={CANARY}", storage.url_as_localhost());
-    let registry = Scripted::start(move |seen, _| match seen.header("authorization") {
+    let registry = ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
         // Its metadata is public; reading it needs credentials.
         "" if seen.method == Method::HEAD => answer(200, &[], BLOB),
         "" => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
@@ -171,7 +173,7 @@ async fn a_redirect_to_another_host_takes_the_range_but_no_credentials() {
 
 #[tokio::test]
 async fn the_operators_credentials_read_only_public_blobs() {
-    let registry = Scripted::start(|seen, _| match seen.header("authorization") {
+    let registry = ScriptedRegistry::start(|seen, _| match seen.header("authorization") {
         "" => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
         _ => answer(200, &[], BLOB),
     })
@@ -190,9 +192,9 @@ async fn the_operators_credentials_read_only_public_blobs() {
 
 #[tokio::test]
 async fn another_port_is_another_host() {
-    let storage = Scripted::start(|seen, _| stored(seen)).await;
+    let storage = ScriptedRegistry::start(|seen, _| stored(seen)).await;
     let location = storage.url();
-    let registry = Scripted::start(move |seen, before| match before {
+    let registry = ScriptedRegistry::start(move |seen, before| match before {
         0 => answer(200, &[], BLOB),
         1 => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
         2 => answer(307, &[("location", "/elsewhere")], ""),
@@ -209,7 +211,7 @@ async fn another_port_is_another_host() {
 
 #[tokio::test]
 async fn a_blobs_size() {
-    let registry = Scripted::start(|_, _| answer(200, &[], BLOB)).await;
+    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], BLOB)).await;
     let size = plain(&registry);
     let size = size
         .head_blob(&repository(), &digest(), Access::Anonymous)
@@ -220,13 +222,14 @@ async fn a_blobs_size() {
 
 #[tokio::test]
 async fn a_blobs_size_where_storage_knows_only_get() {
-    let storage = Scripted::start(|seen, _| match seen.method {
+    let storage = ScriptedRegistry::start(|seen, _| match seen.method {
         Method::HEAD => answer(403, &[], ""),
         _ => stored(seen),
     })
     .await;
     let location = storage.url_as_localhost();
-    let registry = Scripted::start(move |_, _| answer(307, &[("location", &location)], "")).await;
+    let registry =
+        ScriptedRegistry::start(move |_, _| answer(307, &[("location", &location)], "")).await;
     let size = plain(&registry);
     let size = size
         .head_blob(&repository(), &digest(), Access::Anonymous)
@@ -237,12 +240,12 @@ async fn a_blobs_size_where_storage_knows_only_get() {
 
 #[tokio::test]
 async fn a_body_holds_its_slot_until_it_ends() {
-    let registry = Scripted::start(|_, before| match before {
+    let registry = ScriptedRegistry::start(|_, before| match before {
         0 => answer(200, &[], hanging(b"0123")),
         _ => answer(200, &[], BLOB),
     })
     .await;
-    let client = client(settings::Upstream {
+    let client = client(settings::UpstreamSettings {
         max_connections: 1,
         ..settings(registry.url())
     });
@@ -266,8 +269,8 @@ async fn a_body_holds_its_slot_until_it_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn clients_do_not_queue_for_long() {
-    let registry = Scripted::start(|_, _| answer(200, &[], hanging(b"0123"))).await;
-    let client = client(settings::Upstream {
+    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], hanging(b"0123"))).await;
+    let client = client(settings::UpstreamSettings {
         max_connections: 1,
         ..settings(registry.url())
     });

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::PrivateKeyDer;
@@ -78,7 +78,7 @@ impl Host {
         let address = listener.local_addr().unwrap();
         let (seen, script) = (Arc::new(Mutex::new(Vec::new())), Arc::new(script));
         let log = seen.clone();
-        let shutdown = Shutdown::default();
+        let shutdown = ProcessShutdown::default();
         let connections = shutdown.clone();
         shutdown.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -142,7 +142,7 @@ fn showing(
     let key = file(&key.serialize_pem());
     let url = |host: &Host| format!("https://{}", host.address);
     // All of them are read at once.
-    client(settings::Upstream {
+    client(settings::UpstreamSettings {
         ca_file: Some(trusted.to_path_buf()),
         client_cert_file: Some(certificate.to_path_buf()),
         client_key_file: Some(key.to_path_buf()),
@@ -215,7 +215,7 @@ async fn a_registry_that_wants_another_or_any_is_understood() {
     let known = certified(&authority, &registry, &[]);
     assert_eq!(size(&known, b"here").await.unwrap(), 4);
     let trusted = file(&authority.certificate.pem());
-    let bare = client(settings::Upstream {
+    let bare = client(settings::UpstreamSettings {
         ca_file: Some(trusted.to_path_buf()),
         ..settings(format!("https://{}", registry.address))
     });

@@ -1,4 +1,4 @@
-use super::scripted::{Scripted, answer};
+use super::scripted::{ScriptedRegistry, answer};
 use super::*;
 
 async fn head(upstream: &Upstream) -> Result<ManifestHead, UpstreamError> {
@@ -20,7 +20,7 @@ async fn statuses_mean_what_they_say_and_what_is_refused_to_head_may_be_had_by_g
         (500, UpstreamErrorKind::Unavailable, 4),
         (503, UpstreamErrorKind::Unavailable, 4),
     ] {
-        let registry = Scripted::start(move |_, _| answer(status, &[], CANARY)).await;
+        let registry = ScriptedRegistry::start(move |_, _| answer(status, &[], CANARY)).await;
         let error = head(&plain(&registry)).await.unwrap_err();
         assert_eq!((error.kind(), error.status()), (kind, Some(status)));
         assert_eq!(registry.seen().len(), requests, "{status}");
@@ -30,7 +30,7 @@ async fn statuses_mean_what_they_say_and_what_is_refused_to_head_may_be_had_by_g
 
 #[tokio::test]
 async fn a_transient_error_is_retried() {
-    let registry = Scripted::start(|_, before| match before {
+    let registry = ScriptedRegistry::start(|_, before| match before {
         0 | 1 => answer(502, &[], ""),
         _ => answer(200, &[], r#"{"mediaType":"a/b"}"#),
     })
@@ -50,7 +50,7 @@ async fn an_upstream_that_is_not_there_is_unavailable() {
 
 #[tokio::test]
 async fn a_limited_registry_is_not_asked() {
-    let registry = Scripted::start(|_, _| answer(429, &[("retry-after", "30")], "")).await;
+    let registry = ScriptedRegistry::start(|_, _| answer(429, &[("retry-after", "30")], "")).await;
     let client = client(settings(registry.url()));
     for _ in 0..3 {
         let error = head(&client.upstream).await.unwrap_err();
@@ -80,7 +80,7 @@ async fn a_silent_upstream_times_out() {
 
 #[tokio::test]
 async fn redirects_end() {
-    let registry = Scripted::start(|_, _| answer(302, &[("location", "/again")], "")).await;
+    let registry = ScriptedRegistry::start(|_, _| answer(302, &[("location", "/again")], "")).await;
     let error = head(&plain(&registry)).await.unwrap_err();
     assert_eq!(error.kind(), UpstreamErrorKind::Invalid);
     assert_eq!(registry.seen().len(), 11);
@@ -95,7 +95,7 @@ async fn redirects_that_are_refused_are_not_quoted() {
         format!("http://[{CANARY}/"),
     ] {
         let registry =
-            Scripted::start(move |_, _| answer(302, &[("location", &location)], "")).await;
+            ScriptedRegistry::start(move |_, _| answer(302, &[("location", &location)], "")).await;
         let error = head(&plain(&registry)).await.unwrap_err();
         assert_eq!(error.kind(), UpstreamErrorKind::Invalid);
         assert!(!everything(&error).contains(CANARY), "{error:?}");
@@ -107,7 +107,8 @@ async fn signed_urls_are_in_no_error() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let location = format!("http://{}/x?sig={CANARY}", listener.local_addr().unwrap());
     drop(listener);
-    let registry = Scripted::start(move |_, _| answer(307, &[("location", &location)], "")).await;
+    let registry =
+        ScriptedRegistry::start(move |_, _| answer(307, &[("location", &location)], "")).await;
     let error = head(&plain(&registry)).await.unwrap_err();
     assert_eq!(error.kind(), UpstreamErrorKind::Unavailable);
     assert!(
@@ -123,10 +124,10 @@ async fn storage_that_refuses_says_nothing_about_access() {
         (403, UpstreamErrorKind::Unavailable),
         (404, UpstreamErrorKind::NotFound),
     ] {
-        let storage = Scripted::start(move |_, _| answer(status, &[], "")).await;
+        let storage = ScriptedRegistry::start(move |_, _| answer(status, &[], "")).await;
         let location = storage.url();
         let registry =
-            Scripted::start(move |_, _| answer(307, &[("location", &location)], "")).await;
+            ScriptedRegistry::start(move |_, _| answer(307, &[("location", &location)], "")).await;
         let error = head(&plain(&registry)).await.unwrap_err();
         assert_eq!(error.kind(), kind);
     }
@@ -134,7 +135,7 @@ async fn storage_that_refuses_says_nothing_about_access() {
 
 #[tokio::test]
 async fn what_is_asked_is_counted() {
-    let registry = Scripted::start(|_, before| match before {
+    let registry = ScriptedRegistry::start(|_, before| match before {
         0 => answer(500, &[], ""),
         1 => answer(200, &[("content-type", "a/b")], "12345"),
         _ => answer(404, &[], ""),
@@ -162,9 +163,13 @@ async fn what_is_asked_is_counted() {
 
 #[tokio::test]
 async fn a_stopping_process_asks_nothing() {
-    let registry = Scripted::start(|_, _| answer(200, &[], "")).await;
-    let shutdown = Shutdown::default();
-    let upstreams = Upstreams::new(&[settings(registry.url())], &Metrics::default(), &shutdown);
+    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], "")).await;
+    let shutdown = ProcessShutdown::default();
+    let upstreams = Upstreams::new(
+        &[settings(registry.url())],
+        &MetricsRegistry::default(),
+        &shutdown,
+    );
     let upstream = upstreams
         .unwrap()
         .get(&"r.example".parse().unwrap())
@@ -176,7 +181,12 @@ async fn a_stopping_process_asks_nothing() {
 
 #[test]
 fn only_what_is_configured_exists() {
-    let upstreams = Upstreams::new(&[], &Metrics::default(), &Shutdown::default()).unwrap();
+    let upstreams = Upstreams::new(
+        &[],
+        &MetricsRegistry::default(),
+        &ProcessShutdown::default(),
+    )
+    .unwrap();
     let name = "evil.example".parse().unwrap();
     assert!(upstreams.get(&name).is_none());
     assert_eq!(
@@ -191,12 +201,16 @@ fn bad_certificates_are_told_at_start() {
     let empty = dir.path().join("empty.pem");
     std::fs::write(&empty, "nothing").unwrap();
     for ca_file in [dir.path().join("none.pem"), empty] {
-        let settings = settings::Upstream {
+        let settings = settings::UpstreamSettings {
             ca_file: Some(ca_file),
             ..settings("https://r.example".to_owned())
         };
-        let error =
-            Upstreams::new(&[settings], &Metrics::default(), &Shutdown::default()).unwrap_err();
+        let error = Upstreams::new(
+            &[settings],
+            &MetricsRegistry::default(),
+            &ProcessShutdown::default(),
+        )
+        .unwrap_err();
         assert!(error.to_string().contains("ca_file"), "{error}");
     }
 }

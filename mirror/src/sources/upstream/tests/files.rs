@@ -1,19 +1,19 @@
 //! Files of hosts that are no registries.
 
-use darner_proto::file::{Located, Validator};
-use darner_service::settings::{Route, RouteHost, RouteTo};
+use darner_proto::file::{FileLocation, Validator};
+use darner_service::settings::{RouteHost, RouteSettings, RouteTo};
 use url::Url;
 
-use super::scripted::{Scripted, Seen, answer};
+use super::scripted::{ScriptedRegistry, ScriptedRequest, answer};
 use super::*;
 
 const FILE: &[u8] = b"0123456789";
 const TAG: &str = "\"v1\"";
 
 /// A route for this machine.
-fn route(host: &str, private: bool) -> Route {
+fn route(host: &str, private: bool) -> RouteSettings {
     let (name, port) = host.rsplit_once(':').unwrap();
-    Route {
+    RouteSettings {
         host: RouteHost {
             name: name.to_owned(),
             port: port.parse().ok(),
@@ -26,21 +26,21 @@ fn route(host: &str, private: bool) -> Route {
     }
 }
 
-fn files(routes: &[Route]) -> Files {
-    let metrics = Metrics::default();
-    let upstreams = Upstreams::new(&[], &metrics, &Shutdown::default()).unwrap();
+fn files(routes: &[RouteSettings]) -> Files {
+    let metrics = MetricsRegistry::default();
+    let upstreams = Upstreams::new(&[], &metrics, &ProcessShutdown::default()).unwrap();
     upstreams.routed(routes).unwrap().files().clone()
 }
 
 /// A client that may read at the server, under the name `localhost`.
-fn for_server(server: &Scripted) -> (Files, Url) {
+fn for_server(server: &ScriptedRegistry) -> (Files, Url) {
     let url = Url::parse(&server.url_as_localhost()).unwrap();
     let host = format!("localhost:{}", url.port().unwrap());
     (files(&[route(&host, true)]), url.join("/file").unwrap())
 }
 
 /// A web server's answer, with versions and ranges.
-fn served(seen: &Seen) -> axum::response::Response {
+fn served(seen: &ScriptedRequest) -> axum::response::Response {
     let wanted = seen.header("if-match");
     if !wanted.is_empty() && wanted != TAG {
         return answer(412, &[], "");
@@ -60,8 +60,8 @@ fn served(seen: &Seen) -> axum::response::Response {
     answer(206, &headers, &FILE[first..=last])
 }
 
-fn located(url: &Url, tag: &str) -> Located {
-    Located {
+fn located(url: &Url, tag: &str) -> FileLocation {
+    FileLocation {
         url: url.to_string(),
         validator: Validator::strong_tag(tag),
     }
@@ -69,7 +69,7 @@ fn located(url: &Url, tag: &str) -> Located {
 
 async fn read(
     files: &Files,
-    located: &Located,
+    located: &FileLocation,
     range: Range<u64>,
 ) -> Result<Vec<u8>, UpstreamError> {
     use futures_util::TryStreamExt as _;
@@ -80,7 +80,7 @@ async fn read(
 
 #[tokio::test]
 async fn a_version_is_asked_for_and_read() {
-    let server = Scripted::start(|seen, _| served(seen)).await;
+    let server = ScriptedRegistry::start(|seen, _| served(seen)).await;
     let (files, url) = for_server(&server);
     let head = files.head(&url, true).await.unwrap();
     assert_eq!((head.size, head.shared), (Some(10), true));
@@ -97,10 +97,11 @@ async fn a_version_is_asked_for_and_read() {
 
 #[tokio::test]
 async fn another_version_is_an_error_whether_the_server_heeds_conditions_or_not() {
-    let heeds = Scripted::start(|seen, _| served(seen)).await;
-    let ignores = Scripted::start(|_, _| answer(200, &[("etag", "\"v2\"")], FILE)).await;
-    let untold = Scripted::start(|_, _| answer(200, &[], FILE)).await;
-    let shorter = Scripted::start(|_, _| answer(416, &[("content-range", "bytes */3")], "")).await;
+    let heeds = ScriptedRegistry::start(|seen, _| served(seen)).await;
+    let ignores = ScriptedRegistry::start(|_, _| answer(200, &[("etag", "\"v2\"")], FILE)).await;
+    let untold = ScriptedRegistry::start(|_, _| answer(200, &[], FILE)).await;
+    let shorter =
+        ScriptedRegistry::start(|_, _| answer(416, &[("content-range", "bytes */3")], "")).await;
     for server in [heeds, ignores, untold, shorter] {
         let (files, url) = for_server(&server);
         for range in [0..10, 2..5] {
@@ -114,7 +115,7 @@ async fn another_version_is_an_error_whether_the_server_heeds_conditions_or_not(
 
 #[tokio::test]
 async fn what_refuses_a_head_is_asked_for_one_byte() {
-    let server = Scripted::start(|seen, _| match seen.method {
+    let server = ScriptedRegistry::start(|seen, _| match seen.method {
         Method::HEAD => answer(403, &[], ""),
         _ => served(seen),
     });
@@ -127,7 +128,7 @@ async fn what_refuses_a_head_is_asked_for_one_byte() {
 
 #[tokio::test]
 async fn no_host_leads_to_this_machine_unless_a_route_says_so() {
-    let server = Scripted::start(|seen, _| served(seen)).await;
+    let server = ScriptedRegistry::start(|seen, _| served(seen)).await;
     let url = Url::parse(&server.url_as_localhost()).unwrap();
     let port = url.port().unwrap();
     let by_name = format!("http://localhost:{port}/file");
@@ -159,12 +160,13 @@ async fn a_redirect_is_guarded_as_the_first_request_is() {
         "http://[::1]/x",
         "//0x7f.1/x",
     ] {
-        let server = Scripted::start(move |_, _| answer(302, &[("location", target)], "")).await;
+        let server =
+            ScriptedRegistry::start(move |_, _| answer(302, &[("location", target)], "")).await;
         let (files, url) = for_server(&server);
         assert!(files.head(&url, true).await.is_err(), "{target}");
         assert_eq!(server.seen().len(), 1);
     }
-    let round = Scripted::start(|_, _| answer(302, &[("location", "/again")], "")).await;
+    let round = ScriptedRegistry::start(|_, _| answer(302, &[("location", "/again")], "")).await;
     let (files, url) = for_server(&round);
     assert!(files.head(&url, true).await.is_err());
     assert_eq!(round.seen().len(), 21);
@@ -194,7 +196,7 @@ fn a_location_from_another_node_must_match_its_task() {
         "ftp://files.example/a",
         "nonsense",
     ] {
-        let other = Located {
+        let other = FileLocation {
             url: other.to_owned(),
             ..right.clone()
         };
@@ -253,7 +255,7 @@ const INSIDE: [&str; 40] = [
 
 #[tokio::test]
 async fn none_of_forty_forms_of_an_address_leads_inside() {
-    let everything = Route {
+    let everything = RouteSettings {
         host: RouteHost {
             name: "*".to_owned(),
             port: None,

@@ -3,7 +3,7 @@
 use darner_proto::hub::REGISTRY;
 use serde_json::{Value, json};
 
-use super::scripted::{Scripted, Seen, answer};
+use super::scripted::{ScriptedRegistry, ScriptedRequest, answer};
 use super::*;
 
 const COMMIT: &str = "1110a243fdf4706b3f48f1d95db1a4f5529b4d41";
@@ -11,9 +11,9 @@ const COMMIT: &str = "1110a243fdf4706b3f48f1d95db1a4f5529b4d41";
 const CHALLENGE: &str = "Bearer realm=\"Authentication required\", charset=\"UTF-8\"";
 const WEIGHTS: &[u8] = b"weights";
 
-fn hub(registry: &Scripted) -> Upstream {
+fn hub(registry: &ScriptedRegistry) -> Upstream {
     let name = REGISTRY.parse().unwrap();
-    client(settings::Upstream::new(name, registry.url(), 4)).upstream
+    client(settings::UpstreamSettings::new(name, registry.url(), 4)).upstream
 }
 
 fn at(revision: &str) -> RepositoryName {
@@ -21,7 +21,9 @@ fn at(revision: &str) -> RepositoryName {
 }
 
 /// One model. If `token` is given, its files require it.
-fn script(token: Option<&'static str>) -> impl Fn(&Seen, usize) -> axum::response::Response {
+fn script(
+    token: Option<&'static str>,
+) -> impl Fn(&ScriptedRequest, usize) -> axum::response::Response {
     move |seen, _| {
         let hash = Digest::sha256(WEIGHTS).hex();
         let json = |value: Value| answer(200, &[], value.to_string());
@@ -50,7 +52,7 @@ fn script(token: Option<&'static str>) -> impl Fn(&Seen, usize) -> axum::respons
 
 #[tokio::test]
 async fn a_commit_is_an_image_and_its_large_files_are_layers() {
-    let registry = Scripted::start(script(None)).await;
+    let registry = ScriptedRegistry::start(script(None)).await;
     let hub = hub(&registry);
     let (commit, latest) = (at(COMMIT), tag());
     let head = hub.head_manifest(&commit, &latest, Access::Anonymous);
@@ -84,16 +86,16 @@ async fn a_commit_is_an_image_and_its_large_files_are_layers() {
 
 #[tokio::test]
 async fn a_public_file_list_gives_no_access_to_a_gated_model() {
-    let registry = Scripted::start(script(Some("Bearer canary-5ecre7"))).await;
+    let registry = ScriptedRegistry::start(script(Some("Bearer canary-5ecre7"))).await;
     let (commit, latest) = (at(COMMIT), tag());
     let anonymous_key = hub(&registry);
     let denied = anonymous_key.manifest(&commit, &latest, Access::Anonymous);
     let kind = denied.await.unwrap_err().kind();
     assert_eq!(kind, UpstreamErrorKind::Denied);
     // The hub takes the operator's password as a token.
-    let settings = settings::Upstream {
+    let settings = settings::UpstreamSettings {
         credentials: credentials(),
-        ..settings::Upstream::new(REGISTRY.parse().unwrap(), registry.url(), 4)
+        ..settings::UpstreamSettings::new(REGISTRY.parse().unwrap(), registry.url(), 4)
     };
     let hub = client(settings).upstream;
     let manifest = hub.manifest(&commit, &latest, Access::Configured).await;

@@ -2,15 +2,15 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::super::credentials::{Login, ask_program};
-use super::scripted::{Scripted, Seen, answer};
+use super::super::credentials::{RegistryCredential, ask_program};
+use super::scripted::{ScriptedRegistry, ScriptedRequest, answer};
 use super::*;
 
 const TYPE: (&str, &str) = ("content-type", "application/vnd.oci.image.manifest.v1+json");
 
 /// A registry that accepts the `wanted` passwords.
-async fn registry(wanted: &'static [&'static str]) -> Scripted {
-    Scripted::start(move |seen, _| {
+async fn registry(wanted: &'static [&'static str]) -> ScriptedRegistry {
+    ScriptedRegistry::start(move |seen, _| {
         if wanted.contains(&seen.header("authorization")) {
             return answer(200, &[TYPE], r#"{"layers":[]}"#);
         }
@@ -19,16 +19,18 @@ async fn registry(wanted: &'static [&'static str]) -> Scripted {
     .await
 }
 
-fn shown(registry: &Scripted) -> Vec<String> {
+fn shown(registry: &ScriptedRegistry) -> Vec<String> {
     let shown = registry.seen();
-    let shown = shown.iter().map(|seen: &Seen| seen.header("authorization"));
+    let shown = shown
+        .iter()
+        .map(|seen: &ScriptedRequest| seen.header("authorization"));
     shown
         .filter(|text| !text.is_empty())
         .map(str::to_owned)
         .collect()
 }
 
-async fn ask(upstream: &Upstream) -> Result<Manifest, UpstreamError> {
+async fn ask(upstream: &Upstream) -> Result<FetchedManifest, UpstreamError> {
     upstream
         .manifest(&repository(), &tag(), Access::Configured)
         .await
@@ -44,7 +46,7 @@ async fn a_changed_file_counts_from_the_next_refusal_on() {
     let host = registry.url().replace("http://", "");
     let config = |auth: &str| format!(r#"{{"auths":{{"{host}":{{"auth":"{auth}"}}}}}}"#);
     let path = file(&config("bWU6b25l"));
-    let upstream = client(settings::Upstream {
+    let upstream = client(settings::UpstreamSettings {
         credentials_file: Some(path.to_path_buf()),
         ..settings(registry.url())
     })
@@ -59,13 +61,13 @@ async fn a_changed_file_counts_from_the_next_refusal_on() {
 
 #[tokio::test]
 async fn an_account_opens_a_hidden_repository() {
-    let registry = Scripted::start(|seen, _| match &*seen.path {
+    let registry = ScriptedRegistry::start(|seen, _| match &*seen.path {
         _ if seen.header("authorization") == ONE => answer(200, &[TYPE], ""),
         "/v2/" => answer(401, &[("www-authenticate", "Basic realm=\"r\"")], ""),
         _ => answer(404, &[], ""),
     })
     .await;
-    let account = Account::of_basic(&HeaderValue::from_static(ONE)).unwrap();
+    let account = RegistryAccount::of_basic(&HeaderValue::from_static(ONE)).unwrap();
     let (upstream, repository) = (plain(&registry), repository());
     let signed_in = upstream.sign_in(Some(&repository), &account).await;
     assert_eq!(signed_in.unwrap().unwrap().header, ONE);
@@ -75,7 +77,7 @@ async fn an_account_opens_a_hidden_repository() {
 async fn a_file_of_other_registries_is_no_login() {
     let registry = registry(&[ONE]).await;
     let path = file(r#"{"auths":{"other.test":{"auth":"bWU6b25l"}}}"#);
-    let upstream = client(settings::Upstream {
+    let upstream = client(settings::UpstreamSettings {
         credentials_file: Some(path.to_path_buf()),
         ..settings(registry.url())
     })
@@ -89,7 +91,7 @@ async fn a_file_of_other_registries_is_no_login() {
 async fn a_file_that_is_gone_is_an_error_that_shows_no_secret() {
     let registry = registry(&[ONE]).await;
     let path = file(CANARY);
-    let upstream = client(settings::Upstream {
+    let upstream = client(settings::UpstreamSettings {
         credentials_file: Some(path.to_path_buf()),
         ..settings(registry.url())
     })
@@ -112,7 +114,7 @@ fn helper(script: &str) -> tempfile::TempDir {
 
 #[tokio::test]
 async fn an_identity_token_is_traded_for_tokens() {
-    let registry = Scripted::start(|seen, _| {
+    let registry = ScriptedRegistry::start(|seen, _| {
         let host = seen.header("host");
         if seen.path == "/token" {
             let good = seen.method == http::Method::POST && seen.query.is_empty();
@@ -132,7 +134,7 @@ async fn an_identity_token_is_traded_for_tokens() {
     let path = file(&format!(
         r#"{{"auths":{{"{host}":{{"identitytoken":"{CANARY}"}}}}}}"#
     ));
-    let client = client(settings::Upstream {
+    let client = client(settings::UpstreamSettings {
         credentials_file: Some(path.to_path_buf()),
         ..settings(registry.url())
     });
@@ -148,7 +150,7 @@ async fn helpers_are_asked_with_the_servers_name() {
     let directory = helper(&format!(
         r#"read -r server; [ "$1 $server" = "get {host}" ] || exit 1; echo '{{"ServerURL":"x","Username":"me","Secret":"one"}}'"#
     ));
-    let missing = client(settings::Upstream {
+    let missing = client(settings::UpstreamSettings {
         credential_helper: Some("no-such-helper".to_owned()),
         ..settings(registry.url())
     });
@@ -156,7 +158,7 @@ async fn helpers_are_asked_with_the_servers_name() {
     assert_eq!(missing.kind(), UpstreamErrorKind::Unavailable);
     let program = directory.path().join("docker-credential-test");
     let login = ask_program(&program, &host).await.unwrap().unwrap();
-    assert!(matches!(&login, Login::Password { username, .. } if username == "me"));
+    assert!(matches!(&login, RegistryCredential::Password { username, .. } if username == "me"));
     assert!(!format!("{login:?}").contains("one"));
     assert!(ask_program(&program, "else").await.unwrap().is_none());
 }
@@ -166,5 +168,5 @@ async fn a_helper_that_hangs_is_given_up() {
     let directory = helper("sleep 1000");
     let program = directory.path().join("docker-credential-test");
     let error = ask_program(&program, "r.example");
-    assert!(matches!(error.await, Err(Fault::Credentials(_))));
+    assert!(matches!(error.await, Err(UpstreamFault::Credentials(_))));
 }

@@ -1,6 +1,6 @@
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::scripted::{Scripted, answer, chunked, cut};
+use super::scripted::{ScriptedRegistry, answer, chunked, cut};
 use super::*;
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -13,7 +13,7 @@ fn digest_of(bytes: &str) -> String {
 async fn fails(
     response: impl Fn() -> axum::response::Response + Send + Sync + 'static,
 ) -> UpstreamError {
-    let registry = Scripted::start(move |_, _| response()).await;
+    let registry = ScriptedRegistry::start(move |_, _| response()).await;
     let by_digest = digest_of(BODY).parse().unwrap();
     let upstream = plain(&registry);
     let manifest = upstream
@@ -24,7 +24,7 @@ async fn fails(
 
 #[tokio::test]
 async fn a_manifest_comes_as_it_is() {
-    let registry = Scripted::start(|_, _| {
+    let registry = ScriptedRegistry::start(|_, _| {
         let digest = digest_of(BODY);
         answer(
             200,
@@ -40,7 +40,7 @@ async fn a_manifest_comes_as_it_is() {
     })
     .await;
     let upstream = plain(&registry);
-    let expected = Manifest {
+    let expected = FetchedManifest {
         digest: Digest::sha256(BODY.as_bytes()),
         media_type: INDEX.to_owned(),
         bytes: BODY.into(),
@@ -69,8 +69,9 @@ async fn a_manifest_comes_as_it_is() {
 
 #[tokio::test]
 async fn docker_hubs_short_names_are_in_its_library() {
-    let registry = Scripted::start(|_, _| answer(200, &[("content-type", "a/b")], BODY)).await;
-    let settings = settings::Upstream {
+    let registry =
+        ScriptedRegistry::start(|_, _| answer(200, &[("content-type", "a/b")], BODY)).await;
+    let settings = settings::UpstreamSettings {
         name: "docker.io".parse().unwrap(),
         ..settings(registry.url())
     };
@@ -98,7 +99,7 @@ async fn a_digest_counts_where_it_is_asked_for() {
         ];
         answer(200, &headers, BODY)
     };
-    let registry = Scripted::start(move |_, _| told()).await;
+    let registry = ScriptedRegistry::start(move |_, _| told()).await;
     let upstream = plain(&registry);
     let by_tag = upstream
         .manifest(&repository(), &tag(), Access::Anonymous)
@@ -142,7 +143,7 @@ async fn what_the_digest_proves_is_taken_whatever_its_headers_say() {
         ("content-encoding", "aws-chunked"),
         ("content-type", "text/html"),
     ];
-    let registry = Scripted::start(move |_, _| answer(200, &odd, BODY)).await;
+    let registry = ScriptedRegistry::start(move |_, _| answer(200, &odd, BODY)).await;
     let by_digest = digest_of(BODY).parse().unwrap();
     let (upstream, repository) = (plain(&registry), repository());
     let manifest = upstream.manifest(&repository, &by_digest, Access::Anonymous);
@@ -151,7 +152,7 @@ async fn what_the_digest_proves_is_taken_whatever_its_headers_say() {
 
 #[tokio::test]
 async fn a_manifest_fetched_in_place_of_head_is_reused() {
-    let registry = Scripted::start(|seen, _| match seen.method {
+    let registry = ScriptedRegistry::start(|seen, _| match seen.method {
         Method::HEAD => answer(404, &[], ""),
         _ => answer(200, &[], BODY),
     })
@@ -173,7 +174,7 @@ async fn a_manifest_fetched_in_place_of_head_is_reused() {
 async fn a_registry_that_hangs_up_on_head_is_asked_for_the_manifest() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    Shutdown::default().spawn(async move {
+    ProcessShutdown::default().spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut request = [0; 4096];
             let read = stream.read(&mut request).await.unwrap();
@@ -191,7 +192,7 @@ async fn a_registry_that_hangs_up_on_head_is_asked_for_the_manifest() {
 #[tokio::test]
 async fn a_type_that_head_does_not_say_is_found_out_once() {
     let digest = digest_of(BODY);
-    let registry = Scripted::start(move |seen, _| {
+    let registry = ScriptedRegistry::start(move |seen, _| {
         let told = ("docker-content-digest", digest.as_str());
         match seen.method {
             Method::HEAD => answer(200, &[told, ("content-type", "application/json")], BODY),
@@ -209,7 +210,7 @@ async fn a_type_that_head_does_not_say_is_found_out_once() {
 
 #[tokio::test]
 async fn anonymous_rate_limits_fall_back_to_the_operators_account() {
-    let registry = Scripted::start(|seen, _| match (&seen.method, seen.path.as_str()) {
+    let registry = ScriptedRegistry::start(|seen, _| match (&seen.method, seen.path.as_str()) {
         (_, "/token") if seen.header("authorization").is_empty() => {
             answer(200, &[], r#"{"token":"anybodys"}"#)
         }
@@ -245,7 +246,7 @@ async fn anonymous_rate_limits_fall_back_to_the_operators_account() {
 
 #[tokio::test]
 async fn a_cut_manifest_is_asked_for_once_more() {
-    let registry = Scripted::start(|_, before| match before {
+    let registry = ScriptedRegistry::start(|_, before| match before {
         0 => answer(
             200,
             &[("content-type", INDEX), ("content-length", "16")],
@@ -265,7 +266,7 @@ async fn a_cut_manifest_is_asked_for_once_more() {
 
 #[tokio::test]
 async fn warnings_of_the_registry_are_known_until_it_warns_no_more() {
-    let registry = Scripted::start(|_, before| {
+    let registry = ScriptedRegistry::start(|_, before| {
         let warning = match before {
             0 => r#"299 - "this repository moves in June""#,
             _ => r#"110 - "stale""#,

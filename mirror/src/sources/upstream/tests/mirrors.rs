@@ -2,18 +2,18 @@
 
 use futures_util::StreamExt as _;
 
-use super::scripted::{Scripted, answer, cut};
+use super::scripted::{ScriptedRegistry, answer, cut};
 use super::*;
 
 const MANIFEST: &str = r#"{"layers":[]}"#;
 const TYPE: (&str, &str) = ("content-type", "application/vnd.oci.image.manifest.v1+json");
 
-async fn answering(status: u16) -> Scripted {
-    Scripted::start(move |_, _| answer(status, &[TYPE], MANIFEST)).await
+async fn answering(status: u16) -> ScriptedRegistry {
+    ScriptedRegistry::start(move |_, _| answer(status, &[TYPE], MANIFEST)).await
 }
 
-fn with_mirrors(registry: &Scripted, mirrors: &[&Scripted]) -> Upstream {
-    client(settings::Upstream {
+fn with_mirrors(registry: &ScriptedRegistry, mirrors: &[&ScriptedRegistry]) -> Upstream {
+    client(settings::UpstreamSettings {
         mirrors: mirrors.iter().map(|mirror| mirror.url()).collect(),
         credentials: credentials(),
         ..settings(registry.url())
@@ -21,7 +21,7 @@ fn with_mirrors(registry: &Scripted, mirrors: &[&Scripted]) -> Upstream {
     .upstream
 }
 
-async fn ask(upstream: &Upstream) -> Result<Manifest, UpstreamError> {
+async fn ask(upstream: &Upstream) -> Result<FetchedManifest, UpstreamError> {
     let (repository, tag) = (repository(), tag());
     let asked = upstream.manifest(&repository, &tag, Access::Configured);
     asked.await
@@ -71,7 +71,7 @@ async fn a_mirror_in_backoff_is_the_last_resort() {
     let gone = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", gone.local_addr().unwrap());
     drop(gone);
-    let upstream = client(settings::Upstream {
+    let upstream = client(settings::UpstreamSettings {
         mirrors: vec![mirror.url()],
         ..settings(url)
     })
@@ -84,13 +84,13 @@ async fn a_mirror_in_backoff_is_the_last_resort() {
 #[tokio::test]
 async fn what_a_mirror_breaks_off_goes_on_at_the_registry() {
     const BLOB: &[u8] = b"0123456789";
-    let broken = Scripted::start(|_, _| {
+    let broken = ScriptedRegistry::start(|_, _| {
         let headers = [("content-length", "10")];
         answer(200, &headers, cut(&BLOB[..4]))
     });
-    let whole = Scripted::start(|_, _| answer(200, &[], BLOB));
+    let whole = ScriptedRegistry::start(|_, _| answer(200, &[], BLOB));
     let (registry, broken) = tokio::join!(whole, broken);
-    let upstream = client(settings::Upstream {
+    let upstream = client(settings::UpstreamSettings {
         mirrors: vec![broken.url()],
         ..settings(registry.url())
     })
@@ -119,7 +119,7 @@ async fn what_a_mirror_breaks_off_goes_on_at_the_registry() {
 async fn the_registrys_credentials_are_not_shown_to_its_mirrors() {
     let basic = [("www-authenticate", "Basic realm=\"r\"")];
     let guarded = || async {
-        Scripted::start(move |seen, _| match seen.header("authorization") {
+        ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
             "" => answer(401, &basic, ""),
             _ => answer(200, &[TYPE], MANIFEST),
         })

@@ -1,6 +1,6 @@
 use futures_util::StreamExt as _;
 
-use super::scripted::{Scripted, answer};
+use super::scripted::{ScriptedRegistry, answer};
 use super::*;
 
 fn request(path: &str) -> Relay {
@@ -33,7 +33,7 @@ async fn text(relayed: Relayed) -> String {
 
 #[tokio::test]
 async fn a_client_is_passed_on_as_itself() {
-    let registry = Scripted::start(|_, _| {
+    let registry = ScriptedRegistry::start(|_, _| {
         let headers = [
             ("content-type", "application/json"),
             ("link", "</v2/team/app/tags/list?last=b>; rel=\"next\""),
@@ -81,7 +81,7 @@ async fn refusals_are_passed_back_with_vetted_challenges_only() {
         ("Negotiate", false),
         ("\"", false),
     ] {
-        let registry = Scripted::start(move |_, _| {
+        let registry = ScriptedRegistry::start(move |_, _| {
             answer(401, &[("www-authenticate", challenge)], "{\"errors\":[]}")
         })
         .await;
@@ -106,9 +106,11 @@ async fn refusals_are_passed_back_with_vetted_challenges_only() {
 #[tokio::test]
 async fn redirects_are_followed_without_the_clients_credentials() {
     let storage =
-        Scripted::start(|_, _| answer(206, &[("content-range", "bytes 0-1/9")], "01")).await;
+        ScriptedRegistry::start(|_, _| answer(206, &[("content-range", "bytes 0-1/9")], "01"))
+            .await;
     let location = storage.url_as_localhost();
-    let registry = Scripted::start(move |_, _| answer(307, &[("location", &location)], "")).await;
+    let registry =
+        ScriptedRegistry::start(move |_, _| answer(307, &[("location", &location)], "")).await;
     let path = format!("team/app/blobs/{}", Digest::sha256(b"x"));
     let relayed = plain(&registry).relay(request(&path)).await.unwrap();
     assert_eq!(relayed.status, 206);
@@ -126,7 +128,7 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
     const MANIFEST: &str = r#"{"layers":[]}"#;
     const TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
     for told in [TYPE, "application/json", ""] {
-        let registry = Scripted::start(move |seen, _| {
+        let registry = ScriptedRegistry::start(move |seen, _| {
             let digest = Digest::sha256(MANIFEST.as_bytes()).to_string();
             match (told, &seen.method) {
                 ("", &Method::HEAD) => answer(404, &[], ""),
@@ -150,7 +152,8 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
 
 #[tokio::test]
 async fn a_page_is_no_manifest_for_a_client_either() {
-    let registry = Scripted::start(|_, _| answer(200, &[("content-type", "text/html")], "<html>"));
+    let registry =
+        ScriptedRegistry::start(|_, _| answer(200, &[("content-type", "text/html")], "<html>"));
     let relayed = plain(&registry.await);
     for method in [Method::GET, Method::HEAD] {
         let mut request = request("team/app/manifests/latest");
@@ -163,7 +166,7 @@ async fn a_page_is_no_manifest_for_a_client_either() {
 #[tokio::test]
 async fn clients_are_not_told_to_hammer() {
     for status in [429, 500] {
-        let registry = Scripted::start(move |_, _| answer(status, &[], "")).await;
+        let registry = ScriptedRegistry::start(move |_, _| answer(status, &[], "")).await;
         let relayed = plain(&registry);
         let error = relayed
             .relay(request("team/app/manifests/latest"))
@@ -176,7 +179,7 @@ async fn clients_are_not_told_to_hammer() {
 
 #[tokio::test]
 async fn other_requests_are_not_passed_on() {
-    let registry = Scripted::start(|_, _| answer(200, &[], "")).await;
+    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], "")).await;
     let upstream = plain(&registry);
     let mut write = request("team/app/manifests/latest");
     write.method = Method::PUT;

@@ -2,15 +2,15 @@
 
 use darner_proto::rules::Login;
 
-use super::super::limit::Counted;
-use super::super::metrics::Kind;
-use super::scripted::{Scripted, answer};
+use super::super::limit::RateLimitClass;
+use super::super::metrics::UpstreamRequestKind;
+use super::scripted::{ScriptedRegistry, answer};
 use super::*;
 
 const MANIFEST: &str = r#"{"layers":[]}"#;
 
-async fn basic() -> Scripted {
-    Scripted::start(|seen, _| match seen.header("authorization") {
+async fn basic() -> ScriptedRegistry {
+    ScriptedRegistry::start(|seen, _| match seen.header("authorization") {
         "" => answer(401, &[("www-authenticate", "Basic realm=\"r\"")], ""),
         _ => answer(200, &[("content-type", "application/x")], MANIFEST),
     })
@@ -21,7 +21,7 @@ fn name() -> RegistryName {
     settings(String::new()).name.one().unwrap()
 }
 
-async fn ask(upstreams: &Upstreams) -> Result<Manifest, UpstreamError> {
+async fn ask(upstreams: &Upstreams) -> Result<FetchedManifest, UpstreamError> {
     let upstream = upstreams.get(&name()).expect("configured");
     let (repository, tag) = (repository(), tag());
     let asked = upstream.manifest(&repository, &tag, Access::Configured);
@@ -34,8 +34,8 @@ async fn clones_follow_and_a_login_is_shown_to_the_registry_alone() {
     let upstreams = client(settings(first.url())).upstreams;
     let clone = upstreams.clone();
     assert!(ask(&clone).await.is_err(), "it has nothing to show");
-    let setup = Setup {
-        settings: settings::Upstream {
+    let setup = UpstreamSetup {
+        settings: settings::UpstreamSettings {
             mirrors: vec![mirror.url()],
             ..settings(second.url())
         },
@@ -70,19 +70,19 @@ async fn what_has_not_changed_keeps_what_it_knows() {
     let upstream = || upstreams.get(&name()).expect("configured");
     let told = upstream();
     let wire = &told.inner.registry.asker.wire;
-    let manifests = Counted {
-        kind: Kind::Manifest,
+    let manifests = RateLimitClass {
+        kind: UpstreamRequestKind::Manifest,
         is_head: false,
         account: Access::Anonymous,
     };
     wire.back_off(manifests, Duration::from_secs(30));
-    upstreams.replace(vec![Setup::from(&settings(registry.url()))]);
+    upstreams.replace(vec![UpstreamSetup::from(&settings(registry.url()))]);
     assert!(upstream().quiet() > Duration::from_secs(20));
-    let changed = settings::Upstream {
+    let changed = settings::UpstreamSettings {
         tag_ttl: Duration::from_secs(7),
         ..settings(registry.url())
     };
-    upstreams.replace(vec![Setup::from(&changed)]);
+    upstreams.replace(vec![UpstreamSetup::from(&changed)]);
     assert_eq!(upstream().tag_ttl(), Duration::from_secs(7));
 }
 
@@ -90,12 +90,16 @@ async fn what_has_not_changed_keeps_what_it_knows() {
 async fn a_registry_that_cannot_be_set_up_is_left_out_and_the_others_are_not() {
     let registry = basic().await;
     let upstreams = client(settings(registry.url())).upstreams;
-    let bad = Setup {
-        settings: settings::Upstream::new("bad.example".parse().unwrap(), "https://bad.example", 4),
+    let bad = UpstreamSetup {
+        settings: settings::UpstreamSettings::new(
+            "bad.example".parse().unwrap(),
+            "https://bad.example",
+            4,
+        ),
         ca: Some("-----BEGIN CERTIFICATE-----\n".into()),
         login: None,
     };
-    let faults = upstreams.replace(vec![bad, Setup::from(&settings(registry.url()))]);
+    let faults = upstreams.replace(vec![bad, UpstreamSetup::from(&settings(registry.url()))]);
     assert_eq!(faults.len(), 1);
     assert!(
         faults[0].to_string().contains("bad.example"),
@@ -115,6 +119,8 @@ async fn what_is_asked_of_a_registrys_host_without_us_follows_too() {
         files.check(&url).is_err(),
         "an address of a private network"
     );
-    upstreams.replace(vec![Setup::from(&settings("http://10.8.8.8".to_owned()))]);
+    upstreams.replace(vec![UpstreamSetup::from(&settings(
+        "http://10.8.8.8".to_owned(),
+    ))]);
     assert!(files.check(&url).is_ok());
 }

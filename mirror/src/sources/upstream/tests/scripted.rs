@@ -9,14 +9,14 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
-use darner_service::shutdown::Shutdown;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, Method};
 use parking_lot::Mutex;
 
 /// A request as it arrived.
 #[derive(Debug, Clone)]
-pub(super) struct Seen {
+pub(super) struct ScriptedRequest {
     pub(super) method: Method,
     pub(super) path: String,
     pub(super) query: String,
@@ -24,12 +24,12 @@ pub(super) struct Seen {
 }
 
 /// The server. It ends with the test's runtime.
-pub(super) struct Scripted {
+pub(super) struct ScriptedRegistry {
     address: SocketAddr,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    seen: Arc<Mutex<Vec<ScriptedRequest>>>,
 }
 
-impl Seen {
+impl ScriptedRequest {
     /// A header's text, empty without it.
     pub(super) fn header(&self, name: &str) -> &str {
         let value = self.headers.get(name);
@@ -44,11 +44,11 @@ impl Seen {
     }
 }
 
-impl Scripted {
+impl ScriptedRegistry {
     /// Answers each request with what `script` makes of it and of how many came before it.
     pub(super) async fn start<F>(script: F) -> Self
     where
-        F: Fn(&Seen, usize) -> Response + Send + Sync + 'static,
+        F: Fn(&ScriptedRequest, usize) -> Response + Send + Sync + 'static,
     {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -57,7 +57,7 @@ impl Scripted {
         let router = axum::Router::new().fallback(move |request: Request| {
             let (script, log) = (script.clone(), log.clone());
             async move {
-                let request = Seen {
+                let request = ScriptedRequest {
                     method: request.method().clone(),
                     path: request.uri().path().to_owned(),
                     query: request.uri().query().unwrap_or_default().to_owned(),
@@ -71,7 +71,7 @@ impl Scripted {
                 Ok::<_, Infallible>(script(&request, before))
             }
         });
-        Shutdown::default().spawn(async move { axum::serve(listener, router).await });
+        ProcessShutdown::default().spawn(async move { axum::serve(listener, router).await });
         Self { address, seen }
     }
 
@@ -84,7 +84,7 @@ impl Scripted {
         format!("http://localhost:{}", self.address.port())
     }
 
-    pub(super) fn seen(&self) -> Vec<Seen> {
+    pub(super) fn seen(&self) -> Vec<ScriptedRequest> {
         self.seen.lock().clone()
     }
 }

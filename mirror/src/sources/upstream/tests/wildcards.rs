@@ -1,7 +1,7 @@
 //! Registries that a pattern covers.
 
-use super::clients::Line;
-use super::dial::{Guard, Zone};
+use super::clients::GuardedConnectionPool;
+use super::dial::{DialGuard, Zone};
 use super::*;
 
 fn name(text: &str) -> RegistryName {
@@ -9,15 +9,15 @@ fn name(text: &str) -> RegistryName {
 }
 
 fn covering(patterns: &[&str]) -> Client {
-    let like = |pattern: &&str| settings::Upstream {
+    let like = |pattern: &&str| settings::UpstreamSettings {
         tag_ttl: Duration::from_secs(pattern.len() as u64),
-        ..settings::Upstream::new(pattern.parse().unwrap(), "https://*", 4)
+        ..settings::UpstreamSettings::new(pattern.parse().unwrap(), "https://*", 4)
     };
     let patterns = patterns.iter().map(like);
     let own = settings("http://10.0.0.1/v2/project".to_owned());
     let all: Vec<_> = [own].into_iter().chain(patterns).collect();
-    let metrics = Metrics::default();
-    let upstreams = Upstreams::new(&all, &metrics, &Shutdown::default()).unwrap();
+    let metrics = MetricsRegistry::default();
+    let upstreams = Upstreams::new(&all, &metrics, &ProcessShutdown::default()).unwrap();
     let upstream = upstreams.get(&name("r.example")).unwrap();
     Client {
         upstreams,
@@ -67,7 +67,7 @@ fn a_pattern_bounds_its_clients_and_metric_labels() {
     assert!(Arc::ptr_eq(&first, &get(0)), "what it has learnt is kept");
     for at in 1..1000 {
         let inner = get(at);
-        inner.blame(Fault::Full);
+        inner.blame(UpstreamFault::Full);
         if at < 500 {
             assert!(Arc::ptr_eq(&first, &get(0)), "it is in use");
         }
@@ -88,8 +88,8 @@ fn a_pattern_bounds_its_clients_and_metric_labels() {
 async fn a_name_that_leads_inside_is_not_asked_and_what_to_do_is_said() {
     let client = covering(&[]);
     let inside = settings("https://localhost:1".to_owned());
-    let setup = Setup::from(&inside);
-    let line = Line::new(&setup, Guard::within(Zone::Public), true).unwrap();
+    let setup = UpstreamSetup::from(&inside);
+    let line = GuardedConnectionPool::new(&setup, DialGuard::within(Zone::Public), true).unwrap();
     let maker = &client.upstreams.maker;
     let shared = (Some(&line), maker.metrics.of(&inside.name));
     let inner = maker.inner(&name("r.example"), setup, shared).unwrap();

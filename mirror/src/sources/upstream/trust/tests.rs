@@ -22,7 +22,7 @@ fn verify(listed: &rcgen::Certificate, shown: &rcgen::Certificate, name: &str, d
     roots.add(listed.der().clone()).unwrap();
     let provider = Arc::new(default_provider());
     let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
-    let listed = Listed {
+    let listed = ListedCertVerifier {
         chains: chains.build().unwrap(),
         listed: vec![listed.der().clone()],
     };
@@ -45,6 +45,9 @@ fn a_registry_may_be_its_own_authority_where_that_is_listed() {
 #[test]
 fn a_list_without_certificates_is_refused() {
     for pem in ["", "no certificate"] {
-        assert!(config(pem, Beside::ListedOnly, None).is_err(), "{pem:?}");
+        assert!(
+            config(pem, ExtraTrustRoots::ListedOnly, None).is_err(),
+            "{pem:?}"
+        );
     }
 }

@@ -27,7 +27,7 @@ impl World {
         for session in self.sessions.keys().copied().collect::<Vec<_>>() {
             let keys = Vec::new();
             let listed = NodeMessage::Inventory { keys, listed: true };
-            self.take_in(Event::Message(session, listed));
+            self.take_in(SchedulerEvent::Message(session, listed));
         }
         while self.now < end && !(self.held.is_empty() && self.leases.is_empty()) {
             self.round();
@@ -40,10 +40,10 @@ impl World {
         self.rounds += 1;
         if self.rounds.is_multiple_of(ROUNDS_PER_HEARTBEAT) {
             for session in self.sessions.keys().copied().collect::<Vec<_>>() {
-                self.take_in(Event::Message(session, NodeMessage::Heartbeat));
+                self.take_in(SchedulerEvent::Message(session, NodeMessage::Heartbeat));
             }
         }
-        self.take_in(Event::Tick);
+        self.take_in(SchedulerEvent::Tick);
         self.begin_leased();
         let mut taking_part: Vec<_> = self.held.keys().copied().collect();
         taking_part.sort_unstable();
@@ -68,7 +68,7 @@ impl World {
                 }
                 self.held.insert(key, PieceSet::empty(PIECES));
                 let join = self.joining(session, task);
-                self.take_in(Event::Message(session, join));
+                self.take_in(SchedulerEvent::Message(session, join));
             }
         }
     }
@@ -114,10 +114,13 @@ impl World {
             rates: Vec::new(),
             queued: false,
         };
-        self.take_in(Event::Message(session, NodeMessage::Progress(progress)));
+        self.take_in(SchedulerEvent::Message(
+            session,
+            NodeMessage::Progress(progress),
+        ));
         if whole {
             let leave = self.leaving(session, task, Outcome::Complete);
-            self.take_in(Event::Message(session, leave));
+            self.take_in(SchedulerEvent::Message(session, leave));
         }
     }
 }
@@ -135,8 +138,8 @@ proptest! {
         let wanting = world.finish();
         prop_assert!(wanting.is_empty(), "{wanting:?} wait in vain at {:?}", world.now);
         world.now += MEMORY;
-        world.take_in(Event::Tick);
-        world.take_in(Event::Tick);
+        world.take_in(SchedulerEvent::Tick);
+        world.take_in(SchedulerEvent::Tick);
         prop_assert!(world.swarm.tasks.is_empty(), "tasks without anybody");
         prop_assert_eq!(world.swarm.census().leases, 0);
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use darner_proto::gossip::MemberPlace;
+use darner_proto::gossip::MemberDetails;
 use darner_proto::id::Role;
 use rand::RngExt as _;
 
@@ -23,7 +23,7 @@ const SILENCE: Duration = Duration::from_millis(1300);
 
 /// How a member fails or leaves.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Death {
+pub(super) enum MemberExit {
     /// It announces its departure.
     Leaves,
     /// Its ports are closed.
@@ -32,7 +32,7 @@ pub(super) enum Death {
     Silent,
 }
 
-enum Arriving {
+enum SimulatedDelivery {
     /// A packet in a request.
     Request(u32, u32, Bytes),
     /// A packet in a response.
@@ -54,7 +54,7 @@ pub(super) struct Network {
     clocks: HashMap<u32, i64>,
     /// Until when members are overloaded.
     stalled: HashMap<u32, Duration>,
-    queue: BTreeMap<(Duration, u64), Arriving>,
+    queue: BTreeMap<(Duration, u64), SimulatedDelivery>,
     queued: u64,
     loss: f64,
     contacts: HashMap<(u32, u32), Duration>,
@@ -67,7 +67,7 @@ pub(super) fn member(name: u32, life: u64) -> Member {
     Member {
         id: format!("node-{name:04}.pool-a").parse().expect("valid"),
         generation: EPOCH + life,
-        place: Some(MemberPlace {
+        place: Some(MemberDetails {
             address: format!(
                 "10.{}.{}.{}:7421",
                 name >> 16,
@@ -173,14 +173,14 @@ impl Network {
         self.apply(name, GossipEvent::Introduced(list));
     }
 
-    pub(super) fn end(&mut self, name: u32, death: Death) {
+    pub(super) fn end(&mut self, name: u32, death: MemberExit) {
         match death {
-            Death::Leaves => {
+            MemberExit::Leaves => {
                 self.apply(name, GossipEvent::Leave);
                 self.members.remove(&name);
             }
-            Death::Killed => drop(self.members.remove(&name)),
-            Death::Silent => {
+            MemberExit::Killed => drop(self.members.remove(&name)),
+            MemberExit::Silent => {
                 self.members.remove(&name);
                 self.silent.insert(name);
             }
@@ -205,7 +205,7 @@ impl Network {
 
     /// Delivers a packet to `to` as if `from` had sent it.
     pub(super) fn inject(&mut self, from: u32, to: u32, packet: Bytes) {
-        self.queue(Duration::ZERO, Arriving::Request(from, to, packet));
+        self.queue(Duration::ZERO, SimulatedDelivery::Request(from, to, packet));
     }
 
     pub(super) fn live(&self) -> Vec<u32> {
@@ -290,23 +290,25 @@ impl Network {
         self.now = end;
     }
 
-    fn arrive(&mut self, arriving: Arriving) {
-        let (Arriving::Request(_, to, _)
-        | Arriving::Response(_, to, _)
-        | Arriving::Refused(to, _)
-        | Arriving::Timer(to, _)) = &arriving;
+    fn arrive(&mut self, arriving: SimulatedDelivery) {
+        let (SimulatedDelivery::Request(_, to, _)
+        | SimulatedDelivery::Response(_, to, _)
+        | SimulatedDelivery::Refused(to, _)
+        | SimulatedDelivery::Timer(to, _)) = &arriving;
         if let Some(rest) = self.stalls(*to) {
             return self.queue(rest, arriving);
         }
         match arriving {
-            Arriving::Request(from, to, packet) => self.request(from, to, packet),
-            Arriving::Response(from, to, packet) => {
+            SimulatedDelivery::Request(from, to, packet) => self.request(from, to, packet),
+            SimulatedDelivery::Response(from, to, packet) => {
                 if !self.random.random_bool(self.loss) {
                     self.packet(from, to, packet, None);
                 }
             }
-            Arriving::Refused(name, whom) => self.apply(name, GossipEvent::Unreachable(whom)),
-            Arriving::Timer(name, life) => {
+            SimulatedDelivery::Refused(name, whom) => {
+                self.apply(name, GossipEvent::Unreachable(whom))
+            }
+            SimulatedDelivery::Timer(name, life) => {
                 if self.lives.get(&name) == Some(&life) {
                     let passed = u64::try_from(self.now.as_millis()).expect("short");
                     let wrong = self.clocks.get(&name).copied().unwrap_or(0);
@@ -321,14 +323,14 @@ impl Network {
         let is_apart = self.cut_off.contains(&from) != self.cut_off.contains(&to);
         if is_apart || self.silent.contains(&to) {
             let whom = self.as_known_to(from, to);
-            return self.queue(SILENCE, Arriving::Refused(from, whom));
+            return self.queue(SILENCE, SimulatedDelivery::Refused(from, whom));
         }
         if self.random.random_bool(self.loss) {
             return;
         }
         if !self.members.contains_key(&to) {
             let whom = self.as_known_to(from, to);
-            return self.queue(REFUSAL, Arriving::Refused(from, whom));
+            return self.queue(REFUSAL, SimulatedDelivery::Refused(from, whom));
         }
         self.sent += HEADS.1;
         self.packet(from, to, packet, Some(from));
@@ -361,7 +363,7 @@ impl Network {
         let armed = self.armed.insert((name, life), due);
         if let Some(due) = due.filter(|_| armed != Some(due)) {
             let wait = due.saturating_sub(self.now);
-            self.queue(wait, Arriving::Timer(name, life));
+            self.queue(wait, SimulatedDelivery::Timer(name, life));
         }
         for action in actions {
             if let GossipAction::Send { to, packet } = action {
@@ -374,14 +376,14 @@ impl Network {
         let takes = Duration::from_micros(self.random.random_range(500..2000));
         self.sent += packet.len() as u64;
         if asker == Some(to) {
-            return self.queue(takes, Arriving::Response(from, to, packet));
+            return self.queue(takes, SimulatedDelivery::Response(from, to, packet));
         }
         self.sent += HEADS.0;
         let last = self.contacts.insert((from, to), self.now);
         if last.is_none_or(|last| self.now - last > IDLE) {
             self.sent += HANDSHAKE.0 + HANDSHAKE.1;
         }
-        self.queue(takes, Arriving::Request(from, to, packet));
+        self.queue(takes, SimulatedDelivery::Request(from, to, packet));
     }
 
     /// Makes `name` do nothing for `time`. Its host still accepts connections.
@@ -394,7 +396,7 @@ impl Network {
         Some(rest).filter(|rest| !rest.is_zero())
     }
 
-    fn queue(&mut self, wait: Duration, arriving: Arriving) {
+    fn queue(&mut self, wait: Duration, arriving: SimulatedDelivery) {
         self.queued += 1;
         self.queue.insert((self.now + wait, self.queued), arriving);
     }

@@ -5,16 +5,16 @@
 
 use darner_proto::id::HostId;
 
-use super::Link;
+use super::ParentLink;
 
 /// All parents of one task.
 #[derive(Debug, Default)]
-pub(in super::super) struct Links {
+pub(in super::super) struct ParentLinks {
     ids: Vec<HostId>,
-    links: Vec<Link>,
+    links: Vec<ParentLink>,
 }
 
-impl Links {
+impl ParentLinks {
     fn index_of(&self, id: &HostId) -> Option<usize> {
         let clone = self.ids.iter().position(|one| one.is_clone_of(id));
         clone.or_else(|| self.ids.binary_search(id).ok())
@@ -24,11 +24,11 @@ impl Links {
         self.links.len()
     }
 
-    pub(in super::super) fn get(&self, id: &HostId) -> Option<&Link> {
+    pub(in super::super) fn get(&self, id: &HostId) -> Option<&ParentLink> {
         self.index_of(id).map(|at| &self.links[at])
     }
 
-    pub(in super::super) fn get_mut(&mut self, id: &HostId) -> Option<&mut Link> {
+    pub(in super::super) fn get_mut(&mut self, id: &HostId) -> Option<&mut ParentLink> {
         self.index_of(id).map(|at| &mut self.links[at])
     }
 
@@ -36,16 +36,16 @@ impl Links {
         self.index_of(id).is_some()
     }
 
-    pub(in super::super) fn values(&self) -> impl Iterator<Item = &Link> {
+    pub(in super::super) fn values(&self) -> impl Iterator<Item = &ParentLink> {
         self.links.iter()
     }
 
-    pub(in super::super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Link> {
+    pub(in super::super) fn values_mut(&mut self) -> impl Iterator<Item = &mut ParentLink> {
         self.links.iter_mut()
     }
 
     /// Replaces any link with the same id.
-    pub(super) fn insert(&mut self, id: HostId, link: Link) {
+    pub(super) fn insert(&mut self, id: HostId, link: ParentLink) {
         match self.ids.binary_search(&id) {
             Ok(at) => self.links[at] = link,
             Err(at) => {

@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use super::super::Upstream;
+use super::super::NodeUpstreamTotals;
 
 /// The most parallel reads: enough that a per-connection limit hardly matters.
 pub(in super::super) const MOST: usize = 4;
@@ -27,17 +27,17 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The parallelism controller of one download.
 #[derive(Debug)]
-pub(in super::super) struct Streams {
+pub(in super::super) struct ReadParallelism {
     allowed: usize,
     /// The baseline measurement, while one more read is being tried.
-    before: Option<Measured>,
-    phase: Phase,
+    before: Option<ReadThroughputSample>,
+    phase: ReadParallelismPhase,
     backoff: Duration,
 }
 
 /// The upstream throughput of the whole node.
 #[derive(Debug, Clone, Copy)]
-struct Measured {
+struct ReadThroughputSample {
     /// Bytes per second.
     rate: f64,
     /// The number of active reads.
@@ -45,7 +45,7 @@ struct Measured {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Phase {
+enum ReadParallelismPhase {
     /// Nothing has come yet.
     Idle,
     /// The measurement starts at `from`, when the node's total was `bytes`.
@@ -54,12 +54,12 @@ enum Phase {
     BackingOff { until: Duration },
 }
 
-impl Streams {
+impl ReadParallelism {
     pub(in super::super) fn new() -> Self {
         Self {
             allowed: 1,
             before: None,
-            phase: Phase::Idle,
+            phase: ReadParallelismPhase::Idle,
             backoff: MIN_BACKOFF,
         }
     }
@@ -70,31 +70,36 @@ impl Streams {
     }
 
     /// Bytes have come; `all` is whether as many reads as are allowed are under way.
-    pub(in super::super) fn received(&mut self, now: Duration, node: Upstream, all: bool) {
+    pub(in super::super) fn received(
+        &mut self,
+        now: Duration,
+        node: NodeUpstreamTotals,
+        all: bool,
+    ) {
         match &mut self.phase {
-            Phase::Idle => self.measure(now, node),
-            Phase::BackingOff { until } if now < *until => {}
-            Phase::BackingOff { .. } => self.measure(now, node),
+            ReadParallelismPhase::Idle => self.measure(now, node),
+            ReadParallelismPhase::BackingOff { until } if now < *until => {}
+            ReadParallelismPhase::BackingOff { .. } => self.measure(now, node),
             // Restart: a measurement with fewer reads than allowed is meaningless.
-            Phase::Measuring { .. } if !all => self.measure(now, node),
-            Phase::Measuring { from, bytes } if now < *from => *bytes = node.bytes,
-            Phase::Measuring { from, bytes } => {
+            ReadParallelismPhase::Measuring { .. } if !all => self.measure(now, node),
+            ReadParallelismPhase::Measuring { from, bytes } if now < *from => *bytes = node.bytes,
+            ReadParallelismPhase::Measuring { from, bytes } => {
                 let took = now.saturating_sub(*from);
                 if took >= MEASURED {
                     let came = node.bytes.saturating_sub(*bytes);
                     let (rate, reads) = (came as f64 / took.as_secs_f64(), node.reads);
-                    self.measured(now, node, Measured { rate, reads });
+                    self.measured(now, node, ReadThroughputSample { rate, reads });
                 }
             }
         }
     }
 
-    fn measure(&mut self, now: Duration, node: Upstream) {
+    fn measure(&mut self, now: Duration, node: NodeUpstreamTotals) {
         let (from, bytes) = (now + WARM_UP, node.bytes);
-        self.phase = Phase::Measuring { from, bytes };
+        self.phase = ReadParallelismPhase::Measuring { from, bytes };
     }
 
-    fn measured(&mut self, now: Duration, node: Upstream, is: Measured) {
+    fn measured(&mut self, now: Duration, node: NodeUpstreamTotals, is: ReadThroughputSample) {
         if let Some(before) = self.before.take() {
             // Inconclusive if another download dropped a read meanwhile, so that the total did not rise.
             let inconclusive = is.reads <= before.reads;
@@ -116,13 +121,13 @@ impl Streams {
 
     fn pause(&mut self, now: Duration) {
         let until = now + self.backoff;
-        self.phase = Phase::BackingOff { until };
+        self.phase = ReadParallelismPhase::BackingOff { until };
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }
 }
 
 /// Whether the added reads gained at least half of what linear scaling would. Other downloads may have added reads too.
-fn is_faster(before: Measured, is: Measured) -> bool {
+fn is_faster(before: ReadThroughputSample, is: ReadThroughputSample) -> bool {
     let added = is.reads.saturating_sub(before.reads);
     let share = f64::from(added) / f64::from(before.reads.max(1));
     is.rate >= before.rate * (1.0 + 0.5 * share)
@@ -135,18 +140,24 @@ mod tests {
 
     /// Delivers bytes every 10 ms at a rate that depends on the number of reads. Returns how many reads are allowed
     /// after `ms`, and for how long there was more than one.
-    fn run(streams: &mut Streams, from: u64, ms: u64, rate: impl Fn(usize) -> u64) -> (usize, u64) {
+    fn run(
+        streams: &mut ReadParallelism,
+        from: u64,
+        ms: u64,
+        rate: impl Fn(usize) -> u64,
+    ) -> (usize, u64) {
         run_all(std::slice::from_mut(streams), from, ms, rate)
     }
 
     /// The same with several downloads on the node; the numbers are those of all of them.
     fn run_all(
-        all: &mut [Streams],
+        all: &mut [ReadParallelism],
         from: u64,
         ms: u64,
         rate: impl Fn(usize) -> u64,
     ) -> (usize, u64) {
-        let allowed = |all: &[Streams]| all.iter().map(Streams::allowed).sum::<usize>();
+        let allowed =
+            |all: &[ReadParallelism]| all.iter().map(ReadParallelism::allowed).sum::<usize>();
         let (mut several, mut bytes) = (0, 0);
         for now in (from..from + ms).step_by(10) {
             let reads = allowed(all);
@@ -154,7 +165,11 @@ mod tests {
             bytes += rate(reads) / 100;
             let reads = u32::try_from(reads).expect("few");
             for one in &mut *all {
-                one.received(Duration::from_millis(now), Upstream { bytes, reads }, true);
+                one.received(
+                    Duration::from_millis(now),
+                    NodeUpstreamTotals { bytes, reads },
+                    true,
+                );
             }
         }
         (allowed(all), several)
@@ -162,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_saturated_link_gets_one_read() {
-        let mut streams = Streams::new();
+        let mut streams = ReadParallelism::new();
         let (allowed, several) = run(&mut streams, 0, 20_000, |_| 125_000_000);
         assert_eq!(allowed, 1);
         assert!(several < 2500, "{several} ms of trying");
@@ -170,14 +185,18 @@ mod tests {
 
     #[test]
     fn a_per_connection_limit_gets_the_most_reads() {
-        let mut streams = Streams::new();
+        let mut streams = ReadParallelism::new();
         let (allowed, _) = run(&mut streams, 0, 2500, |open| 10_000_000 * open as u64);
         assert_eq!(allowed, MOST);
     }
 
     #[test]
     fn downloads_that_share_a_link_do_not_take_from_each_other() {
-        let mut all = [Streams::new(), Streams::new(), Streams::new()];
+        let mut all = [
+            ReadParallelism::new(),
+            ReadParallelism::new(),
+            ReadParallelism::new(),
+        ];
         let (allowed, several) = run_all(&mut all, 0, 20_000, |_| 25_000_000);
         assert_eq!(allowed, 3);
         assert!(several < 2500, "{several} ms of trying");
@@ -185,21 +204,25 @@ mod tests {
 
     #[test]
     fn concurrent_downloads_all_add_reads_that_help() {
-        let mut all = [Streams::new(), Streams::new(), Streams::new()];
+        let mut all = [
+            ReadParallelism::new(),
+            ReadParallelism::new(),
+            ReadParallelism::new(),
+        ];
         let limited = |open: usize| 5_000_000 * open as u64;
         assert_eq!(run_all(&mut all, 0, 2500, limited).0, 3 * MOST);
     }
 
     #[test]
     fn reads_are_added_only_while_throughput_rises() {
-        let mut streams = Streams::new();
+        let mut streams = ReadParallelism::new();
         let most = |open: usize| 10_000_000 * open.min(2) as u64;
         assert_eq!(run(&mut streams, 0, 3000, most).0, 2);
     }
 
     #[test]
     fn a_limit_that_comes_later_is_found() {
-        let mut streams = Streams::new();
+        let mut streams = ReadParallelism::new();
         assert_eq!(run(&mut streams, 0, 3000, |_| 50_000_000).0, 1);
         let limited = |open: usize| 5_000_000 * open as u64;
         assert_eq!(run(&mut streams, 3000, 12_000, limited).0, MOST);
@@ -207,12 +230,12 @@ mod tests {
 
     #[test]
     fn a_measurement_with_too_few_reads_is_ignored() {
-        let mut streams = Streams::new();
+        let mut streams = ReadParallelism::new();
         for now in (0..5000).step_by(10) {
             let bytes = now << 20;
             streams.received(
                 Duration::from_millis(now),
-                Upstream { bytes, reads: 1 },
+                NodeUpstreamTotals { bytes, reads: 1 },
                 false,
             );
         }
@@ -224,8 +247,8 @@ mod tests {
         fn the_number_of_reads_stays_within_bounds(
             came in prop::collection::vec((0u64..400, 0u64..1 << 24, any::<bool>()), 1..200)
         ) {
-            let mut streams = Streams::new();
-            let (mut now, mut node) = (Duration::ZERO, Upstream::default());
+            let mut streams = ReadParallelism::new();
+            let (mut now, mut node) = (Duration::ZERO, NodeUpstreamTotals::default());
             for (pause, bytes, all) in came {
                 now += Duration::from_millis(pause);
                 node.bytes += bytes;

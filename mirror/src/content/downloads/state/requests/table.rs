@@ -1,12 +1,12 @@
 //! The requests of a task by number. They are few and numbers only grow, so a sorted vector suffices.
 
-use super::Request;
+use super::ParentRequest;
 
 /// All requests under way.
 #[derive(Debug, Default)]
-pub(in super::super) struct Requests(Vec<(u64, Request)>);
+pub(in super::super) struct ParentRequests(Vec<(u64, ParentRequest)>);
 
-impl Requests {
+impl ParentRequests {
     fn index_of(&self, number: u64) -> Option<usize> {
         self.0.binary_search_by_key(&number, |(one, _)| *one).ok()
     }
@@ -19,30 +19,30 @@ impl Requests {
         self.0.is_empty()
     }
 
-    pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Request> {
+    pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut ParentRequest> {
         self.index_of(number).map(|at| &mut self.0[at].1)
     }
 
-    pub(in super::super) fn values(&self) -> impl Iterator<Item = &Request> {
+    pub(in super::super) fn values(&self) -> impl Iterator<Item = &ParentRequest> {
         self.0.iter().map(|(_, request)| request)
     }
 
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Request> {
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut ParentRequest> {
         self.0.iter_mut().map(|(_, request)| request)
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (u64, &mut Request)> {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (u64, &mut ParentRequest)> {
         self.0
             .iter_mut()
             .map(|(number, request)| (*number, request))
     }
 
     /// `number` must be greater than all earlier ones.
-    pub(in super::super) fn add(&mut self, number: u64, request: Request) {
+    pub(in super::super) fn add(&mut self, number: u64, request: ParentRequest) {
         self.0.push((number, request));
     }
 
-    pub(super) fn remove(&mut self, number: u64) -> Option<Request> {
+    pub(super) fn remove(&mut self, number: u64) -> Option<ParentRequest> {
         self.index_of(number).map(|at| self.0.remove(at).1)
     }
 

@@ -3,7 +3,7 @@
 use super::*;
 
 /// A piece waits at `first`, which has sent another in 20 ms.
-fn waiting() -> Task {
+fn waiting() -> DownloadState {
     let mut task = task(2);
     task.start(at(0), false);
     task.apply(
@@ -16,17 +16,17 @@ fn waiting() -> Task {
     let (request, _, want) = &asked[0];
     let (request, index) = (*request, want[0]);
     let pieces = index..index + 1;
-    task.apply(at(10), Event::Chosen { request, pieces });
-    task.apply(at(30), Event::Arrived { index });
+    task.apply(at(10), DownloadEvent::Chosen { request, pieces });
+    task.apply(at(30), DownloadEvent::Arrived { index });
     let end = RequestEnd::Done;
-    task.apply(at(30), Event::RequestEnded { request, end });
+    task.apply(at(30), DownloadEvent::RequestEnded { request, end });
     task
 }
 
 /// The probes among `actions`.
-fn at_once(actions: &[Action]) -> Vec<(u64, String)> {
+fn at_once(actions: &[DownloadAction]) -> Vec<(u64, String)> {
     let asked = actions.iter().filter_map(|action| match action {
-        Action::Fetch {
+        DownloadAction::Fetch {
             request,
             parent,
             at_once: true,
@@ -37,16 +37,16 @@ fn at_once(actions: &[Action]) -> Vec<(u64, String)> {
     asked.collect()
 }
 
-fn is_given_up(actions: &[Action]) -> bool {
-    let given_up = |action: &Action| matches!(action, Action::CancelFetch(_));
+fn is_given_up(actions: &[DownloadAction]) -> bool {
+    let given_up = |action: &DownloadAction| matches!(action, DownloadAction::CancelFetch(_));
     actions.iter().any(given_up)
 }
 
 /// Ticks until the next probe; returns its time and request number.
-fn next_probe(task: &mut Task, mut ms: u64) -> (u64, u64) {
+fn next_probe(task: &mut DownloadState, mut ms: u64) -> (u64, u64) {
     loop {
         ms += 1;
-        let asked = at_once(&task.apply(at(ms), Event::Tick));
+        let asked = at_once(&task.apply(at(ms), DownloadEvent::Tick));
         if let [(request, parent)] = asked.as_slice() {
             assert_eq!(parent, "other");
             return (ms, *request);
@@ -64,12 +64,15 @@ fn a_long_queued_request_is_probed_for_and_stays_queued() {
     assert!((40..=80).contains(&asked_at), "{asked_at}");
     // Only one probe runs at a time, and it cancels nothing.
     for ms in asked_at..asked_at + 100 {
-        let actions = task.apply(at(ms), Event::Tick);
+        let actions = task.apply(at(ms), DownloadEvent::Tick);
         assert!(at_once(&actions).is_empty() && !is_given_up(&actions));
     }
     let index = u32::from(task.held.contains(0));
     let pieces = index..index + 1;
-    let chosen = task.apply(at(asked_at + 100), Event::Chosen { request, pieces });
+    let chosen = task.apply(
+        at(asked_at + 100),
+        DownloadEvent::Chosen { request, pieces },
+    );
     assert!(is_given_up(&chosen), "its place at the first is free now");
 }
 
@@ -83,7 +86,7 @@ fn refused_probes_back_off() {
         let end = RequestEnd::Busy {
             again: Some(at(250)),
         };
-        let actions = task.apply(at(now), Event::RequestEnded { request, end });
+        let actions = task.apply(at(now), DownloadEvent::RequestEnded { request, end });
         assert!(at_once(&actions).is_empty() && !is_given_up(&actions));
         let (next, another) = next_probe(&mut task, now);
         pauses.push(next - now);
@@ -101,7 +104,7 @@ fn of_parents_with_as_many_requests_the_one_that_answers_sooner_comes_first() {
     task.apply(at(0), parents(&named));
     let mut asked = fetches(&task.apply(at(1), offer("late", 0..64, true)));
     asked.extend(fetches(&task.apply(at(1), offer("soon", 0..64, true))));
-    let first = |task: &Task| {
+    let first = |task: &DownloadState| {
         let first = task.links.values().min_by_key(|link| link.rank());
         first.map(|link| link.host.id.to_string())
     };
@@ -109,7 +112,7 @@ fn of_parents_with_as_many_requests_the_one_that_answers_sooner_comes_first() {
     for (name, ms) in [("soon", 5), ("late", 200)] {
         for (request, _, want) in asked.iter().filter(|(_, parent, _)| parent == name) {
             let (request, pieces) = (*request, want[0]..want[0] + 1);
-            task.apply(at(ms), Event::Chosen { request, pieces });
+            task.apply(at(ms), DownloadEvent::Chosen { request, pieces });
         }
     }
     let in_flight: Vec<_> = task.links.values().map(|link| link.in_flight).collect();

@@ -15,15 +15,15 @@ fn one_parent_is_asked_at_a_time() {
     let first = wanted[0];
     let pieces = first..first + 1;
     let request = *request;
-    task.apply(at(3), Event::Chosen { request, pieces });
-    assert!(fetches(&task.apply(at(4), Event::Arrived { index: first })).is_empty());
+    task.apply(at(3), DownloadEvent::Chosen { request, pieces });
+    assert!(fetches(&task.apply(at(4), DownloadEvent::Arrived { index: first })).is_empty());
     let end = RequestEnd::Done;
-    let next = fetches(&task.apply(at(5), Event::RequestEnded { request, end }));
+    let next = fetches(&task.apply(at(5), DownloadEvent::RequestEnded { request, end }));
     assert_eq!(next.len(), 1, "{next:?}");
 
     // No other download has priority any more.
     task.give_way(false);
-    let more = fetches(&task.apply(at(100), Event::Tick));
+    let more = fetches(&task.apply(at(100), DownloadEvent::Tick));
     assert!(more.len() > 1, "{more:?}");
 }
 
@@ -37,14 +37,14 @@ fn one_range_of_upstream_is_read_at_a_time() {
         panic!("{begun:?}");
     };
     let ranged = true;
-    let begun = Event::ReadBegun { read, ranged };
+    let begun = DownloadEvent::ReadBegun { read, ranged };
     assert!(reads(&task.apply(at(1), begun)).is_empty());
     for index in 0..63 {
-        assert!(reads(&task.apply(at(2), Event::ReadPiece { index })).is_empty());
+        assert!(reads(&task.apply(at(2), DownloadEvent::ReadPiece { index })).is_empty());
     }
     // Once the download stops yielding, the next read may overlap this one.
     task.give_way(false);
-    assert_eq!(reads(&task.apply(at(100), Event::Tick)).len(), 1);
+    assert_eq!(reads(&task.apply(at(100), DownloadEvent::Tick)).len(), 1);
 }
 
 #[test]
@@ -52,15 +52,15 @@ fn clients_here_or_at_a_child_make_a_download_awaited() {
     let mut task = task(4);
     assert!(!task.is_awaited(at(0)));
     let (reader, piece) = (1, Some(0));
-    task.apply(at(0), Event::Cursor { reader, piece });
+    task.apply(at(0), DownloadEvent::Cursor { reader, piece });
     assert!(task.is_awaited(at(1)));
     let piece = None;
-    task.apply(at(1), Event::Cursor { reader, piece });
+    task.apply(at(1), DownloadEvent::Cursor { reader, piece });
     assert!(!task.is_awaited(at(1)));
     // The child's download may be a preheat too.
-    task.apply(at(2), Event::Followed { children: 1 });
+    task.apply(at(2), DownloadEvent::Followed { children: 1 });
     assert!(!task.is_awaited(at(2)));
-    task.apply(at(3), Event::Wanted);
+    task.apply(at(3), DownloadEvent::Wanted);
     assert!(task.is_awaited(at(1000)));
     assert!(!task.is_awaited(at(2003)));
 }

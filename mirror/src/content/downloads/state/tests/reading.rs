@@ -6,28 +6,28 @@ use super::*;
 fn a_reader_waits_for_its_children_but_not_for_ever() {
     let mut task = task(200);
     task.apply(at(0), lease(1, vec![0..200]));
-    task.apply(at(0), Event::Followed { children: 1 });
+    task.apply(at(0), DownloadEvent::Followed { children: 1 });
     let ranged = true;
-    task.apply(at(0), Event::ReadBegun { read: 1, ranged });
+    task.apply(at(0), DownloadEvent::ReadBegun { read: 1, ranged });
     for index in 0..128 {
-        task.apply(at(2), Event::ReadPiece { index });
+        task.apply(at(2), DownloadEvent::ReadPiece { index });
         if index % 64 == 63 {
             let (read, result) = (u64::from(index / 64) + 1, Ok(()));
-            task.apply(at(2), Event::ReadEnded { read, result });
+            task.apply(at(2), DownloadEvent::ReadEnded { read, result });
         }
     }
-    assert_eq!(reads(&task.apply(at(3), Event::Tick)), []);
-    let copied = |pieces| Event::Copied { pieces };
+    assert_eq!(reads(&task.apply(at(3), DownloadEvent::Tick)), []);
+    let copied = |pieces| DownloadEvent::Copied { pieces };
     assert_eq!(reads(&task.apply(at(4), copied(0..64))), []);
     let some = reads(&task.apply(at(5), copied(64..65)));
     assert_eq!(some, [(3, 128..192)]);
-    assert_eq!(reads(&task.apply(at(1006), Event::Tick)), []);
+    assert_eq!(reads(&task.apply(at(1006), DownloadEvent::Tick)), []);
 }
 
 /// As readers of archives and tables do: the end first, and then something in the middle.
 #[test]
 fn what_a_client_waits_for_is_read_before_what_lies_before_it() {
-    let cursor = |piece| Event::Cursor {
+    let cursor = |piece| DownloadEvent::Cursor {
         reader: 7,
         piece: Some(piece),
     };
@@ -36,10 +36,10 @@ fn what_a_client_waits_for_is_read_before_what_lies_before_it() {
     let begun = reads(&task.apply(at(0), lease(1, vec![0..400])));
     assert_eq!(begun, [(1, 390..400)]);
     let ranged = true;
-    let begun = reads(&task.apply(at(1), Event::ReadBegun { read: 1, ranged }));
+    let begun = reads(&task.apply(at(1), DownloadEvent::ReadBegun { read: 1, ranged }));
     assert_eq!(begun, [(2, 0..64)], "the rest in order");
     for index in 390..400 {
-        task.apply(at(2), Event::ReadPiece { index });
+        task.apply(at(2), DownloadEvent::ReadPiece { index });
     }
     let begun = reads(&task.apply(at(3), cursor(200)));
     assert!(begun.contains(&(3, 200..264)), "{begun:?}");
@@ -48,22 +48,22 @@ fn what_a_client_waits_for_is_read_before_what_lies_before_it() {
 }
 
 /// Leases everything, and delivers ranged bytes until a second read is tried.
-fn reads_a_second(task: &mut Task) -> Vec<(u64, Range<u32>)> {
+fn reads_a_second(task: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
     task.apply(at(0), lease(1, vec![0..200]));
     let mut begun = task.apply(
         at(1),
-        Event::ReadBegun {
+        DownloadEvent::ReadBegun {
             read: 1,
             ranged: true,
         },
     );
     for ms in (10..1000).step_by(10) {
-        let node = Upstream {
+        let node = NodeUpstreamTotals {
             bytes: ms << 10,
             reads: 1,
         };
         let bytes = 10 << 10;
-        begun.extend(task.apply(at(ms), Event::ReadBytes { bytes, node }));
+        begun.extend(task.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
     }
     reads(&begun)
 }
@@ -74,17 +74,17 @@ fn a_second_read_that_finds_no_room_costs_nothing() {
     let second = reads_a_second(&mut task);
     assert_eq!(second.len(), 1);
     let read = second[0].0;
-    let actions = task.apply(at(1000), Event::NoRoom { read });
+    let actions = task.apply(at(1000), DownloadEvent::NoRoom { read });
     assert_eq!(actions, [], "neither the first read nor the lease ends");
-    let ended = |read| Event::ReadEnded {
+    let ended = |read| DownloadEvent::ReadEnded {
         read,
         result: Ok(()),
     };
     for index in 0..64 {
-        task.apply(at(1001), Event::ReadPiece { index });
+        task.apply(at(1001), DownloadEvent::ReadPiece { index });
     }
     let next = task.apply(at(1002), ended(1));
-    let waits = matches!(&next[..], [Action::Read { beside: false, .. }, ..]);
+    let waits = matches!(&next[..], [DownloadAction::Read { beside: false, .. }, ..]);
     assert!(waits, "the next read waits for room: {next:?}");
 }
 
@@ -93,25 +93,27 @@ fn a_second_read_that_finds_no_room_costs_nothing() {
 fn a_second_read_that_is_refused_does_not_end_the_first() {
     let mut task = task(200);
     let second = reads_a_second(&mut task);
-    let refused = |read| Event::ReadEnded {
+    let refused = |read| DownloadEvent::ReadEnded {
         read,
         result: Err(ReturnReason::Unavailable),
     };
     assert_eq!(task.apply(at(1000), refused(second[0].0)), []);
     let bytes = |ms: u64| {
-        let node = Upstream {
+        let node = NodeUpstreamTotals {
             bytes: ms << 10,
             reads: 1,
         };
         let bytes = 10 << 10;
-        Event::ReadBytes { bytes, node }
+        DownloadEvent::ReadBytes { bytes, node }
     };
     for ms in (1010..20_000).step_by(10) {
         let more = reads(&task.apply(at(ms), bytes(ms)));
         assert_eq!(more, [], "asked for again after {} ms", ms - 1000);
     }
     let ended = task.apply(at(20_000), refused(1));
-    let returned = |action: &Action| matches!(action, Action::Tell(Input::LeaseReturn(..)));
+    let returned = |action: &DownloadAction| {
+        matches!(action, DownloadAction::Tell(SessionInput::LeaseReturn(..)))
+    };
     assert!(ended.iter().any(returned), "the last read ends the lease");
 }
 
@@ -121,10 +123,10 @@ fn a_new_parent_gets_its_time_to_move() {
     let mut task = task(200);
     task.apply(at(0), parents(&[("dead", Role::Seed)]));
     let (reader, piece) = (1, Some(0));
-    task.apply(at(0), Event::Cursor { reader, piece });
+    task.apply(at(0), DownloadEvent::Cursor { reader, piece });
     task.apply(at(4500), parents(&[("next", Role::Seed)]));
     let reads_at = (4600..).step_by(100).find(|ms| {
-        let actions = task.apply(at(*ms), Event::Tick);
+        let actions = task.apply(at(*ms), DownloadEvent::Tick);
         !reads(&actions).is_empty()
     });
     assert_eq!(reads_at, Some(9500));
@@ -134,11 +136,11 @@ fn a_new_parent_gets_its_time_to_move() {
 fn ever_new_parents_do_not_keep_a_client_waiting() {
     let mut task = task(200);
     let (reader, piece) = (1, Some(0));
-    task.apply(at(0), Event::Cursor { reader, piece });
+    task.apply(at(0), DownloadEvent::Cursor { reader, piece });
     let reads_at = (0..30).find(|second| {
         let name = format!("seed-{second}");
         let mut actions = task.apply(at(second * 1000), parents(&[(&name, Role::Seed)]));
-        actions.extend(task.apply(at(second * 1000), Event::Tick));
+        actions.extend(task.apply(at(second * 1000), DownloadEvent::Tick));
         !reads(&actions).is_empty()
     });
     assert_eq!(reads_at, Some(10));
@@ -151,14 +153,13 @@ fn a_read_queued_at_the_registry_is_not_stalled() {
     let mut told = 0;
     for second in 1..120 {
         let now = at(second * 1000);
-        let mut actions = task.apply(now, Event::Waiting);
-        actions.extend(task.apply(now + at(500), Event::Tick));
-        let queued =
-            |action: &Action| matches!(action, Action::Tell(Input::Gained(told)) if told.queued);
+        let mut actions = task.apply(now, DownloadEvent::Waiting);
+        actions.extend(task.apply(now + at(500), DownloadEvent::Tick));
+        let queued = |action: &DownloadAction| matches!(action, DownloadAction::Tell(SessionInput::Gained(told)) if told.queued);
         told += actions.iter().filter(|action| queued(action)).count();
         let ended = actions
             .iter()
-            .any(|action| matches!(action, Action::Fail(_)));
+            .any(|action| matches!(action, DownloadAction::Fail(_)));
         assert!(!ended, "after {second} s");
     }
     assert!(told >= 100, "the scheduler hears of it: {told}");
@@ -169,11 +170,11 @@ fn clients_do_not_wait_for_ever_for_another_nodes_turn() {
     let mut task = task(200);
     task.apply(at(0), parents(&[("seed", Role::Seed)]));
     let (reader, piece) = (1, Some(0));
-    task.apply(at(0), Event::Cursor { reader, piece });
+    task.apply(at(0), DownloadEvent::Cursor { reader, piece });
     let reads_at = (1..60).find(|second| {
         let now = at(second * 1000);
-        task.apply(now, Event::Waiting);
-        !reads(&task.apply(now + at(500), Event::Tick)).is_empty()
+        task.apply(now, DownloadEvent::Waiting);
+        !reads(&task.apply(now + at(500), DownloadEvent::Tick)).is_empty()
     });
     assert!(
         reads_at.is_some_and(|second| (30..40).contains(&second)),
@@ -188,14 +189,14 @@ fn read_all(pieces: u32, rate: impl Fn(usize) -> u64) -> Vec<(u64, Range<u32>)> 
     let mut began = Vec::new();
     let mut open: BTreeMap<u64, (Range<u32>, u64)> = BTreeMap::new();
     let mut actions = task.apply(at(0), lease(1, vec![0..pieces]));
-    let mut node = Upstream::default();
+    let mut node = NodeUpstreamTotals::default();
     for ms in (0u64..).step_by(10) {
         let mut answered = Vec::new();
         for (read, pieces) in reads(&actions) {
             began.push((ms, pieces.clone()));
             open.insert(read, (pieces, 0));
             let ranged = true;
-            answered.extend(task.apply(at(ms), Event::ReadBegun { read, ranged }));
+            answered.extend(task.apply(at(ms), DownloadEvent::ReadBegun { read, ranged }));
         }
         actions = answered;
         assert!(open.len() <= 4, "{open:?}");
@@ -203,19 +204,19 @@ fn read_all(pieces: u32, rate: impl Fn(usize) -> u64) -> Vec<(u64, Range<u32>)> 
         node.reads = u32::try_from(open.len()).expect("few");
         for read in open.keys().copied().collect::<Vec<_>>() {
             node.bytes += bytes;
-            actions.extend(task.apply(at(ms), Event::ReadBytes { bytes, node }));
+            actions.extend(task.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
             let (pieces, got) = open.get_mut(&read).expect("open");
             *got += bytes;
             while *got >= PIECE && pieces.start < pieces.end {
                 *got -= PIECE;
                 let index = pieces.start;
                 pieces.start += 1;
-                actions.extend(task.apply(at(ms), Event::ReadPiece { index }));
+                actions.extend(task.apply(at(ms), DownloadEvent::ReadPiece { index }));
             }
             if pieces.start == pieces.end {
                 open.remove(&read);
                 let result = Ok(());
-                actions.extend(task.apply(at(ms), Event::ReadEnded { read, result }));
+                actions.extend(task.apply(at(ms), DownloadEvent::ReadEnded { read, result }));
             }
         }
         if task.held().is_full() {
@@ -254,10 +255,13 @@ fn a_large_blob_is_read_by_one_request_until_ranges_are_known() {
     let begun = reads(&task.apply(at(0), lease(1, vec![0..200])));
     assert_eq!(begun, [(1, 0..64)]);
     for index in 0..63 {
-        assert_eq!(reads(&task.apply(at(1), Event::ReadPiece { index })), []);
+        assert_eq!(
+            reads(&task.apply(at(1), DownloadEvent::ReadPiece { index })),
+            []
+        );
     }
     let ranged = true;
-    let begun = Event::ReadBegun { read: 1, ranged };
+    let begun = DownloadEvent::ReadBegun { read: 1, ranged };
     assert_eq!(reads(&task.apply(at(2), begun)), [(2, 64..128)]);
 }
 
@@ -267,14 +271,17 @@ fn an_upstream_without_ranges_is_read_in_one_stream() {
     task.apply(at(0), lease(1, vec![0..100]));
     let actions = task.apply(
         at(1),
-        Event::ReadBegun {
+        DownloadEvent::ReadBegun {
             read: 1,
             ranged: false,
         },
     );
     assert_eq!(reads(&actions), []);
     for index in 0..100 {
-        assert_eq!(reads(&task.apply(at(2), Event::ReadPiece { index })), []);
+        assert_eq!(
+            reads(&task.apply(at(2), DownloadEvent::ReadPiece { index })),
+            []
+        );
     }
     assert!(task.held().is_full());
 }
@@ -284,11 +291,17 @@ fn a_lease_that_shrinks_stops_what_is_outside_it() {
     let mut task = task(200);
     task.apply(at(0), lease(1, vec![0..200]));
     let ranged = true;
-    task.apply(at(1), Event::ReadBegun { read: 1, ranged });
+    task.apply(at(1), DownloadEvent::ReadBegun { read: 1, ranged });
     for index in 0..60 {
-        task.apply(at(2), Event::ReadPiece { index });
+        task.apply(at(2), DownloadEvent::ReadPiece { index });
     }
     let actions = task.apply(at(3), lease(1, vec![0..64]));
-    assert!(actions.contains(&Action::CancelRead(2)), "{actions:?}");
-    assert!(!actions.contains(&Action::CancelRead(1)), "{actions:?}");
+    assert!(
+        actions.contains(&DownloadAction::CancelRead(2)),
+        "{actions:?}"
+    );
+    assert!(
+        !actions.contains(&DownloadAction::CancelRead(1)),
+        "{actions:?}"
+    );
 }

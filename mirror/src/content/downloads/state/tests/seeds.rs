@@ -2,12 +2,12 @@
 
 use super::*;
 
-fn at_seed(task: &mut Task, ms: u64, pieces: Range<u32>) -> Vec<Action> {
+fn at_seed(task: &mut DownloadState, ms: u64, pieces: Range<u32>) -> Vec<DownloadAction> {
     task.apply(at(ms), offer("seed", pieces, true))
 }
 
 /// Three parents, of which one is a seed and has everything.
-fn task_with_seed() -> (Task, Vec<Action>) {
+fn task_with_seed() -> (DownloadState, Vec<DownloadAction>) {
     let mut task = task(64);
     task.start(at(0), false);
     let named = [
@@ -43,7 +43,7 @@ fn a_busy_seed_is_asked_again_when_it_tells_of_more() {
     let again = Some(at(400));
     for (request, _, _) in fetches(&actions) {
         let end = RequestEnd::Busy { again };
-        let actions = task.apply(at(2), Event::RequestEnded { request, end });
+        let actions = task.apply(at(2), DownloadEvent::RequestEnded { request, end });
         assert!(fetches(&actions).is_empty());
     }
     assert!(

@@ -3,15 +3,15 @@
 use super::*;
 
 /// A task with a waiting client that has just detected a stall.
-fn stuck() -> Task {
+fn stuck() -> DownloadState {
     let mut task = task(256);
     task.apply(at(0), parents(&[("a", Role::Mirror)]));
-    let reader = Event::Cursor {
+    let reader = DownloadEvent::Cursor {
         reader: 1,
         piece: Some(0),
     };
     task.apply(at(0), reader);
-    let actions = task.apply(at(5000), Event::Tick);
+    let actions = task.apply(at(5000), DownloadEvent::Tick);
     assert_eq!(reads(&actions), [(1, 0..64)]);
     task
 }
@@ -28,25 +28,25 @@ fn a_stuck_task_stops_reading_once_a_parent_delivers() {
             .all(|(_, _, want)| want.iter().all(|index| *index >= 64)),
         "{asked:?}"
     );
-    task.apply(at(5200), Event::Arrived { index: 80 });
+    task.apply(at(5200), DownloadEvent::Arrived { index: 80 });
     for index in 0..64 {
-        task.apply(at(5300), Event::ReadPiece { index });
+        task.apply(at(5300), DownloadEvent::ReadPiece { index });
     }
-    let ended = Event::ReadEnded {
+    let ended = DownloadEvent::ReadEnded {
         read: 1,
         result: Ok(()),
     };
     assert_eq!(reads(&task.apply(at(5400), ended)), []);
-    assert_eq!(reads(&task.apply(at(5500), Event::Tick)), []);
+    assert_eq!(reads(&task.apply(at(5500), DownloadEvent::Tick)), []);
 }
 
 #[test]
 fn a_stuck_task_keeps_reading_while_no_parent_delivers() {
     let mut task = stuck();
     for index in 0..64 {
-        task.apply(at(5300), Event::ReadPiece { index });
+        task.apply(at(5300), DownloadEvent::ReadPiece { index });
     }
-    let ended = Event::ReadEnded {
+    let ended = DownloadEvent::ReadEnded {
         read: 1,
         result: Ok(()),
     };
@@ -56,12 +56,16 @@ fn a_stuck_task_keeps_reading_while_no_parent_delivers() {
 #[test]
 fn a_stuck_task_that_cannot_read_upstream_waits_for_others() {
     let mut task = stuck();
-    let ended = Event::ReadEnded {
+    let ended = DownloadEvent::ReadEnded {
         read: 1,
         result: Err(ReturnReason::Unavailable),
     };
     let actions = task.apply(at(5100), ended);
-    assert!(!actions.iter().any(|one| matches!(one, Action::Fail(_))));
+    assert!(
+        !actions
+            .iter()
+            .any(|one| matches!(one, DownloadAction::Fail(_)))
+    );
     assert!(!fetches(&task.apply(at(5200), offer("a", 0..256, true))).is_empty());
 }
 
@@ -71,19 +75,19 @@ fn a_stuck_task_that_can_never_read_upstream_fails_in_the_end() {
     let mut tries = 1;
     for tenth in 51..=300 {
         // It answers, and sends nothing.
-        let begun = Event::ReadBegun {
+        let begun = DownloadEvent::ReadBegun {
             read: tries,
             ranged: true,
         };
         task.apply(at(tenth * 100), begun);
-        let ended = Event::ReadEnded {
+        let ended = DownloadEvent::ReadEnded {
             read: tries,
             result: Err(ReturnReason::Unavailable),
         };
         task.apply(at(tenth * 100), ended);
-        let actions = task.apply(at(tenth * 100), Event::Tick);
+        let actions = task.apply(at(tenth * 100), DownloadEvent::Tick);
         tries += reads(&actions).len() as u64;
-        let failed = actions.contains(&Action::Fail(Failure::Stalled));
+        let failed = actions.contains(&DownloadAction::Fail(SourceFailure::Stalled));
         assert_eq!(failed, tenth == 300, "after {tenth} tenths of a second");
     }
     assert!(tries > 3, "{tries}");
@@ -92,14 +96,20 @@ fn a_stuck_task_that_can_never_read_upstream_fails_in_the_end() {
 #[test]
 fn a_piece_that_comes_slowly_is_no_reason_to_read_upstream() {
     let mut task = task(4);
-    let reader = Event::Cursor {
+    let reader = DownloadEvent::Cursor {
         reader: 1,
         piece: Some(0),
     };
     task.apply(at(0), reader);
     for second in 1..20 {
-        assert_eq!(reads(&task.apply(at(second * 1000), Event::Coming)), []);
-        assert_eq!(reads(&task.apply(at(second * 1000 + 100), Event::Tick)), []);
+        assert_eq!(
+            reads(&task.apply(at(second * 1000), DownloadEvent::Coming)),
+            []
+        );
+        assert_eq!(
+            reads(&task.apply(at(second * 1000 + 100), DownloadEvent::Tick)),
+            []
+        );
     }
 }
 
@@ -107,7 +117,7 @@ fn a_piece_that_comes_slowly_is_no_reason_to_read_upstream() {
 fn a_busy_parent_is_waited_for_and_not_forever() {
     let mut task = task(4);
     task.apply(at(0), parents(&[("a", Role::Seed)]));
-    let reader = Event::Cursor {
+    let reader = DownloadEvent::Cursor {
         reader: 1,
         piece: Some(0),
     };
@@ -118,9 +128,9 @@ fn a_busy_parent_is_waited_for_and_not_forever() {
         let mut actions = Vec::new();
         for (request, _, _) in std::mem::take(&mut requests) {
             let end = RequestEnd::Busy { again: None };
-            actions.extend(task.apply(now, Event::RequestEnded { request, end }));
+            actions.extend(task.apply(now, DownloadEvent::RequestEnded { request, end }));
         }
-        actions.extend(task.apply(now, Event::Tick));
+        actions.extend(task.apply(now, DownloadEvent::Tick));
         requests = fetches(&actions);
         if !reads(&actions).is_empty() {
             assert!(tenth > 300, "after {tenth} tenths of a second");
@@ -137,13 +147,13 @@ fn a_stuck_task_reads_upstream_itself_only_when_a_client_waits() {
         if waits {
             task.apply(
                 at(0),
-                Event::Cursor {
+                DownloadEvent::Cursor {
                     reader: 1,
                     piece: Some(0),
                 },
             );
         }
-        let actions = task.apply(at(5000), Event::Tick);
+        let actions = task.apply(at(5000), DownloadEvent::Tick);
         assert_eq!(!reads(&actions).is_empty(), waits);
     }
 }

@@ -1,12 +1,12 @@
 //! Conflicting information: untrusted piece hashes, leases from several schedulers, and several sources.
 
 use super::*;
-use darner_proto::file::Located;
+use darner_proto::file::FileLocation;
 
 /// The first request to a parent, and the first byte of its expected hash.
-fn first_fetch(actions: &[Action], of: &str) -> Option<(u64, u8)> {
+fn first_fetch(actions: &[DownloadAction], of: &str) -> Option<(u64, u8)> {
     actions.iter().find_map(|action| match action {
-        Action::Fetch {
+        DownloadAction::Fetch {
             request,
             parent,
             want,
@@ -20,14 +20,16 @@ fn first_fetch(actions: &[Action], of: &str) -> Option<(u64, u8)> {
 }
 
 /// A download that accepted a malicious peer's hashes because the seed had nothing yet.
-fn misled() -> Task {
+fn misled() -> DownloadState {
     let mut task = task(1000);
     let both = [("liar", Role::Mirror), ("seed", Role::Seed)];
     task.apply(at(0), parents(&both));
     task.apply(at(5), offer_with_hash("liar", 0..1000, 9, false));
     let mut unvouched = false;
     for ms in (100..=1700).step_by(100) {
-        unvouched |= task.apply(at(ms), Event::Tick).contains(&Action::Unvouch);
+        unvouched |= task
+            .apply(at(ms), DownloadEvent::Tick)
+            .contains(&DownloadAction::Unvouch);
     }
     assert!(unvouched);
     task
@@ -41,7 +43,7 @@ fn a_trusted_hash_replaces_an_untrusted_one() {
     assert_eq!(hash, 0);
     // A mismatch with the trusted hash is reported.
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
-    let actions = task.apply(at(2010), Event::RequestEnded { request, end });
+    let actions = task.apply(at(2010), DownloadEvent::RequestEnded { request, end });
     assert!(reports_failure(&actions, FailureKind::WrongBytes));
 }
 
@@ -54,9 +56,9 @@ fn a_mismatch_with_an_untrusted_hash_is_not_reported() {
     let (request, hash) = first_fetch(&actions, "peer").expect("the peer is asked");
     assert_eq!(hash, 9);
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
-    let actions = task.apply(at(2010), Event::RequestEnded { request, end });
+    let actions = task.apply(at(2010), DownloadEvent::RequestEnded { request, end });
     assert!(!reports_failure(&actions, FailureKind::WrongBytes));
-    let doubts = |action: &Action| matches!(action, Action::Doubt(_));
+    let doubts = |action: &DownloadAction| matches!(action, DownloadAction::Doubt(_));
     assert!(!actions.iter().any(doubts), "{actions:?}");
 }
 
@@ -65,31 +67,31 @@ fn a_lower_lease_number_is_accepted_after_a_scheduler_change() {
     let mut task = task(100);
     let read = reads(&task.apply(at(1), lease(2000, vec![0..100])))[0].0;
     let result = Err(ReturnReason::Unavailable);
-    task.apply(at(2), Event::ReadEnded { read, result });
+    task.apply(at(2), DownloadEvent::ReadEnded { read, result });
     assert_eq!(reads(&task.apply(at(3), lease(1000, vec![0..100]))), []);
-    task.apply(at(3), Event::Scheduler(TaskEvent::Attended));
+    task.apply(at(3), DownloadEvent::Scheduler(TaskEvent::Attended));
     assert_ne!(reads(&task.apply(at(4), lease(1000, vec![0..100]))), []);
 }
 
 #[test]
 fn a_repository_is_preferred_to_a_url() {
-    let url = Supply::File(Arc::new(Located {
+    let url = ContentOrigin::File(Arc::new(FileLocation {
         url: "https://files.example/a".to_owned(),
         validator: None,
     }));
     let geometry = geometry_of(100);
     let (me, held) = ("me".parse().expect("valid"), PieceSet::empty(100));
     let digest = Digest::sha256(b"content");
-    let mut task = Task::new(at(0), digest, me, held, geometry, vec![url.clone()]);
+    let mut task = DownloadState::new(at(0), digest, me, held, geometry, vec![url.clone()]);
     task.start(at(0), true);
-    let repository = Supply::from(source("b"));
-    let actions = task.apply(at(1), Event::Supplied(repository.clone()));
+    let repository = ContentOrigin::from(source("b"));
+    let actions = task.apply(at(1), DownloadEvent::Supplied(repository.clone()));
     let cancelled = actions
         .iter()
-        .filter(|action| matches!(action, Action::CancelRead(_)));
+        .filter(|action| matches!(action, DownloadAction::CancelRead(_)));
     assert_eq!(cancelled.count(), 1);
     let sources = actions.iter().find_map(|action| match action {
-        Action::Read { sources, .. } => Some(sources.clone()),
+        DownloadAction::Read { sources, .. } => Some(sources.clone()),
         _ => None,
     });
     assert_eq!(sources, Some(vec![repository, url]));

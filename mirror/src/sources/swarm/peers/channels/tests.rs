@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use darner_proto::id::Role;
-use darner_service::identity::{Identity, IdentityMetrics, PeerRole, Protocol};
+use darner_service::identity::{IdentityMetrics, PeerRole, ProcessIdentity, Protocol};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
@@ -9,14 +9,14 @@ use super::*;
 const ANSWER: &str = "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nabcde";
 
 /// A peer that answers as a test says, and this node's connections to it.
-struct Scene {
+struct PiecePoolFixture {
     listener: TcpListener,
     host: Host,
-    channels: Channels,
-    shutdown: Shutdown,
+    channels: PieceConnectionPool,
+    shutdown: ProcessShutdown,
 }
 
-impl Scene {
+impl PiecePoolFixture {
     async fn new() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = Host {
@@ -27,13 +27,13 @@ impl Scene {
             signing_key: None,
             upload_slots: 1,
         };
-        let identity = Identity::insecure(&IdentityMetrics::default());
+        let identity = ProcessIdentity::insecure(&IdentityMetrics::default());
         let connector = identity.connector(Protocol::Http1, PeerRole::NODES);
-        let shutdown = Shutdown::default();
+        let shutdown = ProcessShutdown::default();
         Self {
             listener,
             host,
-            channels: Channels::new(connector, shutdown.clone()),
+            channels: PieceConnectionPool::new(connector, shutdown.clone()),
             shutdown,
         }
     }
@@ -42,7 +42,7 @@ impl Scene {
         self.listener.accept().await.unwrap().0
     }
 
-    async fn ask(&self) -> Result<(Response<()>, Body), PeerError> {
+    async fn ask(&self) -> Result<(Response<()>, PeerResponseBody), PeerError> {
         let headers = HeaderMap::new();
         self.channels.ask(&self.host, "/pieces", &headers).await
     }
@@ -88,7 +88,7 @@ async fn request(stream: &mut TcpStream) {
 
 #[tokio::test]
 async fn a_connection_is_used_again() {
-    let scene = Scene::new().await;
+    let scene = PiecePoolFixture::new().await;
     let peer = async {
         let mut stream = scene.accept().await;
         for _ in 0..3 {
@@ -113,7 +113,7 @@ async fn a_connection_is_used_again() {
 
 #[tokio::test]
 async fn a_connection_that_has_ended_costs_no_request() {
-    let scene = Scene::new().await;
+    let scene = PiecePoolFixture::new().await;
     let peer = async {
         let mut stream = scene.accept().await;
         serve(&mut stream, ANSWER).await;
@@ -135,7 +135,7 @@ async fn a_connection_that_has_ended_costs_no_request() {
 
 #[tokio::test]
 async fn a_connection_with_something_left_on_it_is_not_used_again() {
-    let scene = Scene::new().await;
+    let scene = PiecePoolFixture::new().await;
     let peer = async {
         serve(&mut scene.accept().await, ANSWER).await;
         serve(&mut scene.accept().await, &format!("{ANSWER}more")).await;
@@ -155,7 +155,7 @@ async fn a_connection_with_something_left_on_it_is_not_used_again() {
 
 #[tokio::test]
 async fn what_is_cut_off_is_an_error() {
-    let scene = Scene::new().await;
+    let scene = PiecePoolFixture::new().await;
     for answer in [&ANSWER[..20], &ANSWER[..ANSWER.len() - 1], ""] {
         let peer = async { serve(&mut scene.accept().await, answer).await };
         let (_, taken) = tokio::join!(peer, scene.whole());
@@ -166,7 +166,7 @@ async fn what_is_cut_off_is_an_error() {
 
 #[tokio::test]
 async fn a_body_fills_what_room_there_is_and_no_more_than_its_length() {
-    let scene = Scene::new().await;
+    let scene = PiecePoolFixture::new().await;
     let peer = async {
         let mut stream = scene.accept().await;
         serve(&mut stream, &ANSWER[..ANSWER.len() - 3]).await;
@@ -192,7 +192,7 @@ async fn a_body_fills_what_room_there_is_and_no_more_than_its_length() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_connections_expire() {
-    let scene = Scene::new().await;
+    let scene = PiecePoolFixture::new().await;
     let mut stream = scene.used().await;
     assert_eq!(scene.idle(), 1);
     let kept = Instant::now();
@@ -207,7 +207,7 @@ async fn idle_connections_expire() {
 
 #[tokio::test]
 async fn idle_connections_are_limited() {
-    let scene = Scene::new().await;
+    let scene = PiecePoolFixture::new().await;
     let peer = async {
         let mut streams = Vec::new();
         for _ in 0..=IDLE_PER_PEER {

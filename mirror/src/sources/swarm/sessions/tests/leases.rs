@@ -8,18 +8,18 @@ fn a_lease_for_an_unknown_task_begins_one() {
     up(&mut sessions, "s-1");
     let task = Digest::sha256(b"new");
     let lease = lease_of(task);
-    let out = sessions.apply(Input::Received(
+    let out = sessions.apply(SessionInput::Received(
         id("s-1"),
         SchedulerMessage::Lease(lease.clone()),
     ));
-    assert_eq!(out, [Output::Begin(id("s-1"), lease.clone())]);
-    let out = sessions.apply(Input::Declined(id("s-1"), lease));
+    assert_eq!(out, [SessionOutput::Begin(id("s-1"), lease.clone())]);
+    let out = sessions.apply(SessionInput::Declined(id("s-1"), lease));
     let returned = NodeMessage::LeaseReturn {
         task,
         lease: 9,
         reason: ReturnReason::Reader,
     };
-    assert_eq!(out, [Output::Send(id("s-1"), returned)]);
+    assert_eq!(out, [SessionOutput::Send(id("s-1"), returned)]);
 }
 
 #[test]
@@ -29,14 +29,17 @@ fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
     up(&mut sessions, "s-2");
     let join = owned_by_second();
     let task = join.task;
-    sessions.apply(Input::Join(join));
+    sessions.apply(SessionInput::Join(join));
     let lease = lease_of(task);
-    let out = sessions.apply(Input::Received(id("s-1"), SchedulerMessage::Lease(lease)));
+    let out = sessions.apply(SessionInput::Received(
+        id("s-1"),
+        SchedulerMessage::Lease(lease),
+    ));
     let (to, told) = joined_at(&out).expect("tells it of its part");
     assert_eq!((to, told.lease.map(|one| one.lease)), (id("s-1"), Some(9)));
     assert!(
         !out.iter()
-            .any(|output| matches!(output, Output::Notify(..)))
+            .any(|output| matches!(output, SessionOutput::Notify(..)))
     );
     let progress = Progress {
         task,
@@ -46,11 +49,11 @@ fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
         rates: Vec::new(),
         queued: false,
     };
-    let out = sessions.apply(Input::Gained(progress));
+    let out = sessions.apply(SessionInput::Gained(progress));
     let told: BTreeSet<_> = out
         .iter()
         .filter_map(|output| match output {
-            Output::Send(to, NodeMessage::Progress(_)) => Some(to.clone()),
+            SessionOutput::Send(to, NodeMessage::Progress(_)) => Some(to.clone()),
             _ => None,
         })
         .collect();
@@ -59,7 +62,7 @@ fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
         task,
         reason: ReturnReason::Unavailable,
     };
-    assert_eq!(sessions.apply(Input::Received(id("s-1"), none)), []);
+    assert_eq!(sessions.apply(SessionInput::Received(id("s-1"), none)), []);
 }
 
 #[test]
@@ -76,21 +79,24 @@ fn a_task_begun_under_another_views_lease_is_told_to_both() {
             task,
             ..lease.clone()
         };
-        sessions.apply(Input::Received(id("s-1"), SchedulerMessage::Lease(begun)));
+        sessions.apply(SessionInput::Received(
+            id("s-1"),
+            SchedulerMessage::Lease(begun),
+        ));
     }
-    let leased = Input::Received(id("s-1"), SchedulerMessage::Lease(lease.clone()));
+    let leased = SessionInput::Received(id("s-1"), SchedulerMessage::Lease(lease.clone()));
     let out = sessions.apply(leased.clone());
-    assert_eq!(out, [Output::Begin(id("s-1"), lease)]);
+    assert_eq!(out, [SessionOutput::Begin(id("s-1"), lease)]);
     join.lease = Some(LeaseClaim {
         lease: 9,
         ranges: vec![0..4],
     });
-    let mut out = sessions.apply(Input::Join(join));
+    let mut out = sessions.apply(SessionInput::Join(join));
     out.extend(sessions.apply(leased));
     let told: BTreeSet<_> = out
         .iter()
         .filter_map(|output| match output {
-            Output::Send(to, NodeMessage::Join(_)) => Some(to.clone()),
+            SessionOutput::Send(to, NodeMessage::Join(_)) => Some(to.clone()),
             _ => None,
         })
         .collect();
