@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::place;
 
 /// What each member may use of the others, other than for its own tests.
-const CRATES: [(&str, &[&str]); 8] = [
+const CRATES: [(&str, &[&str]); 9] = [
     // For tests of the others.
     ("mutate", &[]),
     ("proto", &[]),
@@ -18,8 +18,18 @@ const CRATES: [(&str, &[&str]); 8] = [
     ("scheduler", &["darner-proto", "darner-service"]),
     ("manager", &["darner-proto", "darner-service"]),
     (
+        "simulator",
+        &[
+            "darner-proto",
+            "darner-service",
+            "darner-mirror",
+            "darner-scheduler",
+        ],
+    ),
+    (
         "cli",
         &[
+            "darner-simulator",
             "darner-proto",
             "darner-service",
             "darner-mirror",
@@ -109,7 +119,10 @@ const OWNERS: [(&str, &[&str]); 8] = [
             "manager/src/clusters",
         ],
     ),
-    ("clap", &["cli/src"]),
+    (
+        "clap",
+        &["cli/src", "simulator/src/scenario", "simulator/src/tests"],
+    ),
 ];
 
 /// Parts that decide and do nothing else.
@@ -211,7 +224,15 @@ fn store_upstream_and_swarm_do_not_know_each_other() -> Result<()> {
 
 #[test]
 fn every_outside_library_has_its_owner() -> Result<()> {
-    let sources = sources(&["proto", "service", "mirror", "scheduler", "manager", "cli"])?;
+    let sources = sources(&[
+        "proto",
+        "service",
+        "mirror",
+        "scheduler",
+        "manager",
+        "simulator",
+        "cli",
+    ])?;
     for (library, owners) in OWNERS {
         let mut used = false;
         for (path, text) in &sources {

@@ -11,17 +11,17 @@ use darner_proto::id::{HostId, Role};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
 
-use super::exchange::Exchange;
-use super::node::{ContentId, Download, SimBehaviour, SimOffer};
-use super::queue::Time;
-use super::world::{SimEvent, SimPendingWork, World};
+use crate::exchange::Exchange;
+use crate::node::{ContentId, Download, SimBehaviour, SimOffer};
+use crate::queue::Time;
+use crate::world::{SimEvent, SimPendingWork, World};
 
 /// All of the model's clients share one reader id.
 const READER: u64 = 1;
 
 impl World {
     /// The host's clients ask for their images.
-    pub(super) fn begin(&mut self, host: u32) {
+    pub(crate) fn begin(&mut self, host: u32) {
         if self.is_gone(host) {
             return;
         }
@@ -50,7 +50,7 @@ impl World {
     }
 
     /// Begins a download, under a lease or not.
-    pub(super) fn begin_download(
+    pub(crate) fn begin_download(
         &mut self,
         host: u32,
         content: ContentId,
@@ -106,7 +106,7 @@ impl World {
     }
 
     /// Handles a lease for a task that the host's sessions do not know.
-    pub(super) fn take_lease(&mut self, host: u32, scheduler: HostId, lease: Lease) {
+    pub(crate) fn take_lease(&mut self, host: u32, scheduler: HostId, lease: Lease) {
         let Some(content) = self.content_of(&lease.task) else {
             return;
         };
@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Trusts the signers that the scheduler names; without a scheduler, the seeds that it named before.
-    pub(super) fn note_signers(&mut self, host: u32, content: ContentId, event: &Heard) {
+    pub(crate) fn note_signers(&mut self, host: u32, content: ContentId, event: &Heard) {
         let named: Vec<_> = match event {
             Heard::Parents { signers, .. } => signers.iter().map(|(id, _)| id).collect(),
             Heard::Alone { owners, .. } => owners.iter().map(|owner| &owner.id).collect(),
@@ -143,7 +143,7 @@ impl World {
     }
 
     /// Time passes for a host.
-    pub(super) fn tick(&mut self, host: u32) {
+    pub(crate) fn tick(&mut self, host: u32) {
         if self.is_gone(host) {
             return;
         }
@@ -160,7 +160,7 @@ impl World {
     }
 
     /// Does what a task has decided.
-    pub(super) fn do_task(&mut self, host: u32, content: ContentId, action: DownloadAction) {
+    pub(crate) fn do_task(&mut self, host: u32, content: ContentId, action: DownloadAction) {
         match action {
             DownloadAction::Subscribe(parent) => {
                 if let Some(parent) = self.number_of(&parent.id) {
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// A piece is verified and written.
-    pub(super) fn gained(&mut self, host: u32, content: ContentId, index: u32) {
+    pub(crate) fn gained(&mut self, host: u32, content: ContentId, index: u32) {
         self.offer_piece(host, content, index);
         let node = &self.nodes[host as usize];
         let (Some(download), Some(offer)) =
@@ -265,7 +265,7 @@ impl World {
     }
 
     /// Reports a received piece to the host's task.
-    pub(super) fn arrived(&mut self, host: u32, content: ContentId, index: u32, event: TaskEvent) {
+    pub(crate) fn arrived(&mut self, host: u32, content: ContentId, index: u32, event: TaskEvent) {
         self.contents[usize::from(content)].holders.add(host, index);
         self.task_event(host, content, event);
     }
@@ -344,7 +344,7 @@ impl World {
     }
 
     /// Whether the host is one whose pull is measured.
-    pub(super) fn is_measured(&self, host: u32) -> bool {
+    pub(crate) fn is_measured(&self, host: u32) -> bool {
         let node = &self.nodes[host as usize];
         node.nature == SimBehaviour::Honest && node.host.role == Role::Mirror
     }

@@ -11,11 +11,11 @@ use darner_proto::id::HostId;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
-use super::exchange::{Exchange, ExchangeId};
-use super::network::TransferId;
-use super::node::{ContentId, SimBehaviour, SimDeparture};
-use super::queue::Time;
-use super::world::{SimEvent, SimPendingWork, World};
+use crate::exchange::{Exchange, ExchangeId};
+use crate::network::TransferId;
+use crate::node::{ContentId, SimBehaviour, SimDeparture};
+use crate::queue::Time;
+use crate::world::{SimEvent, SimPendingWork, World};
 
 /// A parent answers within this time, or it has failed.
 const ANSWER_TIMEOUT: Time = 3_000_000_000;
@@ -27,7 +27,7 @@ const PROGRESS_AFTER: Time = 500_000_000;
 const WAITING_EVERY: Time = 1_000_000_000;
 
 impl World {
-    pub(super) fn open_exchange(&mut self, exchange: Exchange) -> ExchangeId {
+    pub(crate) fn open_exchange(&mut self, exchange: Exchange) -> ExchangeId {
         let (child, content, number) = (exchange.child, exchange.content, exchange.number);
         if exchange.parent.is_none() {
             self.nodes[child as usize].upstream.reads += 1;
@@ -40,7 +40,7 @@ impl World {
     }
 
     /// A request arrives at the parent.
-    pub(super) fn asked(&mut self, id: ExchangeId) {
+    pub(crate) fn asked(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else {
             return;
         };
@@ -58,11 +58,11 @@ impl World {
         self.upload_asked(parent, id);
     }
 
-    pub(super) fn refuse(&mut self, id: ExchangeId, kind: FailureKind) {
+    pub(crate) fn refuse(&mut self, id: ExchangeId, kind: FailureKind) {
         self.refuse_with(id, RequestEnd::Failed(kind));
     }
 
-    pub(super) fn refuse_with(&mut self, id: ExchangeId, end: RequestEnd) {
+    pub(crate) fn refuse_with(&mut self, id: ExchangeId, end: RequestEnd) {
         let Some(exchange) = self.exchanges.get(id) else {
             return;
         };
@@ -73,7 +73,7 @@ impl World {
     }
 
     /// The parent sends these pieces.
-    pub(super) fn send_run(&mut self, parent: u32, id: ExchangeId, pieces: Range<u32>) {
+    pub(crate) fn send_run(&mut self, parent: u32, id: ExchangeId, pieces: Range<u32>) {
         let offers = &self.nodes[parent as usize].offers;
         let exchange = self.exchanges.get_mut(id);
         let Some(exchange) = exchange.filter(|one| offers.contains_key(&one.content)) else {
@@ -97,7 +97,7 @@ impl World {
     }
 
     /// The answer begins to arrive: the child learns what is sent.
-    pub(super) fn answered(&mut self, id: ExchangeId) {
+    pub(crate) fn answered(&mut self, id: ExchangeId) {
         let now = self.queue.now;
         let Some(exchange) = self.exchanges.get_mut(id) else {
             return;
@@ -113,7 +113,7 @@ impl World {
     }
 
     /// The sender has sent everything.
-    pub(super) fn sent(&mut self, transfer: TransferId) {
+    pub(crate) fn sent(&mut self, transfer: TransferId) {
         let Some(id) = self.exchanges.of(transfer) else {
             return;
         };
@@ -133,7 +133,7 @@ impl World {
     }
 
     /// Bytes have come.
-    pub(super) fn bytes_arrived(&mut self, transfer: TransferId, bytes: u32) {
+    pub(crate) fn bytes_arrived(&mut self, transfer: TransferId, bytes: u32) {
         let now = self.queue.now;
         let Some(id) = self.exchanges.of(transfer) else {
             return;
@@ -185,7 +185,7 @@ impl World {
     }
 
     /// A piece of an exchange is there whole: it is checked, and then it is held.
-    pub(super) fn written(&mut self, id: ExchangeId, piece: u32) {
+    pub(crate) fn written(&mut self, id: ExchangeId, piece: u32) {
         let Some(exchange) = self.exchanges.get(id) else {
             return;
         };
@@ -251,7 +251,7 @@ impl World {
     }
 
     /// Whether the host has asked upstream for some of the content, some time ago, and has no answer.
-    pub(super) fn waits_for_upstream(&self, host: u32, content: ContentId) -> bool {
+    pub(crate) fn waits_for_upstream(&self, host: u32, content: ContentId) -> bool {
         let download = self.nodes[host as usize].downloads.get(&content);
         let open = download.into_iter().flat_map(|one| &one.exchanges);
         let mut open = open.filter_map(|(_, id)| self.exchanges.get(*id));
@@ -262,7 +262,7 @@ impl World {
     }
 
     /// Upstream answers a read.
-    pub(super) fn read_answered(&mut self, id: ExchangeId) {
+    pub(crate) fn read_answered(&mut self, id: ExchangeId) {
         if self.upstream_off {
             return self.end_read(id, Err(ReturnReason::Unavailable));
         }
@@ -289,11 +289,11 @@ impl World {
     }
 
     /// The link of upstream comes after those of the hosts.
-    pub(super) fn upstream(&self) -> u32 {
+    pub(crate) fn upstream(&self) -> u32 {
         u32::try_from(self.nodes.len()).unwrap_or(u32::MAX)
     }
 
-    pub(super) fn end_read(&mut self, id: ExchangeId, result: Result<(), ReturnReason>) {
+    pub(crate) fn end_read(&mut self, id: ExchangeId, result: Result<(), ReturnReason>) {
         if let Some(exchange) = self.close(id) {
             let read = exchange.number;
             let ended = TaskEvent::ReadEnded { read, result };
@@ -301,7 +301,7 @@ impl World {
         }
     }
 
-    pub(super) fn end_exchange(&mut self, id: ExchangeId, end: RequestEnd) {
+    pub(crate) fn end_exchange(&mut self, id: ExchangeId, end: RequestEnd) {
         if let Some(exchange) = self.close(id) {
             let request = exchange.number;
             let ended = TaskEvent::RequestEnded { request, end };
@@ -309,7 +309,7 @@ impl World {
         }
     }
 
-    pub(super) fn cancel(&mut self, host: u32, content: ContentId, number: u64) {
+    pub(crate) fn cancel(&mut self, host: u32, content: ContentId, number: u64) {
         let download = self.nodes[host as usize].downloads.get(&content);
         if let Some(id) = download.and_then(|one| one.exchange(number)) {
             self.close(id);
@@ -317,7 +317,7 @@ impl World {
     }
 
     /// Ends an exchange: stops its transfer and frees its upload slot.
-    pub(super) fn close(&mut self, id: ExchangeId) -> Option<Exchange> {
+    pub(crate) fn close(&mut self, id: ExchangeId) -> Option<Exchange> {
         let exchange = self.exchanges.remove(id)?;
         let node = &mut self.nodes[exchange.child as usize];
         if exchange.parent.is_none() {
@@ -355,7 +355,7 @@ impl World {
     }
 
     /// Times out silent parents, and reports slow transfers and waiting reads to their tasks.
-    pub(super) fn tick_exchanges(&mut self, host: u32) {
+    pub(crate) fn tick_exchanges(&mut self, host: u32) {
         let now = self.queue.now;
         let downloads = self.nodes[host as usize].downloads.values();
         let open = downloads.flat_map(|download| &download.exchanges);

@@ -5,25 +5,25 @@ use std::sync::Arc;
 
 use darner_proto::piece_map::PieceRun;
 
-use super::network::TransferId;
-use super::node::ContentId;
-use super::queue::Time;
+use crate::network::TransferId;
+use crate::node::ContentId;
+use crate::queue::Time;
 
 /// A request's slot, and a generation that tells reuses of the slot apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct ExchangeId {
+pub(crate) struct ExchangeId {
     place: u32,
     generation: u32,
 }
 
 impl ExchangeId {
     /// Encodes the id as a unique number.
-    pub(super) fn number(self) -> u64 {
+    pub(crate) fn number(self) -> u64 {
         (u64::from(self.generation) << 32) | u64::from(self.place)
     }
 
     /// The request of this number.
-    pub(super) fn numbered(number: u64) -> Self {
+    pub(crate) fn numbered(number: u64) -> Self {
         Self {
             place: (number & u64::from(u32::MAX)) as u32,
             generation: (number >> 32) as u32,
@@ -33,39 +33,39 @@ impl ExchangeId {
 
 /// A request and what came of it so far.
 #[derive(Debug)]
-pub(super) struct Exchange {
-    pub(super) child: u32,
-    pub(super) content: ContentId,
+pub(crate) struct Exchange {
+    pub(crate) child: u32,
+    pub(crate) content: ContentId,
     /// The number the child's task gave it.
-    pub(super) number: u64,
+    pub(crate) number: u64,
     /// `None` is upstream.
-    pub(super) parent: Option<u32>,
+    pub(crate) parent: Option<u32>,
     /// The parent is a seed.
-    pub(super) from_seed: bool,
+    pub(crate) from_seed: bool,
     /// The parent is in another zone.
-    pub(super) crosses: bool,
-    pub(super) want: Vec<(u32, Arc<PieceRun>)>,
+    pub(crate) crosses: bool,
+    pub(crate) want: Vec<(u32, Arc<PieceRun>)>,
     /// The parent must serve it at once or refuse it, not queue it.
-    pub(super) at_once: bool,
+    pub(crate) at_once: bool,
     /// What is sent.
-    pub(super) pieces: Range<u32>,
+    pub(crate) pieces: Range<u32>,
     /// When the answer began.
-    pub(super) answered: Option<Time>,
+    pub(crate) answered: Option<Time>,
     /// How many bytes have come.
-    pub(super) received: u64,
+    pub(crate) received: u64,
     /// The piece that comes now, and how many of its bytes there are.
-    pub(super) piece: u32,
-    pub(super) got: u64,
-    pub(super) transfer: Option<TransferId>,
+    pub(crate) piece: u32,
+    pub(crate) got: u64,
+    pub(crate) transfer: Option<TransferId>,
     /// It has one of the parent's upload slots.
-    pub(super) holds_slot: bool,
+    pub(crate) holds_slot: bool,
     /// The time of its last activity.
-    pub(super) heard: Time,
+    pub(crate) heard: Time,
 }
 
 /// All requests.
 #[derive(Debug, Default)]
-pub(super) struct Exchanges {
+pub(crate) struct Exchanges {
     places: Vec<(u32, Option<Exchange>)>,
     free: Vec<u32>,
     /// The exchange of each transfer, indexed by the transfer's slot.
@@ -73,7 +73,7 @@ pub(super) struct Exchanges {
 }
 
 impl Exchanges {
-    pub(super) fn add(&mut self, exchange: Exchange) -> ExchangeId {
+    pub(crate) fn add(&mut self, exchange: Exchange) -> ExchangeId {
         let place = self.free.pop().unwrap_or_else(|| {
             self.places.push((0, None));
             u32::try_from(self.places.len() - 1).unwrap_or(u32::MAX)
@@ -86,17 +86,17 @@ impl Exchanges {
         }
     }
 
-    pub(super) fn get(&self, id: ExchangeId) -> Option<&Exchange> {
+    pub(crate) fn get(&self, id: ExchangeId) -> Option<&Exchange> {
         let (generation, exchange) = self.places.get(id.place as usize)?;
         exchange.as_ref().filter(|_| *generation == id.generation)
     }
 
-    pub(super) fn get_mut(&mut self, id: ExchangeId) -> Option<&mut Exchange> {
+    pub(crate) fn get_mut(&mut self, id: ExchangeId) -> Option<&mut Exchange> {
         let (generation, exchange) = self.places.get_mut(id.place as usize)?;
         exchange.as_mut().filter(|_| *generation == id.generation)
     }
 
-    pub(super) fn remove(&mut self, id: ExchangeId) -> Option<Exchange> {
+    pub(crate) fn remove(&mut self, id: ExchangeId) -> Option<Exchange> {
         let (generation, exchange) = self.places.get_mut(id.place as usize)?;
         if *generation != id.generation {
             return None;
@@ -108,7 +108,7 @@ impl Exchanges {
     }
 
     /// Those that `host` is the parent of.
-    pub(super) fn from(&self, host: u32) -> Vec<ExchangeId> {
+    pub(crate) fn from(&self, host: u32) -> Vec<ExchangeId> {
         let places = (0u32..).zip(&self.places);
         let theirs = places.filter(|(_, (_, exchange))| {
             exchange
@@ -124,7 +124,7 @@ impl Exchanges {
     }
 
     /// Reads of upstream.
-    pub(super) fn reads(&self) -> Vec<ExchangeId> {
+    pub(crate) fn reads(&self) -> Vec<ExchangeId> {
         let places = (0u32..).zip(&self.places);
         let reads = places
             .filter(|(_, (_, exchange))| exchange.as_ref().is_some_and(|one| one.parent.is_none()));
@@ -137,7 +137,7 @@ impl Exchanges {
     }
 
     /// The transfer carries the exchange's bytes.
-    pub(super) fn carry(&mut self, id: ExchangeId, transfer: TransferId) {
+    pub(crate) fn carry(&mut self, id: ExchangeId, transfer: TransferId) {
         if self.owners.len() <= transfer.place() {
             self.owners.resize(transfer.place() + 1, None);
         }
@@ -147,7 +147,7 @@ impl Exchanges {
         }
     }
 
-    pub(super) fn of(&self, transfer: TransferId) -> Option<ExchangeId> {
+    pub(crate) fn of(&self, transfer: TransferId) -> Option<ExchangeId> {
         let (carries, id) = (*self.owners.get(transfer.place())?)?;
         (carries == transfer).then_some(id)
     }

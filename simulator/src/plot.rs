@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::report::Report;
+use crate::report::SimReport;
 
 const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 420.0;
@@ -14,7 +14,7 @@ const BOTTOM: f64 = 50.0;
 const MAX_POINTS: usize = 1000;
 
 /// The picture as SVG text.
-pub(super) fn draw(report: &Report, title: &str) -> String {
+pub fn draw(report: &SimReport, title: &str) -> String {
     let times = report.completions();
     let last = times.last().copied().unwrap_or(0.0);
     let longest = (last.max(report.bound()) * 1.05).max(f64::MIN_POSITIVE);

@@ -12,19 +12,19 @@ use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput};
 use darner_proto::scheduler::{FailureKind, NodeMessage, SchedulerMessage};
 use darner_scheduler::swarm::SessionId;
 
-use super::attendance::{SchedulerNumber, SimSchedulers};
-use super::count::SimCounters;
-use super::exchange::{ExchangeId, Exchanges};
-use super::fault::SimFaultEvent;
-use super::network::{Network, SimLinkEvent, SimTransferProgress};
-use super::node::{ContentId, SimContent, SimDeparture, SimNode};
-use super::offer::SimAvailabilityFrame;
-use super::plan::SimPlan;
-use super::queue::{Queue, Time, nanos};
+use crate::attendance::{SchedulerNumber, SimSchedulers};
+use crate::count::SimCounters;
+use crate::exchange::{ExchangeId, Exchanges};
+use crate::fault::SimFaultEvent;
+use crate::network::{Network, SimLinkEvent, SimTransferProgress};
+use crate::node::{ContentId, SimContent, SimDeparture, SimNode};
+use crate::offer::SimAvailabilityFrame;
+use crate::plan::SimPlan;
+use crate::queue::{Queue, Time, nanos};
 
 /// An event of the model.
 #[derive(Debug)]
-pub(super) enum SimEvent {
+pub(crate) enum SimEvent {
     Link(SimLinkEvent),
     /// A host's clients ask for their images.
     Begin(u32),
@@ -74,7 +74,7 @@ impl From<SimLinkEvent> for SimEvent {
 
 /// What is still to be carried out.
 #[derive(Debug)]
-pub(super) enum SimPendingWork {
+pub(crate) enum SimPendingWork {
     Task(u32, ContentId, DownloadAction),
     Session(u32, SessionOutput),
     Input(u32, SessionInput),
@@ -82,23 +82,23 @@ pub(super) enum SimPendingWork {
 
 /// The whole state of a simulation.
 #[derive(Debug)]
-pub(super) struct World {
-    pub(super) plan: SimPlan,
-    pub(super) queue: Queue<SimEvent>,
-    pub(super) network: Network,
-    pub(super) nodes: Vec<SimNode>,
-    pub(super) contents: Vec<SimContent>,
-    pub(super) exchanges: Exchanges,
-    pub(super) attendance: SimSchedulers,
-    pub(super) counts: SimCounters,
-    pub(super) upstream_off: bool,
-    pub(super) todo: VecDeque<SimPendingWork>,
+pub(crate) struct World {
+    pub(crate) plan: SimPlan,
+    pub(crate) queue: Queue<SimEvent>,
+    pub(crate) network: Network,
+    pub(crate) nodes: Vec<SimNode>,
+    pub(crate) contents: Vec<SimContent>,
+    pub(crate) exchanges: Exchanges,
+    pub(crate) attendance: SimSchedulers,
+    pub(crate) counts: SimCounters,
+    pub(crate) upstream_off: bool,
+    pub(crate) todo: VecDeque<SimPendingWork>,
 }
 
 impl World {
     /// Runs until every host that is still there has what it wants, or has failed, or `limit` is
     /// over.
-    pub(super) fn run(&mut self, limit: Time) {
+    pub(crate) fn run(&mut self, limit: Time) {
         while self.counts.unfinished > 0
             && let Some(event) = self.queue.take()
         {
@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Passes an event to a host's task.
-    pub(super) fn task_event(&mut self, host: u32, content: ContentId, event: TaskEvent) {
+    pub(crate) fn task_event(&mut self, host: u32, content: ContentId, event: TaskEvent) {
         self.catch_up(host, content);
         let now = self.queue.now;
         let Some(download) = self.nodes[host as usize].downloads.get_mut(&content) else {
@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Queues a task's actions and updates its timer.
-    pub(super) fn task_decided(
+    pub(crate) fn task_decided(
         &mut self,
         host: u32,
         content: ContentId,
@@ -218,7 +218,7 @@ impl World {
         }
     }
 
-    pub(super) fn latency(&self, one: u32, other: u32) -> Time {
+    pub(crate) fn latency(&self, one: u32, other: u32) -> Time {
         if self.plan.latency.0 == self.plan.latency.1 {
             return self.plan.latency.0;
         }
@@ -230,25 +230,25 @@ impl World {
         }
     }
 
-    pub(super) fn is_gone(&self, host: u32) -> bool {
+    pub(crate) fn is_gone(&self, host: u32) -> bool {
         self.nodes[host as usize].gone.is_some()
     }
 
-    pub(super) fn how_gone(&self, host: u32) -> Option<SimDeparture> {
+    pub(crate) fn how_gone(&self, host: u32) -> Option<SimDeparture> {
         self.nodes[host as usize].gone
     }
 
     /// The number of the host with this name; hosts are named by their number.
-    pub(super) fn number_of(&self, id: &darner_proto::id::HostId) -> Option<u32> {
+    pub(crate) fn number_of(&self, id: &darner_proto::id::HostId) -> Option<u32> {
         let (_, number) = id.as_str().rsplit_once('-')?;
         number.parse().ok()
     }
 
-    pub(super) fn content_of(&self, task: &darner_proto::id::TaskId) -> Option<ContentId> {
+    pub(crate) fn content_of(&self, task: &darner_proto::id::TaskId) -> Option<ContentId> {
         let at = self.contents.iter().position(|one| one.task == *task)?;
         ContentId::try_from(at).ok()
     }
 
     /// The tick interval, the same as in the mirror's driver.
-    pub(super) const TICK: Time = Duration::from_millis(100).as_nanos() as Time;
+    pub(crate) const TICK: Time = Duration::from_millis(100).as_nanos() as Time;
 }

@@ -11,8 +11,8 @@ use darner_proto::invalid::Invalid;
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
 use darner_scheduler::swarm::{self, SchedulerOptions, SchedulerState, SessionId};
 
-use super::queue::{Time, nanos};
-use super::world::{SimEvent, SimPendingWork, World};
+use crate::queue::{Time, nanos};
+use crate::world::{SimEvent, SimPendingWork, World};
 
 /// The interval between a node's heartbeats.
 const HEARTBEAT: Time = 1_000_000_000;
@@ -22,20 +22,20 @@ const MILLISECOND: Time = 1_000_000;
 const REDIAL: Time = 50_000_000;
 
 /// The index of a scheduler.
-pub(super) type SchedulerNumber = u16;
+pub(crate) type SchedulerNumber = u16;
 
 /// The schedulers and their sessions.
 #[derive(Debug)]
-pub(super) struct SimSchedulers {
+pub(crate) struct SimSchedulers {
     schedulers: Vec<SimScheduler>,
     /// The host and scheduler of each live session.
     live: BTreeMap<SessionId, (u32, SchedulerNumber)>,
     /// How many sessions there were.
     sessions: u64,
     /// Messages to and from the schedulers, and wall time spent in them.
-    pub(super) messages: u64,
-    pub(super) events: u64,
-    pub(super) spent: Duration,
+    pub(crate) messages: u64,
+    pub(crate) events: u64,
+    pub(crate) spent: Duration,
 }
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ struct SimScheduler {
 
 impl SimSchedulers {
     /// Creates `count` schedulers, all down.
-    pub(super) fn new(count: SchedulerNumber) -> Result<Self, Invalid> {
+    pub(crate) fn new(count: SchedulerNumber) -> Result<Self, Invalid> {
         let schedulers = (0..count).map(|number| {
             Ok(SimScheduler {
                 id: format!("scheduler-{number}").parse()?,
@@ -67,12 +67,12 @@ impl SimSchedulers {
         })
     }
 
-    pub(super) fn numbers(&self) -> Range<SchedulerNumber> {
+    pub(crate) fn numbers(&self) -> Range<SchedulerNumber> {
         0..SchedulerNumber::try_from(self.schedulers.len()).unwrap_or(SchedulerNumber::MAX)
     }
 
     /// The list of schedulers that nodes are given.
-    pub(super) fn view(&self) -> Vec<(HostId, String)> {
+    pub(crate) fn view(&self) -> Vec<(HostId, String)> {
         let ids = self.schedulers.iter().map(|one| one.id.clone());
         ids.map(|id| (id, String::new())).collect()
     }
@@ -93,7 +93,7 @@ impl SimSchedulers {
 
 impl World {
     /// Starts a scheduler with empty state.
-    pub(super) fn scheduler_starts(&mut self, number: SchedulerNumber) {
+    pub(crate) fn scheduler_starts(&mut self, number: SchedulerNumber) {
         let now = self.queue.now;
         let options = SchedulerOptions {
             scheduler: self.attendance.id(number),
@@ -105,7 +105,7 @@ impl World {
     }
 
     /// Stops a scheduler and ends all its sessions.
-    pub(super) fn scheduler_stops(&mut self, number: SchedulerNumber) {
+    pub(crate) fn scheduler_stops(&mut self, number: SchedulerNumber) {
         self.attendance.schedulers[usize::from(number)].swarm = None;
         let scheduler = self.attendance.id(number);
         for host in 0..self.upstream() {
@@ -119,7 +119,7 @@ impl World {
     }
 
     /// Opens the host's session, and sends its Hello and inventory.
-    pub(super) fn attend(&mut self, host: u32, number: SchedulerNumber) {
+    pub(crate) fn attend(&mut self, host: u32, number: SchedulerNumber) {
         if self.is_gone(host) || !self.attendance.is_up(number) {
             return;
         }
@@ -141,7 +141,7 @@ impl World {
     }
 
     /// The host's sessions end, and the schedulers notice.
-    pub(super) fn hang_up(&mut self, host: u32) {
+    pub(crate) fn hang_up(&mut self, host: u32) {
         for number in self.attendance.numbers() {
             let session = self.nodes[host as usize].sessions_with[usize::from(number)].take();
             if let Some(session) = session {
@@ -151,7 +151,7 @@ impl World {
         }
     }
 
-    pub(super) fn heartbeat(&mut self, host: u32) {
+    pub(crate) fn heartbeat(&mut self, host: u32) {
         let now = self.queue.now;
         let node = &mut self.nodes[host as usize];
         if now - node.last_heartbeat >= HEARTBEAT {
@@ -169,21 +169,21 @@ impl World {
         }
     }
 
-    pub(super) fn scheduler_receives(&mut self, session: SessionId, message: NodeMessage) {
+    pub(crate) fn scheduler_receives(&mut self, session: SessionId, message: NodeMessage) {
         if let Some((_, number)) = self.attendance.live.get(&session).copied() {
             self.attendance.messages += 1;
             self.scheduler_event(number, swarm::SchedulerEvent::Message(session, message));
         }
     }
 
-    pub(super) fn scheduler_tick(&mut self, number: SchedulerNumber) {
+    pub(crate) fn scheduler_tick(&mut self, number: SchedulerNumber) {
         self.scheduler_event(number, swarm::SchedulerEvent::Tick);
         let tick = SimEvent::SchedulerTick(number);
         self.queue.after(nanos(swarm::TICK), tick);
     }
 
     /// Lets the scheduler work off pending parent evaluations, as its driver does.
-    pub(super) fn scheduler_turn(&mut self, number: SchedulerNumber) {
+    pub(crate) fn scheduler_turn(&mut self, number: SchedulerNumber) {
         self.attendance.schedulers[usize::from(number)].turn_due = false;
         self.scheduler_event(number, swarm::SchedulerEvent::Turn);
     }
@@ -229,7 +229,7 @@ impl World {
         }
     }
 
-    pub(super) fn node_receives(&mut self, session: SessionId, message: SchedulerMessage) {
+    pub(crate) fn node_receives(&mut self, session: SessionId, message: SchedulerMessage) {
         let Some((host, number)) = self.attendance.live.get(&session).copied() else {
             return;
         };
@@ -240,7 +240,7 @@ impl World {
     }
 
     /// Carries out what a host's sessions decide.
-    pub(super) fn do_session(&mut self, host: u32, output: SessionOutput) {
+    pub(crate) fn do_session(&mut self, host: u32, output: SessionOutput) {
         match output {
             SessionOutput::Send(scheduler, message) => {
                 if let Some(number) = self.attendance.number_of(&scheduler) {

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::queue::{Queue, Time};
+use crate::queue::{Queue, Time};
 
 /// Transfers take turns on a link by chunks of this size.
 const CHUNK: u64 = 256 << 10;
@@ -16,14 +16,14 @@ const WINDOW: u32 = 6;
 
 /// A transfer's slot, and a generation that tells reuses of the slot apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct TransferId {
+pub(crate) struct TransferId {
     place: u32,
     generation: u32,
 }
 
 /// What happens on the links.
 #[derive(Debug)]
-pub(super) enum SimLinkEvent {
+pub(crate) enum SimLinkEvent {
     /// An uplink has sent a chunk.
     Sent(u32),
     /// A chunk has reached the receiver's downlink.
@@ -34,7 +34,7 @@ pub(super) enum SimLinkEvent {
 
 /// Progress of a transfer.
 #[derive(Debug, PartialEq)]
-pub(super) enum SimTransferProgress {
+pub(crate) enum SimTransferProgress {
     /// The sender has sent the last byte.
     Sent(TransferId),
     /// The receiver has got this many more bytes.
@@ -76,7 +76,7 @@ impl SimLink {
 
 /// All links and what is on them.
 #[derive(Debug, Default)]
-pub(super) struct Network {
+pub(crate) struct Network {
     links: Vec<SimLink>,
     transfers: Vec<SimTransfer>,
     free: Vec<u32>,
@@ -86,7 +86,7 @@ pub(super) struct Network {
 
 impl Network {
     /// An empty network; `near` is the latency between most hosts.
-    pub(super) fn new(near: Time) -> Self {
+    pub(crate) fn new(near: Time) -> Self {
         Self {
             near,
             ..Self::default()
@@ -94,7 +94,7 @@ impl Network {
     }
 
     /// Adds a host with these rates in bytes a second.
-    pub(super) fn add(&mut self, up: u64, down: u64) {
+    pub(crate) fn add(&mut self, up: u64, down: u64) {
         self.links.push(SimLink {
             up: up.max(1),
             down: down.max(1),
@@ -105,12 +105,12 @@ impl Network {
     }
 
     /// The host sends at another rate.
-    pub(super) fn set_up(&mut self, host: u32, up: u64) {
+    pub(crate) fn set_up(&mut self, host: u32, up: u64) {
         self.links[host as usize].up = up.max(1);
     }
 
     /// Begins to send `bytes`.
-    pub(super) fn send<E: From<SimLinkEvent>>(
+    pub(crate) fn send<E: From<SimLinkEvent>>(
         &mut self,
         queue: &mut Queue<E>,
         (from, to): (u32, u32),
@@ -135,7 +135,7 @@ impl Network {
     }
 
     /// Stops a transfer and discards its chunks in flight.
-    pub(super) fn stop(&mut self, id: TransferId) {
+    pub(crate) fn stop(&mut self, id: TransferId) {
         if self.get(id).is_some() {
             self.transfers[id.place as usize].generation += 1;
             self.free.push(id.place);
@@ -143,14 +143,14 @@ impl Network {
     }
 
     /// The host is gone: its links carry nothing any more.
-    pub(super) fn cut(&mut self, host: u32) {
+    pub(crate) fn cut(&mut self, host: u32) {
         let link = &mut self.links[host as usize];
         link.turns.clear();
         link.sending = None;
     }
 
     /// Processes a link event, and returns the resulting progress of a transfer.
-    pub(super) fn apply<E: From<SimLinkEvent>>(
+    pub(crate) fn apply<E: From<SimLinkEvent>>(
         &mut self,
         queue: &mut Queue<E>,
         event: SimLinkEvent,
@@ -206,7 +206,7 @@ impl Network {
     }
 
     /// The arrival time of the last chunk delivered without an event. It may be in the future.
-    pub(super) fn last_quiet_arrival(&self, id: TransferId) -> Time {
+    pub(crate) fn last_quiet_arrival(&self, id: TransferId) -> Time {
         self.get(id).map_or(0, |transfer| transfer.quiet.1)
     }
 
@@ -318,7 +318,7 @@ impl Network {
 
 impl TransferId {
     /// The transfer's slot, which is below the peak number of concurrent transfers.
-    pub(super) fn place(self) -> usize {
+    pub(crate) fn place(self) -> usize {
         self.place as usize
     }
 }

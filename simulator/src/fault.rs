@@ -7,10 +7,10 @@ use darner_mirror::content::downloads::state::RequestEnd;
 use darner_proto::id::Role;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
-use super::attendance::SchedulerNumber;
-use super::node::SimDeparture;
-use super::queue::Time;
-use super::world::{SimEvent, World};
+use crate::attendance::SchedulerNumber;
+use crate::node::SimDeparture;
+use crate::queue::Time;
+use crate::world::{SimEvent, World};
 
 /// A scheduler is back this long after it ended.
 const RESTART: Time = 1_000_000_000;
@@ -44,7 +44,7 @@ pub(crate) enum SimFault {
 
 /// Something breaks now.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum SimFaultEvent {
+pub(crate) enum SimFaultEvent {
     Host(u32, SimDeparture),
     Scheduler,
     SchedulerBack,
@@ -115,7 +115,7 @@ fn parse_span(text: &str) -> Result<(Duration, Duration), String> {
 }
 
 /// `3s`, `500ms`, `10m`, `0.5ms`.
-pub(super) fn parse_time(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_time(text: &str) -> Result<Duration, String> {
     let at = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit) = text.split_at(at.unwrap_or(text.len()));
     let factor = match unit {
@@ -137,7 +137,7 @@ pub(super) fn parse_time(text: &str) -> Result<Duration, String> {
 }
 
 impl World {
-    pub(super) fn fail(&mut self, failing: SimFaultEvent) {
+    pub(crate) fn fail(&mut self, failing: SimFaultEvent) {
         match failing {
             SimFaultEvent::Host(host, how) => self.host_fails(host, how),
             SimFaultEvent::Scheduler => {

@@ -10,21 +10,21 @@ use darner_proto::peer::Wait;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
 
-use super::exchange::ExchangeId;
-use super::node::{ContentId, SimContent, SimNode, SimOffer};
-use super::queue::{Time, nanos};
-use super::world::{SimEvent, World};
+use crate::exchange::ExchangeId;
+use crate::node::{ContentId, SimContent, SimNode, SimOffer};
+use crate::queue::{Time, nanos};
+use crate::world::{SimEvent, World};
 
 /// One host's uploads.
 #[derive(Debug)]
-pub(super) struct Uploader {
-    pub(super) uploads: Uploads,
+pub(crate) struct Uploader {
+    pub(crate) uploads: Uploads,
     /// When the timer that is set goes off.
     timer: Time,
 }
 
 impl Uploader {
-    pub(super) fn new(slots: u32) -> Self {
+    pub(crate) fn new(slots: u32) -> Self {
         Self {
             uploads: Uploads::new(slots),
             timer: Time::MAX,
@@ -34,7 +34,7 @@ impl Uploader {
 
 impl World {
     /// A child asks for pieces.
-    pub(super) fn upload_asked(&mut self, parent: u32, id: ExchangeId) {
+    pub(crate) fn upload_asked(&mut self, parent: u32, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else {
             return;
         };
@@ -68,7 +68,7 @@ impl World {
     }
 
     /// Tells the uploads state machine of a new child or, with `None`, of new pieces.
-    pub(super) fn upload_followed(&mut self, host: u32, content: ContentId, new: Option<u32>) {
+    pub(crate) fn upload_followed(&mut self, host: u32, content: ContentId, new: Option<u32>) {
         let SimNode {
             uploader, offers, ..
         } = &mut self.nodes[host as usize];
@@ -87,14 +87,14 @@ impl World {
     }
 
     /// Passes any other event to the uploads state machine.
-    pub(super) fn upload_event(&mut self, host: u32, event: Upload<'_>) {
+    pub(crate) fn upload_event(&mut self, host: u32, event: Upload<'_>) {
         let now = Duration::from_nanos(self.queue.now);
         let actions = self.nodes[host as usize].uploader.uploads.apply(now, event);
         self.uploads_decided(host, actions);
     }
 
     /// A timer goes off.
-    pub(super) fn upload_timer(&mut self, host: u32) {
+    pub(crate) fn upload_timer(&mut self, host: u32) {
         let now = self.queue.now;
         let uploader = &mut self.nodes[host as usize].uploader;
         if now < uploader.timer {
@@ -145,7 +145,7 @@ impl World {
     }
 
     /// The pieces not to announce to a child yet, and until when.
-    pub(super) fn withheld(
+    pub(crate) fn withheld(
         &self,
         host: u32,
         content: ContentId,

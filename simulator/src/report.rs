@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::queue::Time;
-use super::world::World;
+use crate::queue::Time;
+use crate::world::World;
 
 /// The figures of a run.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Report {
+pub struct SimReport {
     /// Hosts that pull.
     peers: usize,
     /// Bytes of one image.
@@ -73,13 +73,13 @@ struct BytesFrom {
 
 /// How values are spread.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
-pub(super) struct SimPercentiles {
-    pub(super) p50: f64,
-    pub(super) p90: f64,
-    pub(super) p99: f64,
-    pub(super) p99_9: f64,
-    pub(super) max: f64,
-    pub(super) mean: f64,
+pub(crate) struct SimPercentiles {
+    pub(crate) p50: f64,
+    pub(crate) p90: f64,
+    pub(crate) p99: f64,
+    pub(crate) p99_9: f64,
+    pub(crate) max: f64,
+    pub(crate) mean: f64,
 }
 
 impl SimPercentiles {
@@ -114,8 +114,8 @@ impl SimPercentiles {
     }
 }
 
-impl Report {
-    pub(super) fn new(world: &World, begins: Time, seed: u64, wall: Duration) -> Self {
+impl SimReport {
+    pub(crate) fn new(world: &World, begins: Time, seed: u64, wall: Duration) -> Self {
         let measured = (0u32..)
             .zip(&world.nodes)
             .filter(|(number, _)| world.is_measured(*number));
@@ -173,21 +173,21 @@ impl Report {
     }
 
     /// Completion times in seconds, ascending.
-    pub(super) fn completions(&self) -> &[f64] {
+    pub(crate) fn completions(&self) -> &[f64] {
         &self.completions
     }
 
-    pub(super) fn bound(&self) -> f64 {
+    pub(crate) fn bound(&self) -> f64 {
         self.bound_s
     }
 
     /// Whether every host that could has everything.
-    pub(super) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.unfinished == 0
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for SimReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "no scheme is faster than   {:.3} s", self.bound_s)?;
         writeln!(f)?;
@@ -222,7 +222,7 @@ fn line(f: &mut fmt::Formatter<'_>, name: &str, value: fmt::Arguments<'_>) -> fm
     writeln!(f, "{name:26} {value}")
 }
 
-impl Report {
+impl SimReport {
     /// Writes the completion counts and the sources of the bytes.
     fn write_transfers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (done, gone, open) = (self.completed, self.gone, self.unfinished);

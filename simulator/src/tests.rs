@@ -7,16 +7,16 @@ use super::*;
 #[derive(Debug, clap::Parser)]
 struct Line {
     #[command(flatten)]
-    args: SimulateArgs,
+    args: SimScenario,
 }
 
-fn run(flags: &str) -> Report {
+fn run(flags: &str) -> SimReport {
     let line = std::iter::once("simulate").chain(flags.split_whitespace());
     simulate(&Line::parse_from(line).args).unwrap()
 }
 
 /// The report without the figures that depend on wall-clock time or the machine.
-fn figures(report: &Report) -> serde_json::Value {
+fn figures(report: &SimReport) -> serde_json::Value {
     let mut figures = serde_json::to_value(report).unwrap();
     let table = figures.as_object_mut().unwrap();
     for key in [
@@ -30,7 +30,7 @@ fn figures(report: &Report) -> serde_json::Value {
     figures
 }
 
-fn number(report: &Report, pointer: &str) -> f64 {
+fn number(report: &SimReport, pointer: &str) -> f64 {
     let figures = serde_json::to_value(report).unwrap();
     figures
         .pointer(pointer)

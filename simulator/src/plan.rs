@@ -2,44 +2,44 @@
 
 use std::time::Duration;
 
-use super::SimulateArgs;
-use super::fault::SimFault;
-use super::queue::SimRng;
+use crate::SimScenario;
+use crate::fault::SimFault;
+use crate::queue::SimRng;
 
 /// A scheduler grants no lease for this long after its start; pulls begin a little later.
-pub(super) const SETTLE: Duration = Duration::from_secs(1);
+pub(crate) const SETTLE: Duration = Duration::from_secs(1);
 
 /// A run, as planned.
 #[derive(Debug)]
-pub(super) struct SimPlan {
-    pub(super) peers: usize,
-    pub(super) seeds: usize,
-    pub(super) schedulers: u16,
-    pub(super) zones: u16,
+pub(crate) struct SimPlan {
+    pub(crate) peers: usize,
+    pub(crate) seeds: usize,
+    pub(crate) schedulers: u16,
+    pub(crate) zones: u16,
     /// The bytes of each content, image by image.
-    pub(super) layers: Vec<u64>,
-    pub(super) images: usize,
+    pub(crate) layers: Vec<u64>,
+    pub(crate) images: usize,
     /// Bytes a second.
-    pub(super) down: u64,
-    pub(super) up: u64,
-    pub(super) upstream: u64,
-    pub(super) store_rate: Option<u64>,
-    pub(super) slots: u32,
-    pub(super) ranges: bool,
-    pub(super) in_order: bool,
+    pub(crate) down: u64,
+    pub(crate) up: u64,
+    pub(crate) upstream: u64,
+    pub(crate) store_rate: Option<u64>,
+    pub(crate) slots: u32,
+    pub(crate) ranges: bool,
+    pub(crate) in_order: bool,
     /// Layers that a host pulls at a time.
-    pub(super) at_once: usize,
+    pub(crate) at_once: usize,
     /// Nanoseconds: within a zone, and between zones.
-    pub(super) latency: (u64, u64),
-    pub(super) upstream_latency: u64,
-    pub(super) join: Duration,
-    pub(super) settle: Duration,
-    pub(super) faults: Vec<SimFault>,
-    pub(super) chance: SimRng,
+    pub(crate) latency: (u64, u64),
+    pub(crate) upstream_latency: u64,
+    pub(crate) join: Duration,
+    pub(crate) settle: Duration,
+    pub(crate) faults: Vec<SimFault>,
+    pub(crate) chance: SimRng,
 }
 
 impl SimPlan {
-    pub(super) fn new(args: &SimulateArgs) -> Result<Self, String> {
+    pub(crate) fn new(args: &SimScenario) -> Result<Self, String> {
         let images = usize::from(args.images);
         let layers = usize::from(args.layers);
         if args.size < (images * layers) as u64 {
@@ -66,8 +66,8 @@ impl SimPlan {
             ranges: !args.no_ranges,
             in_order: args.in_order,
             at_once: args.layers_at_once.map_or(layers, usize::from).max(1),
-            latency: (super::queue::nanos(near), super::queue::nanos(far)),
-            upstream_latency: super::queue::nanos(args.upstream_latency),
+            latency: (crate::queue::nanos(near), crate::queue::nanos(far)),
+            upstream_latency: crate::queue::nanos(args.upstream_latency),
             join: args.join,
             settle: SETTLE,
             faults: args.fault.clone(),
@@ -76,12 +76,12 @@ impl SimPlan {
     }
 
     /// Bytes of all images together.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.layers.iter().sum()
     }
 
     /// Bytes of one image.
-    pub(super) fn image_bytes(&self) -> u64 {
+    pub(crate) fn image_bytes(&self) -> u64 {
         self.bytes() / self.images as u64
     }
 
@@ -89,7 +89,7 @@ impl SimPlan {
     /// every byte leaves upstream once, passes each host's downlink, and is uploaded once for each
     /// host that takes it. Liars take and give nothing of use; hosts that die or leave are counted
     /// as not there.
-    pub(super) fn bound(&self) -> f64 {
+    pub(crate) fn bound(&self) -> f64 {
         let image = self.image_bytes() as f64;
         let (mut takers, mut givers) = (1.0, 1.0);
         let mut seeds = self.seeds as f64;

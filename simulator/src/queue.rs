@@ -5,10 +5,10 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 /// Nanoseconds since the model's clock began.
-pub(super) type Time = u64;
+pub(crate) type Time = u64;
 
 /// A duration as the model counts it.
-pub(super) fn nanos(duration: Duration) -> Time {
+pub(crate) fn nanos(duration: Duration) -> Time {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -22,7 +22,7 @@ const SLICES: u64 = 1 << 15;
 /// This is a timing wheel: only the current slice is sorted, so the cost per event is independent of their number.
 /// Buffers of past slices are reused, so that the working set stays in the CPU cache.
 #[derive(Debug)]
-pub(super) struct Queue<E> {
+pub(crate) struct Queue<E> {
     /// Events of the current slice, the next one last.
     present: Vec<SimQueueEntry<E>>,
     /// Events added to the current slice after it was sorted.
@@ -37,9 +37,9 @@ pub(super) struct Queue<E> {
     later: BinaryHeap<SimQueueEntry<E>>,
     next: u64,
     /// When the event taken last happened.
-    pub(super) now: Time,
+    pub(crate) now: Time,
     /// How many were taken.
-    pub(super) taken: u64,
+    pub(crate) taken: u64,
 }
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ struct SimQueueEntry<E> {
 }
 
 impl<E> Queue<E> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             present: Vec::new(),
             inserted: BinaryHeap::new(),
@@ -66,12 +66,12 @@ impl<E> Queue<E> {
     }
 
     /// Puts in what happens `after` from now.
-    pub(super) fn after(&mut self, after: Time, event: E) {
+    pub(crate) fn after(&mut self, after: Time, event: E) {
         self.at(self.now.saturating_add(after), event);
     }
 
     /// Puts in what happens at a time that is not past.
-    pub(super) fn at(&mut self, at: Time, event: E) {
+    pub(crate) fn at(&mut self, at: Time, event: E) {
         let number = self.next;
         self.next += 1;
         let at = at.max(self.now);
@@ -94,7 +94,7 @@ impl<E> Queue<E> {
     }
 
     /// Takes the next event out; time is then its time.
-    pub(super) fn take(&mut self) -> Option<E> {
+    pub(crate) fn take(&mut self) -> Option<E> {
         loop {
             if let Some(entry) = self.first() {
                 self.now = entry.at;
@@ -166,10 +166,10 @@ impl<E> Ord for SimQueueEntry<E> {
 
 /// Splitmix64: small, fast, and the same everywhere.
 #[derive(Debug, Clone)]
-pub(super) struct SimRng(u64);
+pub(crate) struct SimRng(u64);
 
 impl SimRng {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
 
@@ -182,13 +182,13 @@ impl SimRng {
     }
 
     /// One of `0..end`, each as likely; 0 when there is none.
-    pub(super) fn below(&mut self, end: u64) -> u64 {
+    pub(crate) fn below(&mut self, end: u64) -> u64 {
         let wide = u128::from(self.next()) * u128::from(end);
         u64::try_from(wide >> 64).unwrap_or(0)
     }
 
     /// `count` of `0..of`, in no order.
-    pub(super) fn some(&mut self, count: usize, of: usize) -> Vec<usize> {
+    pub(crate) fn some(&mut self, count: usize, of: usize) -> Vec<usize> {
         let mut all: Vec<_> = (0..of).collect();
         for at in 0..count.min(of) {
             let other = at + usize::try_from(self.below((of - at) as u64)).unwrap_or(0);

@@ -15,40 +15,40 @@ use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_scheduler::swarm::SessionId;
 
-use super::exchange::ExchangeId;
-use super::offer::SimAvailabilityFrame;
-use super::queue::Time;
-use super::uploader::Uploader;
+use crate::exchange::ExchangeId;
+use crate::offer::SimAvailabilityFrame;
+use crate::queue::Time;
+use crate::uploader::Uploader;
 
 /// The index of a content.
-pub(super) type ContentId = u16;
+pub(crate) type ContentId = u16;
 
 /// What is pulled: a layer of an image.
 #[derive(Debug)]
-pub(super) struct SimContent {
-    pub(super) task: TaskId,
-    pub(super) geometry: Geometry,
-    pub(super) source: Source,
+pub(crate) struct SimContent {
+    pub(crate) task: TaskId,
+    pub(crate) geometry: Geometry,
+    pub(crate) source: Source,
     /// The signer and signed hash of each piece that has been read upstream.
-    pub(super) statements: Vec<Option<(u32, Arc<PieceRun>)>>,
+    pub(crate) statements: Vec<Option<(u32, Arc<PieceRun>)>>,
     /// Which hosts have which pieces. It is checked for every piece on every link, and per-host state would not fit the
     /// CPU cache.
-    pub(super) holders: SimPieceHolders,
+    pub(crate) holders: SimPieceHolders,
     /// Deferred availability frames, indexed by host. Stored here for the same reason.
-    pub(super) inboxes: Vec<Inbox>,
+    pub(crate) inboxes: Vec<Inbox>,
 }
 
 /// Availability frames that a host has received but not processed yet.
 #[derive(Debug, Default)]
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     /// Until then its task does not act on frames from peers.
-    pub(super) occupied_until: Time,
-    pub(super) deferred: Vec<(Time, Rc<SimAvailabilityFrame>)>,
+    pub(crate) occupied_until: Time,
+    pub(crate) deferred: Vec<(Time, Rc<SimAvailabilityFrame>)>,
 }
 
 impl SimContent {
     /// A download begins at `host`.
-    pub(super) fn reset_host(&mut self, host: u32) {
+    pub(crate) fn reset_host(&mut self, host: u32) {
         self.holders.forget(host);
         let host = host as usize;
         let inboxes = self.inboxes.len().max(host + 1);
@@ -59,7 +59,7 @@ impl SimContent {
 
 /// For each piece a bit for every host, so that a piece's children are looked up in one place.
 #[derive(Debug)]
-pub(super) struct SimPieceHolders {
+pub(crate) struct SimPieceHolders {
     words: Vec<u64>,
     /// Words for one piece.
     width: usize,
@@ -67,7 +67,7 @@ pub(super) struct SimPieceHolders {
 
 impl SimPieceHolders {
     /// An empty bitmap for hosts numbered below `hosts`.
-    pub(super) fn new(pieces: u32, hosts: usize) -> Self {
+    pub(crate) fn new(pieces: u32, hosts: usize) -> Self {
         let width = hosts.div_ceil(64);
         Self {
             words: vec![0; pieces as usize * width],
@@ -81,7 +81,7 @@ impl SimPieceHolders {
     }
 
     /// The host has the piece.
-    pub(super) fn add(&mut self, host: u32, piece: u32) {
+    pub(crate) fn add(&mut self, host: u32, piece: u32) {
         let (word, bit) = self.place(host, piece);
         self.words[word] |= bit;
     }
@@ -95,7 +95,7 @@ impl SimPieceHolders {
     }
 
     /// Whether the host has all of it.
-    pub(super) fn has_all(&self, host: u32, pieces: &[Range<u32>]) -> bool {
+    pub(crate) fn has_all(&self, host: u32, pieces: &[Range<u32>]) -> bool {
         let has = |piece| {
             let (word, bit) = self.place(host, piece);
             self.words[word] & bit != 0
@@ -106,7 +106,7 @@ impl SimPieceHolders {
 
 /// How a host behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SimBehaviour {
+pub(crate) enum SimBehaviour {
     Honest,
     /// Sends wrong bytes for every piece.
     Liar,
@@ -116,7 +116,7 @@ pub(super) enum SimBehaviour {
 
 /// How a host is gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SimDeparture {
+pub(crate) enum SimDeparture {
     /// Its connections were closed.
     Left,
     /// It fell silent.
@@ -125,87 +125,87 @@ pub(super) enum SimDeparture {
 
 /// A host.
 #[derive(Debug)]
-pub(super) struct SimNode {
-    pub(super) host: Host,
-    pub(super) zone: u16,
-    pub(super) nature: SimBehaviour,
-    pub(super) gone: Option<SimDeparture>,
-    pub(super) sessions: Sessions,
+pub(crate) struct SimNode {
+    pub(crate) host: Host,
+    pub(crate) zone: u16,
+    pub(crate) nature: SimBehaviour,
+    pub(crate) gone: Option<SimDeparture>,
+    pub(crate) sessions: Sessions,
     /// The open session with each scheduler.
-    pub(super) sessions_with: Vec<Option<SessionId>>,
-    pub(super) last_heartbeat: Time,
-    pub(super) downloads: BTreeMap<ContentId, Download>,
-    pub(super) offers: BTreeMap<ContentId, SimOffer>,
-    pub(super) stored: Vec<ContentId>,
-    pub(super) uploader: Uploader,
+    pub(crate) sessions_with: Vec<Option<SessionId>>,
+    pub(crate) last_heartbeat: Time,
+    pub(crate) downloads: BTreeMap<ContentId, Download>,
+    pub(crate) offers: BTreeMap<ContentId, SimOffer>,
+    pub(crate) stored: Vec<ContentId>,
+    pub(crate) uploader: Uploader,
     /// What has come from upstream, for all its downloads.
-    pub(super) upstream: NodeUpstreamTotals,
+    pub(crate) upstream: NodeUpstreamTotals,
     /// When its processor finishes verifying and writing the queued pieces.
-    pub(super) busy_until: Time,
+    pub(crate) busy_until: Time,
     /// What its clients pull, and has not come yet.
-    pub(super) wanted: Vec<ContentId>,
-    pub(super) started: Option<Time>,
-    pub(super) finished: Option<Time>,
-    pub(super) failed: bool,
+    pub(crate) wanted: Vec<ContentId>,
+    pub(crate) started: Option<Time>,
+    pub(crate) finished: Option<Time>,
+    pub(crate) failed: bool,
 }
 
 /// A content on its way to a host.
 #[derive(Debug)]
-pub(super) struct Download {
-    pub(super) task: DownloadState,
-    pub(super) began: Time,
-    pub(super) parents: Vec<SimFollowedParent>,
+pub(crate) struct Download {
+    pub(crate) task: DownloadState,
+    pub(crate) began: Time,
+    pub(crate) parents: Vec<SimFollowedParent>,
     /// By the task's numbers, which only grow.
-    pub(super) exchanges: Vec<(u64, ExchangeId)>,
+    pub(crate) exchanges: Vec<(u64, ExchangeId)>,
     /// Hosts whose signed piece hashes are trusted.
-    pub(super) signers: Vec<u32>,
+    pub(crate) signers: Vec<u32>,
     /// The piece the client reads, if one reads in order.
-    pub(super) cursor: Option<u32>,
+    pub(crate) cursor: Option<u32>,
     /// A corrupt piece was accepted.
-    pub(super) tainted: bool,
-    pub(super) received: u64,
+    pub(crate) tainted: bool,
+    pub(crate) received: u64,
     /// When it is to be woken next.
-    pub(super) wake: Time,
+    pub(crate) wake: Time,
 }
 
 /// A parent whose availability stream is open.
 #[derive(Debug)]
-pub(super) struct SimFollowedParent {
-    pub(super) parent: u32,
-    pub(super) id: HostId,
-    pub(super) heard: Time,
+pub(crate) struct SimFollowedParent {
+    pub(crate) parent: u32,
+    pub(crate) id: HostId,
+    pub(crate) heard: Time,
 }
 
 /// What a host announces to its children for one content.
 #[derive(Debug)]
-pub(super) struct SimOffer {
-    pub(super) children: Vec<Follower>,
+pub(crate) struct SimOffer {
+    pub(crate) children: Vec<Follower>,
     /// Pieces enter the swarm here.
-    pub(super) source: bool,
-    pub(super) fresh: Vec<u32>,
+    pub(crate) source: bool,
+    pub(crate) fresh: Vec<u32>,
     /// When the next frame is due.
-    pub(super) frame_due: Time,
-    pub(super) last_frame: Time,
+    pub(crate) frame_due: Time,
+    pub(crate) last_frame: Time,
     /// Everything it has.
-    pub(super) held: PieceSet,
+    pub(crate) held: PieceSet,
 }
 
 /// A child that follows the availability stream.
 #[derive(Debug)]
-pub(super) struct Follower {
-    pub(super) child: u32,
+pub(crate) struct Follower {
+    pub(crate) child: u32,
     /// Pieces held but not yet announced to this child.
-    pub(super) owed: Vec<u32>,
+    pub(crate) owed: Vec<u32>,
 }
 
 impl Download {
     /// The exchange with the task's request number `number`.
-    pub(super) fn exchange(&self, number: u64) -> Option<ExchangeId> {
+    pub(crate) fn exchange(&self, number: u64) -> Option<ExchangeId> {
         let at = self.place_of(number)?;
         Some(self.exchanges[at].1)
     }
 
-    pub(super) fn forget_exchange(&mut self, number: u64) {
+    pub(crate) fn forget_exchange(&mut self, number: u64) {
         if let Some(at) = self.place_of(number) {
             self.exchanges.remove(at);
         }
@@ -219,13 +219,13 @@ impl Download {
     }
 
     /// The download's own clock.
-    pub(super) fn clock(&self, now: Time) -> Duration {
+    pub(crate) fn clock(&self, now: Time) -> Duration {
         Duration::from_nanos(now - self.began)
     }
 }
 
 impl SimOffer {
-    pub(super) fn new(held: PieceSet, source: bool) -> Self {
+    pub(crate) fn new(held: PieceSet, source: bool) -> Self {
         Self {
             children: Vec::new(),
             source,

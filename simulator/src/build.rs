@@ -10,16 +10,16 @@ use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role, SigningKey};
 use darner_proto::name::Source;
 
-use super::attendance::SimSchedulers;
-use super::count::SimCounters;
-use super::exchange::Exchanges;
-use super::fault::{SimFault, SimFaultEvent};
-use super::network::Network;
-use super::node::{ContentId, SimBehaviour, SimContent, SimDeparture, SimNode, SimPieceHolders};
-use super::plan::SimPlan;
-use super::queue::{Queue, Time, nanos};
-use super::uploader::Uploader;
-use super::world::{SimEvent, World};
+use crate::attendance::SimSchedulers;
+use crate::count::SimCounters;
+use crate::exchange::Exchanges;
+use crate::fault::{SimFault, SimFaultEvent};
+use crate::network::Network;
+use crate::node::{ContentId, SimBehaviour, SimContent, SimDeparture, SimNode, SimPieceHolders};
+use crate::plan::SimPlan;
+use crate::queue::{Queue, Time, nanos};
+use crate::uploader::Uploader;
+use crate::world::{SimEvent, World};
 
 /// Hosts connect to the scheduler within this time, seeds first.
 const ATTEND: Time = 500_000_000;
@@ -28,7 +28,7 @@ const BEFORE: Time = 500_000_000;
 
 impl World {
     /// The world, and when pulls begin.
-    pub(super) fn new(plan: SimPlan) -> Result<(Self, Time), darner_proto::invalid::Invalid> {
+    pub(crate) fn new(plan: SimPlan) -> Result<(Self, Time), darner_proto::invalid::Invalid> {
         let begins = nanos(plan.settle) + 2 * ATTEND;
         let mut world = Self {
             queue: Queue::new(),

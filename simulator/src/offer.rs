@@ -9,9 +9,9 @@ use darner_proto::id::Role;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
 
-use super::node::{ContentId, Download, Follower, SimBehaviour, SimDeparture, SimFollowedParent};
-use super::queue::Time;
-use super::world::{SimEvent, World};
+use crate::node::{ContentId, Download, Follower, SimBehaviour, SimDeparture, SimFollowedParent};
+use crate::queue::Time;
+use crate::world::{SimEvent, World};
 
 /// A child gets a frame at least this often.
 const HEARTBEAT: Time = 1_000_000_000;
@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Time = 2_000_000_000;
 
 /// One frame.
 #[derive(Debug)]
-pub(super) struct SimAvailabilityFrame {
+pub(crate) struct SimAvailabilityFrame {
     parent: u32,
     available: Vec<Range<u32>>,
     /// The frame carries no signed hashes.
@@ -36,7 +36,7 @@ pub(super) struct SimAvailabilityFrame {
 
 impl World {
     /// A child's subscription arrives at the parent.
-    pub(super) fn subscribed(&mut self, child: u32, parent: u32, content: ContentId) {
+    pub(crate) fn subscribed(&mut self, child: u32, parent: u32, content: ContentId) {
         let back = self.latency(parent, child);
         let (wait, failure) = match self.how_gone(parent) {
             Some(SimDeparture::Left) => (back, FailureKind::Unreachable),
@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Announces a new piece to the host's children, after the one-way latency.
-    pub(super) fn offer_piece(&mut self, host: u32, content: ContentId, index: u32) {
+    pub(crate) fn offer_piece(&mut self, host: u32, content: ContentId, index: u32) {
         let Some(offer) = self.nodes[host as usize].offers.get_mut(&content) else {
             return;
         };
@@ -148,7 +148,7 @@ impl World {
     }
 
     /// Sends a frame with the new pieces. Children in other zones get it later.
-    pub(super) fn frame(&mut self, host: u32, content: ContentId, heartbeat: bool) {
+    pub(crate) fn frame(&mut self, host: u32, content: ContentId, heartbeat: bool) {
         let now = self.queue.now;
         if self.is_gone(host) {
             return;
@@ -225,7 +225,7 @@ impl World {
 
     /// Delivers a frame, or defers it while the child's task would not act on it. Visiting every child for every piece
     /// of every parent would spend most of the time on cache misses.
-    pub(super) fn deliver_frame(
+    pub(crate) fn deliver_frame(
         &mut self,
         child: u32,
         content: ContentId,
@@ -246,7 +246,7 @@ impl World {
     }
 
     /// Processes the child's deferred frames. Called before any other event reaches it.
-    pub(super) fn catch_up(&mut self, child: u32, content: ContentId) {
+    pub(crate) fn catch_up(&mut self, child: u32, content: ContentId) {
         let inboxes = &mut self.contents[usize::from(content)].inboxes;
         let Some(inbox) = inboxes.get_mut(child as usize) else {
             return;
@@ -308,7 +308,7 @@ impl World {
         }
     }
 
-    pub(super) fn follow(&mut self, child: u32, parent: u32, content: ContentId) {
+    pub(crate) fn follow(&mut self, child: u32, parent: u32, content: ContentId) {
         let heard = self.queue.now;
         let id = self.nodes[parent as usize].host.id.clone();
         if let Some(download) = self.nodes[child as usize].downloads.get_mut(&content) {
@@ -325,7 +325,7 @@ impl World {
         self.queue.after(self.latency(child, parent), subscribe);
     }
 
-    pub(super) fn unfollow(&mut self, child: u32, parent: u32, content: ContentId) {
+    pub(crate) fn unfollow(&mut self, child: u32, parent: u32, content: ContentId) {
         if let Some(download) = self.nodes[child as usize].downloads.get_mut(&content) {
             download.parents.retain(|one| one.parent != parent);
         }
@@ -350,7 +350,7 @@ impl World {
     }
 
     /// A stream that was open has ended.
-    pub(super) fn stream_ended(
+    pub(crate) fn stream_ended(
         &mut self,
         child: u32,
         parent: u32,
@@ -370,7 +370,7 @@ impl World {
     }
 
     /// Sends heartbeats to children, and times out silent parents.
-    pub(super) fn tick_streams(&mut self, host: u32) {
+    pub(crate) fn tick_streams(&mut self, host: u32) {
         let now = self.queue.now;
         let node = &self.nodes[host as usize];
         let idle = node
@@ -425,7 +425,7 @@ fn runs(indexes: &[u32]) -> Vec<Range<u32>> {
 }
 
 /// Appends an index that is greater than all in `runs`.
-pub(super) fn extend(runs: &mut Vec<Range<u32>>, index: u32) {
+pub(crate) fn extend(runs: &mut Vec<Range<u32>>, index: u32) {
     match runs.last_mut() {
         Some(last) if last.end == index => last.end += 1,
         _ => runs.push(index..index + 1),

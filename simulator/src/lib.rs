@@ -1,0 +1,59 @@
+//! The simulator behind `darner simulate`. It runs the production state machines of scheduler and mirrors
+//! over a model network, and shows how close a cluster of any size comes to the theoretical limit, and what faults cost.
+//!
+//! The model feeds events to `darner_scheduler::swarm` and to the mirror's sessions, downloads and uploads, and carries
+//! out their actions as the drivers do. It decides nothing itself. Hashing, signing, TCP and disks are modelled only as
+//! rates, windows and latencies, so a result rates the decisions and is not an exact forecast.
+//!
+//! All randomness comes from `--seed`: the same flags give the same result, bit for bit.
+
+mod attendance;
+mod build;
+mod count;
+mod download;
+mod exchange;
+mod fault;
+mod network;
+mod node;
+mod offer;
+mod plan;
+mod plot;
+mod queue;
+mod report;
+mod scenario;
+mod transfer;
+mod uploader;
+mod world;
+
+use std::time::{Duration, Instant};
+
+use plan::SimPlan;
+pub use plot::draw;
+pub use report::SimReport;
+pub use scenario::SimScenario;
+use world::World;
+
+/// A run times out after this multiple of the theoretical limit, plus this duration.
+const RUN_TIMEOUT: (f64, Duration) = (20.0, Duration::from_secs(120));
+
+/// Runs the scenario to its end.
+///
+/// # Errors
+/// The scenario's flags contradict each other.
+pub fn simulate(scenario: &SimScenario) -> Result<SimReport, String> {
+    let plan = SimPlan::new(scenario)?;
+    let timeout =
+        RUN_TIMEOUT.1 + scenario.join + Duration::from_secs_f64(plan.bound() * RUN_TIMEOUT.0);
+    let began = Instant::now();
+    let (mut world, begins) = World::new(plan).map_err(|invalid| invalid.to_string())?;
+    world.run(begins.saturating_add(queue::nanos(timeout)));
+    Ok(SimReport::new(
+        &world,
+        begins,
+        scenario.seed,
+        began.elapsed(),
+    ))
+}
+
+#[cfg(test)]
+mod tests;
