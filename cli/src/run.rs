@@ -20,6 +20,7 @@ use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::{LogSettings, Settings};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::{self, TelemetryError};
+use darner_service::traces;
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -106,6 +107,14 @@ impl RoleProcess {
         })?;
         if settings.identity.insecure {
             warn_insecure();
+        }
+        // Only nodes take part in pulls.
+        if matches!(
+            command,
+            config::ProcessCommand::Mirror | config::ProcessCommand::Up
+        ) {
+            let service = format!("darner-{}", settings.mirror.role);
+            traces::export::start(&service, settings.node.id.as_str());
         }
         let metrics = MetricsRegistry::default();
         Ok(Self {
@@ -206,9 +215,9 @@ impl RoleProcess {
         let Ok(mut file) = opened.open(path) else {
             return Ok(None);
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-            if begun.elapsed() < LOCK_TIMEOUT {
+            if started.elapsed() < LOCK_TIMEOUT {
                 tokio::time::sleep(LOCK_TIMEOUT / 50).await;
                 continue;
             }
@@ -244,8 +253,13 @@ impl RoleProcess {
     async fn end(&self, signals: &mut ShutdownSignals) -> ExitCode {
         let grace = self.settings.shutdown.grace;
         tracing::info!(grace_seconds = grace.as_secs_f64(), "stopping");
+        let stop = async {
+            let in_time = self.shutdown.finish(grace).await;
+            traces::export::finish().await;
+            in_time
+        };
         tokio::select! {
-            in_time = self.shutdown.finish(grace) => {
+            in_time = stop => {
                 if in_time {
                     tracing::info!("stopped");
                 } else {

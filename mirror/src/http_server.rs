@@ -20,6 +20,7 @@ use bytes::Bytes;
 use darner_service::identity::local::LocalTlsServer;
 use darner_service::identity::{AcceptedCallers, PeerCaller, PeerRole, ProcessIdentity, Protocol};
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::traces::{self, TraceSpan};
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
@@ -86,6 +87,11 @@ pub(crate) trait Front: Send + Sync + 'static {
     /// Whether clients without TLS are served.
     fn takes_plain(&self) -> bool {
         true
+    }
+
+    /// The name of the request's span, after its method; `None` if it gets no span. Called only if traces are on.
+    fn operation(&self, _request: &Request<Incoming>) -> Option<&'static str> {
+        Some(Self::NAME)
     }
 
     /// Answers one request, which has [`PeerCaller`] and [`ClientAddress`] as extensions. Content from files
@@ -254,12 +260,15 @@ async fn serve<F: Front>(
         request.extensions_mut().insert(kept_open);
         let (front, outlet, activity) = (front.clone(), outlet.anew(), activity.clone());
         async move {
-            let mut response = front.answer(request, outlet).await;
+            let span = server_span(front.as_ref(), &request);
+            let mut response = span.scope(front.answer(request, outlet)).await;
+            span.status(response.status());
             let until_sent = response.extensions_mut().remove::<UntilSent>();
             Ok::<_, Infallible>(response.map(|body| TrackedBody {
                 _leaving: until_sent.map(|UntilSent(held)| HoldUntilSent { held, activity }),
                 body: Box::pin(body),
                 _answering: answering,
+                span,
             }))
         }
     });
@@ -284,6 +293,13 @@ async fn serve<F: Front>(
     };
     if let Err(error) = served {
         tracing::debug!(listener = F::NAME, %error, "a connection failed");
+    }
+}
+
+fn server_span(front: &impl Front, request: &Request<Incoming>) -> TraceSpan {
+    match traces::is_on().then(|| front.operation(request)).flatten() {
+        Some(operation) => TraceSpan::server(request.method(), operation, request.headers()),
+        None => TraceSpan::default(),
     }
 }
 
@@ -321,6 +337,8 @@ struct TrackedBody<B> {
     _leaving: Option<HoldUntilSent>,
     body: Pin<Box<B>>,
     _answering: Arc<ResponseInProgress>,
+    /// The request's span, which ends with the body.
+    span: TraceSpan,
 }
 
 /// A response extension: a resource that is held until the whole response was passed to the
@@ -361,7 +379,11 @@ impl<B: http_body::Body<Data = Bytes>> http_body::Body for TrackedBody<B> {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        self.body.as_mut().poll_frame(context)
+        let frame = self.body.as_mut().poll_frame(context);
+        if matches!(frame, Poll::Ready(Some(Err(_)))) {
+            self.span.fail("ResponseCut");
+        }
+        frame
     }
 
     fn is_end_stream(&self) -> bool {

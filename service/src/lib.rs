@@ -1,5 +1,5 @@
-//! What the processes of Darner have in common: settings, logs, metrics, health, ordered shutdown,
-//! identity and TLS, cluster membership, and the connection to the manager.
+//! What the processes of Darner have in common: settings, logs, metrics, traces, health, ordered
+//! shutdown, identity and TLS, cluster membership, and the connection to the manager.
 //!
 //! This crate does not depend on the mirror, the scheduler or the manager.
 
@@ -22,3 +22,4 @@ pub mod settings;
 pub mod shutdown;
 pub mod telemetry;
 pub mod text_file;
+pub mod traces;

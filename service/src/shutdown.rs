@@ -11,6 +11,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::traces::TraceParent;
+
 /// Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct ProcessShutdown {
@@ -21,14 +23,17 @@ pub struct ProcessShutdown {
 
 impl ProcessShutdown {
     /// Runs `task` as part of the process. The task should end soon after [`ProcessShutdown::draining`],
-    /// or after it finished what it serves.
+    /// or after it finished what it serves. It inherits the caller's current span.
     #[allow(clippy::disallowed_methods, reason = "the one place that spawns")]
     pub fn spawn<F>(&self, task: F) -> tokio::task::JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        tokio::spawn(self.tracker.track_future(task))
+        tokio::spawn(
+            self.tracker
+                .track_future(TraceParent::current().scope(task)),
+        )
     }
 
     /// Completes once the process accepts no new work, and from then on at once.

@@ -31,6 +31,7 @@ use darner_proto::name::Source;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::traces::{self, TraceParent, TraceSpan, orphans};
 use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeLabelValue, LabelValueEncoder};
 use tokio::sync::{OnceCell, Semaphore, mpsc};
@@ -161,6 +162,8 @@ struct DownloadsInner {
 struct RunningDownload {
     shared: Arc<SharedDownload>,
     events: mpsc::Sender<DownloadEvent>,
+    /// The download's span.
+    trace: TraceParent,
 }
 
 type PreparedDownload = (
@@ -241,6 +244,7 @@ impl Downloads {
             clean: false,
         };
         let joins = self.running(digest).is_some();
+        self.join_trace(digest);
         match self.live(digest, size, start).await {
             Ok(live) => {
                 // The running download may have started with worse sources.
@@ -277,6 +281,18 @@ impl Downloads {
     pub fn running(&self, digest: &Digest) -> Option<Arc<SharedDownload>> {
         let cell = self.inner.live.lock().get(digest).cloned()?;
         Some(cell.get()?.shared.clone())
+    }
+
+    /// Connects the current request's span with the download of `digest`: as its parent if a lease has started the
+    /// download, else by a link.
+    pub fn join_trace(&self, digest: &Digest) {
+        if !traces::is_on() || orphans::adopt(digest) {
+            return;
+        }
+        let cell = self.inner.live.lock().get(digest).cloned();
+        if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
+            TraceParent::current().link(&live.trace);
+        }
     }
 
     /// Records that these pieces were uploaded to children.
@@ -329,7 +345,12 @@ impl Downloads {
     }
 
     async fn take_lease(&self, scheduler: HostId, lease: Lease) {
-        let DownloadDependencies { store, swarm, .. } = &self.inner.parts;
+        let DownloadDependencies {
+            store,
+            swarm,
+            shutdown,
+            ..
+        } = &self.inner.parts;
         if store.size_of(&lease.task).is_some() {
             return swarm.tell(SessionInput::Held(vec![lease.task])).await;
         }
@@ -340,7 +361,9 @@ impl Downloads {
             clean: false,
         };
         let fresh = !self.inner.live.lock().contains_key(&lease.task);
-        match self.live(&lease.task, lease.size, start).await {
+        let trace = fresh.then(|| orphans::await_request(&lease.task, shutdown));
+        let live = self.live(&lease.task, lease.size, start);
+        match trace.unwrap_or_default().scope(live).await {
             Ok(live) if !fresh && !lease.ranges.is_empty() => {
                 let _ = live
                     .events
@@ -404,11 +427,12 @@ impl Downloads {
         start: DownloadStart,
     ) -> Result<RunningDownload, StoreError> {
         let partial = self.inner.parts.store.begin(digest, size).await?;
-        let (live, context, events, stops) = self.prepare(digest, partial);
+        let span = TraceSpan::start("download");
+        let (live, context, events, stops) = self.prepare(digest, partial, span.as_parent());
         self.inner.parts.metrics.began();
         let tasks = self.clone();
         let download = async move {
-            let sources = driver::run(context.clone(), start, events, stops).await;
+            let sources = driver::run(context.clone(), start, events, stops, span).await;
             let cell = tasks.inner.live.lock().remove(&context.shared.task);
             drop(cell);
             let Some(sources) = retry_sources(&context.shared, sources) else {
@@ -426,7 +450,8 @@ impl Downloads {
         let Ok(partial) = self.inner.parts.store.begin(digest, size).await else {
             return;
         };
-        let (live, context, events, stops) = self.prepare(digest, partial);
+        let span = TraceSpan::start("download");
+        let (live, context, events, stops) = self.prepare(digest, partial, span.as_parent());
         match self.inner.live.lock().entry(*digest) {
             // A client has already started a new download, which is as good.
             Entry::Occupied(_) => return,
@@ -438,12 +463,17 @@ impl Downloads {
             lease: None,
             clean: true,
         };
-        driver::run(context, start, events, stops).await;
+        driver::run(context, start, events, stops, span).await;
         self.inner.live.lock().remove(digest);
     }
 
     /// Builds the shared progress and the driver's context for a download into `partial`.
-    fn prepare(&self, digest: &Digest, partial: PartialContent) -> PreparedDownload {
+    fn prepare(
+        &self,
+        digest: &Digest,
+        partial: PartialContent,
+        trace: TraceParent,
+    ) -> PreparedDownload {
         let parts = &self.inner.parts;
         let shared = Arc::new(SharedDownload::new(*digest, partial));
         let (events, incoming) = mpsc::channel(driver::EVENTS);
@@ -451,6 +481,7 @@ impl Downloads {
         let live = RunningDownload {
             shared: shared.clone(),
             events: events.clone(),
+            trace,
         };
         let urgency = Urgency::default();
         let bandwidth = parts.bandwidth.for_urgency(&urgency);

@@ -41,6 +41,7 @@ use darner_service::gossip::GossipHandle;
 use darner_service::identity::{PeerCaller, PeerRole, ProcessIdentity};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::traces;
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
 use hyper::body::Incoming;
 use prometheus_client::metrics::counter::Counter;
@@ -57,6 +58,7 @@ use crate::content::names::Resolver;
 use crate::content::store::{ContentStore, FileSpan, StoredContent};
 use crate::http_server::{self, BodyOutlet, ListenMetrics, UntilSent};
 use crate::sources::bandwidth::{Bandwidth, Urgency};
+use crate::sources::swarm::peers::operation;
 use crate::sources::upstream::files::Files;
 pub use complete_content::PieceMapRebuilds;
 use paced::paced;
@@ -226,6 +228,11 @@ impl http_server::Front for PeersFront {
 
     fn members(&self) -> Option<&ProcessIdentity> {
         Some(&self.identity)
+    }
+
+    /// A peer's request only continues a trace. Requests for pieces and gossip name none.
+    fn operation(&self, request: &Request<Incoming>) -> Option<&'static str> {
+        traces::is_traced(request.headers()).then(|| operation(request.uri().path()))
     }
 
     async fn answer(&self, request: Request<Incoming>, outlet: BodyOutlet) -> Response {

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::file::ContentOrigin;
-use darner_proto::id::HostId;
+use darner_proto::id::{Host, HostId};
 use darner_proto::name::Source;
 use darner_proto::peer::Waiting;
 use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::traces::{self, TraceParent, TraceSpan};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -175,6 +176,8 @@ struct DownloadDriver {
     links: HashMap<HostId, CancellationToken>,
     fetches: HashMap<u64, CancellationToken>,
     reads: HashMap<u64, CancellationToken>,
+    /// One span for all transfers from a parent. Empty if traces are off.
+    parent_spans: HashMap<HostId, TraceSpan>,
     /// The number of running downloads last reported to the task.
     beside: u32,
     priority: DownloadPriority,
@@ -188,9 +191,14 @@ pub(super) async fn run(
     beginning: DownloadStart,
     events: mpsc::Receiver<DownloadEvent>,
     stops: mpsc::Receiver<DownloadFailure>,
+    span: TraceSpan,
 ) -> Vec<ContentOrigin> {
     let shared = context.shared.clone();
-    let (ended, sources) = download(context.clone(), beginning, events, stops).await;
+    span.text("darner.digest", shared.task);
+    span.count("darner.size", shared.geometry.size());
+    let (ended, sources) = span
+        .scope(download(context.clone(), beginning, events, stops))
+        .await;
     let outcome = match ended {
         Ok(()) => finish(&context).await,
         Err(ended) => Err(ended),
@@ -202,6 +210,7 @@ pub(super) async fn run(
                 doubt_mirrors(&context);
             }
             tracing::warn!(task = %shared.task, ?ended, "download failed");
+            span.fail(ended);
             shared.change(|view| view.phase = SharedDownloadPhase::Failed(ended));
             Outcome::Failed
         }
@@ -333,6 +342,7 @@ impl DownloadDriver {
             links: HashMap::new(),
             fetches: HashMap::new(),
             reads: HashMap::new(),
+            parent_spans: HashMap::new(),
             beside: 0,
         }
     }
@@ -392,9 +402,16 @@ impl DownloadDriver {
             DownloadAction::Subscribe(parent) => {
                 let stop = self.stop_for(|driver| &mut driver.links, parent.id.clone());
                 let sources = self.task.sources().to_vec();
-                self.spawn(stop, fetch::subscribe(context, parent, sources));
+                let trace = self.span_of(&parent);
+                self.spawn(
+                    stop,
+                    trace.scope(fetch::subscribe(context, parent, sources)),
+                );
             }
-            DownloadAction::Unsubscribe(parent) => cancel(&mut self.links, &parent),
+            DownloadAction::Unsubscribe(parent) => {
+                self.parent_spans.remove(&parent);
+                cancel(&mut self.links, &parent);
+            }
             DownloadAction::Fetch {
                 request,
                 parent,
@@ -403,7 +420,11 @@ impl DownloadDriver {
             } => {
                 let stop = self.stop_for(|driver| &mut driver.fetches, request);
                 let request = (request, at_once);
-                self.spawn(stop, fetch::fetch(context, request, parent, want));
+                let trace = self.span_of(&parent);
+                self.spawn(
+                    stop,
+                    trace.scope(fetch::fetch(context, request, parent, want)),
+                );
             }
             DownloadAction::CancelFetch(request) => cancel(&mut self.fetches, &request),
             DownloadAction::Read {
@@ -436,6 +457,22 @@ impl DownloadDriver {
             DownloadAction::Fail(failure) => return Some(Err(DownloadFailure::Source(failure))),
         }
         None
+    }
+
+    fn span_of(&mut self, parent: &Host) -> TraceParent {
+        if !traces::is_on() {
+            return TraceParent::default();
+        }
+        let span = self
+            .parent_spans
+            .entry(parent.id.clone())
+            .or_insert_with(|| {
+                let span = TraceSpan::start("receive from parent");
+                span.text("darner.peer", &parent.id);
+                span.text("darner.source", ServedFrom::of(parent).as_str());
+                span
+            });
+        span.as_parent()
     }
 
     fn stop_for<K: std::hash::Hash + Eq>(
@@ -505,7 +542,7 @@ mod tests {
         let tasks = tasks(directory.path());
         let (digest, size) = (darner_proto::digest::Digest::sha256(b"x"), 64 << 20);
         let partial = tasks.parts().store.begin(&digest, size).await.unwrap();
-        let (_, context, ..) = tasks.prepare(&digest, partial);
+        let (_, context, ..) = tasks.prepare(&digest, partial, TraceParent::default());
         let held = context.shared.view().held.clone();
         let mut driver = DownloadDriver::new(context, held, Vec::new());
         for number in 0..3 {

@@ -12,6 +12,7 @@ use darner_proto::id::Host;
 use darner_proto::peer::Wait;
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::scheduler::FailureKind;
+use darner_service::traces::TraceParent;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
@@ -36,6 +37,7 @@ pub(super) async fn subscribe(context: DownloadContext, parent: Host, sources: V
         Ok(()) => None,
         Err(error) => {
             tracing::debug!(task = %context.shared.task, parent = %parent.id, %error, "an availability stream ended");
+            TraceParent::current().fail(failure_of(&error));
             Some(failure_of(&error))
         }
     };
@@ -120,6 +122,7 @@ pub(super) async fn fetch(
         Err(error) => {
             let kind = error.kind();
             context.metrics.piece_failed(kind);
+            TraceParent::current().fail(kind);
             tracing::debug!(task = %context.shared.task, parent = %parent.id, ?kind, "a parent failed");
             RequestEnd::Failed(kind)
         }
@@ -270,6 +273,7 @@ impl IncomingPieces<'_> {
             let piece = self
                 .take(length.map_err(|_| FetchError::WrongLength)?)
                 .await?;
+            TraceParent::current().count("darner.bytes", piece.len() as u64);
             if !settling.take(index, piece).await {
                 break;
             }

@@ -13,6 +13,7 @@ use darner_proto::peer::Waiting;
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::scheduler::ReturnReason;
 use darner_service::telemetry::with_causes;
+use darner_service::traces::TraceSpan;
 use futures_util::poll;
 use futures_util::stream::{Peekable, StreamExt as _};
 
@@ -60,6 +61,7 @@ pub(super) async fn read(
     for source in &sources {
         // Retry only the last source: the next one may answer at once.
         let retry_outages = !beside && sources.last() == Some(source);
+        reader.span = read_span(source, reader.offset);
         result = match reader.read_source(source, retry_outages).await {
             Ok(()) => Ok(()),
             Err(ReadError::Store) => return reader.context.stop(DownloadFailure::Store).await,
@@ -73,8 +75,9 @@ pub(super) async fn read(
                 Err(ReturnReason::Unavailable)
             }
         };
-        if result.is_ok() {
-            break;
+        match result {
+            Ok(()) => break,
+            Err(reason) => reader.span.fail(reason),
         }
     }
     let context = reader.context;
@@ -85,6 +88,16 @@ pub(super) async fn read(
     context
         .tell(DownloadEvent::ReadEnded { read, result })
         .await;
+}
+
+/// The span for reading `source` from `offset` on. It has no file's URL, which may be signed.
+fn read_span(source: &ContentOrigin, offset: u64) -> TraceSpan {
+    let span = TraceSpan::start("read upstream");
+    span.count("darner.offset", offset);
+    if let Some(repository) = source.repository() {
+        span.text("darner.repository", repository);
+    }
+    span
 }
 
 enum ReadError {
@@ -127,6 +140,8 @@ struct UpstreamRangeReader {
     /// Bytes received but not yet reported.
     unreported: u64,
     reported_at: Option<Instant>,
+    /// The span for the source that is being read.
+    span: TraceSpan,
 }
 
 impl UpstreamRangeReader {
@@ -147,6 +162,7 @@ impl UpstreamRangeReader {
             start_reported: false,
             unreported: 0,
             reported_at: None,
+            span: TraceSpan::default(),
         }
     }
 
@@ -338,6 +354,7 @@ impl UpstreamRangeReader {
 
     /// Reports received bytes in batches.
     async fn received(&mut self, bytes: u64) {
+        self.span.count("darner.bytes", bytes);
         self.unreported += bytes;
         let due = self
             .reported_at

@@ -103,6 +103,7 @@ pub(super) async fn follow_or_begin(
     child: UploadChildId,
     found: impl Future<Output = Result<(u64, ContentOrigin), PieceRefusal>>,
 ) -> Result<Response, PieceRefusal> {
+    serving.tasks.join_trace(task);
     if let Some(content) = serving.store.get(task) {
         return Ok(Response::new(complete_content::frames(serving, content)));
     }

@@ -12,6 +12,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Source};
 use darner_proto::peer::ResolveTarget;
 use darner_service::identity::local::LocalTlsServer;
+use darner_service::traces::{TRACE_HEADERS, TraceParent};
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout_at};
 
@@ -129,11 +130,28 @@ impl http_server::Front for Arc<RegistryFront> {
         self.tls.is_none() || self.on_this_machine
     }
 
+    fn operation(&self, request: &Request<Incoming>) -> Option<&'static str> {
+        let path = request.uri().path();
+        Some(match path.rsplit('/').nth(1) {
+            _ if local::is_ours(path) => "file",
+            _ if models::is_ours(path) => "model",
+            Some("manifests") => "manifest",
+            Some("blobs") => "blob",
+            Some("tags") => "tags",
+            Some("referrers") => "referrers",
+            _ => Self::NAME,
+        })
+    }
+
     async fn answer(
         &self,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         outlet: BodyOutlet,
     ) -> Response<OutgoingBody> {
+        // Some requests are passed on with their headers, and a trace must not leave the cluster.
+        for name in TRACE_HEADERS {
+            request.headers_mut().remove(name);
+        }
         if local::is_ours(request.uri().path()) {
             return self.file(request, &outlet).await;
         }
@@ -211,6 +229,7 @@ impl RegistryFront {
             .and_then(|()| request::parse(&parts.uri, self.registries()));
         let (mut kind, mut place, mut namespace) = (RequestKind::Other, None, None);
         let mut has_it = false;
+        let span = TraceParent::current();
         let reply = match &asked {
             Err(refusal) => {
                 self.metrics.failed(RequestFailure::Malformed);
@@ -222,6 +241,8 @@ impl RegistryFront {
             }
             Ok(RegistryRequest::Of(request)) => {
                 kind = request.kind();
+                span.text("darner.repository", &request.source);
+                span.text("darner.object", &request.object);
                 namespace = request.namespace.as_deref();
                 logins::confine(&mut parts, &request.source.registry);
                 has_it = conditional::has(&parts.headers, request);
@@ -255,6 +276,7 @@ impl RegistryFront {
         self.metrics.answered(kind, response.status(), source);
         if let Some(source) = source {
             self.metrics.first_byte(source, started.elapsed());
+            span.text("darner.source", source.as_str());
         }
         hold(&mut response, outlet, place);
         let line = AccessLogEntry::new(&parts, &asked, started, (response.status(), source));

@@ -22,6 +22,7 @@ use darner_proto::peer::{
 use darner_proto::wire;
 use darner_service::identity::{Connector, Peer, PeerCaller, PeerRole, ProcessIdentity, Protocol};
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::traces::TraceSpan;
 use futures_util::Stream;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
@@ -258,8 +259,13 @@ impl Peers {
             .body(Full::new(asked.body))
             .map_err(|error| Invalid::new("peer's address", error.to_string()))?;
         request.headers_mut().extend(asked.headers);
+        let method = request.method().clone();
+        let span = TraceSpan::client(&method, operation(&path), request.headers_mut());
+        span.text("darner.peer", &host.id);
         let sent = self.client.request(request).await;
+        let sent = sent.inspect_err(|_| span.fail("Unreachable"));
         let response = sent.map_err(|error| PeerError::Unreachable(error.into()))?;
+        span.status(response.status());
         if let Some(PeerCaller::Known(peer)) = response.extensions().get()
             && !is_expected_peer(peer, host)
         {
@@ -267,6 +273,13 @@ impl Peers {
         }
         accepted(response)
     }
+}
+
+/// The name of a request between nodes in traces, from its path with or without the query.
+pub(crate) fn operation(path: &str) -> &'static str {
+    let path = path.split('?').next().unwrap_or(path);
+    let mut known = ["availability", "resolve", "hold", "doubt"].into_iter();
+    known.find(|name| path.ends_with(name)).unwrap_or("peer")
 }
 
 /// Checks that the answering peer is the host we dialled, since addresses get reused. Seeds are trusted more, so a
@@ -467,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_as_no_peer_of_ours_sends_them() {
+    fn mutated_frames_have_a_bounded_size() {
         let good = [
             encode_frame(&frame(1 << 20, true)),
             encode_frame(&frame(3 << 20, false)),

@@ -1,0 +1,326 @@
+//! Traces for OpenTelemetry: one trace follows a pull from the client through the mirror to its parents and the seed.
+//!
+//! Each task has a *current span*, which [`TraceSpan::scope`] sets and spawned tasks inherit. A new span is its child.
+//! Until [`export::start`] has turned traces on, no function here allocates or formats anything.
+//!
+//! A span gets its ids only when they are needed: for a header, for a link, or at its end. So work that has started
+//! without a request can still become part of that request's trace: see [`orphans`].
+//!
+//! Callers must not put credentials, URLs or the texts of errors into a span. An error's text may quote a signed URL.
+
+pub mod export;
+pub mod orphans;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::{Debug, Display};
+use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
+
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator as _};
+use opentelemetry::trace::{
+    Span as _, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt as _,
+};
+use opentelemetry::{Context, KeyValue, Value};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::{SdkTracer, Span};
+use parking_lot::Mutex;
+use tokio::task::futures::TaskLocalFuture;
+
+use orphans::Adoption;
+
+/// The headers of W3C Trace Context and W3C Baggage.
+pub const TRACE_HEADERS: [&str; 3] = [TRACEPARENT, "tracestate", "baggage"];
+const TRACEPARENT: &str = "traceparent";
+
+/// Set if traces are on.
+static TRACER: OnceLock<SdkTracer> = OnceLock::new();
+
+tokio::task_local! {
+    static CURRENT: TraceParent;
+}
+
+/// A future that runs with a current span.
+pub type InSpan<F> = TaskLocalFuture<TraceParent, F>;
+
+/// Whether this process exports traces.
+pub fn is_on() -> bool {
+    TRACER.get().is_some()
+}
+
+/// A span, which ends when it is dropped. The default records nothing.
+#[derive(Debug, Default)]
+#[must_use]
+pub struct TraceSpan(Option<Arc<SpanNode>>);
+
+/// What a new span is the child of. It does not keep that span open. The default is no span.
+#[derive(Debug, Clone, Default)]
+pub struct TraceParent(Option<ParentKind>);
+
+#[derive(Debug, Clone)]
+enum ParentKind {
+    Local(Arc<SpanNode>),
+    Remote(Arc<SpanContext>),
+    /// A request that may still arrive.
+    Awaited(Arc<Adoption>),
+}
+
+#[derive(Debug)]
+struct SpanNode {
+    parent: TraceParent,
+    name: String,
+    kind: SpanKind,
+    start: SystemTime,
+    details: Mutex<SpanDetails>,
+    /// Has the ids and the sampler's decision.
+    started: OnceLock<Mutex<Span>>,
+}
+
+#[derive(Debug, Default)]
+struct SpanDetails {
+    attributes: Vec<KeyValue>,
+    error: Option<String>,
+    link: Option<SpanContext>,
+}
+
+impl TraceSpan {
+    /// Starts a child of the current span, or a new trace if there is none.
+    pub fn start(name: &str) -> Self {
+        Self::new(TraceParent::current, SpanKind::Internal, name)
+    }
+
+    /// Starts the span of a request that this process serves, in the trace that its `headers` name or in a new one.
+    pub fn server(method: &Method, operation: &str, headers: &HeaderMap) -> Self {
+        let parent = || {
+            let context = TraceContextPropagator::new().extract(&IncomingHeaders(headers));
+            let remote = Some(context.span().span_context().clone()).filter(SpanContext::is_valid);
+            TraceParent(remote.map(|remote| ParentKind::Remote(remote.into())))
+        };
+        Self::of_request(parent, SpanKind::Server, method, operation)
+    }
+
+    /// Starts the span of a request to another member, and names it in `headers`. Does nothing without a current span.
+    pub fn client(method: &Method, operation: &str, headers: &mut HeaderMap) -> Self {
+        let parent = TraceParent::current();
+        if parent.0.is_none() {
+            return Self::default();
+        }
+        let span = Self::of_request(|| parent, SpanKind::Client, method, operation);
+        if let Some(ids) = span.as_parent().ids() {
+            let context = Context::new().with_remote_span_context(ids);
+            TraceContextPropagator::new().inject_context(&context, &mut OutgoingHeaders(headers));
+        }
+        span
+    }
+
+    fn of_request(
+        parent: impl FnOnce() -> TraceParent,
+        kind: SpanKind,
+        method: &Method,
+        operation: &str,
+    ) -> Self {
+        // A client may invent methods, and collectors expect few distinct names.
+        let known = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "CONNECT"];
+        let method = Some(method.as_str()).filter(|method| known.contains(method));
+        let name = format_args!("{} {operation}", method.unwrap_or("HTTP"));
+        let span = Self::new(parent, kind, name);
+        span.text("http.request.method", method.unwrap_or("_OTHER"));
+        span
+    }
+
+    fn new(parent: impl FnOnce() -> TraceParent, kind: SpanKind, name: impl Display) -> Self {
+        Self(is_on().then(|| {
+            Arc::new(SpanNode {
+                parent: parent(),
+                name: name.to_string(),
+                kind,
+                start: SystemTime::now(),
+                details: Mutex::default(),
+                started: OnceLock::new(),
+            })
+        }))
+    }
+
+    pub fn as_parent(&self) -> TraceParent {
+        TraceParent(self.0.clone().map(ParentKind::Local))
+    }
+
+    /// Runs `work` with this span as the current one.
+    pub fn scope<F: Future>(&self, work: F) -> InSpan<F> {
+        self.as_parent().scope(work)
+    }
+
+    /// Sets an attribute.
+    pub fn text(&self, key: &'static str, value: impl Display) {
+        self.as_parent().text(key, value);
+    }
+
+    /// Adds to a numeric attribute, which starts at zero.
+    pub fn count(&self, key: &'static str, amount: u64) {
+        self.as_parent().count(key, amount);
+    }
+
+    /// Marks the span as failed. `kind` is a word or an enum without text, never an error's message.
+    pub fn fail(&self, kind: impl Debug) {
+        self.as_parent().fail(kind);
+    }
+
+    /// Records the status of the response to this span's request.
+    pub fn status(&self, status: StatusCode) {
+        self.count("http.response.status_code", status.as_u16().into());
+        if status.is_server_error() {
+            self.fail(status.as_u16());
+        }
+    }
+}
+
+impl Drop for TraceSpan {
+    fn drop(&mut self) {
+        let Some(node) = self.0.take() else {
+            return;
+        };
+        let end = SystemTime::now();
+        match node.parent.awaited() {
+            Some(adoption) => adoption.export_later(node, end),
+            None => node.export(end),
+        }
+    }
+}
+
+impl TraceParent {
+    /// The current span of this task.
+    pub fn current() -> Self {
+        CURRENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    /// Runs `work` with this as the current span.
+    pub fn scope<F: Future>(self, work: F) -> InSpan<F> {
+        CURRENT.scope(self, work)
+    }
+
+    /// See [`TraceSpan::text`].
+    pub fn text(&self, key: &'static str, value: impl Display) {
+        self.change(|details| *details.attribute(key) = value.to_string().into());
+    }
+
+    /// See [`TraceSpan::count`].
+    pub fn count(&self, key: &'static str, amount: u64) {
+        self.change(|details| {
+            if let Value::I64(sum) = details.attribute(key) {
+                *sum = sum.saturating_add_unsigned(amount);
+            }
+        });
+    }
+
+    /// See [`TraceSpan::fail`].
+    pub fn fail(&self, kind: impl Debug) {
+        self.change(|details| details.error = Some(format!("{kind:?}").replace('"', "")));
+    }
+
+    /// Records that this span waits for `shared` work, which another request has started.
+    pub fn link(&self, shared: &Self) {
+        if let Some(ids) = self.0.as_ref().and_then(|_| shared.ids()) {
+            self.change(|details| details.link = Some(ids));
+        }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut SpanDetails)) {
+        if let Some(ParentKind::Local(node)) = &self.0 {
+            change(&mut node.details.lock());
+        }
+    }
+
+    /// The adoption that must be decided before this span can have ids.
+    fn awaited(&self) -> Option<Arc<Adoption>> {
+        match self.0.as_ref()? {
+            ParentKind::Local(node) => node.parent.awaited(),
+            ParentKind::Remote(_) => None,
+            ParentKind::Awaited(adoption) => adoption.is_open().then(|| adoption.clone()),
+        }
+    }
+
+    /// `None` if there is no span, or its trace is not known yet.
+    fn ids(&self) -> Option<SpanContext> {
+        match self.0.as_ref()? {
+            ParentKind::Local(node) if node.parent.awaited().is_some() => None,
+            ParentKind::Local(node) => Some(node.started()?.lock().span_context().clone()),
+            ParentKind::Remote(ids) => Some(SpanContext::clone(ids)),
+            ParentKind::Awaited(adoption) => adoption.parent(),
+        }
+    }
+}
+
+impl SpanNode {
+    fn started(&self) -> Option<&Mutex<Span>> {
+        let tracer = TRACER.get()?;
+        Some(self.started.get_or_init(|| {
+            let parent = self.parent.ids();
+            let parent = parent.map(|ids| Context::new().with_remote_span_context(ids));
+            let span = SpanBuilder::from_name(self.name.clone())
+                .with_kind(self.kind.clone())
+                .with_start_time(self.start);
+            Mutex::new(span.start_with_context(tracer, &parent.unwrap_or_default()))
+        }))
+    }
+
+    /// Queues the span for the exporter's thread. The span is dropped if that queue is full.
+    fn export(&self, end: SystemTime) {
+        let details = std::mem::take(&mut *self.details.lock());
+        let Some(span) = self.started() else {
+            return;
+        };
+        let mut span = span.lock();
+        span.set_attributes(details.attributes);
+        if let Some(kind) = details.error {
+            span.set_attribute(KeyValue::new("error.type", kind.clone()));
+            span.set_status(Status::error(kind));
+        }
+        if let Some(link) = details.link {
+            span.add_link(link, Vec::new());
+        }
+        span.end_with_timestamp(end);
+    }
+}
+
+impl SpanDetails {
+    /// The value for `key`; zero if it is new.
+    fn attribute(&mut self, key: &'static str) -> &mut Value {
+        let attributes = &mut self.attributes;
+        let known = attributes.iter().position(|pair| pair.key.as_str() == key);
+        let index = known.unwrap_or_else(|| {
+            attributes.push(KeyValue::new(key, 0));
+            attributes.len() - 1
+        });
+        &mut attributes[index].value
+    }
+}
+
+/// Whether the sender of a request has named a trace.
+pub fn is_traced(headers: &HeaderMap) -> bool {
+    headers.contains_key(TRACEPARENT)
+}
+
+struct IncomingHeaders<'a>(&'a HeaderMap);
+
+impl Extractor for IncomingHeaders<'_> {
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key)?.to_str().ok()
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        self.0.keys().map(HeaderName::as_str).collect()
+    }
+}
+
+struct OutgoingHeaders<'a>(&'a mut HeaderMap);
+
+impl Injector for OutgoingHeaders<'_> {
+    fn set(&mut self, key: &str, value: String) {
+        if let (Ok(name), Ok(value)) = (HeaderName::try_from(key), HeaderValue::try_from(value))
+            && !value.is_empty()
+        {
+            self.0.insert(name, value);
+        }
+    }
+}
