@@ -1,11 +1,11 @@
 //! Test inputs for parsers: a few valid ones, mutated in ways that break parsers.
 //!
-//! The run is the same every time: what coverage-guided runs have found worth keeping (`fuzz/corpus`, in
-//! a directory of the test's name), then twenty thousand inputs that follow no coverage, in a second or
-//! two. With `DARNER_FUZZ_SECONDS` it goes on for as long. Each test gives one of every form its parser
-//! knows, and those that have broken it before.
+//! Every run is the same: the valid inputs, the corpus that fuzzing has saved, then twenty thousand random mutations,
+//! in a second or two. With `DARNER_FUZZ_SECONDS` the mutations go on for that long. A test gives one input of every
+//! form that its parser knows.
 //!
-//! `fuzz/run` builds the same tests with libFuzzer in this crate's place: those that `fuzz/targets` lists.
+//! Each test names its corpus, a directory in `fuzz/corpus`, so the test can be renamed or moved. `fuzz/run` finds the
+//! tests by these names in the sources, and runs them under libFuzzer.
 
 #![allow(unexpected_cfgs, reason = "only fuzz/run sets `fuzzing`")]
 
@@ -50,20 +50,20 @@ const PIECES: [&[u8]; 24] = [
     b"\x80\x80\x80\x80\x80\x80\x80\x80\x80\x01",
 ];
 
-/// Gives `parse` every input of `good`, and then changed ones. A panic of `parse` names its input.
+/// Gives `parse` every input of `good` and of the corpus `name`, and then mutated ones. A panic of `parse` names its
+/// input. `name` must be a string literal that no other test uses; its directory need not exist yet.
 ///
 /// # Panics
 /// When `parse` does.
-pub fn each(good: &[&[u8]], parse: impl FnMut(&[u8])) {
+pub fn each(name: &str, good: &[&[u8]], parse: impl FnMut(&[u8])) {
     #[cfg(fuzzing)]
-    let parse = corpus::guided(good, parse);
-    change_each(good, parse);
+    let parse = corpus::guided(name, good, parse);
+    change_each(good, &corpus::inputs(name), parse);
 }
 
-fn change_each(good: &[&[u8]], mut parse: impl FnMut(&[u8])) {
+fn change_each(good: &[&[u8]], saved: &[Vec<u8>], mut parse: impl FnMut(&[u8])) {
     assert!(!good.is_empty(), "there is nothing to change");
-    let kept = corpus::kept();
-    for input in good.iter().copied().chain(kept.iter().map(Vec::as_slice)) {
+    for input in good.iter().copied().chain(saved.iter().map(Vec::as_slice)) {
         watched(input, &mut parse);
     }
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
@@ -80,9 +80,9 @@ fn change_each(good: &[&[u8]], mut parse: impl FnMut(&[u8])) {
 }
 
 /// As [`each`], for parsers of text.
-pub fn each_text(good: &[&str], mut parse: impl FnMut(&str)) {
+pub fn each_text(name: &str, good: &[&str], mut parse: impl FnMut(&str)) {
     let good: Vec<_> = good.iter().map(|text| text.as_bytes()).collect();
-    each(&good, |bytes| parse(&String::from_utf8_lossy(bytes)));
+    each(name, &good, |bytes| parse(&String::from_utf8_lossy(bytes)));
 }
 
 enum MutationLimit {
@@ -177,7 +177,7 @@ mod tests {
                 let _ = &rest[..usize::from(*length)];
             }
         };
-        let found = std::panic::catch_unwind(|| change_each(&[b"\x03abc"], careless));
+        let found = std::panic::catch_unwind(|| change_each(&[b"\x03abc"], &[], careless));
         assert!(found.is_err());
     }
 
@@ -185,7 +185,7 @@ mod tests {
     fn inputs_are_many_and_not_the_same() {
         let mut seen = std::collections::HashSet::new();
         let mut count = 0;
-        change_each(&[b"one=1", b"two: 2"], |bytes| {
+        change_each(&[b"one=1", b"two: 2"], &[], |bytes| {
             count += 1;
             seen.insert(bytes.to_vec());
             assert!(bytes.len() < 2 * MAX_INPUT);

@@ -35,7 +35,7 @@ fn read_back<T: FromStr + Display + PartialEq + std::fmt::Debug>(text: &str) {
 }
 
 #[test]
-fn names() {
+fn mutated_names_round_trip_or_are_refused() {
     let digest = format!("sha256:{HEX}");
     let long = format!("sha512:{HEX}{HEX}");
     let good = [
@@ -51,7 +51,7 @@ fn names() {
         "node-1.example_2",
         "10.0.0.1:7422",
     ];
-    darner_mutate::each_text(&good, |text| {
+    darner_mutate::each_text("names", &good, |text| {
         read_back::<RegistryName>(text);
         read_back::<RepositoryName>(text);
         read_back::<Tag>(text);
@@ -94,7 +94,7 @@ fn source() -> Result<Source, Invalid> {
 }
 
 #[test]
-fn messages_of_peers() {
+fn mutated_peer_messages_round_trip_or_are_refused() {
     let digest = Digest::sha256(b"x");
     let signer = PieceSigner::generate().unwrap();
     let signer = PieceSigner::from_pkcs8("seed-1".parse().unwrap(), &signer).unwrap();
@@ -137,7 +137,7 @@ fn messages_of_peers() {
         encoded::<wire::Availability>(&frame),
     ];
     let good: Vec<_> = good.iter().map(Vec::as_slice).collect();
-    darner_mutate::each(&good, |bytes| {
+    darner_mutate::each("peer-messages", &good, |bytes| {
         reads::<wire::ResolveRequest, ResolveRequest>(bytes);
         reads::<wire::ResolveReply, ResolveReply>(bytes);
         reads::<wire::PrivateRequest, PrivateRequest>(bytes);
@@ -174,7 +174,7 @@ fn rules() -> Result<Rules, Invalid> {
 }
 
 #[test]
-fn messages_of_schedulers_and_managers() {
+fn mutated_control_messages_round_trip_or_are_refused() {
     let task = Digest::sha256(b"x");
     let join = NodeMessage::Join(Join {
         task,
@@ -210,7 +210,7 @@ fn messages_of_schedulers_and_managers() {
         encoded::<wire::Configuration>(&told),
     ];
     let good: Vec<_> = good.iter().map(Vec::as_slice).collect();
-    darner_mutate::each(&good, |bytes| {
+    darner_mutate::each("control-messages", &good, |bytes| {
         reads::<wire::NodeMessage, NodeMessage>(bytes);
         reads::<wire::SchedulerMessage, SchedulerMessage>(bytes);
         reads::<wire::Trust, Trust>(bytes);

@@ -277,6 +277,6 @@ pub(super) mod tests {
             everything(&database, &root, 4)
         };
         assert_eq!(read(&bytes).unwrap(), ["a=1", "d/b=2"]);
-        darner_mutate::each(&[&bytes], |bytes| drop(read(bytes)));
+        darner_mutate::each("bolt-databases", &[&bytes], |bytes| drop(read(bytes)));
     }
 }

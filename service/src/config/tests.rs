@@ -476,7 +476,7 @@ fn mutated_settings_files_are_read_or_refused_with_their_faults() {
     let given = given("");
     let path = given.sources.file.clone().unwrap();
     let mut count = 0;
-    darner_mutate::each_text(&good, |text| {
+    darner_mutate::each_text("settings-files", &good, |text| {
         // Each is a file to write and to read.
         count += 1;
         if !darner_mutate::GUIDED && count % 40 != 0 {

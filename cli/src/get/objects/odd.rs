@@ -100,8 +100,8 @@ mod tests {
     }
 
     #[test]
-    fn listings_as_no_storage_sends_them() {
-        darner_mutate::each_text(&[S3], |text| {
+    fn mutated_listings_lose_only_odd_entries() {
+        darner_mutate::each_text("object-listings", &[S3], |text| {
             if let Ok((rest, odd)) = separate(text) {
                 assert!(rest.len() <= text.len());
                 assert_eq!(odd.is_empty(), rest == text);

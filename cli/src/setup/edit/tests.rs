@@ -201,7 +201,7 @@ proptest! {
 }
 
 #[test]
-fn files_as_nobody_leaves_them_are_refused_or_come_back() {
+fn mutated_files_are_refused_or_can_be_restored() {
     let good = [
         "server = \"https://a.example\"\n\n[host.\"https://m.example\"]\n  capabilities = [\"pull\"]\n",
         "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n  config_path = \"\" # empty\n",
@@ -211,7 +211,7 @@ fn files_as_nobody_leaves_them_are_refused_or_come_back() {
         "mirrors: {\"*\": {endpoint: [a]}} # flow\n",
         "unqualified-search-registries = [\"a\"]\n[[registry]]\nprefix = \"a\"\nlocation = \"a\"\n",
     ];
-    darner_mutate::each_text(&good, |text| {
+    darner_mutate::each_text("runtime-config-files", &good, |text| {
         if let Ok(adopted) = hosts::adopt(text, MIRROR, None) {
             assert!(hosts::names(&adopted, MIRROR).unwrap());
             assert!(hosts::strip(&adopted).is_ok(), "{adopted}");

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn manifests_as_nobody_writes_them_give_bounded_links() {
+    fn mutated_manifests_give_bounded_links() {
         let digest = Digest::sha256(b"x");
         let image = format!(
             r#"{{"schemaVersion":2,"config":{{"mediaType":"a/b","digest":"{digest}","size":5}},"layers":[{{"digest":"{digest}","size":18446744073709551615}}]}}"#
@@ -228,7 +228,7 @@ mod tests {
         );
         let deep = "[".repeat(2000);
         let good = [image.as_bytes(), index.as_bytes(), deep.as_bytes()];
-        darner_mutate::each(&good, |bytes| {
+        darner_mutate::each("manifest-links", &good, |bytes| {
             let links = links(bytes);
             assert!(
                 links

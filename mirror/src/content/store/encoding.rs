@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn records_as_a_bad_disk_gives_them_are_read_or_not() {
+    fn mutated_records_do_not_panic() {
         let digest = Digest::sha256(b"x");
         let link = LinkRecord {
             manifest: true,
@@ -358,7 +358,7 @@ mod tests {
             encode_runs(&[run]),
         ];
         let good: Vec<_> = good.iter().map(Vec::as_slice).collect();
-        darner_mutate::each(&good, |bytes| {
+        darner_mutate::each("store-records", &good, |bytes| {
             let _ = BlobRecord::decode(bytes);
             let _ = ScrubPass::decode(bytes);
             let _ = RepositoryRecord::decode(bytes);

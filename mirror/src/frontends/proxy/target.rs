@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_as_nobody_sends_them_are_refused_or_stay_at_their_host() {
+    fn mutated_targets_are_refused_or_keep_their_host() {
         let base = Url::parse("https://files.example:8443/").unwrap();
         let good = [
             "http://a.example/x?y",
@@ -141,7 +141,7 @@ mod tests {
             "//a.example/x",
             "http://a.example@b.example/",
         ];
-        darner_mutate::each_text(&good, |text| {
+        darner_mutate::each_text("proxy-targets", &good, |text| {
             let Ok(uri) = text.parse::<Uri>() else { return };
             if let Ok(url) = within(&base, &uri) {
                 assert_eq!(url.origin(), base.origin(), "{text}");

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn no_range_leads_outside() {
+    fn mutated_ranges_stay_within_the_content() {
         let good = [
             "bytes=0-5",
             "bytes=5-",
@@ -235,7 +235,7 @@ mod tests {
             "bytes=0-1,900-904,-5",
             "bytes = 1 - 2",
         ];
-        darner_mutate::each_text(&good, |text| {
+        darner_mutate::each_text("range-headers", &good, |text| {
             let Ok(value) = axum::http::HeaderValue::from_str(text) else {
                 return;
             };

@@ -485,7 +485,7 @@ mod tests {
             encode_frame(&frame(1 << 20, true)),
             encode_frame(&frame(3 << 20, false)),
         ];
-        darner_mutate::each(&[&good[0], &good[1]], |bytes| {
+        darner_mutate::each("availability-frames", &[&good[0], &good[1]], |bytes| {
             let mut buffer = BytesMut::from(bytes);
             while let Ok(Some(frame)) = split_frame(&mut buffer) {
                 assert!(frame.size <= darner_proto::geometry::MAX_SIZE);

@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn manifests_and_ranges_as_no_registry_sends_them() {
+    fn mutated_responses_give_valid_ranges_and_media_types() {
         let good = [
             r#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#,
             r#"{"schemaVersion":1,"signatures":[{"header":{"jwk":{}}}]}"#,
@@ -470,7 +470,7 @@ mod tests {
             "bytes */10",
             "bytes 5-9/*",
         ];
-        darner_mutate::each_text(&good, |text| {
+        darner_mutate::each_text("upstream-responses", &good, |text| {
             if let Some((range, Some(size))) = content_range(text) {
                 assert!(range.start <= range.end && range.end <= size, "{text}");
             }

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn no_challenge_leads_credentials_to_a_host_that_is_not_vetted() {
+    fn mutated_challenges_send_credentials_only_to_allowed_hosts() {
         let origin = origin();
         let good = [
             r#"Bearer realm="https://r.example/token",service="r.example",scope="repository:a:pull""#,
@@ -233,7 +233,7 @@ mod tests {
             r#"Bearer realm="https://evil.test/token",error="insufficient_scope""#,
             "Negotiate abc==, Basic realm=x",
         ];
-        darner_mutate::each_text(&good, |text| {
+        darner_mutate::each_text("auth-challenges", &good, |text| {
             let Ok(value) = HeaderValue::from_str(text) else {
                 return;
             };

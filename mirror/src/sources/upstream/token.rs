@@ -419,12 +419,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_token_is_refused_without_being_quoted() {
+    fn mutated_tokens_are_not_quoted_in_errors() {
         let good = [
             &br#"{"token":"canary","expires_in":300,"issued_at":"2026-01-01T00:00:00Z"}"#[..],
             br#"{"access_token":"canary","refresh_token":"canary"}"#,
         ];
-        darner_mutate::each(&good, |bytes| match read(bytes) {
+        darner_mutate::each("token-responses", &good, |bytes| match read(bytes) {
             Ok((header, life)) => assert!(life <= MAX_LIFE && header.is_sensitive()),
             Err(fault) => assert!(!format!("{fault} {fault:?}").contains("canary")),
         });

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_as_no_member_sends_them_are_dropped_or_read_whole() {
+    fn mutated_packets_are_dropped_or_read_whole() {
         let member = wire::GossipMember {
             id: "mirror-1".to_owned(),
             generation: 3,
@@ -80,7 +80,7 @@ mod tests {
         }
         assert_eq!(Packet::parse(news.clone().into()).unwrap().updates.len(), 2);
         assert!(Packet::parse(ping.clone().into()).is_some());
-        darner_mutate::each(&[&ping, &news], |bytes| {
+        darner_mutate::each("gossip-packets", &[&ping, &news], |bytes| {
             let packet = Bytes::copy_from_slice(bytes);
             if let Some(read) = Packet::parse(packet.clone()) {
                 assert!(packet.starts_with(&read.head) && read.header.src.member.place.is_some());

@@ -293,7 +293,7 @@ proptest! {
 }
 
 #[test]
-fn requests_as_nobody_sends_them_are_refused_or_have_names_of_the_grammar() {
+fn mutated_requests_are_refused_or_have_valid_names() {
     let blob = format!("/v2/library/debian/blobs/sha256:{HEX}?ns=docker.io");
     let referrers = format!("/v2/reg.test/a/referrers/sha256:{HEX}?artifactType=a%2Fb");
     let good = [
@@ -304,17 +304,21 @@ fn requests_as_nobody_sends_them_are_refused_or_have_names_of_the_grammar() {
         &referrers,
     ];
     let digits = format!("%2e%2e%2f{}", "a/".repeat(40));
-    darner_mutate::each_text(&[&good[..], &[&*digits]].concat(), |text| {
-        let Ok(uri) = text.parse::<Uri>() else { return };
-        let default: RegistryName = "docker.io".parse().unwrap();
-        let registries = KnownRegistries {
-            known: |name: &RegistryName| name.as_str() != "a",
-            default: &default,
-        };
-        if let Ok(RegistryRequest::Of(request)) = parse(&uri, registries) {
-            let repository = request.source.repository.to_string();
-            assert_eq!(repository.parse(), Ok(request.source.repository.clone()));
-            assert_ne!(request.source.registry.as_str(), "a", "{text}");
-        }
-    });
+    darner_mutate::each_text(
+        "registry-requests",
+        &[&good[..], &[&*digits]].concat(),
+        |text| {
+            let Ok(uri) = text.parse::<Uri>() else { return };
+            let default: RegistryName = "docker.io".parse().unwrap();
+            let registries = KnownRegistries {
+                known: |name: &RegistryName| name.as_str() != "a",
+                default: &default,
+            };
+            if let Ok(RegistryRequest::Of(request)) = parse(&uri, registries) {
+                let repository = request.source.repository.to_string();
+                assert_eq!(repository.parse(), Ok(request.source.repository.clone()));
+                assert_ne!(request.source.registry.as_str(), "a", "{text}");
+            }
+        },
+    );
 }

@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn mutated_heads_do_not_panic() {
-        darner_mutate::each(&[ANSWER], |bytes| {
+        darner_mutate::each("peer-response-heads", &[ANSWER], |bytes| {
             let _ = take(&mut BytesMut::from(bytes));
         });
     }
