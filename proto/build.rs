@@ -12,8 +12,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     println!("cargo:rerun-if-changed=wire");
     let descriptors = protox::compile(files, ["wire"])?;
+    // Nodes store this message in their last configuration. A missing field has its default, as on the wire.
+    let stored = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
     tonic_prost_build::configure()
         .bytes(".")
+        .type_attribute(".darner.v1.UpstreamRule", stored)
+        // A password is never stored or printed.
+        .field_attribute(".darner.v1.UpstreamRule.login", "#[serde(skip)]")
+        .skip_debug([".darner.v1.Login"])
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -4,6 +4,7 @@
 //! A node's own settings take precedence.
 
 use std::fmt;
+use std::ops::Deref;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::invalid::Invalid;
 use crate::name::Source;
 use crate::pattern::{RegistryPattern, is_like};
 use crate::wire;
+pub use crate::wire::Login;
 
 /// A limit because the whole list is sent to every node on every change.
 pub const MAX_UPSTREAMS: usize = 64;
@@ -41,38 +43,22 @@ pub struct Rules {
     pub blocked: Vec<Blocked>,
 }
 
-/// Settings of one registry, or of all registries that match a pattern.
+/// Settings of one registry, or of all registries that match a pattern: a message that has been checked.
+///
+/// Its options are the message's fields, read through `Deref`. So a new option needs a line here only if it has limits.
+/// URLs have no trailing slash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpstreamRule {
     pub registry: RegistryPattern,
-    /// `https://host[:port][/prefix]` or `http://`; `None` for the default URL, and for patterns.
-    pub url: Option<String>,
-    /// URLs that are tried before `url`, in this order.
-    pub mirrors: Vec<String>,
-    /// The URL of its token service, if not on its own host.
-    pub token_service: Option<String>,
-    /// PEM certificates to trust in place of the system's.
-    pub ca: Option<String>,
-    /// How long a resolved tag is fresh; 0 asks the registry every time.
-    pub tag_ttl: Option<Duration>,
-    /// How long a resolved tag is still served while the registry cannot be reached.
-    pub tag_stale: Option<Duration>,
-    /// How long content is still served after the registry removed it.
-    pub keep_removed: Option<Duration>,
-    /// Limit on connections from one node.
-    pub max_connections: Option<u32>,
-    /// The credentials to use; sent only to nodes that may read them.
-    pub login: Option<Login>,
-    /// Whether nodes may pass clients' passwords on to seeds.
-    pub seeds_see_passwords: bool,
+    message: wire::UpstreamRule,
 }
 
-#[derive(Clone, PartialEq, Eq)]
-pub struct Login {
-    /// Contains no colon (RFC 7617).
-    pub username: String,
-    /// Omitted from `Debug`.
-    pub password: String,
+impl Deref for UpstreamRule {
+    type Target = wire::UpstreamRule;
+
+    fn deref(&self) -> &wire::UpstreamRule {
+        &self.message
+    }
 }
 
 /// Bandwidth limits of one node in bytes per second; `None` for no limit.
@@ -117,15 +103,11 @@ impl Rules {
     /// A copy for nodes that may not read credentials.
     #[must_use]
     pub fn without_logins(&self) -> Self {
-        let upstreams = self.upstreams.iter().map(|upstream| UpstreamRule {
-            login: None,
-            ..upstream.clone()
-        });
-        Self {
-            upstreams: upstreams.collect(),
-            limits: self.limits,
-            blocked: self.blocked.clone(),
+        let mut rules = self.clone();
+        for rule in &mut rules.upstreams {
+            rule.message.login = None;
         }
+        rules
     }
 }
 
@@ -163,8 +145,7 @@ impl fmt::Display for Blocked {
 
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut shown = f.debug_struct("Login");
-        shown
+        f.debug_struct("Login")
             .field("username", &self.username)
             .finish_non_exhaustive()
     }
@@ -173,35 +154,17 @@ impl fmt::Debug for Login {
 impl From<&Rules> for wire::Rules {
     fn from(rules: &Rules) -> Self {
         Self {
-            upstreams: rules.upstreams.iter().map(Into::into).collect(),
+            upstreams: rules
+                .upstreams
+                .iter()
+                .map(|rule| rule.message.clone())
+                .collect(),
             limits: Some(wire::LimitRules {
                 upload: rules.limits.upload.unwrap_or(0),
                 download: rules.limits.download.unwrap_or(0),
                 upstream: rules.limits.upstream.unwrap_or(0),
             }),
             blocked: rules.blocked.iter().map(ToString::to_string).collect(),
-        }
-    }
-}
-
-impl From<&UpstreamRule> for wire::UpstreamRule {
-    fn from(rule: &UpstreamRule) -> Self {
-        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Self {
-            registry: rule.registry.as_str().to_owned(),
-            url: rule.url.clone().unwrap_or_default(),
-            mirrors: rule.mirrors.clone(),
-            token_service: rule.token_service.clone().unwrap_or_default(),
-            ca: rule.ca.clone().unwrap_or_default(),
-            tag_ttl_ms: rule.tag_ttl.map(ms),
-            tag_stale_ms: rule.tag_stale.map(ms),
-            keep_removed_ms: rule.keep_removed.map(ms),
-            max_connections: rule.max_connections.unwrap_or(0),
-            login: rule.login.as_ref().map(|login| wire::Login {
-                username: login.username.clone(),
-                password: login.password.clone(),
-            }),
-            seeds_see_passwords: rule.seeds_see_passwords,
         }
     }
 }
@@ -241,17 +204,15 @@ impl TryFrom<wire::Rules> for Rules {
 impl TryFrom<wire::UpstreamRule> for UpstreamRule {
     type Error = Invalid;
 
-    fn try_from(rule: wire::UpstreamRule) -> Result<Self, Invalid> {
+    fn try_from(mut rule: wire::UpstreamRule) -> Result<Self, Invalid> {
         within("mirrors", rule.mirrors.len(), MAX_MIRRORS)?;
         within(
             "connections",
             rule.max_connections as usize,
             MAX_CONNECTIONS as usize,
         )?;
-        let url = given(rule.url).map(|url| registry_url("url", &url));
-        let mirrors = rule.mirrors.iter().map(|url| registry_url("mirrors", url));
         let registry: RegistryPattern = rule.registry.parse()?;
-        if registry.one().is_none() && (url.is_some() || !rule.mirrors.is_empty()) {
+        if registry.one().is_none() && !(rule.url.is_empty() && rule.mirrors.is_empty()) {
             let why = format!("of {registry} means nothing: each is at https:// and its own name");
             return Err(Invalid::new("url", why));
         }
@@ -259,47 +220,39 @@ impl TryFrom<wire::UpstreamRule> for UpstreamRule {
             let why = "for every registry would be sent to any host that a client names";
             return Err(Invalid::new("username or token_service", why));
         }
+        rule.registry = registry.as_str().to_owned();
+        for (what, url) in [
+            ("url", &mut rule.url),
+            ("token_service", &mut rule.token_service),
+        ] {
+            if !url.is_empty() {
+                *url = registry_url(what, url)?;
+            }
+        }
+        for url in &mut rule.mirrors {
+            *url = registry_url("mirrors", url)?;
+        }
+        check_authorities(&rule.ca)?;
+        check_time("tag_ttl", rule.tag_ttl_ms, MAX_TAG_TIME)?;
+        check_time("tag_stale", rule.tag_stale_ms, MAX_TAG_TIME)?;
+        check_time("keep_removed", rule.keep_removed_ms, MAX_KEEP_REMOVED)?;
+        rule.login.iter().try_for_each(check_login)?;
         Ok(Self {
             registry,
-            url: url.transpose()?,
-            mirrors: mirrors.collect::<Result<_, _>>()?,
-            token_service: given(rule.token_service)
-                .map(|url| registry_url("token_service", &url))
-                .transpose()?,
-            ca: given(rule.ca).map(authorities).transpose()?,
-            tag_ttl: rule
-                .tag_ttl_ms
-                .map(|ms| time("tag_ttl", ms, MAX_TAG_TIME))
-                .transpose()?,
-            tag_stale: rule
-                .tag_stale_ms
-                .map(|ms| time("tag_stale", ms, MAX_TAG_TIME))
-                .transpose()?,
-            keep_removed: rule
-                .keep_removed_ms
-                .map(|ms| time("keep_removed", ms, MAX_KEEP_REMOVED))
-                .transpose()?,
-            max_connections: (rule.max_connections > 0).then_some(rule.max_connections),
-            login: rule.login.map(Login::try_from).transpose()?,
-            seeds_see_passwords: rule.seeds_see_passwords,
+            message: rule,
         })
     }
 }
 
-impl TryFrom<wire::Login> for Login {
-    type Error = Invalid;
-
-    fn try_from(login: wire::Login) -> Result<Self, Invalid> {
-        let wire::Login { username, password } = login;
-        if username.is_empty() || username.len() > MAX_LOGIN || username.contains(':') {
-            let why = "is empty, has a colon (which ends a user's name) or is too long";
-            return Err(Invalid::new("username", why));
-        }
-        if password.is_empty() || password.len() > MAX_LOGIN {
-            return Err(Invalid::new("password", "is empty or too long"));
-        }
-        Ok(Self { username, password })
+fn check_login(Login { username, password }: &Login) -> Result<(), Invalid> {
+    if username.is_empty() || username.len() > MAX_LOGIN || username.contains(':') {
+        let why = "is empty, has a colon (which ends a user's name) or is too long";
+        return Err(Invalid::new("username", why));
     }
+    if password.is_empty() || password.len() > MAX_LOGIN {
+        return Err(Invalid::new("password", "is empty or too long"));
+    }
+    Ok(())
 }
 
 /// Checks a URL of `http` or `https` with a host and optionally a port and a path. Returns it
@@ -326,26 +279,21 @@ fn registry_url(what: &'static str, text: &str) -> Result<String, Invalid> {
     Ok(url.as_str().trim_end_matches('/').to_owned())
 }
 
-fn authorities(pem: String) -> Result<String, Invalid> {
+fn check_authorities(pem: &str) -> Result<(), Invalid> {
     let fits = pem.len() <= MAX_CA && pem.contains("-----BEGIN CERTIFICATE-----");
-    if !fits {
+    if !pem.is_empty() && !fits {
         let why = "is no certificate in PEM form, or longer than 16 KiB";
         return Err(Invalid::new("ca", why));
     }
-    Ok(pem)
+    Ok(())
 }
 
-fn time(what: &'static str, ms: u64, most: Duration) -> Result<Duration, Invalid> {
-    let time = Duration::from_millis(ms);
-    if time > most {
+fn check_time(what: &'static str, ms: Option<u64>, most: Duration) -> Result<(), Invalid> {
+    if ms.is_some_and(|ms| Duration::from_millis(ms) > most) {
         let hours = most.as_secs() / 3600;
         return Err(Invalid::new(what, format!("is more than {hours} hours")));
     }
-    Ok(time)
-}
-
-fn given(text: String) -> Option<String> {
-    (!text.is_empty()).then_some(text)
+    Ok(())
 }
 
 fn within(what: &'static str, count: usize, most: usize) -> Result<(), Invalid> {
@@ -360,23 +308,24 @@ mod tests {
     use super::*;
 
     fn rules() -> Rules {
+        let rule = wire::UpstreamRule {
+            registry: "registry.example:5000".to_owned(),
+            url: "https://registry.example/prefix/".to_owned(),
+            token_service: "https://auth.example".to_owned(),
+            mirrors: vec!["https://near.example".to_owned()],
+            ca: "-----BEGIN CERTIFICATE-----".to_owned(),
+            tag_ttl_ms: Some(0),
+            tag_stale_ms: None,
+            keep_removed_ms: Some(MAX_KEEP_REMOVED.as_secs() * 1000),
+            max_connections: 3,
+            login: Some(Login {
+                username: "ann".to_owned(),
+                password: "canary".to_owned(),
+            }),
+            seeds_see_passwords: true,
+        };
         Rules {
-            upstreams: vec![UpstreamRule {
-                registry: "registry.example:5000".parse().unwrap(),
-                url: Some("https://registry.example/prefix".to_owned()),
-                token_service: Some("https://auth.example:444".to_owned()),
-                mirrors: vec!["http://10.0.0.1:5000".to_owned()],
-                ca: Some("-----BEGIN CERTIFICATE-----\n".to_owned()),
-                tag_ttl: Some(Duration::ZERO),
-                tag_stale: None,
-                keep_removed: Some(MAX_KEEP_REMOVED),
-                max_connections: Some(3),
-                login: Some(Login {
-                    username: "ann".to_owned(),
-                    password: "canary".to_owned(),
-                }),
-                seeds_see_passwords: true,
-            }],
+            upstreams: vec![rule.try_into().unwrap()],
             limits: LimitRules {
                 upload: Some(7),
                 ..LimitRules::default()
@@ -388,11 +337,12 @@ mod tests {
     #[test]
     fn rules_survive_the_wire_and_hide_passwords() {
         let wire = wire::Rules::from(&rules());
+        assert!(!format!("{wire:?}").contains("canary"));
         assert_eq!(Rules::try_from(wire).unwrap(), rules());
         assert!(!format!("{:?}", rules()).contains("canary"));
         let without = rules().without_logins();
         assert_eq!(without.upstreams[0].login, None);
-        assert_eq!(without.upstreams[0].url, rules().upstreams[0].url);
+        assert_eq!(without.upstreams[0].url, "https://registry.example/prefix");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use darner_proto::peer::{
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::preheat;
-use darner_proto::rules::{LimitRules, Login, Rules, UpstreamRule};
+use darner_proto::rules::{LimitRules, Login, Rules};
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, NodeMessage, SchedulerMessage};
 use darner_proto::trust::Trust;
 use darner_proto::wire;
@@ -148,23 +148,24 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
 }
 
 fn rules() -> Result<Rules, Invalid> {
+    let rule = wire::UpstreamRule {
+        registry: "registry.example".to_owned(),
+        url: "https://registry.example".to_owned(),
+        token_service: "https://auth.example".to_owned(),
+        mirrors: vec!["https://near.example".to_owned()],
+        ca: String::new(),
+        tag_ttl_ms: Some(0),
+        tag_stale_ms: None,
+        keep_removed_ms: Some(7000),
+        max_connections: 3,
+        login: Some(Login {
+            username: "ann".to_owned(),
+            password: "secret".to_owned(),
+        }),
+        seeds_see_passwords: true,
+    };
     Ok(Rules {
-        upstreams: vec![UpstreamRule {
-            registry: "registry.example".parse()?,
-            url: Some("https://registry.example".to_owned()),
-            token_service: Some("https://auth.example".to_owned()),
-            mirrors: vec!["https://near.example".to_owned()],
-            ca: None,
-            tag_ttl: Some(Duration::ZERO),
-            tag_stale: None,
-            keep_removed: None,
-            max_connections: Some(3),
-            login: Some(Login {
-                username: "ann".to_owned(),
-                password: "secret".to_owned(),
-            }),
-            seeds_see_passwords: true,
-        }],
+        upstreams: vec![rule.try_into()?],
         limits: LimitRules {
             upload: Some(7),
             ..LimitRules::default()
@@ -198,7 +199,7 @@ fn mutated_control_messages_round_trip_or_are_refused() {
         authorities: vec![Bytes::from_static(b"certificate")],
         revoked: std::iter::once(("a".parse().unwrap(), 5)).collect(),
     };
-    let told = Configuration {
+    let configuration = Configuration {
         version: 7,
         rules: Arc::new(rules().unwrap()),
         ..Configuration::default()
@@ -207,7 +208,7 @@ fn mutated_control_messages_round_trip_or_are_refused() {
         encoded::<wire::NodeMessage>(&join),
         encoded::<wire::SchedulerMessage>(&lease),
         encoded::<wire::Trust>(&trust),
-        encoded::<wire::Configuration>(&told),
+        encoded::<wire::Configuration>(&configuration),
     ];
     let good: Vec<_> = good.iter().map(Vec::as_slice).collect();
     darner_mutate::each("control-messages", &good, |bytes| {

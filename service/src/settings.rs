@@ -11,13 +11,12 @@ use std::time::Duration;
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::RegistryName;
 use darner_proto::pattern::RegistryPattern;
+use darner_proto::rules::MAX_TAG_TIME;
 
 use crate::secret::Secret;
 
 /// Long enough that a whole cluster asks once, short enough that a tag that moved is soon seen.
-pub(crate) const TAG_TTL: Duration = Duration::from_secs(60);
-/// What is older says little about what a tag means now.
-pub(crate) const MAX_TAG_STALE: Duration = Duration::from_secs(24 * 60 * 60);
+const TAG_TTL: Duration = Duration::from_secs(60);
 
 /// Everything that can be set.
 #[derive(Debug, Clone)]
@@ -484,7 +483,7 @@ pub enum LogFormat {
 }
 
 /// Whether the registry is known to always have public repositories.
-pub(crate) fn is_public_registry(name: &RegistryPattern) -> bool {
+fn is_public_registry(name: &RegistryPattern) -> bool {
     name.as_str() == "docker.io"
 }
 
@@ -506,7 +505,7 @@ impl UpstreamSettings {
             credential_helper: None,
             seeds_see_passwords: false,
             tag_ttl: TAG_TTL,
-            tag_stale: MAX_TAG_STALE,
+            tag_stale: MAX_TAG_TIME,
             keep_removed: Duration::ZERO,
             max_connections,
         }

@@ -129,7 +129,7 @@ mod tests {
         rules.limits.upload = Some(5);
         rules.blocked = vec!["docker.io/evil/*".into()];
         let rules = compile(&rules, &given(r#"{"r.example": "secret"}"#)).unwrap();
-        assert_eq!(rules.upstreams[0].tag_ttl, Some(std::time::Duration::ZERO));
+        assert_eq!(rules.upstreams[0].tag_ttl_ms, Some(0));
         assert_eq!(
             rules.upstreams[0].login.as_ref().unwrap().password,
             "secret"

@@ -6,13 +6,14 @@ use std::time::Duration;
 use darner_proto::hub::REGISTRY;
 use darner_proto::id::Role;
 use darner_proto::pattern::RegistryPattern;
+use darner_proto::rules::{MAX_CONNECTIONS, MAX_MIRRORS, MAX_TAG_TIME};
 
 use super::fault::SettingOrigin;
 use super::parse;
 use super::read::{Section, SettingsReader};
 use super::value::{SettingItem, SettingValue};
 use crate::pem;
-use crate::settings::{Credentials, MAX_TAG_STALE, TAG_TTL, UpstreamSettings, is_public_registry};
+use crate::settings::{Credentials, UpstreamSettings};
 
 /// The built-in registries: name and URL. The host of Docker Hub differs from its name.
 pub const KNOWN: [(&str, &str); 9] = [
@@ -30,17 +31,15 @@ pub const KNOWN: [(&str, &str); 9] = [
 pub const HUB: (&str, &str) = (REGISTRY, "https://huggingface.co");
 /// The URL of registries that match a pattern: `*` stands for their name.
 const BY_NAME: &str = "https://*";
-/// Mirrors are tried one after the other while a client waits.
-const MAX_MIRRORS: usize = 4;
-const MAX_CONNECTIONS: u32 = 16;
 const OF_PATTERN: &str = "means nothing to a name with *: each of its registries is at https:// and its own \
      name, and elsewhere they could not be told apart";
 const OF_SOME: &str = "would be sent to any host that a client names, as the entry is for every registry: use \
      credentials_file or credential_helper, which know the registry, or an entry for it";
 const OF_ONE: &str =
     "is for names with *: a registry that is named in full may be in a private network anyway";
+const MIRROR_CONNECTIONS: u32 = 16;
 /// A seed reads for all nodes.
-const MAX_CONNECTIONS_OF_SEED: u32 = 64;
+const SEED_CONNECTIONS: u32 = 64;
 
 /// The configured registries, then the other built-in ones.
 pub(super) fn read(
@@ -100,8 +99,8 @@ pub fn is_given(upstream: &UpstreamSettings, role: Role) -> bool {
 
 pub fn default_connections(role: Role) -> usize {
     let connections = match role {
-        Role::Seed => MAX_CONNECTIONS_OF_SEED,
-        Role::Mirror | Role::Scheduler => MAX_CONNECTIONS,
+        Role::Seed => SEED_CONNECTIONS,
+        Role::Mirror | Role::Scheduler => MIRROR_CONNECTIONS,
     };
     connections as usize
 }
@@ -174,14 +173,15 @@ fn upstream(
     let tag_stale = section.read("tag_stale", tag_stale);
     let keep_removed = section.read("keep_removed", parse::duration);
     let public_registry = section.read("public_registry", parse::boolean);
-    let connections = section.read("max_connections", |item| parse::count(item, 1..=1024));
+    let connections = section.read("max_connections", |item| {
+        parse::count(item, 1..=MAX_CONNECTIONS)
+    });
     section.close();
-    let name = name?;
+    let connections = connections.map_or(default_connections(role), |given| given as usize);
+    let defaults = UpstreamSettings::new(name?, url.or(known_url)?, connections);
     Some(UpstreamSettings {
-        public_registry: public_registry.unwrap_or_else(|| is_public_registry(&name)),
-        name,
-        private: private.unwrap_or(false),
-        url: url.or(known_url)?,
+        public_registry: public_registry.unwrap_or(defaults.public_registry),
+        private: private.unwrap_or(defaults.private),
         mirrors: mirrors.unwrap_or_default(),
         token_service,
         ca_file,
@@ -190,11 +190,11 @@ fn upstream(
         credentials,
         credentials_file,
         credential_helper,
-        seeds_see_passwords: seeds_see_passwords.unwrap_or(false),
-        tag_ttl: tag_ttl.unwrap_or(TAG_TTL),
-        tag_stale: tag_stale.unwrap_or(MAX_TAG_STALE),
-        keep_removed: keep_removed.unwrap_or_default(),
-        max_connections: connections.map_or(default_connections(role), |given| given as usize),
+        seeds_see_passwords: seeds_see_passwords.unwrap_or(defaults.seeds_see_passwords),
+        tag_ttl: tag_ttl.unwrap_or(defaults.tag_ttl),
+        tag_stale: tag_stale.unwrap_or(defaults.tag_stale),
+        keep_removed: keep_removed.unwrap_or(defaults.keep_removed),
+        ..defaults
     })
 }
 
@@ -204,7 +204,7 @@ fn refuse_credentials_for_all(
     origin: &SettingOrigin,
     reading: &SettingsReader,
 ) {
-    let shown = [
+    let secrets = [
         ("upstream.token_service", upstream.token_service.is_some()),
         (
             "upstream.client_cert_file",
@@ -212,10 +212,10 @@ fn refuse_credentials_for_all(
         ),
         ("upstream.username", upstream.credentials.is_some()),
     ];
-    let shown = shown
+    let secrets = secrets
         .iter()
         .filter(|(_, is_given)| upstream.name.is_every() && *is_given);
-    shown.for_each(|(setting, _)| reading.fault(origin, setting, OF_SOME.to_owned()));
+    secrets.for_each(|(setting, _)| reading.fault(origin, setting, OF_SOME.to_owned()));
 }
 
 fn credentials(
@@ -305,7 +305,7 @@ fn mirrors(item: &SettingItem) -> Result<Vec<String>, String> {
 
 fn tag_stale(item: &SettingItem) -> Result<Duration, String> {
     let stale = parse::duration(item)?;
-    if stale > MAX_TAG_STALE {
+    if stale > MAX_TAG_TIME {
         return Err("is more than 24h".to_owned());
     }
     Ok(stale)

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::DirectoryError;
 use crate::replace::replace;
 
-/// Raised when older versions could misread the file.
+/// Raised only when older versions could misread the file, because they then refuse to start after a rollback.
 const FORMAT: u32 = 1;
 
 /// The file, and the URL of the manager that its configuration has to be from.
@@ -54,7 +54,8 @@ struct MembershipRecord {
 
 #[derive(Default, Serialize, Deserialize)]
 struct RulesRecord {
-    upstreams: Vec<UpstreamRecord>,
+    /// The messages themselves; `login` is not serialised.
+    upstreams: Vec<wire::UpstreamRule>,
     /// Whether a registry had a login, which is not stored.
     #[serde(default)]
     logins: bool,
@@ -62,22 +63,6 @@ struct RulesRecord {
     download: u64,
     upstream: u64,
     blocked: Vec<String>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct UpstreamRecord {
-    registry: String,
-    url: String,
-    mirrors: Vec<String>,
-    ca: String,
-    tag_ttl_ms: Option<u64>,
-    tag_stale_ms: Option<u64>,
-    keep_removed_ms: Option<u64>,
-    max_connections: u32,
-    #[serde(default)]
-    seeds_see_passwords: bool,
-    #[serde(default)]
-    token_service: String,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -189,20 +174,8 @@ impl From<&Rules> for RulesRecord {
         let wire = wire::Rules::from(rules);
         let limits = wire.limits.unwrap_or_default();
         let logins = wire.upstreams.iter().any(|rule| rule.login.is_some());
-        let upstreams = wire.upstreams.into_iter().map(|rule| UpstreamRecord {
-            registry: rule.registry,
-            url: rule.url,
-            mirrors: rule.mirrors,
-            ca: rule.ca,
-            tag_ttl_ms: rule.tag_ttl_ms,
-            tag_stale_ms: rule.tag_stale_ms,
-            keep_removed_ms: rule.keep_removed_ms,
-            max_connections: rule.max_connections,
-            seeds_see_passwords: rule.seeds_see_passwords,
-            token_service: rule.token_service,
-        });
         Self {
-            upstreams: upstreams.collect(),
+            upstreams: wire.upstreams,
             logins,
             upload: limits.upload,
             download: limits.download,
@@ -214,21 +187,8 @@ impl From<&Rules> for RulesRecord {
 
 impl From<RulesRecord> for wire::Rules {
     fn from(record: RulesRecord) -> Self {
-        let upstreams = record.upstreams.into_iter().map(|rule| wire::UpstreamRule {
-            registry: rule.registry,
-            url: rule.url,
-            mirrors: rule.mirrors,
-            ca: rule.ca,
-            tag_ttl_ms: rule.tag_ttl_ms,
-            tag_stale_ms: rule.tag_stale_ms,
-            keep_removed_ms: rule.keep_removed_ms,
-            max_connections: rule.max_connections,
-            login: None,
-            seeds_see_passwords: rule.seeds_see_passwords,
-            token_service: rule.token_service,
-        });
         Self {
-            upstreams: upstreams.collect(),
+            upstreams: record.upstreams,
             limits: Some(wire::LimitRules {
                 upload: record.upload,
                 download: record.download,

@@ -2,7 +2,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use darner_proto::id::Role;
-use darner_proto::rules::{LimitRules, Login, Rules, UpstreamRule};
+use darner_proto::rules::{LimitRules, Login, Rules};
+use darner_proto::wire;
 use proptest::prelude::*;
 
 use crate::identity::{IdentityMetrics, ProcessIdentity};
@@ -45,23 +46,24 @@ fn configuration(version: u64, schedulers: &[&str], seeds: &[&str]) -> Configura
 }
 
 fn rules() -> Rules {
+    let rule = wire::UpstreamRule {
+        registry: "registry.example".to_owned(),
+        url: "https://registry.example".to_owned(),
+        token_service: "https://auth.example".to_owned(),
+        mirrors: vec!["https://near.example".to_owned()],
+        ca: "-----BEGIN CERTIFICATE-----".to_owned(),
+        tag_ttl_ms: Some(0),
+        tag_stale_ms: None,
+        keep_removed_ms: Some(7000),
+        max_connections: 3,
+        login: Some(Login {
+            username: "ann".to_owned(),
+            password: "canary".to_owned(),
+        }),
+        seeds_see_passwords: true,
+    };
     Rules {
-        upstreams: vec![UpstreamRule {
-            registry: "registry.example".parse().expect("valid"),
-            url: Some("https://registry.example".to_owned()),
-            token_service: Some("https://auth.example".to_owned()),
-            mirrors: vec!["https://near.example".to_owned()],
-            ca: Some("-----BEGIN CERTIFICATE-----".to_owned()),
-            tag_ttl: Some(std::time::Duration::ZERO),
-            tag_stale: None,
-            keep_removed: Some(std::time::Duration::from_secs(7)),
-            max_connections: Some(3),
-            login: Some(Login {
-                username: "ann".to_owned(),
-                password: "canary".to_owned(),
-            }),
-            seeds_see_passwords: true,
-        }],
+        upstreams: vec![rule.try_into().expect("valid")],
         limits: LimitRules {
             upload: Some(7),
             ..LimitRules::default()
@@ -160,6 +162,25 @@ fn the_stored_configuration_is_used_only_for_its_manager() {
     assert!(!other.lacks_logins());
 }
 
+/// After a rollback the older version reads what this one has written, and ignores a file that lacks a field.
+#[test]
+fn a_file_of_an_older_version_is_read_and_written_back_unchanged() {
+    let older = include_str!("membership-format-1.json");
+    let json = |text: &str| serde_json::from_str::<serde_json::Value>(text).expect("JSON");
+    let manager = json(older)["manager"].as_str().expect("text").to_owned();
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::write(dir.path().join("membership-mirror.json"), older).expect("written");
+    let (file, known) =
+        StoredConfiguration::open(dir.path(), Role::Mirror, &manager).expect("opened");
+    assert_eq!((known.schedulers.len(), known.seeds.len()), (1, 1));
+    let rule = &known.rules.upstreams[0];
+    assert_eq!(rule.url, "https://registry.example");
+    assert_eq!((rule.tag_ttl_ms, rule.max_connections), (Some(5000), 3));
+    file.write(&known).expect("written");
+    let written = fs::read_to_string(file.path()).expect("there");
+    assert_eq!(json(&written), json(older));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_start_waits_briefly_for_the_complete_configuration() {
     const URL: &str = "http://127.0.0.1:1";
@@ -237,11 +258,11 @@ fn a_damaged_file_is_ignored_and_a_later_format_is_left_unchanged() {
 #[test]
 fn known_schedulers_stay_until_others_are_named() {
     let known = configuration(5, &["s1"], &["seed"]);
-    let kept = successor(&known, configuration(6, &[], &[]), false).expect("newer");
-    assert_eq!(kept.version, 6);
-    assert_eq!(kept.schedulers, known.schedulers);
-    assert!(kept.seeds.is_empty());
-    let replaced = successor(&kept, configuration(7, &["s2"], &[]), false).expect("newer");
+    let merged = successor(&known, configuration(6, &[], &[]), false).expect("newer");
+    assert_eq!(merged.version, 6);
+    assert_eq!(merged.schedulers, known.schedulers);
+    assert!(merged.seeds.is_empty());
+    let replaced = successor(&merged, configuration(7, &["s2"], &[]), false).expect("newer");
     assert_eq!(replaced.schedulers, [host("s2", Role::Scheduler)]);
 }
 

@@ -1,5 +1,7 @@
 //! Merges a node's own settings with the manager's rules.
 
+use std::time::Duration;
+
 use darner_proto::id::Role;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules::{LimitRules, Rules, UpstreamRule};
@@ -27,21 +29,26 @@ pub(super) fn setups(own: &[UpstreamSettings], role: Role, rules: &Rules) -> Vec
 
 /// `None` for a registry without a URL.
 fn setup(rule: &UpstreamRule, connections: usize) -> Option<UpstreamSetup> {
-    let known = known_url(&rule.registry).map(str::to_owned);
-    let url = rule.url.clone().or(known)?;
-    let mut settings = UpstreamSettings::new(rule.registry.clone(), url, connections);
-    settings.mirrors.clone_from(&rule.mirrors);
-    settings.token_service.clone_from(&rule.token_service);
-    settings.seeds_see_passwords = rule.seeds_see_passwords;
-    settings.tag_ttl = rule.tag_ttl.unwrap_or(settings.tag_ttl);
-    settings.tag_stale = rule.tag_stale.unwrap_or(settings.tag_stale);
-    settings.keep_removed = rule.keep_removed.unwrap_or(settings.keep_removed);
-    if let Some(most) = rule.max_connections {
-        settings.max_connections = usize::try_from(most).unwrap_or(connections);
-    }
+    // An empty text and a limit of zero stand for the default.
+    let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let time = |ms: Option<u64>, default| ms.map_or(default, Duration::from_millis);
+    let connections = match rule.max_connections {
+        0 => connections,
+        limit => limit as usize,
+    };
+    let url = given(&rule.url).or_else(|| known_url(&rule.registry).map(str::to_owned))?;
+    let defaults = UpstreamSettings::new(rule.registry.clone(), url, connections);
     Some(UpstreamSetup {
-        settings,
-        ca: rule.ca.as_deref().map(Into::into),
+        settings: UpstreamSettings {
+            mirrors: rule.mirrors.clone(),
+            token_service: given(&rule.token_service),
+            seeds_see_passwords: rule.seeds_see_passwords,
+            tag_ttl: time(rule.tag_ttl_ms, defaults.tag_ttl),
+            tag_stale: time(rule.tag_stale_ms, defaults.tag_stale),
+            keep_removed: time(rule.keep_removed_ms, defaults.keep_removed),
+            ..defaults
+        },
+        ca: given(&rule.ca).map(Into::into),
         login: rule.login.clone(),
     })
 }
@@ -57,9 +64,8 @@ pub(super) fn limits(own: &LimitsSettings, rules: &LimitRules) -> LimitsSettings
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use darner_proto::rules::Login;
+    use darner_proto::wire;
     use darner_service::config::KNOWN;
 
     use super::*;
@@ -75,19 +81,11 @@ mod tests {
         given.iter().chain(known).map(upstream).collect()
     }
 
-    fn rule(registry: &str, url: Option<&str>) -> UpstreamRule {
-        UpstreamRule {
-            registry: registry.parse().unwrap(),
-            url: url.map(str::to_owned),
-            token_service: None,
-            mirrors: Vec::new(),
-            ca: None,
-            tag_ttl: None,
-            tag_stale: None,
-            keep_removed: None,
-            max_connections: None,
-            login: None,
-            seeds_see_passwords: false,
+    fn rule(registry: &str, url: Option<&str>) -> wire::UpstreamRule {
+        wire::UpstreamRule {
+            registry: registry.to_owned(),
+            url: url.unwrap_or_default().to_owned(),
+            ..Default::default()
         }
     }
 
@@ -106,14 +104,14 @@ mod tests {
             username: "a".into(),
             password: "b".into(),
         });
-        let rules = Rules {
+        let rules = wire::Rules {
             upstreams: vec![
                 rule("own.example", Some("https://other.example")),
                 rule("quay.io", Some("https://other.example")),
-                UpstreamRule {
-                    tag_ttl: Some(Duration::ZERO),
-                    keep_removed: Some(Duration::from_secs(7)),
-                    max_connections: Some(3),
+                wire::UpstreamRule {
+                    tag_ttl_ms: Some(0),
+                    keep_removed_ms: Some(7000),
+                    max_connections: 3,
                     login: login.clone(),
                     seeds_see_passwords: true,
                     ..rule("docker.io", None)
@@ -121,8 +119,9 @@ mod tests {
                 rule("new.example", Some("https://new.example/prefix")),
                 rule("nowhere.example", None),
             ],
-            ..Rules::default()
+            ..Default::default()
         };
+        let rules = Rules::try_from(rules).unwrap();
         let setups = setups(&settings(&own), Role::Mirror, &rules);
         let one = |name: &str| match &found(&setups, name)[..] {
             [setup] => (*setup).clone(),
@@ -141,6 +140,9 @@ mod tests {
             one("new.example").settings.url,
             "https://new.example/prefix"
         );
+        let new = one("new.example");
+        assert_eq!(new.settings.max_connections, 16);
+        assert_eq!((new.settings.token_service, new.ca), (None, None));
         assert_eq!(one("ghcr.io").settings.url, "https://ghcr.io");
         assert!(found(&setups, "nowhere.example").is_empty());
     }
