@@ -191,11 +191,11 @@ async fn connection<F: Front>(
         return;
     }
     let mut first = [0];
-    let begun = tokio::select! {
-        begun = timeout(HEAD_TIMEOUT, stream.peek(&mut first)) => begun,
+    let peeked = tokio::select! {
+        peeked = timeout(HEAD_TIMEOUT, stream.peek(&mut first)) => peeked,
         () = shutdown.draining() => return,
     };
-    match begun {
+    match peeked {
         Ok(Ok(1)) if first[0] == TLS_HANDSHAKE => {
             let Some(tls) = front.tls() else {
                 metrics.refused(F::NAME, ConnectionRefusal::Tls);
@@ -258,7 +258,7 @@ async fn serve<F: Front>(
         let answering = Arc::new(activity.begin());
         let kept_open = KeptOpen(answering.clone());
         request.extensions_mut().insert(kept_open);
-        let (front, outlet, activity) = (front.clone(), outlet.anew(), activity.clone());
+        let (front, outlet, activity) = (front.clone(), outlet.for_request(), activity.clone());
         async move {
             let span = server_span(front.as_ref(), &request);
             let mut response = span.scope(front.answer(request, outlet)).await;

@@ -198,8 +198,11 @@ impl TryFrom<wire::HoldingsReport> for HoldingsReport {
 }
 
 /// Parses at most `most` items; one invalid item makes the whole list invalid.
-fn all<W, T: TryFrom<W, Error = Invalid>>(told: Vec<W>, most: usize) -> Result<Vec<T>, Invalid> {
-    told.into_iter().take(most).map(T::try_from).collect()
+fn all<W, T: TryFrom<W, Error = Invalid>>(
+    received: Vec<W>,
+    most: usize,
+) -> Result<Vec<T>, Invalid> {
+    received.into_iter().take(most).map(T::try_from).collect()
 }
 
 fn shared<T>(all: Vec<T>) -> Vec<Arc<T>> {
@@ -362,9 +365,9 @@ impl TryFrom<wire::ImageBlob> for HeldImageBlob {
     }
 }
 
-fn digests(told: &[bytes::Bytes], most: usize) -> Result<Vec<Digest>, Invalid> {
-    let told = told.iter().take(most);
-    told.map(|digest| Digest::from_wire(digest)).collect()
+fn digests(received: &[bytes::Bytes], most: usize) -> Result<Vec<Digest>, Invalid> {
+    let received = received.iter().take(most);
+    received.map(|digest| Digest::from_wire(digest)).collect()
 }
 
 fn digest(digest: &Digest) -> bytes::Bytes {

@@ -60,9 +60,9 @@ impl Host {
     /// The host's share of work relative to other hosts. It is a label, so that every part that
     /// forwards labels forwards it.
     pub fn weight(&self) -> u32 {
-        let told = self.labels.get(WEIGHT_LABEL);
-        let told = told.and_then(|weight| weight.parse::<u32>().ok());
-        told.map_or(DEFAULT_WEIGHT, |weight| weight.clamp(1, MAX_WEIGHT))
+        let label = self.labels.get(WEIGHT_LABEL);
+        let label = label.and_then(|weight| weight.parse::<u32>().ok());
+        label.map_or(DEFAULT_WEIGHT, |weight| weight.clamp(1, MAX_WEIGHT))
     }
 }
 

@@ -192,8 +192,8 @@ pub struct PrivateRequest {
 
 impl std::fmt::Debug for PrivateRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut shown = f.debug_struct("PrivateRequest");
-        shown
+        let mut debug = f.debug_struct("PrivateRequest");
+        debug
             .field("request", &self.request)
             .finish_non_exhaustive()
     }

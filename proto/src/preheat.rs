@@ -236,7 +236,7 @@ impl TryFrom<Option<wire::OrderId>> for OrderId {
 
 impl From<&Order> for wire::Order {
     fn from(order: &Order) -> Self {
-        let mut told = Self {
+        let mut converted = Self {
             id: Some((&order.id).into()),
             bytes_per_second: order.bytes_per_second.map_or(0, NonZeroU64::get),
             ..Self::default()
@@ -247,14 +247,14 @@ impl From<&Order> for wire::Order {
                 platform,
                 tag,
             } => {
-                told.image = image.to_string();
-                told.tag = tag.as_ref().map(ToString::to_string).unwrap_or_default();
+                converted.image = image.to_string();
+                converted.tag = tag.as_ref().map(ToString::to_string).unwrap_or_default();
                 let platform = platform.as_ref().map(ToString::to_string);
-                told.platform = platform.unwrap_or_default();
+                converted.platform = platform.unwrap_or_default();
             }
-            OrderTarget::File(url) => url.url().as_str().clone_into(&mut told.url),
+            OrderTarget::File(url) => url.url().as_str().clone_into(&mut converted.url),
         }
-        told
+        converted
     }
 }
 
@@ -459,13 +459,13 @@ mod tests {
                 for_good: true,
             },
         };
-        let told = OrderReport::try_from(wire::OrderReport::from(&report)).unwrap();
+        let converted = OrderReport::try_from(wire::OrderReport::from(&report)).unwrap();
         let why = "é".repeat(MAX_WHY / 2);
         report.outcome = OrderOutcome::Failed {
             why,
             for_good: true,
         };
-        assert_eq!(told, report);
+        assert_eq!(converted, report);
         let nobody = wire::OrderReport::default();
         assert!(OrderReport::try_from(nobody).is_err());
     }

@@ -61,8 +61,8 @@ mod tests {
             key: Digest::sha256(b"x"),
             age: Duration::from_millis(1500),
         };
-        let told = Removal::try_from(wire::Removal::from(&removal));
-        assert_eq!(told, Ok(removal));
+        let decoded = Removal::try_from(wire::Removal::from(&removal));
+        assert_eq!(decoded, Ok(removal));
         assert!(Removal::try_from(wire::Removal::default()).is_err());
     }
 }

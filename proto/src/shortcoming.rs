@@ -54,8 +54,8 @@ mod tests {
         let few = vec![one("no host file"), one("another")];
         assert_eq!(from_wire(to_wire(few.clone())), few);
         let many = vec![one(&"é".repeat(MAX_REASON)); 100];
-        for heard in [to_wire(many.clone()).len(), from_wire(to_wire(many)).len()] {
-            assert_eq!(heard, MAX_SHORTCOMINGS);
+        for count in [to_wire(many.clone()).len(), from_wire(to_wire(many)).len()] {
+            assert_eq!(count, MAX_SHORTCOMINGS);
         }
     }
 }

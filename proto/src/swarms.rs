@@ -213,8 +213,8 @@ mod tests {
 
     #[test]
     fn swarm_views_survive_the_wire() {
-        let told = Swarms::try_from(wire::SwarmsReply::from(&swarms()));
-        assert_eq!(told, Ok(swarms()));
+        let decoded = Swarms::try_from(wire::SwarmsReply::from(&swarms()));
+        assert_eq!(decoded, Ok(swarms()));
     }
 
     #[test]

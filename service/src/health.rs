@@ -148,7 +148,7 @@ impl ProcessHealth {
                 gauge.set(i64::from(is_degraded));
             }
             if let Some(events) = &mut events {
-                events.tell(&now).await;
+                events.publish(&now).await;
             }
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
@@ -168,8 +168,9 @@ impl ProcessHealth {
 
     fn parts(&self, reason: impl Fn(&PartState) -> Option<String>) -> Vec<(&'static str, String)> {
         let parts = self.parts.borrow();
-        let told = parts.iter();
-        told.filter_map(|(name, state)| Some((*name, reason(state)?)))
+        let states = parts.iter();
+        states
+            .filter_map(|(name, state)| Some((*name, reason(state)?)))
             .collect()
     }
 

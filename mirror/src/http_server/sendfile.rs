@@ -82,7 +82,7 @@ impl BodyOutlet {
     }
 
     /// An outlet for the next response on the same connection.
-    pub(super) fn anew(&self) -> Self {
+    pub(super) fn for_request(&self) -> Self {
         Self::new(self.kind.clone())
     }
 

@@ -257,12 +257,12 @@ async fn response_resource_is_held_until_the_last_byte_is_sent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_ends_early_cuts_the_connection() {
     let rig = HttpTestServer::start(false).await;
-    let kept = 3 << 20;
+    let remaining = 3 << 20;
     // Files in the store are never truncated by the mirror itself.
     let file = std::fs::OpenOptions::new().write(true).open(&rig.file);
-    file.unwrap().set_len(kept).unwrap();
+    file.unwrap().set_len(remaining).unwrap();
     let got = until_cut(&rig, &format!("/0-{SIZE}")).await;
-    assert!(got.len() as u64 <= kept);
+    assert!(got.len() as u64 <= remaining);
     assert!(got == rig.bytes(0..got.len() as u64));
 }
 
@@ -289,9 +289,9 @@ async fn tls_on_a_plain_port_gets_an_http_error() {
         .write_all(&[TLS_HANDSHAKE, 3, 1, 0, 4])
         .await
         .unwrap();
-    let mut told = Vec::new();
-    stream.read_to_end(&mut told).await.unwrap();
-    assert_eq!(told, NOT_TLS);
+    let mut refusal = Vec::new();
+    stream.read_to_end(&mut refusal).await.unwrap();
+    assert_eq!(refusal, NOT_TLS);
 }
 
 #[tokio::test(flavor = "multi_thread")]

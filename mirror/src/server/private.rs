@@ -128,7 +128,7 @@ impl PrivateServing {
 fn for_seeds(identity: &ProcessIdentity, checker: AccessChecker) -> Credential {
     let secure = identity.is_secure();
     Arc::new(move |source| {
-        let shown = checker.access().credentials().get(source)?;
-        (secure && checker.travels(source, &shown)).then_some(shown)
+        let credential = checker.access().credentials().get(source)?;
+        (secure && checker.travels(source, &credential)).then_some(credential)
     })
 }

@@ -43,14 +43,14 @@ fn a_report_survives_the_wire() {
         facts: vec![Arc::new(facts)],
         left_off: 2,
     };
-    let told = HoldingsReport::try_from(wire::HoldingsReport::from(&report)).unwrap();
-    assert_eq!(told, report);
+    let decoded = HoldingsReport::try_from(wire::HoldingsReport::from(&report)).unwrap();
+    assert_eq!(decoded, report);
     let reply = HoldingsReply {
         again: true,
         unknown: vec![held().key.digest],
     };
-    let told = HoldingsReply::try_from(wire::HoldingsReply::from(&reply)).unwrap();
-    assert_eq!(told, reply);
+    let decoded = HoldingsReply::try_from(wire::HoldingsReply::from(&reply)).unwrap();
+    assert_eq!(decoded, reply);
 }
 
 #[test]
@@ -60,8 +60,8 @@ fn oversized_and_invalid_reports_are_refused() {
         held: vec![one.clone(); 2 * MAX_HELD],
         ..Default::default()
     };
-    let told = HoldingsReport::try_from(many).unwrap();
-    assert_eq!(told.held.len(), MAX_HELD);
+    let decoded = HoldingsReport::try_from(many).unwrap();
+    assert_eq!(decoded.held.len(), MAX_HELD);
     let wide = wire::HeldImage {
         blobs: vec![0; MAX_BLOBS].into(),
         ..one.clone()

@@ -53,7 +53,7 @@ pub struct ReportedHoldings {
     now: Arc<watch::Sender<Option<Arc<HoldingsSnapshot>>>>,
     /// From the last keep-alive that shows a loss: the last report that the manager received, and the
     /// last that had been sent.
-    heard: Arc<watch::Sender<(u64, u64)>>,
+    acknowledged: Arc<watch::Sender<(u64, u64)>>,
     sent: Arc<watch::Sender<u64>>,
 }
 
@@ -61,7 +61,7 @@ impl Default for ReportedHoldings {
     fn default() -> Self {
         Self {
             now: Arc::new(watch::Sender::new(None)),
-            heard: Arc::new(watch::Sender::new((0, 0))),
+            acknowledged: Arc::new(watch::Sender::new((0, 0))),
             sent: Arc::new(watch::Sender::new(0)),
         }
     }
@@ -86,17 +86,17 @@ impl ReportedHoldings {
 
     /// Handles the response to a keep-alive that was sent when [`ReportedHoldings::sent`] was `sent`: the
     /// manager has received reports up to `heard`.
-    pub(super) fn heard(&self, heard: u64, sent: u64) {
-        if heard < sent {
-            self.heard.send_replace((heard, sent));
+    pub(super) fn acknowledge(&self, acknowledged: u64, sent: u64) {
+        if acknowledged < sent {
+            self.acknowledged.send_replace((acknowledged, sent));
         }
     }
 
     /// Reports changes until the future is dropped.
-    pub(super) async fn tell(&self, channel: Channel, host: &Host) {
+    pub(super) async fn report(&self, channel: Channel, host: &Host) {
         let mut client = CatalogClient::new(channel).max_encoding_message_size(MAX_REPORT);
         let mut now = self.now.subscribe();
-        let mut lost = self.heard.subscribe();
+        let mut lost = self.acknowledged.subscribe();
         let mut reporter = HoldingsReporter::default();
         loop {
             let snapshot = now.borrow_and_update().clone();
@@ -166,7 +166,7 @@ struct HoldingsReporter {
     /// The last report that was acknowledged.
     sequence: u64,
     /// Whether the manager has received anything since the last [`Self::forget`].
-    has_begun: bool,
+    has_started: bool,
     reported: BTreeMap<ImageKey, Arc<HeldImage>>,
     left_off: u32,
     wanted: BTreeSet<Digest>,
@@ -176,8 +176,8 @@ struct HoldingsReporter {
 impl HoldingsReporter {
     /// The next part of the difference between `now` and what the manager has received.
     fn next(&self, now: &HoldingsSnapshot) -> Option<HoldingsReport> {
-        let news = now.images.iter();
-        let news = news.filter(|(key, held)| {
+        let changed = now.images.iter();
+        let changed = changed.filter(|(key, held)| {
             let reported = self.reported.get(key);
             !reported.is_some_and(|reported| {
                 Arc::ptr_eq(reported, held) || reported.eq_ignoring_checked_ms(held)
@@ -193,8 +193,11 @@ impl HoldingsReporter {
         });
         let report = HoldingsReport {
             sequence: self.sequence + 1,
-            anew: !self.has_begun,
-            held: news.map(|(_, held)| held.clone()).take(MAX_HELD).collect(),
+            anew: !self.has_started,
+            held: changed
+                .map(|(_, held)| held.clone())
+                .take(MAX_HELD)
+                .collect(),
             gone: gone.copied().take(MAX_GONE).collect(),
             facts: facts
                 .map(|(_, facts)| facts.clone())
@@ -216,7 +219,7 @@ impl HoldingsReporter {
             self.forget();
             return;
         }
-        self.has_begun = true;
+        self.has_started = true;
         self.left_off = report.left_off;
         for held in report.held {
             self.reported.insert(held.key, held);
@@ -234,8 +237,8 @@ impl HoldingsReporter {
     }
 
     /// Whether the response to a keep-alive shows that the manager has lost reports.
-    fn is_lost(&self, (heard, sent): (u64, u64)) -> bool {
-        self.has_begun && heard < sent
+    fn is_lost(&self, (acknowledged, sent): (u64, u64)) -> bool {
+        self.has_started && acknowledged < sent
     }
 
     /// Starts over with a full report. The sequence goes on, so that late responses are recognised.

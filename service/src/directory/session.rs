@@ -113,7 +113,7 @@ impl ManagerSession {
             tokio::join!(
                 stay_registered(client.clone(), &host, &links),
                 known.follow(client.clone(), &host, &links.following),
-                links.holdings.tell(channel, &host),
+                links.holdings.report(channel, &host),
             )
         };
         tokio::select! {
@@ -186,7 +186,7 @@ async fn keep_alive(
         match answered(client.keep_alive(request)).await {
             Ok(reply) if reply.get_ref().known => {
                 any = true;
-                holdings.heard(reply.get_ref().holdings, sent);
+                holdings.acknowledge(reply.get_ref().holdings, sent);
                 let reply = reply.into_inner();
                 // Older managers name the interval only on registration.
                 if reply.keep_alive_ms > 0 {
@@ -264,13 +264,13 @@ impl KnownConfiguration {
     async fn read(
         &mut self,
         stream: &mut tonic::Streaming<wire::Configuration>,
-        mut heard: impl FnMut(),
+        mut on_message: impl FnMut(),
     ) -> Status {
         loop {
             match stream.message().await {
                 Ok(Some(message)) => match Configuration::try_from(message) {
                     Ok(configuration) => {
-                        heard();
+                        on_message();
                         self.offer(configuration).await;
                     }
                     Err(invalid) => return invalid.into(),

@@ -21,8 +21,8 @@ pub(super) async fn due(held: &Peer, clock: impl Fn() -> u64) {
 
 /// Waits after a failed renewal. `is_refused`: the manager refuses `held`.
 pub(super) async fn pause_after_failure(held: &Peer, is_refused: bool, clock: impl Fn() -> u64) {
-    let begun = Instant::now();
-    wait(|| pause(held, clock(), is_refused).saturating_sub(begun.elapsed())).await;
+    let started = Instant::now();
+    wait(|| pause(held, clock(), is_refused).saturating_sub(started.elapsed())).await;
 }
 
 /// Sleeps until `left` returns zero.
@@ -78,9 +78,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_certificate_is_renewed_after_a_third_of_its_time() {
-        let begun = Instant::now();
-        due(&held(), || 10 * WEEK + begun.elapsed().as_secs()).await;
-        let took = begun.elapsed().as_secs();
+        let started = Instant::now();
+        due(&held(), || 10 * WEEK + started.elapsed().as_secs()).await;
+        let took = started.elapsed().as_secs();
         let latest = WEEK / 3 + WEEK / 30 + 30;
         assert!((WEEK / 3..=latest).contains(&took), "{took}");
     }
@@ -89,8 +89,8 @@ mod tests {
     async fn once_a_clock_was_set_or_its_machine_slept_a_certificate_is_renewed_within_a_minute() {
         for weeks in [0, 9, 11, 100] {
             let held = held();
-            let begun = Instant::now();
-            let is_set = || begun.elapsed() >= Duration::from_secs(100);
+            let started = Instant::now();
+            let is_set = || started.elapsed() >= Duration::from_secs(100);
             let clock = || if is_set() { weeks * WEEK } else { 10 * WEEK };
             let due = due(&held, clock);
             let due = timeout(Duration::from_secs(160), due).await;
@@ -101,21 +101,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_process_without_a_valid_certificate_retries_soon() {
         let held = held();
-        let begun = Instant::now();
+        let started = Instant::now();
         pause_after_failure(&held, false, || held.not_before).await;
-        assert!(begun.elapsed() >= RETRY.1);
+        assert!(started.elapsed() >= RETRY.1);
         for (is_refused, now) in [
             (true, held.not_before),
             (false, held.not_before - 1),
             (false, held.not_after + 1),
         ] {
-            let begun = Instant::now();
+            let started = Instant::now();
             // Simulates a clock that is set after ten seconds.
-            let is_set = || begun.elapsed() >= Duration::from_secs(10);
+            let is_set = || started.elapsed() >= Duration::from_secs(10);
             let clock = || if is_set() { now } else { held.not_before };
             pause_after_failure(&held, is_refused, clock).await;
             assert!(
-                begun.elapsed() <= CLOCK_INTERVAL + Duration::from_secs(1),
+                started.elapsed() <= CLOCK_INTERVAL + Duration::from_secs(1),
                 "{now}"
             );
         }

@@ -94,14 +94,14 @@ impl TlsConnection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let begun = buffer.filled().len();
+        let filled_at_start = buffer.filled().len();
         loop {
             let before = buffer.filled().len();
             let read = Pin::new(&mut self.tls).poll_read(context, buffer);
             match read {
                 Poll::Ready(Ok(())) if buffer.filled().len() > before => {}
                 // Bytes read so far are returned first; the next read meets the end or error again.
-                _ if before > begun => return Poll::Ready(Ok(())),
+                _ if before > filled_at_start => return Poll::Ready(Ok(())),
                 read => return read,
             }
             if buffer.remaining() < RECORD || !self.tls.get_ref().0.has_waiting() {

@@ -407,8 +407,8 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
     let mut joined = Files::new();
     joined.settings.identity.files = None;
     joined.settings.manager.address = Some("https://127.0.0.1:9".to_owned());
-    let kept = joined.directory.path().join("identity-mirror.pem");
-    fs::write(kept, "-----BEGIN").unwrap();
+    let stored_file = joined.directory.path().join("identity-mirror.pem");
+    fs::write(stored_file, "-----BEGIN").unwrap();
     let error = joined.open(&shutdown).await.unwrap_err();
     assert!(matches!(error, IdentityError::Material { .. }), "{error:?}");
 }
@@ -492,7 +492,7 @@ async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again(
     });
     let shutdown = ProcessShutdown::default();
     let metrics = IdentityMetrics::default();
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let identity = ProcessIdentity::issued(renewer.clone(), &metrics, &shutdown)
         .await
         .unwrap();
@@ -502,7 +502,7 @@ async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again(
     while held() == first {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    let after = begun.elapsed().as_secs();
+    let after = started.elapsed().as_secs();
     // A hundredth of the two hours after the failed attempt.
     assert!((72..=74).contains(&after), "{after}");
     assert_eq!(*renewer.asked.lock(), 3);

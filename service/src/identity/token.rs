@@ -313,12 +313,12 @@ mod tests {
     fn a_proof_is_bound_to_its_key_nonce_and_authorities() {
         let token = JoinToken::generate(Role::Mirror).unwrap().hash();
         let other = JoinToken::generate(Role::Mirror).unwrap().hash();
-        let shown = proof(&token, b"once", &["ab", "c"]);
-        assert!(is_proved(&token, b"once", &["ab", "c"], &shown));
-        assert!(!is_proved(&other, b"once", &["ab", "c"], &shown));
-        assert!(!is_proved(&token, b"twice", &["ab", "c"], &shown));
-        assert!(!is_proved(&token, b"once", &["a", "bc"], &shown));
-        assert!(!is_proved(&token, b"once", &["ab"], &shown));
+        let presented = proof(&token, b"once", &["ab", "c"]);
+        assert!(is_proved(&token, b"once", &["ab", "c"], &presented));
+        assert!(!is_proved(&other, b"once", &["ab", "c"], &presented));
+        assert!(!is_proved(&token, b"twice", &["ab", "c"], &presented));
+        assert!(!is_proved(&token, b"once", &["a", "bc"], &presented));
+        assert!(!is_proved(&token, b"once", &["ab"], &presented));
         assert!(!is_proved(&token, b"once", &["ab", "c"], b""));
     }
 }

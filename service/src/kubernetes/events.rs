@@ -35,7 +35,7 @@ pub struct NodeEvents {
 #[derive(Debug)]
 struct DegradedPart {
     since: Instant,
-    told: Option<Instant>,
+    published: Option<Instant>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -86,23 +86,23 @@ impl NodeEvents {
     }
 
     /// Creates an event for each part that has been degraded for [`LASTING`].
-    pub(crate) async fn tell(&mut self, degraded: &[(&'static str, String)]) {
+    pub(crate) async fn publish(&mut self, degraded: &[(&'static str, String)]) {
         let now = Instant::now();
         let is_degraded = |part: &str| degraded.iter().any(|(other, _)| *other == part);
         self.lasting.retain(|part, _| is_degraded(part));
         for (part, reason) in degraded {
             let lasting = self.lasting.entry(*part).or_insert(DegradedPart {
                 since: now,
-                told: None,
+                published: None,
             });
-            let is_due = match lasting.told {
+            let is_due = match lasting.published {
                 None => now.duration_since(lasting.since) >= LASTING,
-                Some(told) => now.duration_since(told) >= AGAIN,
+                Some(published) => now.duration_since(published) >= AGAIN,
             };
             if !is_due {
                 continue;
             }
-            lasting.told = Some(now);
+            lasting.published = Some(now);
             if let Err(error) = self.send(part, reason).await {
                 let error = with_causes(&error);
                 match std::mem::replace(&mut self.refused, true) {
@@ -195,12 +195,12 @@ mod tests {
         };
         let degraded = [("runtime", "has no host file".to_owned())];
         let count = || asked.lock().len();
-        events.tell(&degraded).await;
+        events.publish(&degraded).await;
         assert_eq!(count(), 0, "it may pass");
         let lasting = events.lasting.get_mut("runtime").expect("is known");
         lasting.since -= LASTING;
-        events.tell(&degraded).await;
-        events.tell(&degraded).await;
+        events.publish(&degraded).await;
+        events.publish(&degraded).await;
         assert_eq!(count(), 1);
         {
             let asked = asked.lock();
@@ -209,7 +209,7 @@ mod tests {
             assert_eq!(event["involvedObject"]["name"], "node-1");
             assert_eq!(event["message"], "runtime: has no host file");
         }
-        events.tell(&[]).await;
+        events.publish(&[]).await;
         assert!(events.lasting.is_empty());
     }
 

@@ -102,8 +102,8 @@ pub(crate) async fn serve(
 
 /// None without the pod's token.
 async fn asked(request: http::Request<Incoming>) -> Option<FakeApiRequest> {
-    let shown = request.headers().get(header::AUTHORIZATION)?;
-    if shown != &format!("Bearer {TOKEN}") {
+    let authorization = request.headers().get(header::AUTHORIZATION)?;
+    if authorization != &format!("Bearer {TOKEN}") {
         return None;
     }
     let (parts, body) = request.into_parts();

@@ -108,13 +108,13 @@ impl Logins {
         if parts.uri.path() == PATH {
             return Some(self.give(parts, deadline).await);
         }
-        let shown = parts.headers.get(header::AUTHORIZATION);
-        let token = shown.and_then(of_ours);
+        let authorization = parts.headers.get(header::AUTHORIZATION);
+        let token = authorization.and_then(of_ours);
         let holder = token.map(|token| self.open(token, self.began.elapsed()));
         let is_ping = request::is_ping(parts.uri.path());
         match holder {
             // A registry's own token, or a password that a registry demanded.
-            None if shown.is_some() || !is_ping => {}
+            None if authorization.is_some() || !is_ping => {}
             None | Some(None) => return Some(challenge(parts)),
             Some(Some(TokenHolder::Anonymous)) => {
                 parts.headers.remove(header::AUTHORIZATION);
@@ -135,13 +135,13 @@ impl Logins {
         headers: &mut HeaderMap,
         deadline: Instant,
     ) {
-        let Some(shown) = headers.get(header::AUTHORIZATION) else {
+        let Some(authorization) = headers.get(header::AUTHORIZATION) else {
             return;
         };
-        if !is_basic(shown) || !self.registries.contains(&source.registry) {
+        if !is_basic(authorization) || !self.registries.contains(&source.registry) {
             return;
         }
-        let opened = timeout_at(deadline, self.opens(source, shown)).await;
+        let opened = timeout_at(deadline, self.opens(source, authorization)).await;
         match opened.ok().flatten() {
             Some(mut header) => {
                 header.set_sensitive(true);
@@ -153,13 +153,13 @@ impl Logins {
         }
     }
 
-    async fn opens(&self, source: &Source, shown: &HeaderValue) -> Option<HeaderValue> {
-        let key = self.key_of(source, shown);
+    async fn opens(&self, source: &Source, authorization: &HeaderValue) -> Option<HeaderValue> {
+        let key = self.key_of(source, authorization);
         let known = self.opened.get(&key).await;
         if let Some(known) = known.as_ref().filter(|known| known.until > Instant::now()) {
             return known.header.clone();
         }
-        let account = RegistryAccount::of_basic(shown)?;
+        let account = RegistryAccount::of_basic(authorization)?;
         let upstream = self.upstreams.get(&source.registry)?;
         match upstream.sign_in(Some(&source.repository), &account).await {
             Ok(signed_in) => {
@@ -184,13 +184,13 @@ impl Logins {
         }
     }
 
-    fn key_of(&self, source: &Source, shown: &HeaderValue) -> [u8; 32] {
+    fn key_of(&self, source: &Source, authorization: &HeaderValue) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
         for part in [source.registry.as_str(), source.repository.as_str()] {
             context.update(&(part.len() as u64).to_be_bytes());
             context.update(part.as_bytes());
         }
-        context.update(shown.as_bytes());
+        context.update(authorization.as_bytes());
         let mut key = [0; 32];
         key.copy_from_slice(context.sign().as_ref());
         key
@@ -204,8 +204,9 @@ impl Logins {
             return RegistryRefusal::new(status, OciErrorCode::Unsupported, message)
                 .into_response();
         }
-        let shown = parts.headers.get(header::AUTHORIZATION);
-        let account = shown.filter(|shown| RegistryAccount::of_basic(shown).is_some());
+        let authorization = parts.headers.get(header::AUTHORIZATION);
+        let account = authorization
+            .filter(|authorization| RegistryAccount::of_basic(authorization).is_some());
         let about = self.about(parts.uri.query().unwrap_or_default());
         let holder = match (account, about) {
             (Some(account), TokenScope::Registry(registry)) => {
@@ -347,8 +348,8 @@ enum TokenScope {
 }
 
 /// This process's token in a header, without its prefix.
-fn of_ours(shown: &HeaderValue) -> Option<&str> {
-    let token = shown.to_str().ok()?.strip_prefix("Bearer ")?;
+fn of_ours(authorization: &HeaderValue) -> Option<&str> {
+    let token = authorization.to_str().ok()?.strip_prefix("Bearer ")?;
     token.strip_prefix(MARK)
 }
 

@@ -60,7 +60,7 @@ impl RegistryFront {
         if let Some(challenge) = self.challenge(call) {
             return Ok(challenge);
         }
-        let headers = self.shown(call).await;
+        let headers = self.upstream_headers(call).await;
         let asked = AccessRequest {
             source: &call.request.source,
             target: &target,
@@ -229,7 +229,7 @@ impl PrivateImages {
     }
 
     /// Remembers how a registry demands credentials.
-    pub(super) fn heard(&self, registry: &RegistryName, refusal: &Relayed) {
+    pub(super) fn record_challenge(&self, registry: &RegistryName, refusal: &Relayed) {
         let challenges = self.checker.access().challenges();
         for challenge in refusal.headers.get_all(header::WWW_AUTHENTICATE) {
             challenges.heard(registry, challenge);
@@ -244,21 +244,21 @@ impl PrivateImages {
         }
         match asked.target {
             ResolveTarget::Blob(digest) => {
-                let told = self.ask_seed(asked, asked.target.clone()).await;
-                let told = told.filter(|found| found.digest == *digest);
-                if let Some(found) = &told {
+                let reply = self.ask_seed(asked, asked.target.clone()).await;
+                let reply = reply.filter(|found| found.digest == *digest);
+                if let Some(found) = &reply {
                     let known = KnownContent::blob(found.digest, found.size);
                     self.checker.link(asked, &known);
                 }
-                told.is_some()
+                reply.is_some()
             }
             ResolveTarget::Manifest(Reference::Digest(digest)) => {
-                let told = self.of_seed(asked, digest).await;
-                if let Some((media_type, bytes)) = &told {
+                let reply = self.of_seed(asked, digest).await;
+                if let Some((media_type, bytes)) = &reply {
                     let manifest = (digest, media_type.as_str());
                     self.checker.keep_manifest(asked, manifest, bytes).await;
                 }
-                told.is_some()
+                reply.is_some()
             }
             ResolveTarget::Manifest(Reference::Tag(_)) => false,
         }
@@ -276,8 +276,8 @@ impl PrivateImages {
     /// Asks the first seed for the repository about `target`, with the client's credentials.
     async fn ask_seed(&self, asked: &AccessRequest<'_>, target: ResolveTarget) -> Option<Resolved> {
         let seed = self.seeds.before_me(asked.source).into_iter().next()?;
-        let shown = asked.headers.get(header::AUTHORIZATION)?;
-        if !self.checker.travels(asked.source, shown) {
+        let credential = asked.headers.get(header::AUTHORIZATION)?;
+        if !self.checker.travels(asked.source, credential) {
             return None;
         }
         let request = PrivateRequest {
@@ -287,7 +287,7 @@ impl PrivateImages {
                 ask: ResolveMode::Owner,
                 quiet: Duration::ZERO,
             },
-            authorization: shown.to_str().ok()?.to_owned(),
+            authorization: credential.to_str().ok()?.to_owned(),
         };
         let deadline = asked.deadline.min(Instant::now() + SEED_TIMEOUT);
         let answer = timeout_at(deadline, self.peers.resolve_private(&seed, &request)).await;

@@ -147,11 +147,11 @@ pub(super) fn refusal_of(status: StatusCode, body: Bytes) -> Response<Body> {
 
 /// Whether a body has the form and the codes of the specification.
 pub(super) fn is_of_specification(body: &[u8]) -> bool {
-    let Ok(told) = serde_json::from_slice::<ErrorBody>(body) else {
+    let Ok(parsed) = serde_json::from_slice::<ErrorBody>(body) else {
         return false;
     };
     let specified = |error: &ErrorEntry| SPECIFIED.contains(&error.code.as_str());
-    !told.errors.is_empty() && told.errors.iter().all(specified)
+    !parsed.errors.is_empty() && parsed.errors.iter().all(specified)
 }
 
 #[derive(Deserialize)]

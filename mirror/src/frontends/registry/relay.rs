@@ -85,7 +85,7 @@ impl RegistryFront {
             return Ok(call.reply(status, relayed));
         }
         if let Some(private) = &self.private {
-            private.heard(&call.request.source.registry, &relayed);
+            private.record_challenge(&call.request.source.registry, &relayed);
         }
         Ok(call.refusal(status, relayed, self.confined()).await)
     }
@@ -102,7 +102,7 @@ impl RegistryFront {
     }
 
     /// The client's headers that are sent to upstream.
-    pub(super) async fn shown(&self, call: &RegistryCall<'_>) -> HeaderMap {
+    pub(super) async fn upstream_headers(&self, call: &RegistryCall<'_>) -> HeaderMap {
         let mut headers = carried(call.headers);
         if let Some(logins) = &self.logins {
             let source = &call.request.source;
@@ -121,7 +121,7 @@ impl RegistryFront {
             .upstreams
             .get(&source.registry)
             .ok_or_else(|| call.unavailable("its registry is not configured"))?;
-        let mut headers = self.shown(call).await;
+        let mut headers = self.upstream_headers(call).await;
         if !call.is_blob() {
             headers.remove(header::RANGE);
         }
@@ -221,7 +221,7 @@ impl RegistryCall<'_> {
     /// Upstream's refusal with its challenge, and with its body if that has the form of the
     /// specification.
     async fn refusal(&self, status: StatusCode, relayed: Relayed, confined: bool) -> RegistryReply {
-        let kept: Vec<_> = [header::WWW_AUTHENTICATE, header::CONTENT_RANGE]
+        let passed_on: Vec<_> = [header::WWW_AUTHENTICATE, header::CONTENT_RANGE]
             .into_iter()
             .flat_map(|name| {
                 let values = relayed.headers.get_all(&name).iter().cloned();
@@ -233,15 +233,15 @@ impl RegistryCall<'_> {
                     .collect::<Vec<_>>()
             })
             .collect();
-        let told = match self.is_head() {
+        let error_body = match self.is_head() {
             true => None,
             false => collected(relayed, MAX_REFUSAL, self.deadline).await,
         };
-        let mut reply = match told.filter(|body| is_of_specification(body)) {
+        let mut reply = match error_body.filter(|body| is_of_specification(body)) {
             Some(body) => refusal_of(status, body),
             None => self.plain_refusal(status).into_response(),
         };
-        reply.headers_mut().extend(kept);
+        reply.headers_mut().extend(passed_on);
         RegistryReply {
             response: reply,
             source: None,

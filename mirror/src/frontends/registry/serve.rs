@@ -228,7 +228,7 @@ impl RegistryFront {
         let asked = request::check_method(&parts.method, &parts.headers)
             .and_then(|()| request::parse(&parts.uri, self.registries()));
         let (mut kind, mut place, mut namespace) = (RequestKind::Other, None, None);
-        let mut has_it = false;
+        let mut client_has_it = false;
         let span = TraceParent::current();
         let reply = match &asked {
             Err(refusal) => {
@@ -245,11 +245,15 @@ impl RegistryFront {
                 span.text("darner.object", &request.object);
                 namespace = request.namespace.as_deref();
                 logins::confine(&mut parts, &request.source.registry);
-                has_it = conditional::has(&parts.headers, request);
+                client_has_it = conditional::has(&parts.headers, request);
                 let call = RegistryCall {
                     request,
                     // Avoids fetching content that the client has.
-                    method: if has_it { &Method::HEAD } else { &parts.method },
+                    method: if client_has_it {
+                        &Method::HEAD
+                    } else {
+                        &parts.method
+                    },
                     path: parts.uri.path(),
                     headers: &parts.headers,
                     deadline,
@@ -269,7 +273,7 @@ impl RegistryFront {
             mut response,
             source,
         } = reply.unwrap_or_else(RegistryRefusal::into_reply);
-        if has_it || is_known(&parts.headers, response.headers()) {
+        if client_has_it || is_known(&parts.headers, response.headers()) {
             response = conditional::not_modified(response);
         }
         dress(response.headers_mut(), namespace, source, started.elapsed());

@@ -89,7 +89,7 @@ impl RegistryFront {
 
     /// Waits until the content that was just served is stored too.
     async fn until_kept(&self, path: &str, headers: &[(&str, &str)]) {
-        let kept = async {
+        let stored = async {
             loop {
                 let served = self.send(reqwest::Method::GET, path, headers).await;
                 assert_eq!(served.status(), 200);
@@ -99,8 +99,8 @@ impl RegistryFront {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let kept = tokio::time::timeout(Duration::from_secs(30), kept).await;
-        kept.expect("it is kept");
+        let stored = tokio::time::timeout(Duration::from_secs(30), stored).await;
+        stored.expect("it is kept");
     }
 
     /// Sends bytes unchanged, and reads until the server closes the connection.

@@ -163,12 +163,12 @@ where
 /// The part of `chunk` after the next `skip` bytes and within the following `left` bytes.
 fn clip(mut chunk: Bytes, skip: &mut u64, left: &mut u64) -> Bytes {
     let skipped = (*skip).min(chunk.len() as u64);
-    let kept = (*left).min(chunk.len() as u64 - skipped);
+    let taken = (*left).min(chunk.len() as u64 - skipped);
     *skip -= skipped;
-    *left -= kept;
+    *left -= taken;
     // Both are at most the chunk's length, so the casts are lossless.
-    let (skipped, kept) = (skipped as usize, kept as usize);
-    chunk.split_off(skipped).slice(..kept)
+    let (skipped, taken) = (skipped as usize, taken as usize);
+    chunk.split_off(skipped).slice(..taken)
 }
 
 /// Passes `chunks` on, but the last bytes only if the digest of all matches.

@@ -55,7 +55,7 @@ fn a_member_without_a_certificate_needs_a_join_token() {
             .set("scheduler.advertise=10.0.0.5:7422")
     };
     let named = "[identity]\ntoken_file = \"token\"\n";
-    for (command, role, other, kept) in [
+    for (command, role, other, stored_file) in [
         (
             ProcessCommand::Mirror,
             Role::Mirror,
@@ -86,7 +86,7 @@ fn a_member_without_a_certificate_needs_a_join_token() {
         let authorities = || with(&token(role)).set("identity.ca=/dev/null");
         authorities().refused(command, "--set identity.ca: ", "has no certificate");
         for file in [named, ""] {
-            member(file).with_file(kept, "any").load(command);
+            member(file).with_file(stored_file, "any").load(command);
         }
     }
 }
@@ -125,12 +125,12 @@ fn start_faults_are_reported_at_their_setting() {
         ]
     };
     let error = check(ProcessCommand::Up, &given.sources, start).unwrap_err();
-    let told = error.faults.iter().map(|fault| fault.setting.as_str());
+    let faulty = error.faults.iter().map(|fault| fault.setting.as_str());
     let expected = [
         "[proxy] ca_key",
         "data_dir",
         "data_dir",
         "[manager] api_listen",
     ];
-    assert_eq!(told.collect::<Vec<_>>(), expected, "{error}");
+    assert_eq!(faulty.collect::<Vec<_>>(), expected, "{error}");
 }

@@ -40,41 +40,41 @@ fn snapshot(images: impl IntoIterator<Item = u32>) -> HoldingsSnapshot {
 }
 
 /// Reports all of `now` to a manager that returns `reply` each time, and returns the reports.
-fn tell(
+fn report_all(
     reporter: &mut HoldingsReporter,
     now: &HoldingsSnapshot,
     reply: &HoldingsReply,
 ) -> Vec<HoldingsReport> {
-    let mut told = Vec::new();
+    let mut reports = Vec::new();
     while let Some(report) = reporter.next(now) {
-        assert!(told.len() < 100, "it goes on and on");
-        told.push(report.clone());
+        assert!(reports.len() < 100, "it goes on and on");
+        reports.push(report.clone());
         reporter.answered(report, reply);
     }
-    told
+    reports
 }
 
 #[test]
 fn everything_is_reported_in_parts_and_then_only_changes() {
     let mut reporter = HoldingsReporter::default();
-    let heard = HoldingsReply::default();
+    let accepted = HoldingsReply::default();
     let many = u32::try_from(MAX_HELD).unwrap() + 1;
-    let told = tell(&mut reporter, &snapshot(0..many), &heard);
-    let parts: Vec<_> = told
+    let reports = report_all(&mut reporter, &snapshot(0..many), &accepted);
+    let parts: Vec<_> = reports
         .iter()
         .map(|part| (part.sequence, part.anew, part.held.len()))
         .collect();
     assert_eq!(parts, [(1, true, MAX_HELD), (2, false, 1)]);
-    assert!(tell(&mut reporter, &snapshot(0..many), &heard).is_empty());
+    assert!(report_all(&mut reporter, &snapshot(0..many), &accepted).is_empty());
 
     let mut now = snapshot(1..=many);
     now.images.insert(key(3), held(3, &[true, false]));
-    let told = tell(&mut reporter, &now, &heard);
-    let [part] = &told[..] else {
-        panic!("{told:?}")
+    let reports = report_all(&mut reporter, &now, &accepted);
+    let [part] = &reports[..] else {
+        panic!("{reports:?}")
     };
-    let news: BTreeSet<_> = part.held.iter().map(|held| held.key).collect();
-    assert_eq!(news, [key(3), key(many)].into());
+    let changed: BTreeSet<_> = part.held.iter().map(|held| held.key).collect();
+    assert_eq!(changed, [key(3), key(many)].into());
     assert_eq!(part.gone, [key(0)]);
 }
 
@@ -82,15 +82,15 @@ fn everything_is_reported_in_parts_and_then_only_changes() {
 fn a_host_that_holds_nothing_says_so_once() {
     let mut reporter = HoldingsReporter::default();
     let nothing = HoldingsSnapshot::default();
-    let told = tell(&mut reporter, &nothing, &HoldingsReply::default());
-    assert_eq!(told.len(), 1);
-    assert!(told[0].anew && told[0].held.is_empty());
+    let reports = report_all(&mut reporter, &nothing, &HoldingsReply::default());
+    assert_eq!(reports.len(), 1);
+    assert!(reports[0].anew && reports[0].held.is_empty());
     let full = HoldingsSnapshot {
         left_off: 4,
         ..nothing
     };
     assert_eq!(
-        tell(&mut reporter, &full, &HoldingsReply::default()).len(),
+        report_all(&mut reporter, &full, &HoldingsReply::default()).len(),
         1
     );
 }
@@ -106,34 +106,34 @@ fn image_contents_are_reported_on_request_and_on_change() {
         unknown: vec![key(1).digest],
     };
     reporter.answered(first, &asks);
-    let told = tell(&mut reporter, &now, &HoldingsReply::default());
-    assert_eq!(told[0].facts, [facts(1, "")]);
+    let reports = report_all(&mut reporter, &now, &HoldingsReply::default());
+    assert_eq!(reports[0].facts, [facts(1, "")]);
     now.facts.insert(key(1).digest, facts(1, "linux/amd64"));
-    let told = tell(&mut reporter, &now, &HoldingsReply::default());
-    assert_eq!(told.len(), 1);
-    assert_eq!(told[0].facts, [facts(1, "linux/amd64")]);
+    let reports = report_all(&mut reporter, &now, &HoldingsReply::default());
+    assert_eq!(reports.len(), 1);
+    assert_eq!(reports[0].facts, [facts(1, "linux/amd64")]);
     // Facts about images that are not held are not sent, however often the manager asks.
     let stranger = HoldingsReply {
         again: false,
         unknown: vec![key(9).digest],
     };
     now.left_off = 1;
-    assert_eq!(tell(&mut reporter, &now, &stranger).len(), 1);
+    assert_eq!(report_all(&mut reporter, &now, &stranger).len(), 1);
 }
 
 #[test]
 fn a_manager_that_lost_reports_gets_a_full_report() {
     let mut reporter = HoldingsReporter::default();
     let now = snapshot([1, 2]);
-    tell(&mut reporter, &now, &HoldingsReply::default());
+    report_all(&mut reporter, &now, &HoldingsReply::default());
     assert!(!reporter.is_lost((1, 1)));
     assert!(reporter.is_lost((0, 1)));
     reporter.forget();
     // One full report is enough, whatever late responses say.
     assert!(!reporter.is_lost((0, 1)));
-    let told = tell(&mut reporter, &now, &HoldingsReply::default());
+    let reports = report_all(&mut reporter, &now, &HoldingsReply::default());
     assert_eq!(
-        (told[0].anew, told[0].held.len(), told[0].sequence),
+        (reports[0].anew, reports[0].held.len(), reports[0].sequence),
         (true, 2, 2)
     );
 
@@ -144,6 +144,6 @@ fn a_manager_that_lost_reports_gets_a_full_report() {
         unknown: Vec::new(),
     };
     reporter.answered(part, &again);
-    let told = tell(&mut reporter, &more, &HoldingsReply::default());
-    assert_eq!((told[0].anew, told[0].held.len()), (true, 3));
+    let reports = report_all(&mut reporter, &more, &HoldingsReply::default());
+    assert_eq!((reports[0].anew, reports[0].held.len()), (true, 3));
 }

@@ -72,15 +72,21 @@ mod tests {
             state: state.into(),
         };
         let ping = head(wire::GossipKind::Ping, None).encode_length_delimited_to_vec();
-        let mut news = head(wire::GossipKind::PingRequest, Some(name.clone()))
+        let mut with_updates = head(wire::GossipKind::PingRequest, Some(name.clone()))
             .encode_length_delimited_to_vec();
-        news.extend(2u16.to_be_bytes());
+        with_updates.extend(2u16.to_be_bytes());
         for state in [wire::GossipState::Alive, wire::GossipState::Down] {
-            news.extend(update(state).encode_length_delimited_to_vec());
+            with_updates.extend(update(state).encode_length_delimited_to_vec());
         }
-        assert_eq!(Packet::parse(news.clone().into()).unwrap().updates.len(), 2);
+        assert_eq!(
+            Packet::parse(with_updates.clone().into())
+                .unwrap()
+                .updates
+                .len(),
+            2
+        );
         assert!(Packet::parse(ping.clone().into()).is_some());
-        darner_mutate::each("gossip-packets", &[&ping, &news], |bytes| {
+        darner_mutate::each("gossip-packets", &[&ping, &with_updates], |bytes| {
             let packet = Bytes::copy_from_slice(bytes);
             if let Some(read) = Packet::parse(packet.clone()) {
                 assert!(packet.starts_with(&read.head) && read.header.src.member.place.is_some());

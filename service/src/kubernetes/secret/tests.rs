@@ -49,10 +49,10 @@ impl FakeSecretStore {
 }
 
 async fn server() -> (FakeApi, Arc<Mutex<FakeSecretStore>>) {
-    let kept = Arc::new(Mutex::new(FakeSecretStore::default()));
-    let shared = kept.clone();
+    let secrets = Arc::new(Mutex::new(FakeSecretStore::default()));
+    let shared = secrets.clone();
     let fake = serve(move |asked| shared.lock().answer(&asked)).await;
-    (fake, kept)
+    (fake, secrets)
 }
 
 fn texts(held: &BTreeMap<String, Secret>) -> Vec<(&str, &str)> {
@@ -64,7 +64,7 @@ fn texts(held: &BTreeMap<String, Secret>) -> Vec<(&str, &str)> {
 
 #[tokio::test]
 async fn missing_keys_of_a_secret_are_created_once() {
-    let (fake, kept) = server().await;
+    let (fake, secrets) = server().await;
     let secret = KubernetesSecret::new(fake.api.clone(), "tokens");
     let make = |text: &'static str| move |key: &str| Ok(format!("{text} {key}"));
     let held = secret.with(&["a"], make("first")).await.expect("made");
@@ -77,18 +77,18 @@ async fn missing_keys_of_a_secret_are_created_once() {
     assert_eq!(texts(&held), expected);
     let held = secret.with(&["a", "b"], make("third")).await.expect("read");
     assert_eq!(texts(&held), expected);
-    assert_eq!(kept.lock().0["tokens"].0, 2, "writes");
+    assert_eq!(secrets.lock().0["tokens"].0, 2, "writes");
 }
 
 #[tokio::test]
 async fn processes_that_begin_together_get_one_cluster_key() {
-    let (fake, kept) = server().await;
+    let (fake, secrets) = server().await;
     let secret = KubernetesSecret::new(fake.api.clone(), format!("{NAMESPACE}/key"));
     let (one, other) = tokio::join!(key_in(&secret), key_in(&secret));
     let (one, other) = (one.expect("a key"), other.expect("a key"));
     assert_eq!(one.reveal(), other.reveal());
     let wrong = BTreeMap::from([(CLUSTER_KEY.to_owned(), STANDARD.encode("hunter2"))]);
-    kept.lock().0.insert("key".to_owned(), (1, wrong));
+    secrets.lock().0.insert("key".to_owned(), (1, wrong));
     let error = key_in(&secret).await.expect_err("no key").to_string();
     assert!(
         error.contains("64 hexadecimal digits") && !error.contains("hunter2"),

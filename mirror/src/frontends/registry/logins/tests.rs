@@ -40,8 +40,8 @@ fn account() -> TokenHolder {
 
 fn parts(path: &str, authorization: Option<&str>) -> Parts {
     let mut request = Request::get(path).header(header::HOST, "127.0.0.1:7420");
-    if let Some(shown) = authorization {
-        request = request.header(header::AUTHORIZATION, shown);
+    if let Some(bearer) = authorization {
+        request = request.header(header::AUTHORIZATION, bearer);
     }
     request.body(()).unwrap().into_parts().0
 }
@@ -120,13 +120,13 @@ async fn own_token_is_replaced_by_its_account_and_foreign_tokens_are_kept() {
     let logins = logins();
     let now = logins.began.elapsed();
     let path = "/v2/one.test/a/manifests/b";
-    let shown = |token: &str| format!("Bearer {token}");
-    let nobody = shown(&logins.seal(&TokenHolder::Anonymous, now).unwrap());
+    let bearer = |token: &str| format!("Bearer {token}");
+    let nobody = bearer(&logins.seal(&TokenHolder::Anonymous, now).unwrap());
     let mut asked = parts(path, Some(&nobody));
     assert!(met(&logins, &mut asked).await.is_none());
     assert!(!asked.headers.contains_key(header::AUTHORIZATION));
 
-    let token = shown(&logins.seal(&account(), now).unwrap());
+    let token = bearer(&logins.seal(&account(), now).unwrap());
     let mut asked = parts(path, Some(&token));
     assert!(met(&logins, &mut asked).await.is_none());
     assert_eq!(asked.headers[header::AUTHORIZATION], BASIC);
@@ -141,7 +141,7 @@ async fn own_token_is_replaced_by_its_account_and_foreign_tokens_are_kept() {
             .is_none()
     );
 
-    let forged = shown("darner-AAAA");
+    let forged = bearer("darner-AAAA");
     let refused = met(&logins, &mut parts(path, Some(&forged))).await.unwrap();
     assert_eq!(refused.status(), StatusCode::UNAUTHORIZED);
     for theirs in ["Bearer eyJ.e30.x", BASIC] {
@@ -181,9 +181,9 @@ async fn an_account_is_put_into_tokens_for_the_registries_named_alone() {
         let body = axum::body::to_bytes(response.into_body(), 1 << 16)
             .await
             .unwrap();
-        let told: serde_json::Value = serde_json::from_slice(&body).unwrap();
-        assert_eq!(told["expires_in"], 300);
-        let token = told["token"].as_str().unwrap().strip_prefix(MARK).unwrap();
+        let reply: serde_json::Value = serde_json::from_slice(&body).unwrap();
+        assert_eq!(reply["expires_in"], 300);
+        let token = reply["token"].as_str().unwrap().strip_prefix(MARK).unwrap();
         assert_eq!(
             logins.open(token, Duration::ZERO),
             Some(expected),

@@ -36,8 +36,8 @@ async fn public_lists_are_served_while_the_registry_is_down() {
         let refused = front.get(path).await;
         assert_eq!(refused.status(), 401);
         assert!(text(&refused, "www-authenticate").starts_with("Bearer "));
-        let told = front.send(reqwest::Method::GET, path, &good).await;
-        assert_eq!(told.status(), 200, "{path}");
+        let listed = front.send(reqwest::Method::GET, path, &good).await;
+        assert_eq!(listed.status(), 200, "{path}");
     }
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     for who in [&good[..], &[]] {

@@ -165,15 +165,15 @@ async fn password_challenge_is_repeated_while_the_registry_is_down() {
     let front = RegistryFront::start(&fake).await;
     let tag = "/v2/alice/app/manifests/v1";
     let blob = format!("/v2/alice/app/blobs/{}", image.layer);
-    for away in [None, Some(StatusCode::BAD_GATEWAY)] {
-        fake.fail(away);
+    for outage in [None, Some(StatusCode::BAD_GATEWAY)] {
+        fake.fail(outage);
         // Like runtimes: first without credentials, then with the password after the challenge.
         for path in [tag, &blob, "/v2/never/heard-of/manifests/v1"] {
             let asked = front.get(path).await;
-            if path.contains("never") && away.is_none() {
+            if path.contains("never") && outage.is_none() {
                 continue;
             }
-            assert_eq!(asked.status(), 401, "{path} {away:?}");
+            assert_eq!(asked.status(), 401, "{path} {outage:?}");
             assert_eq!(
                 text(&asked, "www-authenticate"),
                 r#"Basic realm="reg.test""#
@@ -183,7 +183,7 @@ async fn password_challenge_is_repeated_while_the_registry_is_down() {
         front.until_kept(&blob, &[alice]).await;
         let wrong = [("authorization", "Basic d3Jvbmc6d3Jvbmc=")];
         let refused = front.send(Method::GET, &blob, &wrong).await;
-        assert_eq!(refused.status(), if away.is_some() { 404 } else { 401 });
+        assert_eq!(refused.status(), if outage.is_some() { 404 } else { 401 });
     }
 }
 
@@ -230,9 +230,9 @@ async fn revoked_credential_does_not_shadow_a_new_one() {
     fake.allow("alice/app", &[&new]);
     let other = fake.put("alice/app", "a/b", b"another layer");
     let path = format!("/v2/alice/app/blobs/{other}");
-    let shown = [("authorization", new.as_str())];
-    front.send(Method::GET, &path, &shown).await;
-    let served = front.send(Method::GET, &path, &shown).await;
+    let credential = [("authorization", new.as_str())];
+    front.send(Method::GET, &path, &credential).await;
+    let served = front.send(Method::GET, &path, &credential).await;
     assert_eq!(served.bytes().await.unwrap(), "another layer");
 }
 

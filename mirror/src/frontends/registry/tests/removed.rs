@@ -19,18 +19,22 @@ async fn removed_content_is_served_to_clients_that_upstream_no_longer_serves() {
     fake.make_private("a");
     fake.hide_private();
     let new = new.to_string();
-    for (shown, digest, is_old) in [
+    for (credential, digest, is_old) in [
         (None, &old, true),
         (Some("Bearer bad"), &old, true),
         (Some("Bearer good"), &new, false),
     ] {
-        let shown: Vec<_> = shown
-            .map(|shown| ("authorization", shown))
+        let credential: Vec<_> = credential
+            .map(|credential| ("authorization", credential))
             .into_iter()
             .collect();
-        let answer = front.send(reqwest::Method::GET, path, &shown).await;
-        assert_eq!(answer.status(), 200, "{shown:?}");
-        assert_eq!(text(&answer, "docker-content-digest"), *digest, "{shown:?}");
+        let answer = front.send(reqwest::Method::GET, path, &credential).await;
+        assert_eq!(answer.status(), 200, "{credential:?}");
+        assert_eq!(
+            text(&answer, "docker-content-digest"),
+            *digest,
+            "{credential:?}"
+        );
         let warning = text(&answer, "warning");
         assert_eq!(warning.contains("has removed this"), is_old, "{warning}");
     }

@@ -69,8 +69,8 @@ async fn an_image_under_a_second_name_is_served_while_the_registry_is_away() {
     assert_eq!(same.manifest, base.manifest);
     let tag = "/v2/alice/app/manifests/v1";
     // The runtime has the content already, and checks only the tag.
-    let told = front.send(Method::HEAD, tag, &[ALICE]).await;
-    assert_eq!(told.status(), 200);
+    let head_response = front.send(Method::HEAD, tag, &[ALICE]).await;
+    assert_eq!(head_response.status(), 200);
     until_asked(&front, "yes", 1).await;
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     pull(&front, "alice/app", &base.layer, ALICE).await;

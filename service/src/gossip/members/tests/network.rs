@@ -270,11 +270,11 @@ impl Network {
 
     /// Runs until `is_so`, and returns how long that took, at most `limit`.
     pub(super) fn until(&mut self, limit: Duration, is_so: impl Fn(&Self) -> bool) -> Duration {
-        let begun = self.now;
-        while self.now - begun < limit && !is_so(self) {
+        let started = self.now;
+        while self.now - started < limit && !is_so(self) {
             self.run(Duration::from_millis(100));
         }
-        self.now - begun
+        self.now - started
     }
 
     pub(super) fn run(&mut self, time: Duration) {
