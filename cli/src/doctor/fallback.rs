@@ -232,8 +232,8 @@ mod tests {
         assert!(server.unwrap().contains("server"));
         let tls = said("[host.\"http://127.0.0.1:7420\"]\nskip_verify = true");
         assert!(tls.unwrap().contains("TLS"));
-        let anybody = said("[host.\"https://127.0.0.1:7420\"]\nskip_verify = true");
-        assert!(anybody.unwrap().contains("whoever"));
+        let unverified = said("[host.\"https://127.0.0.1:7420\"]\nskip_verify = true");
+        assert!(unverified.unwrap().contains("any process"));
         for fine in [
             "server = \"https://a\"\n[host.\"http://127.0.0.1:7420\"]\ncapabilities = [\"pull\"]",
             "[host.\"https://127.0.0.1:7420\"]\nca = \"/a.crt\"",
