@@ -63,6 +63,7 @@ mod strict_upstream;
 mod surfaces;
 mod tasks;
 mod tenants;
+mod traces;
 mod up_with_containerd;
 mod upstream_off;
 mod upstreams;
