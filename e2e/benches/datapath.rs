@@ -1,5 +1,5 @@
-//! The data path beside nginx, Debian's registry and a bare program, in one run: see `e2e/bench`,
-//! which builds this and gives it a network namespace.
+//! Compares Darner's data path with nginx, Debian's registry and a minimal program in one run. `e2e/bench` builds this
+//! benchmark and runs it in a network namespace.
 //!
 //! The programs take turns, so that background load affects all alike, and the median round is reported. CPU time comes
 //! from the kernel's accounting. This process is the client; it discards what it reads unless a part says that it
@@ -58,21 +58,21 @@ const GIB: f64 = (1u64 << 30) as f64;
 const ROUNDS: usize = 3;
 /// Bytes per load: enough to make the 10 ms resolution of CPU accounting negligible.
 const LOAD: u64 = 6 << 30;
-/// One request of a load.
+/// Bytes per request.
 const REQUEST: u64 = 64 * MIB;
-/// Each load of manifests.
-const MANIFESTS_FOR: Duration = Duration::from_secs(3);
+/// The duration of each manifest load test.
+const MANIFEST_LOAD_TIME: Duration = Duration::from_secs(3);
 /// CPU use during a pull: near 100 %, the machine is the bottleneck.
 const BUSY: &str = "% of all processors busy";
 /// CPU time of the server and the clients together.
-const SPENT_BY_ALL: &str = "CPU s/GiB of server and clients";
-/// Blobs that are pulled cold, once each.
+const TOTAL_CPU: &str = "CPU s/GiB of server and clients";
+/// The number of blobs that are pulled cold, once each.
 const COLD: usize = 6;
 
-/// One comparison.
+/// A benchmark that uses the shared servers.
 type Part = fn(&Servers, &mut Report) -> Result<()>;
 
-/// All of them, by the names that choose them. What is measured cold comes first.
+/// The benchmarks by their command-line names. Those that need cold caches come first.
 const PARTS: [(&str, Part); 13] = [
     ("idle", idle),
     ("cold", cold),
@@ -89,28 +89,27 @@ const PARTS: [(&str, Part); 13] = [
     ("clients", growth::clients),
 ];
 
-/// One that starts what it needs in a directory.
-type Apart = fn(&Path, &mut Report) -> Result<()>;
+/// A benchmark that starts its own servers in a directory.
+type StandalonePart = fn(&Path, &mut Report) -> Result<()>;
 
-/// All of those.
-const APART: [(&str, Apart); 4] = [
+const STANDALONE: [(&str, StandalonePart); 4] = [
     ("small", small::compare),
     ("swarm", swarm::compare),
     ("held", held::grow),
     ("memory", held::memory),
 ];
 
-/// What takes so long that it is run only when it is named.
-const LONG: [(&str, Apart); 1] = [("mixed", mixed::run)];
+/// Slow benchmarks, which run only when named on the command line.
+const SLOW: [(&str, StandalonePart); 1] = [("mixed", mixed::run)];
 
 fn main() -> Result<()> {
     let usage = || {
         let names = PARTS.map(|(name, _)| name).join(" ");
-        let apart = [
-            APART.map(|(name, _)| name).join(" "),
-            LONG.map(|(name, _)| name).join(" "),
+        let standalone = [
+            STANDALONE.map(|(name, _)| name).join(" "),
+            SLOW.map(|(name, _)| name).join(" "),
         ];
-        let names = format!("{names} {}", apart.join(" "));
+        let names = format!("{names} {}", standalone.join(" "));
         format!("usage: datapath JSON [PART...] (run e2e/bench); the parts: {names}")
     };
     let mut arguments = std::env::args().skip(1).filter(|one| one != "--bench");
@@ -120,8 +119,8 @@ fn main() -> Result<()> {
     let wanted = |name: &str| chosen.is_empty() || chosen.iter().any(|one| one == name);
     let known = |name: &String| {
         let parts = PARTS.iter().map(|(part, _)| part);
-        let apart = APART.iter().chain(&LONG).map(|(part, _)| part);
-        parts.chain(apart).any(|part| part == name)
+        let standalone = STANDALONE.iter().chain(&SLOW).map(|(part, _)| part);
+        parts.chain(standalone).any(|part| part == name)
     };
     ensure!(chosen.iter().all(known), usage());
     let directory = json
@@ -143,8 +142,8 @@ fn main() -> Result<()> {
         servers.stop();
     }
     let named = |name: &str| chosen.iter().any(|one| one == name);
-    let apart = APART.iter().filter(|(name, _)| wanted(name));
-    for (name, part) in apart.chain(LONG.iter().filter(|(name, _)| named(name))) {
+    let standalone = STANDALONE.iter().filter(|(name, _)| wanted(name));
+    for (name, part) in standalone.chain(SLOW.iter().filter(|(name, _)| named(name))) {
         // A separate directory, so that waiting for a log line cannot match another run's.
         let directory = directory.join(name);
         std::fs::create_dir(&directory)?;
@@ -174,7 +173,7 @@ fn idle(servers: &Servers, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// A blob in the store, to the runtime.
+/// Serving a cached blob to a container runtime.
 fn cached(servers: &Servers, report: &mut Report) -> Result<()> {
     let blob = &servers.served;
     for connections in [1, 4, 64] {
@@ -200,7 +199,7 @@ fn cached(servers: &Servers, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Pieces of a blob in the store, to a peer: runs of four.
+/// Serving a cached blob to a peer, four pieces per request.
 fn pieces(servers: &Servers, report: &mut Report) -> Result<()> {
     let blob = &servers.served;
     load::pull(&Target::file(servers.mirror.address, &blob.path()), blob)?;
@@ -226,7 +225,7 @@ fn pieces(servers: &Servers, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// The same under TLS 1.3, as it is between nodes. Neither side has the kernel encrypt.
+/// As [`pieces`], over TLS 1.3 as between nodes. Neither server uses kernel TLS.
 fn pieces_under_tls(servers: &Servers, report: &mut Report) -> Result<()> {
     let blob = &servers.served;
     let seed = Target::file(servers.seed.address, &blob.path());
@@ -273,13 +272,14 @@ fn compare(
             let used = server.processor_time()? - before;
             let size = load.bytes as f64 / GIB;
             let rate = size / took.as_secs_f64();
-            let spent = [used, all.spent_since()?].map(|time| time.as_secs_f64() / size);
-            round.push([spent[0], spent[1], rate]);
+            let cpu = [used, all.spent_since()?].map(|time| time.as_secs_f64() / size);
+            round.push([cpu[0], cpu[1], rate]);
         }
     }
-    for (at, unit) in ["CPU s/GiB", SPENT_BY_ALL, "GiB/s"].into_iter().enumerate() {
-        let middle = |round: &[[f64; 3]]| report::median(round.iter().map(|one| one[at]).collect());
-        let [nginx, mirror] = rounds.each_ref().map(|round| middle(round));
+    for (at, unit) in ["CPU s/GiB", TOTAL_CPU, "GiB/s"].into_iter().enumerate() {
+        let median_of =
+            |round: &[[f64; 3]]| report::median(round.iter().map(|one| one[at]).collect());
+        let [nginx, mirror] = rounds.each_ref().map(|round| median_of(round));
         report.beside(name, "nginx", unit, nginx, mirror);
     }
     Ok(())
@@ -288,7 +288,7 @@ fn compare(
 /// Cold blobs through one mirror and straight from the registry, with a verifying client. Also compares the mirror's
 /// CPU time with the bare program's.
 fn cold(servers: &Servers, report: &mut Report) -> Result<()> {
-    let (mut spent, mut floor) = (Vec::new(), Vec::new());
+    let (mut cpu, mut floor) = (Vec::new(), Vec::new());
     let mut pulls = Pulls::default();
     let (blobs, _) = servers.cold.split_at(COLD / 2);
     for blob in blobs {
@@ -297,7 +297,7 @@ fn cold(servers: &Servers, report: &mut Report) -> Result<()> {
         let before = servers.mirror.processor_time()?;
         pulls.cold(servers, blob)?;
         servers.wait_held(&servers.mirror, blob)?;
-        spent.push((servers.mirror.processor_time()? - before).as_secs_f64() / size);
+        cpu.push((servers.mirror.processor_time()? - before).as_secs_f64() / size);
         let registry = Target::file(servers.registry.address, &blob.path());
         servers.warm_memory(blob.size)?;
         let used = floor::relay(&registry, blob, &servers.directory.join("floor"))?;
@@ -305,8 +305,8 @@ fn cold(servers: &Servers, report: &mut Report) -> Result<()> {
     }
     pulls.report(report, "cold pull through one mirror");
     let name = "receive from upstream, verify, store, serve once";
-    let (floor, spent) = (report::median(floor), report::median(spent));
-    report.beside(name, "bare program", "CPU s/GiB", floor, spent);
+    let (floor, cpu) = (report::median(floor), report::median(cpu));
+    report.beside(name, "bare program", "CPU s/GiB", floor, cpu);
     let peak = servers.mirror.memory("VmHWM")? as f64 / MIB as f64;
     report.alone(
         "mirror, after cold pulls",
@@ -315,7 +315,7 @@ fn cold(servers: &Servers, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// The same from a registry that sends a gigabit a second.
+/// Cold pulls from a registry that is limited to 1 Gbit/s.
 fn cold_gigabit(servers: &Servers, report: &mut Report) -> Result<()> {
     let mut pulls = Pulls::default();
     let (_, blobs) = servers.cold.split_at(COLD / 2);
@@ -329,7 +329,7 @@ fn cold_gigabit(servers: &Servers, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// The same blobs, pulled straight and through the mirror.
+/// Timings of the same blobs, pulled directly from the registry and through the mirror.
 #[derive(Default)]
 struct Pulls {
     straight: Vec<load::Pulled>,
@@ -362,13 +362,13 @@ impl Pulls {
     }
 }
 
-/// Blobs that a seed has, through another mirror.
+/// A mirror downloads blobs from one seed.
 fn from_one_parent(servers: &Servers, report: &mut Report) -> Result<()> {
     let (blobs, _) = servers.cold.split_at(COLD / 2);
     from_parents(servers, report, ("one parent", &[&servers.seed]), blobs)
 }
 
-/// Blobs that a seed and three mirrors have, through another mirror.
+/// A mirror downloads blobs from a seed and three other mirrors.
 fn from_four_parents(servers: &Servers, report: &mut Report) -> Result<()> {
     let (_, blobs) = servers.cold.split_at(COLD / 2);
     let [first, second, third] = &servers.parents;
@@ -376,32 +376,31 @@ fn from_four_parents(servers: &Servers, report: &mut Report) -> Result<()> {
     from_parents(servers, report, ("four parents", &parents), blobs)
 }
 
-/// The client throws away what it reads: with one that verifies, a machine with few processors
-/// would measure that.
+/// The client does not verify the blobs: on a machine with few cores, its hashing would dominate the result.
 fn from_parents(
     servers: &Servers,
     report: &mut Report,
     (from, parents): (&str, &[&Server]),
     blobs: &[Blob],
 ) -> Result<()> {
-    let (mut spent, mut floor, mut rates) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut first, mut senders, mut busy) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut cpu, mut floor, mut rates) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut first, mut parent_costs, mut busy) = (Vec::new(), Vec::new(), Vec::new());
     for blob in blobs {
         let size = blob.size as f64 / GIB;
         for parent in parents {
             load::pull(&Target::file(parent.address, &blob.path()), blob)?;
             servers.wait_held(parent, blob)?;
         }
-        let sent = || {
+        let parents_cpu = || {
             let times = parents.iter().map(|parent| parent.processor_time());
             times.sum::<Result<Duration>>()
         };
         servers.warm_memory(blob.size)?;
-        let (before, sent_before) = (servers.child.processor_time()?, sent()?);
+        let (before, parents_cpu_before) = (servers.child.processor_time()?, parents_cpu()?);
         let pulled = load::read(&Target::file(servers.child.address, &blob.path()))?;
         servers.wait_held(&servers.child, blob)?;
-        spent.push((servers.child.processor_time()? - before).as_secs_f64() / size);
-        senders.push((sent()? - sent_before).as_secs_f64() / size);
+        cpu.push((servers.child.processor_time()? - before).as_secs_f64() / size);
+        parent_costs.push((parents_cpu()? - parents_cpu_before).as_secs_f64() / size);
         rates.push(size / pulled.took.as_secs_f64());
         first.push(pulled.first_byte.as_secs_f64() * 1000.0);
         busy.push(pulled.busy);
@@ -412,12 +411,12 @@ fn from_parents(
     }
     let name = format!("receive from {from} under TLS, verify, store, serve once");
     let floor = report::median(floor);
-    let spent = report::median(spent);
-    report.beside(&name, "bare program", "CPU s/GiB", floor, spent);
+    let cpu = report::median(cpu);
+    report.beside(&name, "bare program", "CPU s/GiB", floor, cpu);
     let first = Figure::new("ms to first byte", report::median(first));
     report.alone(&name, first);
-    let senders = Figure::new("CPU s/GiB of all parents", report::median(senders));
-    report.alone(&name, senders);
+    let parent_costs = Figure::new("CPU s/GiB of all parents", report::median(parent_costs));
+    report.alone(&name, parent_costs);
     report.alone(&name, Figure::new(BUSY, report::median(busy)));
     let one_core = 1.0 / floor::sha256_seconds_per_gib()?;
     let rate = report::median(rates);
@@ -425,20 +424,20 @@ fn from_parents(
     Ok(())
 }
 
-/// A manifest by its digest, as fast as connections can ask.
+/// Requests a cached manifest by digest, as fast as possible.
 fn manifests(servers: &Servers, report: &mut Report) -> Result<()> {
     let target = Target::file(servers.mirror.address, &servers.manifest);
     let mut rounds = Vec::new();
     let mut slowest = Vec::new();
     for _ in 0..ROUNDS {
         let before = servers.mirror.processor_time()?;
-        let asked = load::ask(&target, 16, MANIFESTS_FOR, None)?;
+        let results = load::ask(&target, 16, MANIFEST_LOAD_TIME, None)?;
         let used = servers.mirror.processor_time()? - before;
-        rounds.push(asked.count as f64 / used.as_secs_f64());
-        // Half of what it has just answered in the same time.
-        let pause = MANIFESTS_FOR * 2 * 16 / u32::try_from(asked.count)?.max(1);
-        let asked = load::ask(&target, 16, MANIFESTS_FOR, Some(pause))?;
-        slowest.push(asked.p99.as_secs_f64() * 1000.0);
+        rounds.push(results.count as f64 / used.as_secs_f64());
+        // Measure latency at half of the request rate just reached.
+        let pause = MANIFEST_LOAD_TIME * 2 * 16 / u32::try_from(results.count)?.max(1);
+        let results = load::ask(&target, 16, MANIFEST_LOAD_TIME, Some(pause))?;
+        slowest.push(results.p99.as_secs_f64() * 1000.0);
     }
     let name = "manifests from cache, 16 connections";
     report.alone(
@@ -455,18 +454,18 @@ fn manifests(servers: &Servers, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// By how much the largest parts are made smaller, for a machine that is busy: `BENCH_SCALE`.
+/// `BENCH_SCALE`: the factor by which the largest benchmarks shrink, for busy machines.
 fn scale() -> u64 {
     let scale = darner_e2e::place::setting("BENCH_SCALE").and_then(|scale| scale.parse().ok());
     scale.unwrap_or(1).max(1)
 }
 
-/// Waits until `done` says so.
+/// Polls `done` until it returns true, for at most a minute.
 fn wait(what: &str, mut done: impl FnMut() -> Result<bool>) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !done()? {
         ensure!(
-            begun.elapsed() < Duration::from_secs(60),
+            started.elapsed() < Duration::from_secs(60),
             "waited a minute for {what}"
         );
         std::thread::sleep(Duration::from_millis(2));
@@ -474,7 +473,7 @@ fn wait(what: &str, mut done: impl FnMut() -> Result<bool>) -> Result<()> {
     Ok(())
 }
 
-/// Where a listener is, at a port that this namespace has for itself.
+/// A loopback address. Fixed ports are safe, since the benchmark has its own network namespace.
 fn local(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }

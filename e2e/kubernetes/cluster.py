@@ -1,6 +1,6 @@
 """A Kubernetes cluster of plain processes: the control plane, registries, and nodes with containerd and a kubelet.
 
-It runs in the namespaces that `run` makes, and ends with them.
+It runs in the namespaces that `run` creates, and stops when they are removed.
 """
 
 import concurrent.futures
@@ -39,7 +39,7 @@ os.environ["KUBECONFIG"] = str(PLACE / "settings/kubeconfig")
 
 
 def run(*command, check=True, **options):
-    """What the command prints, errors included."""
+    """Runs a command and returns its standard output and error."""
     done = subprocess.run(
         [str(part) for part in command],
         stdout=subprocess.PIPE,
@@ -54,14 +54,14 @@ def run(*command, check=True, **options):
 
 
 def wait_for(what, seconds, condition):
-    """What `condition` returns, as soon as that is true."""
+    """Polls `condition` and returns its first true result."""
     end = time.monotonic() + seconds
     while True:
         result = condition()
         if result:
             return result
         if time.monotonic() > end:
-            raise TimeoutError(f"after {seconds} s not {what}")
+            raise TimeoutError(f"waited {seconds} s for: {what}")
         time.sleep(0.2)
 
 
@@ -73,7 +73,7 @@ def start(name, *command, **options):
 
 
 class Api:
-    """The API server, for the few questions that are asked too often for a kubectl each."""
+    """A client of the API server, for requests that are too frequent to run kubectl for each."""
 
     def __init__(self, token):
         self.token = token
@@ -82,7 +82,7 @@ class Api:
         self.tls.verify_mode = ssl.CERT_NONE
 
     def get(self, path):
-        """The text at the path; none where there is nothing."""
+        """The response body, or None for 404."""
         request = urllib.request.Request(f"https://{CONTROL_PLANE}:6443{path}")
         request.add_header("Authorization", f"Bearer {self.token}")
         try:
@@ -95,7 +95,7 @@ class Api:
 
 
 class Dns:
-    """The names of services, of pods in headless ones, and of registries. It asks the API server at each query."""
+    """A DNS server for services, pods of headless services, and registries. It does not cache."""
 
     def __init__(self, api):
         self.api = api
@@ -125,7 +125,7 @@ class Dns:
         self.socket.sendto(query[:2] + header + query[12 : end + 5] + records, client)
 
     def addresses(self, labels):
-        """None for a name that there is not."""
+        """The addresses of a name, or None if it does not exist."""
         name = ".".join(labels)
         if not name.endswith(".svc.cluster.local"):
             return [HOSTS[name]] if name in HOSTS else None
@@ -218,7 +218,7 @@ class Node:
         )
 
     def cut_power(self):
-        """Ends all of its processes at once."""
+        """Kills all of the node's processes at once."""
         self.process.kill()
         self.process.wait()
         for cgroup in self.cgroups:
@@ -242,7 +242,7 @@ class Node:
 
 
 def start_network():
-    """This namespace is the control plane's, and a switch that nodes are plugged into. No route leads out of it."""
+    """Sets up this namespace for the control plane, with a bridge for the nodes and no route to the outside."""
     run("mount", "-t", "tmpfs", "run", "/run")
     run("ip", "link", "set", "lo", "up")
     run("ip", "link", "add", "nodes", "type", "bridge")
@@ -378,12 +378,12 @@ def start_control_plane(api):
 
 
 def push(name, layers, config):
-    """Puts an image into the registry `name` is in."""
+    """Pushes an image to the reference `name`."""
     layout = PLACE / "image"
     shutil.rmtree(layout, ignore_errors=True)
     writer = image.Layout(layout)
     writer.finish(writer.image(layers, config))
-    # It goes by this machine's /etc/hosts, which is left as it is.
+    # skopeo resolves names with /etc/hosts. A bind mount in a namespace leaves the machine's file unchanged.
     hosts = PLACE / "settings/hosts"
     certificates = {"SSL_CERT_FILE": str(PLACE / "settings/registry.pem")}
     copy = f"mount --bind {hosts} /etc/hosts && skopeo --insecure-policy copy -q oci:{layout} docker://{name}"
@@ -391,7 +391,7 @@ def push(name, layers, config):
 
 
 def push_pause():
-    """What holds a pod's namespaces, and also the smallest program for a container that does nothing."""
+    """Pushes the pod sandbox image. Returns its layer, which also serves for idle test containers."""
     root = PLACE / "pause"
     root.mkdir()
     source = "int pause(void); int main(void) { for (;;) pause(); }"
@@ -402,7 +402,7 @@ def push_pause():
 
 
 def push_darner(name, program):
-    """Darner's image, which also trusts the registries here."""
+    """Pushes Darner's image, with the test registries' certificate added to its trust store."""
     small = PLACE / "darner"
     run("objcopy", "--strip-debug", program, small)
     authorities = Path("/etc/ssl/certs/ca-certificates.crt").read_text()
@@ -412,7 +412,7 @@ def push_darner(name, program):
 
 class Cluster:
     def __init__(self, releases=("trixie", "forky")):
-        """A node for each Debian release whose containerd it is to have."""
+        """Starts one node per Debian release, with that release's containerd."""
         shutil.rmtree(PLACE, ignore_errors=True)
         (PLACE / "logs").mkdir(parents=True)
         token = secrets.token_hex()
@@ -434,7 +434,7 @@ class Cluster:
         self.registry = start("registry", "docker-registry", "serve", PLACE / "settings/registry.yaml")
 
     def push(self, name, megabytes=1):
-        """A new image that does nothing, with as much noise in a layer of its own."""
+        """Pushes a new idle image with an extra layer of `megabytes` of random data."""
         noise = PLACE / "noise"
         shutil.rmtree(noise, ignore_errors=True)
         noise.mkdir()

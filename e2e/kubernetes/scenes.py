@@ -1,4 +1,4 @@
-"""What happens to a cluster that has the chart installed. The scenes follow each other on one cluster."""
+"""Tests of the Helm chart. The scenes (test cases) run in order on one cluster."""
 
 import json
 import os
@@ -44,13 +44,13 @@ def kubectl(*command, **options):
 
 
 def helm(command, *more, chart=CHART, values=VALUES, wait=True):
-    """`helm install`, and what else takes a chart and values."""
+    """Runs a helm command that takes a chart and values, such as `install`."""
     waits = ["--wait", "--timeout=60s"] if wait else []
     return run("helm", command, "darner", chart, "--namespace=darner", *values, *more, *waits)
 
 
 def pods():
-    """Their names and uids, by component."""
+    """The pods' names and uids, by component."""
     found = {}
     for pod in json.loads(kubectl("get", "pods", "--output=json"))["items"]:
         component = pod["metadata"]["labels"]["app.kubernetes.io/component"]
@@ -65,7 +65,7 @@ def rolled_out(seconds=60):
 
 
 def metric(node, name):
-    """Of the mirror on the node, added up over all labels."""
+    """A metric of the node's mirror, summed over all labels."""
     with urllib.request.urlopen(f"http://{node.address}:7430/metrics", timeout=5) as metrics:
         lines = metrics.read().decode().splitlines()
     return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
@@ -104,12 +104,12 @@ class Pulls:
     def pull(self, node):
         while not self.ended.is_set():
             node.remove("docker.io/library/endless:1")
-            began = time.monotonic()
+            start_time = time.monotonic()
             try:
                 node.pull("docker.io/library/endless:1")
             except RuntimeError as error:
                 self.failures.append(f"{node.name}: {error}")
-            self.times.append(time.monotonic() - began)
+            self.times.append(time.monotonic() - start_time)
 
     def __exit__(self, kind, error, trace):
         seconds = time.monotonic() - self.started
@@ -126,19 +126,19 @@ class Pulls:
 
 @scene
 def without_storage(cluster):
-    """On a cluster that gives no volumes, `helm install` says what to do."""
+    """Without a default StorageClass, `helm install` fails with advice."""
     try:
         helm("install", "--create-namespace")
     except RuntimeError as error:
         assert "no default StorageClass: set manager.persistence.storageClass" in str(error), error
     else:
-        raise AssertionError("installed")
+        raise AssertionError("helm install succeeded without a StorageClass")
     make_volumes(cluster)
 
 
 @scene
 def gitops(cluster):
-    """`helm template | kubectl apply` installs, and changes nothing when it is done again."""
+    """`helm template | kubectl apply` installs, and changes nothing when it is repeated."""
     run("kubectl", "create", "namespace", "darner")
 
     def manifest():
@@ -152,7 +152,7 @@ def gitops(cluster):
     kubectl("diff", "--filename=-", input=manifest())
     kubectl("apply", "--filename=-", input=manifest())
     assert pods() == before
-    # A new one joins the cluster.
+    # A new scheduler pod joins the cluster.
     kubectl("rollout", "restart", "deployment/darner-scheduler")
     rolled_out()
     kubectl("delete", "--filename=-", "--wait", input=manifest())
@@ -162,7 +162,7 @@ def gitops(cluster):
 
 
 def install_released(*more):
-    """The first version of the chart."""
+    """Installs the first released version of the chart."""
     if subprocess.run(["git", "cat-file", "-e", RELEASED], cwd=REPOSITORY, check=False).returncode != 0:
         print(f"SKIPPED the first version of the chart: this clone does not go back to {RELEASED}", flush=True)
         return helm("install", "--create-namespace", *more)
@@ -175,13 +175,13 @@ def install_released(*more):
 
 @scene
 def upgrade(cluster):
-    """Who has the first version of the chart upgrades to this one, and keeps what the manager knows."""
+    """An upgrade from the first version of the chart keeps the manager's data."""
     with Pulls("helm install of the first version", cluster.nodes):
         install_released()
     token = ["/darner", "manager", "token"]
     settings = ["--config", "/etc/darner/manager.toml"]
     kubectl("exec", "darner-manager-0", "--", *token, "create", *settings, "--role=mirror", "--expires=1h")
-    # With the defaults of that version, which lack what is new.
+    # --reuse-values keeps the old version's defaults, which lack the newer values.
     with Pulls("helm upgrade", cluster.nodes):
         helm("upgrade", "--reuse-values", "--set=test.enabled=true")
     assert " mirror " in kubectl("exec", "deployment/darner-manager", "--", *token, "list", *settings)
@@ -200,16 +200,16 @@ def pulls(cluster, registry="docker.io", address="registry-1.docker.io"):
 
 @scene
 def test(cluster):
-    """`helm test` asks the mirror of every node."""
+    """`helm test` checks the mirror of every node."""
     before = list(map(served, cluster.nodes))
-    told = run("helm", "test", "darner", "--namespace=darner", "--timeout=60s")
-    assert told.count("Phase:          Succeeded") == len(cluster.nodes), told
-    assert all(served(node) > bytes for node, bytes in zip(cluster.nodes, before)), told
+    output = run("helm", "test", "darner", "--namespace=darner", "--timeout=60s")
+    assert output.count("Phase:          Succeeded") == len(cluster.nodes), output
+    assert all(served(node) > bytes for node, bytes in zip(cluster.nodes, before)), output
 
 
 @scene
 def rollback(cluster):
-    """After a wrong image tag and a wrong setting, `helm rollback` brings everything back."""
+    """After a wrong image tag and a wrong setting, `helm rollback` restores all pods."""
     roles = ("manager", "scheduler", "seed", "mirror")
     wrong = {
         "a wrong tag": ("ImagePull", ["--set", "image.tag=none"]),
@@ -219,10 +219,10 @@ def rollback(cluster):
         with Pulls(f"{what}, and helm rollback", cluster.nodes):
             helm("upgrade", *values, wait=False)
             wait_for(f"failed manager after {what}", 60, lambda status=status: manager_is(status))
-            began = time.monotonic()
+            start_time = time.monotonic()
             run("helm", "rollback", "darner", "--namespace=darner", "--wait", "--timeout=60s")
             rolled_out()
-            print(f"    ready {time.monotonic() - began:.0f} s after the rollback")
+            print(f"    ready {time.monotonic() - start_time:.0f} s after the rollback")
 
 
 def manager_is(status):
@@ -254,15 +254,15 @@ def drain(cluster):
 
 @scene
 def power_cut(cluster):
-    """The other node goes on pulling, and the node comes back by itself."""
-    there, cut = cluster.nodes
-    with Pulls("power cut, seen from another node", [there]):
-        cut.cut_power()
+    """When a node loses power, the other keeps pulling, and the node recovers without help."""
+    healthy, failing = cluster.nodes
+    with Pulls("power cut, seen from another node", [healthy]):
+        failing.cut_power()
         time.sleep(5)
-        began = time.monotonic()
-        cut.start()
-        wait_for("a mirror on the node", 90, lambda: mirror_answers(cut))
-        print(f"    its mirror answers {time.monotonic() - began:.0f} s after the power is back")
+        start_time = time.monotonic()
+        failing.start()
+        wait_for("a mirror on the node", 90, lambda: mirror_answers(failing))
+        print(f"    its mirror answers {time.monotonic() - start_time:.0f} s after the power is back")
     rolled_out()
 
 
@@ -275,7 +275,7 @@ def mirror_answers(node):
 
 @scene
 def registry_away(cluster):
-    """What the cluster holds is pulled without the registry."""
+    """Cached images can be pulled while the registry is down."""
     with Pulls("registry away", cluster.nodes):
         cluster.registry.kill()
         cluster.registry.wait()
@@ -285,19 +285,19 @@ def registry_away(cluster):
 
 @scene
 def host_file(cluster):
-    """containerd's host file is kept up. A registry that hides it is told, and the mirror stays ready."""
-    there, hidden = cluster.nodes
-    host_files(there)[0].unlink()
-    wait_for("host file that is back", 15, lambda: host_files(there))
-    (hidden.disk / "etc/containerd/certs.d/quay.io").mkdir()
-    wait_for("metric", 30, lambda: metric(hidden, 'darner_degraded{part="runtime"}') == 1)
-    assert metric(there, 'darner_degraded{part="runtime"}') == 0
+    """The mirror restores a deleted hosts.toml. It reports a registry directory that shadows it, and stays ready."""
+    healthy, shadowed = cluster.nodes
+    host_files(healthy)[0].unlink()
+    wait_for("the restored host file", 15, lambda: host_files(healthy))
+    (shadowed.disk / "etc/containerd/certs.d/quay.io").mkdir()
+    wait_for("metric", 30, lambda: metric(shadowed, 'darner_degraded{part="runtime"}') == 1)
+    assert metric(healthy, 'darner_degraded{part="runtime"}') == 0
     rolled_out()
 
 
 @scene
 def config_path(cluster):
-    """A containerd without host files is told of them, and restarted, on a drained node as in the manual."""
+    """Follows the manual for a containerd without config_path: drain the node, run setup, restart containerd."""
     node = cluster.nodes[0]
     settings = node.disk / "etc/containerd/config.toml"
     settings.write_text(settings.read_text().replace("config_path = ", "# config_path = "))
@@ -317,14 +317,14 @@ def config_path(cluster):
 
 
 def page(address, port, settings=PLACE / "settings"):
-    """Asks for the console's first page, over TLS."""
+    """The curl command that requests the console's start page over TLS."""
     url = f"https://{CONSOLE}:{port}/"
     resolve = f"{CONSOLE}:{port}:{address}"
     return ["curl", "-sSL", "--max-time", "5", "--cacert", settings / "registry.pem", "--resolve", resolve, url]
 
 
 def start_traefik(cluster):
-    """A controller for Ingresses at port 8443, and for the Gateway `public` at 9443."""
+    """Starts a controller for Ingresses on port 8443, and for the Gateway `public` on port 9443."""
     run("kubectl", "apply", "--filename", *TOOLS.glob("gateway-api-*"))
     api = {
         "endpoint": f"https://{CONTROL_PLANE}:6443",
@@ -365,7 +365,7 @@ def start_traefik(cluster):
 
 
 def start_postgres():
-    """A database server at the control plane. Gives the URL of the database."""
+    """Starts PostgreSQL on the control plane and returns the database's URL."""
     place = "/run/postgres"
     run("install", "--directory", "--owner=postgres", place)
     programs = max(Path("/usr/lib/postgresql").iterdir()) / "bin"
@@ -380,7 +380,7 @@ def start_postgres():
 
 @scene
 def console(cluster):
-    """Two managers over PostgreSQL serve the console at a Service, an Ingress and a Gateway."""
+    """Two managers that share PostgreSQL serve the console through a Service, an Ingress and a Gateway."""
     files = PLACE / "settings"
     kubectl("create", "secret", "tls", "console", f"--cert={files}/registry.pem", f"--key={files}/registry.key")
     kubectl("create", "configmap", "authorities", f"--from-file=ca.crt={files}/registry.pem")
@@ -416,11 +416,11 @@ def console(cluster):
 
 @scene
 def event(cluster):
-    """Kubernetes has an event of the node that pulls past its mirror."""
-    hidden = cluster.nodes[1]
-    wait_for("event", 60, lambda: "quay.io" in node_events(hidden))
-    (hidden.disk / "etc/containerd/certs.d/quay.io").rmdir()
-    wait_for("metric", 30, lambda: metric(hidden, 'darner_degraded{part="runtime"}') == 0)
+    """A node whose pulls bypass its mirror gets a Kubernetes event."""
+    shadowed = cluster.nodes[1]
+    wait_for("event", 60, lambda: "quay.io" in node_events(shadowed))
+    (shadowed.disk / "etc/containerd/certs.d/quay.io").rmdir()
+    wait_for("metric", 30, lambda: metric(shadowed, 'darner_degraded{part="runtime"}') == 0)
 
 
 def node_events(node):
@@ -430,7 +430,7 @@ def node_events(node):
 
 @scene
 def uninstall(cluster):
-    """Nodes then pull from the registries, and are as they were."""
+    """After `helm uninstall`, nodes pull from the registries and have no host files or cached content."""
     with Pulls("helm uninstall", cluster.nodes):
         run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
         wait_for("nodes without host files", 30, lambda: not any(map(host_files, cluster.nodes)))
@@ -439,7 +439,7 @@ def uninstall(cluster):
 
 @scene
 def install(cluster):
-    """It takes the volumes that are still there. One value mirrors the company's own registry, in a private network."""
+    """A new install reuses the remaining volumes. A wildcard upstream mirrors a registry in a private network."""
     with Pulls("helm install", cluster.nodes):
         own_registry = ("--set=upstreams[0].name=*", "--set=upstreams[0].private=true")
         helm("install", "--create-namespace", "--set=models.enabled=true", *own_registry)
@@ -455,7 +455,7 @@ def install(cluster):
 
 @scene
 def without_servers(cluster):
-    """Mirrors alone keep the key of their cluster in an upgrade."""
+    """A cluster without servers keeps its cluster key across an upgrade."""
     alone = "--set=withoutServers.enabled=true"
     install_released(alone)
     key = kubectl("get", "secret", "darner-cluster-key", "--output=jsonpath={.data}")
@@ -467,7 +467,7 @@ def without_servers(cluster):
 
 
 def make_volumes(cluster):
-    """A default StorageClass, and directories of the nodes as volumes."""
+    """Creates a default StorageClass, and local volumes in directories of the nodes."""
     storage = {
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",
@@ -518,7 +518,7 @@ def main(wanted):
         started = time.monotonic()
         try:
             scene(cluster)
-        except Exception:  # noqa: BLE001 - whatever it is, the cluster's state is wanted
+        except Exception:  # noqa: BLE001 - print the cluster's state after any failure
             # Later scenes depend on the state that this one leaves.
             traceback.print_exc()
             print(run("kubectl", "get", "pods,pvc,events", "--all-namespaces", check=False)[-8000:])

@@ -22,18 +22,18 @@ static WRITING: Mutex<()> = Mutex::new(());
 pub async fn record(system: &System, program: &str, runtime: &str, registries: &str) -> Result<()> {
     let version = system.version(program).await?;
     let key = format!("| {runtime} | {} | ", system.release().number());
-    let seen = format!(" | yes | yes | {registries} |");
+    let results = format!(" | yes | yes | {registries} |");
     let path = place::workspace().join(PAGE);
     let _writing = WRITING.lock();
     let mut page = fs::read_to_string(&path)?;
     if place::setting("DARNER_WRITE_REFERENCE").is_some() {
-        page = with_row(&page, &key, &format!("{key}{version}{seen}"))?;
+        page = with_row(&page, &key, &format!("{key}{version}{results}"))?;
         fs::write(&path, &page)?;
     }
     // The version may differ, since the newest release is updated.
     let mut rows = page.lines();
     ensure!(
-        rows.any(|row| row.starts_with(&key) && row.ends_with(&seen)),
+        rows.any(|row| row.starts_with(&key) && row.ends_with(&results)),
         "{PAGE} is out of date: see the top of e2e/src/after_setup.rs"
     );
     Ok(())
@@ -41,7 +41,7 @@ pub async fn record(system: &System, program: &str, runtime: &str, registries: &
 
 /// The page after replacing the row that begins with `key` by `row`.
 fn with_row(page: &str, key: &str, row: &str) -> Result<String> {
-    let (before, table) = page.split_once(HEADER).context("the table is not there")?;
+    let (before, table) = page.split_once(HEADER).context("the table is missing")?;
     let is_row = |line: &&str| line.starts_with('|');
     let lines = table.split_inclusive('\n');
     let old: String = lines.take_while(is_row).collect();

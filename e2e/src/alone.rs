@@ -28,6 +28,7 @@ pub fn command() -> Result<Command> {
     Ok(command)
 }
 
+/// The connections and datagrams that were started in the namespace of `process`.
 pub fn begun(process: u32) -> Result<OpenedConnections> {
     let text = std::fs::read_to_string(format!("/proc/{process}/net/snmp"))?;
     let count = |protocol: &str, name: &str| {
@@ -45,7 +46,7 @@ pub fn begun(process: u32) -> Result<OpenedConnections> {
 /// Runs a function in the namespace of a process. Its connections are counted too.
 pub fn within<T: Send>(
     process: u32,
-    something: impl AsyncFnOnce() -> Result<T> + Send,
+    function: impl AsyncFnOnce() -> Result<T> + Send,
 ) -> Result<T> {
     let on_thread = move || {
         let namespace = File::open(format!("/proc/{process}/ns/net"))?;
@@ -54,10 +55,10 @@ pub fn within<T: Send>(
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        runtime.block_on(something())
+        runtime.block_on(function())
     };
     std::thread::scope(|scope| {
         let done = scope.spawn(on_thread).join();
-        done.unwrap_or_else(|_| anyhow::bail!("it panicked"))
+        done.unwrap_or_else(|_| anyhow::bail!("the thread in the namespace panicked"))
     })
 }

@@ -1,4 +1,4 @@
-//! A balancer in front of several managers.
+//! A load balancer in front of several managers.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// A balancer of TCP connections. It ends when dropped, with its connections.
+/// A round-robin TCP load balancer. Dropping it closes its connections.
 #[derive(Debug)]
 pub struct Balancer {
     address: SocketAddr,
@@ -27,7 +27,7 @@ impl Balancer {
                 };
                 let mut order = backends.clone();
                 order.rotate_left(turn % backends.len());
-                connections.spawn(pass(client, order));
+                connections.spawn(forward(client, order));
                 while connections.try_join_next().is_some() {}
             }
         });
@@ -42,7 +42,7 @@ impl Balancer {
     }
 }
 
-async fn pass(mut client: TcpStream, backends: Vec<SocketAddr>) {
+async fn forward(mut client: TcpStream, backends: Vec<SocketAddr>) {
     for backend in backends {
         if let Ok(mut server) = TcpStream::connect(backend).await {
             // Either side may close the connection.

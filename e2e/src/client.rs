@@ -17,15 +17,15 @@ pub const ACCEPT: &str = "application/vnd.docker.distribution.manifest.v2+json, 
     application/vnd.docker.distribution.manifest.list.v2+json, \
     application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, */*";
 
-/// The header that says where the first byte of an answer came from.
+/// The header that says where the first byte of a response came from.
 pub const SOURCE: &str = "x-darner-source";
 
-/// The error for a complete answer with wrong content, which must never occur.
+/// The error for a complete response with wrong content, which must never occur.
 pub const WRONG_BYTES: &str = "WRONG BYTES REACHED A CLIENT";
 
 /// containerd's default.
 const BLOBS_AT_ONCE: usize = 3;
-/// How often an interrupted download is continued.
+/// The maximum number of times that an interrupted download is resumed.
 const RESUMES: u32 = 5;
 
 /// A client of one mirror, for one registry.
@@ -43,7 +43,7 @@ enum ClientCredentials {
     Token(String),
 }
 
-/// A completely received answer.
+/// A completely received response.
 #[derive(Debug, Clone)]
 pub struct HttpAnswer {
     pub status: u16,
@@ -163,10 +163,17 @@ impl TestClient {
 
     async fn manifest(&self, image: &TestImage, manifest: &TestBlob) -> Result<()> {
         let path = format!("{}/manifests/{}", image.repository, manifest.digest);
-        let answer = self.get(&path).await?;
-        ensure!(answer.status == 200, "GET {path}: {}", answer.describe());
-        ensure!(manifest.digest.matches(&answer.body), "{path}: wrong bytes");
-        let media_type = answer.header("content-type")?;
+        let response = self.get(&path).await?;
+        ensure!(
+            response.status == 200,
+            "GET {path}: {}",
+            response.describe()
+        );
+        ensure!(
+            manifest.digest.matches(&response.body),
+            "{path}: wrong bytes"
+        );
+        let media_type = response.header("content-type")?;
         ensure!(
             media_type == manifest.media_type,
             "{path} has type {media_type}"
@@ -200,7 +207,7 @@ impl TestClient {
         }
         let digest = download.hash.finish();
         if digest != blob.digest && cuts > 0 {
-            bail!("GET {path}: what came before and after {cuts} cuts does not fit together");
+            bail!("GET {path}: wrong digest after resuming {cuts} times");
         }
         ensure!(digest == blob.digest, "GET {path}: {WRONG_BYTES}");
         Ok(PullStats {
@@ -233,25 +240,25 @@ impl BlobDownload {
         if self.length > 0 {
             request = request.header("range", format!("bytes={}-", self.length));
         }
-        let mut answer = request.send().await?;
-        let wanted = if self.length > 0 { 206 } else { 200 };
-        let status = answer.status().as_u16();
-        if status != wanted {
+        let mut response = request.send().await?;
+        let expected = if self.length > 0 { 206 } else { 200 };
+        let status = response.status().as_u16();
+        if status != expected {
             bail!(
                 "status {status}: {}",
-                answer.text().await.unwrap_or_default()
+                response.text().await.unwrap_or_default()
             );
         }
-        let announced = answer.content_length();
+        let announced = response.content_length();
         let left = size - self.length;
         ensure!(announced == Some(left), "length {announced:?}, not {left}");
-        while let Some(chunk) = answer.chunk().await.map_err(BodyCutError)? {
+        while let Some(chunk) = response.chunk().await.map_err(BodyCutError)? {
             self.hash.update(&chunk);
             self.length += chunk.len() as u64;
         }
         ensure!(
             self.length == size,
-            "a clean end after {} bytes",
+            "the body ended without an error after only {} bytes",
             self.length
         );
         Ok(())
@@ -259,11 +266,11 @@ impl BlobDownload {
 }
 
 async fn read(request: reqwest::RequestBuilder) -> Result<HttpAnswer> {
-    let answer = request.send().await?;
+    let response = request.send().await?;
     Ok(HttpAnswer {
-        status: answer.status().as_u16(),
-        headers: answer.headers().clone(),
-        body: answer.bytes().await?,
+        status: response.status().as_u16(),
+        headers: response.headers().clone(),
+        body: response.bytes().await?,
     })
 }
 

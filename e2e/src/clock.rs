@@ -12,22 +12,22 @@ use crate::scene::Scene;
 /// Below `/usr/lib`, for programs with several threads.
 const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 
-/// Shows the right time at first.
+/// A fake clock, which starts at the real time.
 #[derive(Debug)]
 pub struct Clock {
     library: PathBuf,
-    ahead: PathBuf,
+    offset_file: PathBuf,
 }
 
 impl Clock {
-    /// The offset is in a file of the scene.
+    /// Creates a clock whose offset is stored in a file of the scene.
     pub fn new(scene: &Scene, name: &str) -> Result<Self> {
-        let places = std::fs::read_dir("/usr/lib")?.flatten();
-        let mut places = places.map(|entry| entry.path().join(LIBRARY));
-        let library = places.find(|path| path.is_file());
+        let candidates = std::fs::read_dir("/usr/lib")?.flatten();
+        let mut candidates = candidates.map(|entry| entry.path().join(LIBRARY));
+        let library = candidates.find(|path| path.is_file());
         let clock = Self {
             library: library.context("faketime is not installed; run e2e/install as root")?,
-            ahead: scene.path(format!("{name}.time")),
+            offset_file: scene.path(format!("{name}.time")),
         };
         clock.set_ahead(Duration::ZERO)?;
         Ok(clock)
@@ -36,15 +36,15 @@ impl Clock {
     /// Makes `command` use this clock.
     pub fn give(&self, command: &mut Command) {
         command.env("LD_PRELOAD", &self.library);
-        command.env("FAKETIME_TIMESTAMP_FILE", &self.ahead);
+        command.env("FAKETIME_TIMESTAMP_FILE", &self.offset_file);
         // Reads the file at each call, so that changes apply at once.
         command.env("FAKETIME_NO_CACHE", "1");
     }
 
     /// Sets the clock ahead of the real time.
     pub fn set_ahead(&self, by: Duration) -> Result<()> {
-        let new = self.ahead.with_extension("new");
+        let new = self.offset_file.with_extension("new");
         std::fs::write(&new, format!("+{}\n", by.as_secs()))?;
-        Ok(std::fs::rename(new, &self.ahead)?)
+        Ok(std::fs::rename(new, &self.offset_file)?)
     }
 }

@@ -247,7 +247,7 @@ impl TestCluster {
 
 /// Waits until this many seeds and mirrors have a session with `scheduler`.
 pub async fn attended(scheduler: &Darner, nodes: usize) -> Result<()> {
-    let what = format!("{nodes} nodes to attend {}", scheduler.name());
+    let what = format!("{nodes} nodes to connect to {}", scheduler.name());
     wait::until(&what, async || {
         let metrics = scheduler.metrics().await.ok()?;
         (metrics.sum("darner_scheduler_hosts", "") == nodes as f64).then_some(())
@@ -316,7 +316,7 @@ pub fn manager_settings(scene: &Scene) -> Result<TestSettings> {
         .set("manager.api_listen", place::fixed_port()?))
 }
 
-/// For operators who trust the network.
+/// Turns off TLS between the cluster's processes.
 pub fn in_plain_text(settings: TestSettings) -> TestSettings {
     settings.set("identity.insecure", true)
 }

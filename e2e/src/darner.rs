@@ -175,7 +175,7 @@ impl Darner {
 
     /// Starts the process again with the same settings, after it has ended.
     pub async fn restart(&mut self) -> Result<()> {
-        ensure!(!self.process.is_running(), "{} still runs", self.name);
+        ensure!(!self.process.is_running(), "{} is still running", self.name);
         self.starts += 1;
         self.process = spawn(
             command()?,
@@ -213,7 +213,7 @@ impl Darner {
     /// The bound address of `registry`, `pieces`, `scheduler`, `manager`, `api` or `admin`.
     pub fn address(&self, what: &str) -> Result<SocketAddr> {
         let found = self.addresses.get(what).copied();
-        found.with_context(|| format!("{} said nothing of listening for {what}", self.name))
+        found.with_context(|| format!("{} did not log a listener for {what}", self.name))
     }
 
     /// A file with a join token of this manager's cluster, for any number of processes of `role`.
@@ -282,8 +282,8 @@ impl Darner {
     /// The status and body of a page of the admin listener.
     pub async fn admin(&self, path: &str) -> Result<(u16, String)> {
         let url = format!("{}{path}", self.url("admin")?);
-        let answer = reqwest::get(url).await?;
-        Ok((answer.status().as_u16(), answer.text().await?))
+        let response = reqwest::get(url).await?;
+        Ok((response.status().as_u16(), response.text().await?))
     }
 
     /// The current metrics.

@@ -26,7 +26,7 @@ pub async fn put(node: &Darner, file: &Path, flags: &[&str]) -> Result<Output> {
     process::finish(put).await
 }
 
-/// Standard output and error of a command.
+/// The trimmed standard output of a command.
 pub fn printed(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
@@ -39,12 +39,12 @@ pub fn digest_of(path: &Path) -> Result<Digest> {
 /// The digest of every file below a directory, by its relative path.
 pub fn files_below(root: &Path) -> Result<BTreeMap<PathBuf, Digest>> {
     let mut found = BTreeMap::new();
-    let mut due = vec![root.to_owned()];
-    while let Some(directory) = due.pop() {
+    let mut pending = vec![root.to_owned()];
+    while let Some(directory) = pending.pop() {
         for entry in std::fs::read_dir(&directory)? {
             let path = entry?.path();
             match path.is_dir() {
-                true => due.push(path),
+                true => pending.push(path),
                 false => {
                     let digest = digest_of(&path)?;
                     found.insert(path.strip_prefix(root)?.to_owned(), digest);

@@ -50,7 +50,7 @@ pub struct MaliciousPeer {
 
 #[derive(Debug, Clone)]
 struct MaliciousState {
-    lie: PeerFault,
+    fault: PeerFault,
     honest: SocketAddr,
     http: reqwest::Client,
     asked: Arc<AtomicU64>,
@@ -61,7 +61,7 @@ impl MaliciousPeer {
     /// Connects to `scheduler` and claims to hold `blobs`. Gets their piece maps from `honest`, the
     /// pieces listener of a peer that holds them.
     pub async fn start(
-        lie: PeerFault,
+        fault: PeerFault,
         scheduler: &str,
         honest: SocketAddr,
         blobs: &[TestBlob],
@@ -69,21 +69,21 @@ impl MaliciousPeer {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let asked = Arc::new(AtomicU64::new(0));
-        let lying = MaliciousState {
-            lie,
+        let peer = MaliciousState {
+            fault,
             honest,
             http: reqwest::Client::builder().no_proxy().build()?,
             asked: asked.clone(),
             claimed: Arc::new(blobs.iter().map(|blob| blob.digest).collect()),
         };
-        let digests = lying.claimed.iter().copied().collect();
+        let digests = peer.claimed.iter().copied().collect();
         let routes = Router::new()
             .route(
                 &format!("{PATH_PREFIX}/tasks/{{task}}/availability"),
                 get(availability),
             )
             .route(&format!("{PATH_PREFIX}/tasks/{{task}}/pieces"), get(pieces))
-            .with_state(lying);
+            .with_state(peer);
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let _ = axum::serve(listener, routes).await;
@@ -101,41 +101,41 @@ impl MaliciousPeer {
     }
 }
 
-type ErrorAnswer = (StatusCode, String);
+type ErrorResponse = (StatusCode, String);
 
-fn refused(error: impl std::fmt::Display) -> ErrorAnswer {
+fn bad_gateway(error: impl std::fmt::Display) -> ErrorResponse {
     (StatusCode::BAD_GATEWAY, error.to_string())
 }
 
-/// The honest peer's answer, so that the piece map is correct.
+/// Forwards the honest peer's response, so that the piece map is correct.
 async fn availability(
-    State(lying): State<MaliciousState>,
+    State(peer): State<MaliciousState>,
     Path(task): Path<String>,
     RawQuery(query): RawQuery,
-) -> Result<Response, ErrorAnswer> {
-    let answer = lying.ask(&task, "availability", query).await?;
-    Ok(Response::new(Body::from_stream(answer.bytes_stream())))
+) -> Result<Response, ErrorResponse> {
+    let original = peer.fetch_from_honest(&task, "availability", query).await?;
+    Ok(Response::new(Body::from_stream(original.bytes_stream())))
 }
 
 async fn pieces(
-    State(lying): State<MaliciousState>,
+    State(peer): State<MaliciousState>,
     Path(task): Path<String>,
     RawQuery(query): RawQuery,
-) -> Result<Response, ErrorAnswer> {
-    lying.asked.fetch_add(1, Ordering::Relaxed);
-    if lying.lie == PeerFault::NotHeld {
+) -> Result<Response, ErrorResponse> {
+    peer.asked.fetch_add(1, Ordering::Relaxed);
+    if peer.fault == PeerFault::NotHeld {
         return Err((StatusCode::NOT_FOUND, String::new()));
     }
-    let answer = lying.ask(&task, "pieces", query).await?;
+    let original = peer.fetch_from_honest(&task, "pieces", query).await?;
     let mut response = Response::builder();
     for name in [FIRST_PIECE, PIECE_COUNT, CONTENT_SIZE] {
-        if let Some(value) = answer.headers().get(name) {
+        if let Some(value) = original.headers().get(name) {
             response = response.header(name, value);
         }
     }
-    let mut bytes = answer.bytes().await.map_err(refused)?.to_vec();
+    let mut bytes = original.bytes().await.map_err(bad_gateway)?.to_vec();
     let length = bytes.len();
-    match lying.lie {
+    match peer.fault {
         PeerFault::WrongBytes => {
             for piece in bytes.chunks_mut(MIN_PIECE_LENGTH as usize) {
                 piece[0] ^= 1;
@@ -145,11 +145,11 @@ async fn pieces(
         PeerFault::TooMany => bytes.extend([0; 4096]),
         PeerFault::Trickle => {
             let response = response.header(header::CONTENT_LENGTH, length);
-            return response.body(trickle(bytes.into())).map_err(refused);
+            return response.body(trickle(bytes.into())).map_err(bad_gateway);
         }
         PeerFault::NotHeld => {}
     }
-    response.body(Body::from(bytes)).map_err(refused)
+    response.body(Body::from(bytes)).map_err(bad_gateway)
 }
 
 /// Sends one KiB per second.
@@ -166,13 +166,13 @@ fn trickle(bytes: Bytes) -> Body {
 }
 
 impl MaliciousState {
-    async fn ask(
+    async fn fetch_from_honest(
         &self,
         task: &str,
         what: &str,
         query: Option<String>,
-    ) -> Result<reqwest::Response, ErrorAnswer> {
-        let digest: Digest = task.parse().map_err(refused)?;
+    ) -> Result<reqwest::Response, ErrorResponse> {
+        let digest: Digest = task.parse().map_err(bad_gateway)?;
         if !self.claimed.contains(&digest) {
             return Err((StatusCode::NOT_FOUND, String::new()));
         }
@@ -181,7 +181,7 @@ impl MaliciousState {
             "http://{}{PATH_PREFIX}/tasks/{task}/{what}?{query}",
             self.honest
         );
-        let answer = self.http.get(url).send().await.map_err(refused)?;
-        answer.error_for_status().map_err(refused)
+        let original = self.http.get(url).send().await.map_err(bad_gateway)?;
+        original.error_for_status().map_err(bad_gateway)
     }
 }

@@ -125,18 +125,20 @@ pub async fn images() -> Result<TestImages> {
     fs::create_dir_all(&root)?;
     let list = root.join("images.json");
     let lock = File::create(root.join("lock"))?;
-    let _held = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock)).await??;
+    let _lock_guard = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock)).await??;
     if !list.exists() {
-        let made = make(&root).await.context("test images cannot be made")?;
+        let generated = generate(&root)
+            .await
+            .context("cannot generate the test images")?;
         let new = root.join("images.json.new");
-        fs::write(&new, serde_json::to_vec_pretty(&made)?)?;
+        fs::write(&new, serde_json::to_vec_pretty(&generated)?)?;
         fs::rename(&new, &list)?;
     }
     let text = fs::read(&list)?;
     read(root.join("storage"), &serde_json::from_slice(&text)?)
 }
 
-async fn make(root: &Path) -> Result<Value> {
+async fn generate(root: &Path) -> Result<Value> {
     let storage = root.join("storage");
     if storage.exists() {
         fs::remove_dir_all(&storage)?;
@@ -178,8 +180,8 @@ pub async fn of_size(directory: &Path, mib: u64) -> Result<(DistributionRegistry
         TAG,
     );
     let part = part.await?;
-    let described = described("test/of-size", &part.manifest, &[&part]);
-    Ok((registry, read_image(&described)?))
+    let description = describe("test/of-size", &part.manifest, &[&part]);
+    Ok((registry, read_image(&description)?))
 }
 
 /// The family of a manifest's media types.
@@ -232,15 +234,17 @@ impl ImageMaker {
     async fn single(
         &mut self,
         repository: &str,
-        form: TestImageFormat,
+        image_format: TestImageFormat,
         sizes: &[u64],
     ) -> Result<Value> {
         let mut layers = Vec::new();
         for size in sizes {
             layers.push(self.layer(*size).await?);
         }
-        let part = self.part(repository, (form, "amd64"), &layers, TAG).await?;
-        Ok(described(repository, &part.manifest, &[&part]))
+        let part = self
+            .part(repository, (image_format, "amd64"), &layers, TAG)
+            .await?;
+        Ok(describe(repository, &part.manifest, &[&part]))
     }
 
     /// An image for three platforms that share a layer.
@@ -272,17 +276,17 @@ impl ImageMaker {
         let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": manifests});
         let index = self.manifest(repository, TAG, INDEX, &index).await?;
         let parts: Vec<_> = parts.iter().map(|(_, part)| part).collect();
-        Ok(described(repository, &index, &parts))
+        Ok(describe(repository, &index, &parts))
     }
 
     async fn part(
         &self,
         repository: &str,
-        (form, architecture): (TestImageFormat, &str),
+        (image_format, architecture): (TestImageFormat, &str),
         layers: &[GeneratedLayer],
         reference: &str,
     ) -> Result<PlatformImage> {
-        let [manifest_type, config_type, layer_type] = form.types();
+        let [manifest_type, config_type, layer_type] = image_format.types();
         let mut blobs = Vec::new();
         for layer in layers {
             let digest = self.pusher.blob(repository, layer.bytes.clone()).await?;
@@ -340,7 +344,7 @@ fn descriptor(media_type: &str, digest: &Digest, size: usize) -> Value {
     json!({"mediaType": media_type, "digest": digest.to_string(), "size": size})
 }
 
-fn described(repository: &str, top: &Value, parts: &[&PlatformImage]) -> Value {
+fn describe(repository: &str, top: &Value, parts: &[&PlatformImage]) -> Value {
     let mut manifests = vec![top.clone()];
     let mut blobs: Vec<Value> = Vec::new();
     for part in parts {

@@ -27,7 +27,10 @@ pub async fn under_way(upstream: &TestUpstream, image: &TestImage) -> Result<()>
     })
     .await?;
     let sent = upstream.ledger().blob_bytes(image);
-    ensure!(sent < image.bytes() * 9 / 10, "the pull was over too soon");
+    ensure!(
+        sent < image.bytes() * 9 / 10,
+        "the pull finished too soon to be interrupted"
+    );
     Ok(())
 }
 
@@ -35,8 +38,8 @@ pub async fn under_way(upstream: &TestUpstream, image: &TestImage) -> Result<()>
 pub async fn pull_while(
     clients: &[TestClient],
     image: &TestImage,
-    happens: impl Future<Output = Result<()>>,
+    meanwhile: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     let pulls = try_join_all(clients.iter().map(|client| client.pull(image)));
-    tokio::try_join!(pulls, happens).map(drop)
+    tokio::try_join!(pulls, meanwhile).map(drop)
 }

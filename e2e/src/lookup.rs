@@ -1,4 +1,4 @@
-//! Asks members of a cluster without servers which members are alive and which hold a content.
+//! Queries the members of a cluster without servers for live members and for the holders of a blob.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,13 +23,13 @@ use crate::wait;
 #[derive(Debug)]
 pub struct MemberQueries {
     guest: TestMember,
-    asked: Vec<AskedMember>,
+    targets: Vec<QueriedMember>,
     requests: u64,
     slowest: Duration,
 }
 
 #[derive(Debug)]
-struct AskedMember {
+struct QueriedMember {
     pieces: Port,
     session: SimulatedNode,
     owners: Vec<Host>,
@@ -39,16 +39,16 @@ impl MemberQueries {
     /// `guest` opens a session with each of `members`.
     pub async fn start(guest: TestMember, members: &[&Darner]) -> Result<Self> {
         let attend = async |member: &&Darner| {
-            anyhow::Ok(AskedMember {
+            anyhow::Ok(QueriedMember {
                 pieces: Port::of(member, "pieces")?,
                 session: guest.attend(&Port::of(member, "scheduler")?).await?,
                 owners: Vec::new(),
             })
         };
-        let asked = try_join_all(members.iter().map(attend)).await?;
+        let targets = try_join_all(members.iter().map(attend)).await?;
         Ok(Self {
             guest,
-            asked,
+            targets,
             requests: 0,
             slowest: Duration::ZERO,
         })
@@ -58,21 +58,21 @@ impl MemberQueries {
     /// `key`. Returns the time of the last request whose answer still included it.
     pub async fn until_nobody_names(&mut self, id: &HostId, key: Digest) -> Result<Instant> {
         let mut last = Instant::now();
-        for number in 0..self.asked.len() {
-            wait::until(&format!("nobody names {id}"), async || {
-                let put = Instant::now();
-                let lives = self.live(number).await.ok()?;
+        for number in 0..self.targets.len() {
+            wait::until(&format!("no member lists {id}"), async || {
+                let sent_at = Instant::now();
+                let alive = self.live(number).await.ok()?;
                 // Searches may wait for other members; this answer must come at once.
-                self.slowest = self.slowest.max(put.elapsed());
-                let holds = self.holders(number, key).await.ok()?;
-                let owns = &self.asked[number].owners;
-                let named = lives.contains(id)
-                    || holds.contains(id)
-                    || owns.iter().any(|owner| owner.id == *id);
-                if named {
-                    last = last.max(put);
+                self.slowest = self.slowest.max(sent_at.elapsed());
+                let holder_ids = self.holders(number, key).await.ok()?;
+                let known_owners = &self.targets[number].owners;
+                let is_listed = alive.contains(id)
+                    || holder_ids.contains(id)
+                    || known_owners.iter().any(|owner| owner.id == *id);
+                if is_listed {
+                    last = last.max(sent_at);
                 }
-                (!named).then_some(())
+                (!is_listed).then_some(())
             })
             .await?;
         }
@@ -86,7 +86,7 @@ impl MemberQueries {
 
     /// The members that member `number` regards as alive.
     pub async fn live(&self, number: usize) -> Result<BTreeSet<HostId>> {
-        let port = &self.asked[number].pieces;
+        let port = &self.targets[number].pieces;
         let request = Request::get(gossip::PATH).header(header::HOST, "member");
         let (status, body) = self.guest.ask(port, request.body(Bytes::new())?).await?;
         ensure!(status == 200, "{} answered {status}", port.name);
@@ -98,19 +98,19 @@ impl MemberQueries {
     pub async fn holders(&mut self, number: usize, key: Digest) -> Result<BTreeSet<HostId>> {
         self.requests += 1;
         let request = self.requests;
-        let AskedMember {
+        let QueriedMember {
             session, owners, ..
-        } = &mut self.asked[number];
+        } = &mut self.targets[number];
         session.say(NodeMessage::Find { request, key }).await?;
         loop {
             match session.hear().await? {
                 SchedulerMessage::Found {
-                    request: answered,
+                    request: response_id,
                     holders,
-                } if answered == request => {
+                } if response_id == request => {
                     return Ok(holders.into_iter().map(|host| host.id).collect());
                 }
-                SchedulerMessage::Members(now) => *owners = now,
+                SchedulerMessage::Members(current) => *owners = current,
                 SchedulerMessage::NoSource { reason, .. } => bail!("no source: {reason:?}"),
                 _ => {}
             }

@@ -73,23 +73,23 @@ pub fn gossiping(settings: TestSettings, by: Option<&Darner>) -> Result<TestSett
         .set("gossip.join", by))
 }
 
-/// Waits until all members know each other, and have sessions with the keepers of the swarm's
-/// table.
+/// Waits until all members know each other and have sessions with the keepers, the members that track which node holds
+/// which content.
 pub async fn settled(members: &[&Darner]) -> Result<()> {
     let keepers = members.len().min(KEEPERS);
     let sessions = (keepers * members.len()) as f64;
     wait::until(
-        "members know each other and attend the keepers",
+        "members know each other and are connected to the keepers",
         async || {
-            let mut attended = 0.0;
+            let mut open_sessions = 0.0;
             for member in members {
                 let metrics = member.metrics().await.ok()?;
                 if metrics.sum("darner_gossip_members", "") != members.len() as f64 {
                     return None;
                 }
-                attended += metrics.sum("darner_scheduler_hosts", "");
+                open_sessions += metrics.sum("darner_scheduler_hosts", "");
             }
-            (attended == sessions).then_some(())
+            (open_sessions == sessions).then_some(())
         },
     )
     .await

@@ -94,7 +94,7 @@ pub struct NginxRequest {
 impl NginxRequest {
     fn read(line: &str) -> Result<Self> {
         let mut parts = line.split('"');
-        let mut next = || parts.next().context("a line that breaks off");
+        let mut next = || parts.next().context("a truncated log line");
         let (request, authorization, rest) = (next()?, next()?, next()?);
         let request: Vec<_> = request.trim_end().split(' ').collect();
         // The last field contains spaces if a certificate was refused.
@@ -206,10 +206,10 @@ impl RedirectingRegistry {
 
     /// The requests to the other host.
     pub fn asked_of_storage(&self) -> Result<Vec<NginxRequest>> {
-        let mut asked = self.nginx.asked()?;
+        let mut requests = self.nginx.asked()?;
         let storage = self.storage.ip().to_string();
-        asked.retain(|asked| asked.server == storage);
-        Ok(asked)
+        requests.retain(|request| request.server == storage);
+        Ok(requests)
     }
 }
 
@@ -233,10 +233,10 @@ mod tests {
     #[test]
     fn lines_of_the_access_log_are_read() {
         let line = r#"127.0.0.1 GET /v2/ 200 "Bearer a b" HTTP/2.0 12 FAILED:self signed"#;
-        let asked = NginxRequest::read(line).unwrap();
-        assert_eq!((asked.status, asked.bytes), (200, 12));
-        assert_eq!(asked.authorization, "Bearer a b");
-        assert_eq!(asked.certificate, "FAILED:self signed");
+        let request = NginxRequest::read(line).unwrap();
+        assert_eq!((request.status, request.bytes), (200, 12));
+        assert_eq!(request.authorization, "Bearer a b");
+        assert_eq!(request.certificate, "FAILED:self signed");
         assert!(NginxRequest::read("127.0.0.1 GET").is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! The object storage of a cloud. It answers requests with signed URLs until they expire, and lists
-//! its bucket for clients with credentials.
+//! A fake cloud object storage. It serves requests with signed URLs until they expire, and lists its bucket for clients
+//! with credentials.
 //!
 //! This module has objects, versions and ranges; its submodules have the signatures, lists and
 //! errors of each cloud.
@@ -67,15 +67,15 @@ trait CloudStorage: Debug + Send + Sync {
     /// The path of the bucket.
     fn root(&self) -> String;
     /// Whether the URL has a valid signature for this object.
-    fn is_signed(&self, asked: &StorageRequest) -> bool;
+    fn is_signed(&self, request: &StorageRequest) -> bool;
     /// Whether the client may list the bucket.
-    fn may_list(&self, asked: &StorageRequest) -> bool;
+    fn may_list(&self, request: &StorageRequest) -> bool;
     /// A list of objects and their sizes, on one page.
     fn page(&self, listed: &[(&str, usize)]) -> String;
     /// The error codes for a missing object and for invalid credentials.
     fn codes(&self) -> (&'static str, &'static str);
     /// The environment variables that configure the cloud's tools.
-    fn environment(&self, url: String, whose: StorageUser) -> Vec<(&'static str, String)>;
+    fn environment(&self, url: String, user: StorageUser) -> Vec<(&'static str, String)>;
     /// Values that must not appear in any log or file.
     fn secrets(&self) -> Vec<String>;
 }
@@ -91,13 +91,13 @@ struct StorageRequest {
 }
 
 impl StorageRequest {
-    fn of(request: &Request) -> Option<Self> {
-        let url = Url::parse(&format!("http://storage{}", request.uri())).ok()?;
+    fn of(http_request: &Request) -> Option<Self> {
+        let url = Url::parse(&format!("http://storage{}", http_request.uri())).ok()?;
         Some(Self {
-            method: request.method().clone(),
-            path: request.uri().path().to_owned(),
+            method: http_request.method().clone(),
+            path: http_request.uri().path().to_owned(),
             query: url.query_pairs().into_owned().collect(),
-            headers: request.headers().clone(),
+            headers: http_request.headers().clone(),
         })
     }
 
@@ -105,7 +105,7 @@ impl StorageRequest {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// The value of a name in the query.
+    /// The value of a query parameter; empty if it is missing.
     fn said(&self, name: &str) -> &str {
         self.query.get(name).map_or("", String::as_str)
     }
@@ -145,7 +145,7 @@ impl ObjectStorage {
         let router = Router::new().fallback(answer).with_state(shared.clone());
         let mut serving = JoinSet::new();
         serving.spawn(async move {
-            // The server is aborted.
+            // The server runs until its task is aborted.
             let _ = axum::serve(listener, router).await;
         });
         Ok(Self {
@@ -166,9 +166,9 @@ impl ObjectStorage {
     }
 
     /// The environment variables that configure the cloud's tools.
-    pub fn environment(&self, whose: StorageUser) -> Vec<(&'static str, String)> {
+    pub fn environment(&self, user: StorageUser) -> Vec<(&'static str, String)> {
         let url = format!("http://{}", self.host());
-        self.shared.service.environment(url, whose)
+        self.shared.service.environment(url, user)
     }
 
     /// Values that only the reader may see.
@@ -189,40 +189,40 @@ impl ObjectStorage {
     }
 }
 
-async fn answer(State(shared): State<Arc<StorageState>>, request: Request) -> Response {
-    let Some(asked) = StorageRequest::of(&request) else {
+async fn answer(State(shared): State<Arc<StorageState>>, http_request: Request) -> Response {
+    let Some(request) = StorageRequest::of(&http_request) else {
         return StatusCode::BAD_REQUEST.into_response();
     };
     let (missing, denied) = shared.service.codes();
-    let name = asked.name();
+    let name = request.name();
     let Some(key) = name.strip_prefix(&shared.service.root()) else {
-        return refusal(StatusCode::NOT_FOUND, missing);
+        return error_response(StatusCode::NOT_FOUND, missing);
     };
     let key = key.trim_start_matches('/');
     if key.is_empty() {
-        return match shared.service.may_list(&asked) {
-            true => list(&shared, &asked),
-            false => refusal(StatusCode::FORBIDDEN, denied),
+        return match shared.service.may_list(&request) {
+            true => list(&shared, &request),
+            false => error_response(StatusCode::FORBIDDEN, denied),
         };
     }
-    if !shared.service.is_signed(&asked) {
-        return refusal(StatusCode::FORBIDDEN, denied);
+    if !shared.service.is_signed(&request) {
+        return error_response(StatusCode::FORBIDDEN, denied);
     }
     let content = shared.objects.lock().get(key).cloned();
     match content {
-        Some(content) => object(&shared, key, &content, &asked),
-        None => refusal(StatusCode::NOT_FOUND, missing),
+        Some(content) => object(&shared, key, &content, &request),
+        None => error_response(StatusCode::NOT_FOUND, missing),
     }
 }
 
-fn refusal(status: StatusCode, code: &str) -> Response {
+fn error_response(status: StatusCode, code: &str) -> Response {
     let page = format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code></Error>");
     (status, [(header::CONTENT_TYPE, "application/xml")], page).into_response()
 }
 
-fn object(shared: &StorageState, key: &str, content: &Bytes, asked: &StorageRequest) -> Response {
+fn object(shared: &StorageState, key: &str, content: &Bytes, request: &StorageRequest) -> Response {
     let tag = format!("\"{}\"", hex(&Sha256::digest(content)[..16]));
-    let expected = asked.header(header::IF_MATCH);
+    let expected = request.header(header::IF_MATCH);
     if expected.is_some_and(|expected| expected != tag) {
         return StatusCode::PRECONDITION_FAILED.into_response();
     }
@@ -231,14 +231,14 @@ fn object(shared: &StorageState, key: &str, content: &Bytes, asked: &StorageRequ
         (header::LAST_MODIFIED, CHANGED.0),
         (header::CONTENT_TYPE, "application/octet-stream"),
     ];
-    if asked.header(header::IF_MODIFIED_SINCE) == Some(CHANGED.0) {
+    if request.header(header::IF_MODIFIED_SINCE) == Some(CHANGED.0) {
         return (StatusCode::NOT_MODIFIED, version).into_response();
     }
-    if asked.method == Method::HEAD {
+    if request.method == Method::HEAD {
         let length = [(header::CONTENT_LENGTH, content.len().to_string())];
         return (version, length, Body::empty()).into_response();
     }
-    let part = part(asked, content.len());
+    let part = part(request, content.len());
     let (first, last) = part.unwrap_or((0, content.len() - 1));
     let bytes = content.slice(first..=last);
     *shared.sent.lock().entry(key.to_owned()).or_default() += bytes.len() as u64;
@@ -251,18 +251,18 @@ fn object(shared: &StorageState, key: &str, content: &Bytes, asked: &StorageRequ
 }
 
 /// The first and last byte of the requested range; `None` for the whole object.
-fn part(asked: &StorageRequest, size: usize) -> Option<(usize, usize)> {
-    let range = asked.header(header::RANGE)?.strip_prefix("bytes=")?;
+fn part(request: &StorageRequest, size: usize) -> Option<(usize, usize)> {
+    let range = request.header(header::RANGE)?.strip_prefix("bytes=")?;
     let (first, last) = range.split_once('-')?;
     let last: usize = last.parse().unwrap_or(size - 1);
     Some((first.parse().ok()?, last.min(size - 1)))
 }
 
-fn list(shared: &StorageState, asked: &StorageRequest) -> Response {
+fn list(shared: &StorageState, request: &StorageRequest) -> Response {
     let objects = shared.objects.lock();
     let listed = objects.iter().map(|(key, content)| (&**key, content.len()));
     let listed: Vec<_> = listed
-        .filter(|(key, _)| key.starts_with(asked.said("prefix")))
+        .filter(|(key, _)| key.starts_with(request.said("prefix")))
         .collect();
     let page = shared.service.page(&listed);
     ([(header::CONTENT_TYPE, "application/xml")], page).into_response()
@@ -282,7 +282,7 @@ fn list_version_2(listed: &[(&str, usize)]) -> String {
     )
 }
 
-/// Whether the time is now, between two times in the format of RFC 3339.
+/// Whether the current time is between two RFC 3339 timestamps.
 fn is_now(from: &str, to: &str) -> bool {
     let time = |text| humantime::parse_rfc3339(text).ok();
     let now = SystemTime::now();

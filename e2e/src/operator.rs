@@ -52,11 +52,11 @@ pub fn setup_link(manager: &Darner) -> Result<String> {
 /// Creates the first administrator, and stores its token in the login file.
 pub fn set_up(scene: &Scene, manager: &Darner) -> Result<()> {
     let link = setup_link(manager)?;
-    let made = ask(
+    let output = ask(
         scene,
         &["login", "--user", NAME, "--setup", &link],
         PASSWORD,
     )?;
-    ensure!(made.status.success(), "{made:?}");
+    ensure!(output.status.success(), "{output:?}");
     Ok(())
 }

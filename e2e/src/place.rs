@@ -11,8 +11,8 @@ pub fn workspace() -> PathBuf {
 
 /// Cargo's target directory. The tests' executables are in `<target>/<profile>/deps`.
 pub fn target() -> Result<PathBuf> {
-    let me = std::env::current_exe().context("the test's own executable")?;
-    let profile = profile_directory(&me)?;
+    let executable_path = std::env::current_exe().context("the test's own executable")?;
+    let profile = profile_directory(&executable_path)?;
     Ok(profile.parent().context("no target directory")?.to_owned())
 }
 
@@ -21,13 +21,13 @@ pub fn darner() -> Result<PathBuf> {
     let path = match setting("DARNER_BIN") {
         Some(path) => PathBuf::from(path),
         None => {
-            let me = std::env::current_exe().context("the test's own executable")?;
-            profile_directory(&me)?.join("darner")
+            let executable_path = std::env::current_exe().context("the test's own executable")?;
+            profile_directory(&executable_path)?.join("darner")
         }
     };
     ensure!(
         path.is_file(),
-        "{} is not there; build it with `cargo build -p darner`",
+        "{} is missing; build it with `cargo build -p darner`",
         path.display()
     );
     Ok(path)

@@ -28,9 +28,9 @@ impl Postgres {
         };
         if is_root()? {
             // PostgreSQL refuses to run as root.
-            let mut give = Command::new("chown");
-            give.arg("nobody").arg(new.directory.path());
-            process::run(give).await?;
+            let mut chown = Command::new("chown");
+            chown.arg("nobody").arg(new.directory.path());
+            process::run(chown).await?;
         }
         let mut initdb = new.command("initdb")?;
         initdb.args(["--no-sync", "--auth=trust", "--username=darner", "-D"]);
@@ -63,8 +63,8 @@ impl Postgres {
         let log = directory.join("log");
         self.server = Some(TestProcess::start("postgres", command, &log)?.polite());
         wait::until("PostgreSQL", async || {
-            let mut ask = self.command("pg_isready").ok()?;
-            process::run_quietly(&mut ask).then_some(())
+            let mut probe = self.command("pg_isready").ok()?;
+            process::run_quietly(&mut probe).then_some(())
         })
         .await
     }

@@ -42,20 +42,23 @@ pub fn begin_with(scene: &Scene, arguments: &[&str]) -> Result<String> {
     Ok(job["id"].as_str().context("no id")?.to_owned())
 }
 
-/// Polls a job until `seen` returns a value. Checks that its progress never decreases.
+/// Polls a job until `condition` is true, and returns the job. Checks that its progress never decreases.
 pub async fn until(
     scene: &Scene,
     id: &str,
     what: &str,
-    seen: impl Fn(&Value) -> bool,
+    condition: impl Fn(&Value) -> bool,
 ) -> Result<Value> {
-    let mut most = 0;
+    let mut highest = 0;
     let job = wait::until(what, async || {
         let job = told(scene, &["job", "show", id]).ok()?;
         let bytes = sum(&job, "bytes");
-        assert!(bytes >= most, "{most} bytes, then {bytes}");
-        most = bytes;
-        seen(&job).then_some(job)
+        assert!(
+            bytes >= highest,
+            "progress fell from {highest} to {bytes} bytes"
+        );
+        highest = bytes;
+        condition(&job).then_some(job)
     });
     job.await
 }

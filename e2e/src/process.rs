@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::wait::{self, WAIT_LIMIT};
 
 /// The time that a process has to stop by itself when it is dropped.
-const LEAVE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// A running process. Stopped when dropped.
 #[derive(Debug)]
@@ -44,8 +44,7 @@ impl TestProcess {
         })
     }
 
-    /// When dropped, the process is asked to end rather than killed, since it would leave mounts
-    /// behind.
+    /// Makes `Drop` send SIGTERM before SIGKILL, for processes that would otherwise leave mounts behind.
     pub fn polite(mut self) -> Self {
         self.polite = true;
         self
@@ -115,7 +114,7 @@ impl Drop for TestProcess {
     fn drop(&mut self) {
         if self.polite && self.signal(Signal::TERM).is_ok() {
             let started = Instant::now();
-            while started.elapsed() < LEAVE && self.is_running() {
+            while started.elapsed() < GRACE_PERIOD && self.is_running() {
                 std::thread::sleep(Duration::from_millis(10));
             }
         }
@@ -133,11 +132,11 @@ pub fn run_quietly(command: &mut Command) -> bool {
 
 /// Runs a command without blocking the scene. Fails unless it exits with 0.
 pub async fn run(command: Command) -> Result<Output> {
-    let described = format!("{command:?}");
+    let description = format!("{command:?}");
     let output = finish(command).await?;
     if !output.status.success() {
         bail!(
-            "{described}: {}\n{}{}",
+            "{description}: {}\n{}{}",
             output.status,
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
@@ -148,8 +147,8 @@ pub async fn run(command: Command) -> Result<Output> {
 
 /// Runs a command without blocking the scene, whatever its exit status is.
 pub async fn finish(mut command: Command) -> Result<Output> {
-    let described = format!("{command:?}");
+    let description = format!("{command:?}");
     tokio::task::spawn_blocking(move || command.stdin(Stdio::null()).output())
         .await?
-        .with_context(|| described)
+        .with_context(|| description)
 }

@@ -60,7 +60,7 @@ struct QuirkState {
     content: HashMap<String, QuirkContent>,
     /// The registry, and the other host to which it may redirect.
     hosts: [SocketAddr; 2],
-    asked: AtomicUsize,
+    request_count: AtomicUsize,
     /// Method, path and user agent.
     seen: Mutex<HashSet<String>>,
     is_later: AtomicBool,
@@ -88,7 +88,7 @@ impl QuirkyRegistry {
             quirk,
             content,
             hosts,
-            asked: AtomicUsize::default(),
+            request_count: AtomicUsize::default(),
             seen: Mutex::default(),
             is_later: AtomicBool::default(),
         });
@@ -134,25 +134,25 @@ impl QuirkyRegistry {
 async fn answer(State(host): State<QuirkHost>, request: Request) -> Response {
     let QuirkHost { served, is_other } = host;
     let (parts, _) = request.into_parts();
-    let program = parts.headers.get(USER_AGENT);
-    let this = format!("{} {} {program:?}", parts.method, parts.uri.path());
+    let user_agent = parts.headers.get(USER_AGENT);
+    let request_key = format!("{} {} {user_agent:?}", parts.method, parts.uri.path());
     let is_new = {
         let mut seen = served.seen.lock();
-        seen.insert(this)
+        seen.insert(request_key)
     };
-    let asked = QuirkRequest {
+    let quirk_request = QuirkRequest {
         is_repeated: !is_new,
         method: parts.method,
         path: parts.uri.path().to_owned(),
         headers: parts.headers,
-        before: served.asked.fetch_add(1, Ordering::Relaxed),
+        before: served.request_count.fetch_add(1, Ordering::Relaxed),
         is_later: served.is_later.load(Ordering::Relaxed),
         is_other,
         hosts: served.hosts.map(|host| format!("http://{host}")),
     };
-    let plain = content::plain(&served.content, &asked);
-    if asked.path.contains(NOWHERE) {
-        return plain.send().await;
+    let normal = content::plain(&served.content, &quirk_request);
+    if quirk_request.path.contains(NOWHERE) {
+        return normal.send().await;
     }
-    (served.quirk.change)(&asked, plain).send().await
+    (served.quirk.change)(&quirk_request, normal).send().await
 }

@@ -17,16 +17,21 @@ const WAIT_LIMIT: Duration = Duration::from_secs(15);
 /// Sends `request` and reads until the server closes the connection. The result may be empty.
 pub async fn exchange(address: SocketAddr, request: &[u8]) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(address).await?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let exchange = async {
-        // The server may close the connection early; its answer still counts.
+        // The server may close the connection early; read its response anyway.
         let _ = stream.write_all(request).await;
-        let _ = stream.read_to_end(&mut answer).await;
+        let _ = stream.read_to_end(&mut response).await;
     };
     tokio::time::timeout(WAIT_LIMIT, exchange)
         .await
-        .with_context(|| format!("no end to {:?}", String::from_utf8_lossy(request)))?;
-    Ok(answer)
+        .with_context(|| {
+            format!(
+                "the server did not close the connection after {:?}",
+                String::from_utf8_lossy(request)
+            )
+        })?;
+    Ok(response)
 }
 
 /// Sends a request for `target`, which is not normalised, with `headers` (each line ends in CR LF),
@@ -40,16 +45,16 @@ pub async fn request(
     let text = format!(
         "{method} {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{headers}\r\n"
     );
-    let answer = exchange(address, text.as_bytes()).await?;
-    parse(&answer).with_context(|| format!("answer to {method} {target:.200}"))
+    let response = exchange(address, text.as_bytes()).await?;
+    parse(&response).with_context(|| format!("response to {method} {target:.200}"))
 }
 
-fn parse(answer: &[u8]) -> Result<HttpAnswer> {
-    let end = answer
+fn parse(response: &[u8]) -> Result<HttpAnswer> {
+    let end = response
         .windows(4)
         .position(|window| window == b"\r\n\r\n")
-        .with_context(|| format!("no HTTP: {:?}", String::from_utf8_lossy(answer)))?;
-    let head = std::str::from_utf8(&answer[..end])?;
+        .with_context(|| format!("no HTTP: {:?}", String::from_utf8_lossy(response)))?;
+    let head = std::str::from_utf8(&response[..end])?;
     let mut lines = head.split("\r\n");
     let status = lines
         .next()
@@ -66,6 +71,6 @@ fn parse(answer: &[u8]) -> Result<HttpAnswer> {
     Ok(HttpAnswer {
         status,
         headers,
-        body: Bytes::copy_from_slice(&answer[end + 4..]),
+        body: Bytes::copy_from_slice(&response[end + 4..]),
     })
 }

@@ -152,13 +152,13 @@ impl Pusher {
     /// Pushes a blob with this digest.
     pub async fn blob_as(&self, repository: &str, digest: Digest, bytes: Bytes) -> Result<Digest> {
         let url = format!("{}/v2/{repository}/blobs/uploads/", self.base);
-        let begun = self.http.post(url).send().await?;
+        let upload = self.http.post(url).send().await?;
         ensure!(
-            begun.status() == StatusCode::ACCEPTED,
+            upload.status() == StatusCode::ACCEPTED,
             "upload to {repository}: {}",
-            begun.status()
+            upload.status()
         );
-        let location = begun.headers().get("location").context("no location")?;
+        let location = upload.headers().get("location").context("no location")?;
         let location = location.to_str()?;
         let separator = if location.contains('?') { '&' } else { '?' };
         let url = format!("{location}{separator}digest={digest}");

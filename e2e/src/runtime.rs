@@ -76,8 +76,7 @@ impl PullUser {
 #[derive(Debug, Clone)]
 pub struct ImagePull<'a> {
     pub image: &'a TestImage,
-    /// The registry. A Docker daemon takes only an address for one, and any other name as part of
-    /// Docker Hub.
+    /// The registry. For a Docker daemon, a `host:port` is used as such, and any other name means Docker Hub.
     pub registry: &'a str,
     /// By digest rather than by tag.
     pub by_digest: bool,
@@ -146,44 +145,47 @@ impl LoginFiles {
 
 impl TestRuntime {
     /// Pulls the image. Fails with the runtime's error.
-    pub async fn pull(&self, wanted: &ImagePull<'_>, logins: &LoginFiles) -> Result<()> {
-        let (reference, login) = (wanted.reference(), wanted.who.login());
+    pub async fn pull(&self, image_pull: &ImagePull<'_>, logins: &LoginFiles) -> Result<()> {
+        let (reference, login) = (image_pull.reference(), image_pull.who.login());
         match self {
             Self::Containerd(daemon, ContainerdClient::Cri) => {
                 daemon.pull_as(&reference, login).await.map(drop)
             }
             Self::Containerd(daemon, ContainerdClient::Crictl) => {
                 let pulled = daemon.crictl_pull_as(&reference, login).await?;
-                ensure!(pulled, "there is no crictl");
+                ensure!(pulled, "crictl is not installed");
                 Ok(())
             }
             Self::Containerd(daemon, ContainerdClient::Ctr) => {
                 daemon.ctr_pull_as(&reference, Platforms::Own, login).await
             }
             Self::Docker(daemon) => {
-                let repository = wanted.docker_repository();
-                let last = wanted.tag_or_digest();
-                daemon.pull_image(&repository, &last, login).await
+                let repository = image_pull.docker_repository();
+                let version = image_pull.tag_or_digest();
+                daemon.pull_image(&repository, &version, login).await
             }
-            Self::Podman(podman) => podman.pull(&reference, &logins.of(wanted.who)).await,
+            Self::Podman(podman) => podman.pull(&reference, &logins.of(image_pull.who)).await,
             Self::Skopeo(skopeo) => {
-                let skopeo = skopeo.with_logins(&logins.of(wanted.who));
-                skopeo.copy(wanted.image, &reference).await
+                let skopeo = skopeo.with_logins(&logins.of(image_pull.who));
+                skopeo.copy(image_pull.image, &reference).await
             }
             Self::Copier(copier) => copier.copy(&reference).await,
         }
     }
 
     /// Checks that the image was pulled correctly.
-    pub async fn check(&self, wanted: &ImagePull<'_>) -> Result<()> {
-        let image = wanted.image;
+    pub async fn check(&self, image_pull: &ImagePull<'_>) -> Result<()> {
+        let image = image_pull.image;
         match self {
-            Self::Containerd(daemon, face) => {
-                ensure!(self.has(wanted).await?, "{face:?} does not know it");
+            Self::Containerd(daemon, client) => {
+                ensure!(
+                    self.has(image_pull).await?,
+                    "{client:?} does not list the image"
+                );
                 let blobs: Vec<_> = image.own_blobs()?.into_iter().cloned().collect();
                 daemon.check_blobs(&blobs)
             }
-            Self::Docker(daemon) => daemon.check(image, &wanted.docker_name()).await,
+            Self::Docker(daemon) => daemon.check(image, &image_pull.docker_name()).await,
             Self::Podman(podman) => podman.check(image),
             // skopeo's copy was checked when it was made.
             Self::Skopeo(skopeo) => {
@@ -195,13 +197,13 @@ impl TestRuntime {
     }
 
     /// Whether the runtime lists the image.
-    pub async fn has(&self, wanted: &ImagePull<'_>) -> Result<bool> {
+    pub async fn has(&self, image_pull: &ImagePull<'_>) -> Result<bool> {
         match self {
             Self::Containerd(daemon, ContainerdClient::Ctr) => {
-                daemon.ctr_has(&wanted.reference()).await
+                daemon.ctr_has(&image_pull.reference()).await
             }
-            Self::Containerd(daemon, _) => daemon.has(&wanted.reference()).await,
-            Self::Docker(daemon) => Ok(daemon.has(&wanted.docker_name()).await),
+            Self::Containerd(daemon, _) => daemon.has(&image_pull.reference()).await,
+            Self::Docker(daemon) => Ok(daemon.has(&image_pull.docker_name()).await),
             Self::Podman(podman) => podman.has_any(),
             Self::Skopeo(skopeo) => Ok(skopeo.has_any()),
             Self::Copier(copier) => Ok(copier.has_any()),
@@ -209,13 +211,23 @@ impl TestRuntime {
     }
 
     /// Removes the image, so that the next pull downloads it again.
-    pub async fn remove(&self, wanted: &ImagePull<'_>) -> Result<()> {
+    pub async fn remove(&self, image_pull: &ImagePull<'_>) -> Result<()> {
         let removed = match self {
             Self::Containerd(daemon, ContainerdClient::Ctr) => {
-                daemon.ctr_remove(wanted.image, &wanted.reference()).await
+                daemon
+                    .ctr_remove(image_pull.image, &image_pull.reference())
+                    .await
             }
-            Self::Containerd(daemon, _) => daemon.remove(wanted.image, &wanted.reference()).await,
-            Self::Docker(daemon) => daemon.remove(wanted.image, &wanted.docker_name()).await,
+            Self::Containerd(daemon, _) => {
+                daemon
+                    .remove(image_pull.image, &image_pull.reference())
+                    .await
+            }
+            Self::Docker(daemon) => {
+                daemon
+                    .remove(image_pull.image, &image_pull.docker_name())
+                    .await
+            }
             Self::Podman(podman) => podman.remove(),
             Self::Skopeo(skopeo) => skopeo.remove(),
             Self::Copier(copier) => copier.remove(),

@@ -17,9 +17,9 @@ use crate::place;
 const LIMIT: Duration = Duration::from_secs(600);
 /// If a test fails, this many of the last lines of each log are printed, and as many earlier
 /// warnings and errors.
-const SHOWN_LINES: usize = 30;
+const PRINTED_LINES: usize = 30;
 /// Longer lines are cut, so that the end of a failed run's output includes everything important.
-const SHOWN_WIDTH: usize = 400;
+const PRINTED_WIDTH: usize = 400;
 
 /// The files of a test. Kept if it fails.
 #[derive(Debug)]
@@ -54,14 +54,15 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         // Not part of the time limit: the first test on a machine creates the images.
         let images = runtime.block_on(images())?;
         let scene = Scene { directory, images };
-        let ended = runtime.block_on(async {
+        let test_result = runtime.block_on(async {
             let limited = tokio::time::timeout(limit, test(&scene)).await;
             limited.unwrap_or_else(|_| Err(anyhow!("not done after {limit:?}")))
         });
         runtime.shutdown_background();
-        match ended {
+        match test_result {
             Ok(result) => {
-                fs::remove_dir_all(&scene.directory).context("the scene cannot be cleared away")?;
+                fs::remove_dir_all(&scene.directory)
+                    .context("cannot remove the scene's directory")?;
                 Ok(result)
             }
             Err(error) => {
@@ -103,18 +104,18 @@ impl Scene {
 
     /// Checks that no file in this directory of the scene contains any of `secrets`.
     pub fn holds_none_of(&self, name: impl AsRef<Path>, secrets: &[&str]) -> Result<()> {
-        let mut left = vec![self.path(name)];
-        while let Some(directory) = left.pop() {
+        let mut pending = vec![self.path(name)];
+        while let Some(directory) = pending.pop() {
             for entry in fs::read_dir(directory)? {
                 let path = entry?.path();
                 if path.is_dir() {
-                    left.push(path);
+                    pending.push(path);
                     continue;
                 }
                 let bytes = fs::read(&path)?;
                 for secret in secrets.iter().map(|secret| secret.as_bytes()) {
-                    let there = memmem::find(&bytes, secret).is_some();
-                    ensure!(!there, "a secret is in {}", path.display());
+                    let found = memmem::find(&bytes, secret).is_some();
+                    ensure!(!found, "a secret is in {}", path.display());
                 }
             }
         }
@@ -145,12 +146,12 @@ impl Scene {
             let text = fs::read(&path).unwrap_or_default();
             let text = String::from_utf8_lossy(&text);
             let lines: Vec<_> = text.lines().collect();
-            let (before, last) = lines.split_at(lines.len().saturating_sub(SHOWN_LINES));
-            let bad = before.iter().filter(|line| is_bad(line));
-            let bad: Vec<_> = bad.take(SHOWN_LINES).collect();
+            let (before, last) = lines.split_at(lines.len().saturating_sub(PRINTED_LINES));
+            let problems = before.iter().filter(|line| is_warning_or_error(line));
+            let problems: Vec<_> = problems.take(PRINTED_LINES).collect();
             eprintln!("--- {} ({} lines)", path.display(), lines.len());
-            for line in bad.into_iter().chain(last) {
-                let cut = line.floor_char_boundary(SHOWN_WIDTH);
+            for line in problems.into_iter().chain(last) {
+                let cut = line.floor_char_boundary(PRINTED_WIDTH);
                 eprintln!("{}", &line[..cut]);
             }
         }
@@ -158,7 +159,7 @@ impl Scene {
 }
 
 /// Whether a line of a log is a warning or an error.
-fn is_bad(line: &str) -> bool {
+fn is_warning_or_error(line: &str) -> bool {
     ["\"WARN\"", "\"ERROR\"", "level=warn", "level=error"]
         .iter()
         .any(|level| line.contains(level))

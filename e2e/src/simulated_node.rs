@@ -21,14 +21,14 @@ use crate::wait::WAIT_LIMIT;
 /// The heartbeat interval of a node.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// The number of messages that can wait in each direction.
-const WAITING: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 /// A session. Ends when dropped.
 #[derive(Debug)]
 pub struct SimulatedNode {
-    say: mpsc::Sender<NodeMessage>,
-    hear: mpsc::Receiver<SchedulerMessage>,
-    _living: JoinSet<()>,
+    sender: mpsc::Sender<NodeMessage>,
+    receiver: mpsc::Receiver<SchedulerMessage>,
+    _tasks: JoinSet<()>,
 }
 
 impl SimulatedNode {
@@ -41,39 +41,41 @@ impl SimulatedNode {
 
     /// As [`SimulatedNode::attend`], on an existing connection.
     pub async fn attend_over(channel: Channel, name: &str, address: SocketAddr) -> Result<Self> {
-        let (say, queue) = mpsc::channel(WAITING);
-        say.send(NodeMessage::Hello(host(name, address)?)).await?;
-        let said = ReceiverStream::new(queue).map(|message| wire::NodeMessage::from(&message));
+        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
+        sender
+            .send(NodeMessage::Hello(host(name, address)?))
+            .await?;
+        let outgoing = ReceiverStream::new(queue).map(|message| wire::NodeMessage::from(&message));
         let mut incoming = SchedulerClient::new(channel)
-            .attend(said)
+            .attend(outgoing)
             .await?
             .into_inner();
-        let (heard, hear) = mpsc::channel(WAITING);
-        let mut living = JoinSet::new();
-        let alive = say.clone();
-        living.spawn(async move {
+        let (inbox, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let mut tasks = JoinSet::new();
+        let heartbeat_sender = sender.clone();
+        tasks.spawn(async move {
             let mut heartbeat = tokio::time::interval(HEARTBEAT);
             loop {
                 heartbeat.tick().await;
-                if alive.send(NodeMessage::Heartbeat).await.is_err() {
+                if heartbeat_sender.send(NodeMessage::Heartbeat).await.is_err() {
                     return;
                 }
             }
         });
-        living.spawn(async move {
+        tasks.spawn(async move {
             while let Ok(Some(message)) = incoming.message().await {
                 let Ok(message) = SchedulerMessage::try_from(message) else {
                     return;
                 };
-                if heard.send(message).await.is_err() {
+                if inbox.send(message).await.is_err() {
                     return;
                 }
             }
         });
         let mut new = Self {
-            say,
-            hear,
-            _living: living,
+            sender,
+            receiver,
+            _tasks: tasks,
         };
         let first = new.hear().await?;
         ensure!(
@@ -84,21 +86,21 @@ impl SimulatedNode {
     }
 
     pub async fn say(&self, message: NodeMessage) -> Result<()> {
-        let sent = self.say.send(message).await;
-        sent.context("the session is over")
+        let sent = self.sender.send(message).await;
+        sent.context("the session is closed")
     }
 
     /// The scheduler's next message.
     pub async fn hear(&mut self) -> Result<SchedulerMessage> {
-        let heard = tokio::time::timeout(WAIT_LIMIT, self.hear.recv()).await;
-        heard
-            .context("the scheduler says nothing")?
-            .context("the session is over")
+        let received = tokio::time::timeout(WAIT_LIMIT, self.receiver.recv()).await;
+        received
+            .context("timed out waiting for a message from the scheduler")?
+            .context("the session is closed")
     }
 
     /// Receives and ignores all messages until the session ends.
     pub async fn ignore(mut self) {
-        while self.hear.recv().await.is_some() {}
+        while self.receiver.recv().await.is_some() {}
     }
 }
 

@@ -111,6 +111,9 @@ fn check(image: &TestImage, out: &Path) -> Result<()> {
         ensure!(blob.digest.matches(&bytes), "{} is wrong", path.display());
     }
     let manifest = fs::read(out.join("manifest.json"))?;
-    ensure!(image.digest.matches(&manifest), "another manifest");
+    ensure!(
+        image.digest.matches(&manifest),
+        "the manifest has the wrong digest"
+    );
     Ok(())
 }

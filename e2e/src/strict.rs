@@ -55,46 +55,46 @@ impl StrictRegistry {
         let registry =
             DistributionRegistry::start_as(place, &scene.images().storage, true, access).await?;
         let address: SocketAddr = place::fixed_port()?.parse()?;
-        let beside = SocketAddr::from(([127, 0, 0, 2], address.port()));
+        let second_address = SocketAddr::from(([127, 0, 0, 2], address.port()));
         let authority = TestAuthority::new(scene, "strict-authority")?;
         let hosts = ["127.0.0.1", "127.0.0.2", HOST];
-        let own = authority.certify("strict", &hosts)?;
+        let registry_pair = authority.certify("strict", &hosts)?;
         let system = TestAuthority::new(scene, "strict-system")?;
         let storage = system.certify("strict-storage", &hosts)?;
         let clients = TestAuthority::new(scene, "strict-clients")?;
         let pair = clients.certify("strict-client", &[])?;
-        let sent_to = |scheme: &str| {
+        let redirect_blobs = |scheme: &str| {
             format!(
-                "location ~ ^{PREFIX}/(v2/.+/blobs/.+)$ {{ return 307 {scheme}://{beside}/$1; }}\n"
+                "location ~ ^{PREFIX}/(v2/.+/blobs/.+)$ {{ return 307 {scheme}://{second_address}/$1; }}\n"
             )
         };
-        let (blobs, ssl, others) = match other {
-            SecondHost::Mirror => (String::new(), "ssl http2", &own),
-            SecondHost::Storage => (sent_to("https"), "ssl http2", &storage),
-            SecondHost::PlainStorage => (sent_to("http"), "", &storage),
+        let (blobs, ssl, second_pair) = match other {
+            SecondHost::Mirror => (String::new(), "ssl http2", &registry_pair),
+            SecondHost::Storage => (redirect_blobs("https"), "ssl http2", &storage),
+            SecondHost::PlainStorage => (redirect_blobs("http"), "", &storage),
         };
         let servers = format!(
             "ssl_certificate {}; ssl_certificate_key {}; ssl_client_certificate {};\n\
              server {{ listen {address} ssl http2; ssl_verify_client on;\n\
-             location {PREFIX}/v2/ {{ proxy_pass http://{behind}/v2/; }}\n{blobs}\
+             location {PREFIX}/v2/ {{ proxy_pass http://{backend}/v2/; }}\n{blobs}\
              location / {{ return 404; }} }}\n\
-             server {{ listen {beside} {ssl}; ssl_verify_client optional;\n\
+             server {{ listen {second_address} {ssl}; ssl_verify_client optional;\n\
              ssl_certificate {}; ssl_certificate_key {};\n\
-             location / {{ proxy_pass http://{behind}; }} }}\n",
-            own.certificate.display(),
-            own.key.display(),
+             location / {{ proxy_pass http://{backend}; }} }}\n",
+            registry_pair.certificate.display(),
+            registry_pair.key.display(),
             clients.file().display(),
-            others.certificate.display(),
-            others.key.display(),
-            behind = registry.address(),
+            second_pair.certificate.display(),
+            second_pair.key.display(),
+            backend = registry.address(),
         );
         Ok(Self {
-            nginx: Nginx::start(scene, "strict", &servers, beside).await?,
+            nginx: Nginx::start(scene, "strict", &servers, second_address).await?,
             authority,
             system,
             pair,
             address,
-            other: beside,
+            other: second_address,
             _registry: registry,
         })
     }
@@ -149,9 +149,9 @@ impl StrictRegistry {
     }
 
     fn asked_of(&self, server: SocketAddr) -> Result<Vec<NginxRequest>> {
-        let mut asked = self.nginx.asked()?;
-        asked.retain(|asked| asked.server == server.ip().to_string());
-        Ok(asked)
+        let mut requests = self.nginx.asked()?;
+        requests.retain(|request| request.server == server.ip().to_string());
+        Ok(requests)
     }
 }
 

@@ -50,14 +50,14 @@ pub struct System {
 
 /// Enters this machine's system. Arguments: a hosts file, the directory of [`System::with_files`]
 /// or an empty string, the program and its arguments.
-const HERE: &str = r#"
+const ENTER_HOST: &str = r#"
     hosts=$1 files=$2
     shift 2
     cd /
 "#;
 /// Enters the system in the directory given as the third argument, which is followed by the build
 /// directory and the temporary directory.
-const BESIDE: &str = r#"
+const ENTER_RELEASE: &str = r#"
     hosts=$1 files=$2 root=$3 target=$4 temporary=$5
     shift 5
     mount --bind "$root" "$root"
@@ -123,11 +123,11 @@ impl System {
         command.args(["--mount", "--propagation", "private", "sh", "-ec"]);
         let files = self.files.as_deref().unwrap_or(Path::new(""));
         if self.release == Release::Bookworm {
-            command.arg(format!("{HERE}{OWN_FILES}exec \"$@\""));
+            command.arg(format!("{ENTER_HOST}{OWN_FILES}exec \"$@\""));
             command.arg("sh").arg(hosts).arg(files);
             command.arg(place::required_tool(program)?);
         } else {
-            command.arg(format!("{BESIDE}{OWN_FILES}exec chroot . \"$@\""));
+            command.arg(format!("{ENTER_RELEASE}{OWN_FILES}exec chroot . \"$@\""));
             command.arg("sh").arg(hosts).arg(files).arg(self.root()?);
             command.arg(place::target()?).arg(std::env::temp_dir());
             command.arg(program);
@@ -142,24 +142,25 @@ impl System {
         let mut command = self.command(program)?;
         command.arg("--version");
         let output = process::run(command).await?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let mut words = said.split(|byte: char| byte.is_whitespace() || byte == ',');
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        let mut words = stdout.split(|byte: char| byte.is_whitespace() || byte == ',');
         let version = words.find(|word| {
             let word = word.trim_start_matches('v');
             word.starts_with(|first: char| first.is_ascii_digit()) && word.contains('.')
         });
-        let version = version.with_context(|| format!("{program} says {said}"))?;
+        let version =
+            version.with_context(|| format!("no version in the output of {program}: {stdout}"))?;
         let end = version.find(['~', '+']).unwrap_or(version.len());
         Ok(version[..end].to_owned())
     }
 
     fn root(&self) -> Result<PathBuf> {
-        let unpacked = format!("tools/clients-{CLIENTS}/{}", self.release.name());
+        let unpacked = format!("tools/clients-{CLIENTS_VERSION}/{}", self.release.name());
         let root = place::target()?.join(unpacked);
-        let whole = root.join("complete").exists();
+        let is_complete = root.join("complete").exists();
         ensure!(
-            whole,
-            "{} is not there; run e2e/install as root",
+            is_complete,
+            "{} is missing; run e2e/install as root",
             root.display()
         );
         Ok(root.canonicalize()?)
@@ -167,7 +168,7 @@ impl System {
 }
 
 /// The same number as in e2e/install.
-const CLIENTS: u32 = 1;
+const CLIENTS_VERSION: u32 = 1;
 
 /// Whether the file system of `directory` supports overlay mounts; in a container it may not.
 pub async fn has_overlay(directory: &Path) -> Result<bool> {

@@ -32,7 +32,7 @@ use crate::scene::Scene;
 use crate::simulated_node::SimulatedNode;
 
 /// The accepted roles for tests that do not check them.
-const ANYBODY: &[PeerRole] = &[
+const ANY_ROLE: &[PeerRole] = &[
     PeerRole::Manager,
     PeerRole::Member(Role::Scheduler),
     PeerRole::Member(Role::Seed),
@@ -147,11 +147,11 @@ impl TestMember {
         let mut connector = self.connector(port.protocol);
         let stream = connector.call(port.url("https").parse()?).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        let driving = self.shutdown.spawn(connection);
-        let answer = sender.send_request(request.map(Full::new)).await?;
-        let status = answer.status().as_u16();
-        let body = answer.into_body().collect().await?.to_bytes();
-        driving.abort();
+        let connection_task = self.shutdown.spawn(connection);
+        let response = sender.send_request(request.map(Full::new)).await?;
+        let status = response.status().as_u16();
+        let body = response.into_body().collect().await?.to_bytes();
+        connection_task.abort();
         Ok((status, body))
     }
 
@@ -160,8 +160,8 @@ impl TestMember {
         let endpoint = Endpoint::from_shared(port.url("https"))?;
         let connector = self.connector(port.protocol);
         let channel = endpoint.connect_with_connector(connector).await?;
-        let nowhere = SocketAddr::from(([127, 0, 0, 1], 9));
-        SimulatedNode::attend_over(channel, self.id.as_str(), nowhere).await
+        let unreachable_address = SocketAddr::from(([127, 0, 0, 1], 9));
+        SimulatedNode::attend_over(channel, self.id.as_str(), unreachable_address).await
     }
 
     /// Registers `id` in `role` with the manager at `port`.
@@ -173,7 +173,7 @@ impl TestMember {
     }
 
     fn connector(&self, protocol: Protocol) -> Connector {
-        self.identity.connector(protocol, ANYBODY)
+        self.identity.connector(protocol, ANY_ROLE)
     }
 }
 
@@ -191,42 +191,42 @@ impl Drop for TestMember {
 
 /// Whether `port` accepts clients without a certificate.
 pub async fn is_open_to_strangers(port: &Port) -> Result<bool> {
-    let mut tls = encrypted(port.address, port.protocol).await?;
+    let mut tls = connect_tls(port.address, port.protocol).await?;
     Ok(greet(&mut tls, port).await.is_ok())
 }
 
 /// Whether `port` answers without TLS.
 pub async fn is_open_in_plain_text(port: &Port) -> Result<bool> {
     let mut tcp = TcpStream::connect(port.address).await?;
-    let answer = greet(&mut tcp, port).await;
+    let response = greet(&mut tcp, port).await;
     // The first byte of a TLS alert.
-    Ok(answer.is_ok_and(|first| first != 21))
+    Ok(response.is_ok_and(|first| first != 21))
 }
 
 /// Tries to register with the manager at `port` without a certificate.
 pub async fn register_as_stranger(port: &Port) -> Result<(), Status> {
-    register(stranger(port)?, Role::Mirror, "stranger").await
+    register(anonymous_channel(port)?, Role::Mirror, "stranger").await
 }
 
 /// Calls the gRPC method at `path` with an empty message and without a certificate. Works for
 /// streams too.
 pub async fn call_as_stranger(port: &Port, path: &str) -> Result<(), Status> {
-    let mut client = tonic::client::Grpc::new(stranger(port)?);
-    let away = |error: tonic::transport::Error| Status::unavailable(error.to_string());
-    client.ready().await.map_err(away)?;
+    let mut client = tonic::client::Grpc::new(anonymous_channel(port)?);
+    let unavailable = |error: tonic::transport::Error| Status::unavailable(error.to_string());
+    client.ready().await.map_err(unavailable)?;
     let path = path.parse().map_err(|_| Status::internal("no path"))?;
     let once = futures_util::stream::iter([()]);
     let codec = tonic_prost::ProstCodec::<(), ()>::default();
-    let answered = client
+    let responses = client
         .streaming(tonic::Request::new(once), path, codec)
         .await?;
-    answered.into_inner().message().await.map(drop)
+    responses.into_inner().message().await.map(drop)
 }
 
-fn stranger(port: &Port) -> Result<Channel, Status> {
+fn anonymous_channel(port: &Port) -> Result<Channel, Status> {
     let address = port.address;
     let connector = tower::service_fn(move |_: http::Uri| async move {
-        let tls = encrypted(address, Protocol::Grpc).await;
+        let tls = connect_tls(address, Protocol::Grpc).await;
         tls.map(TokioIo::new).map_err(std::io::Error::other)
     });
     let endpoint = Endpoint::from_shared(port.url("https"));
@@ -252,16 +252,16 @@ async fn register(channel: Channel, role: Role, id: &str) -> Result<(), Status> 
 
 /// The first byte of the server's answer.
 async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), port: &Port) -> Result<u8> {
-    let answer = async {
+    let response = async {
         stream.write_all(port.greeting()).await?;
         stream.flush().await?;
         stream.read_u8().await
     };
-    let answer = tokio::time::timeout(WAIT_LIMIT, answer).await;
-    Ok(answer.with_context(|| format!("{} says nothing", port.name))??)
+    let response = tokio::time::timeout(WAIT_LIMIT, response).await;
+    Ok(response.with_context(|| format!("{} did not respond", port.name))??)
 }
 
-async fn encrypted(
+async fn connect_tls(
     address: SocketAddr,
     protocol: Protocol,
 ) -> Result<tokio_rustls::client::TlsStream<TcpStream>> {

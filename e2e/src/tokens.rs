@@ -57,7 +57,7 @@ impl TokenServer {
         let pkcs8 = key.serialize_der();
         let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &pkcs8)
             .map_err(|error| anyhow!("the tokens' key: {error}"))?;
-        let office = TokenServerState {
+        let server = TokenServerState {
             policy,
             key,
             certificate: certificate.der().to_vec(),
@@ -65,7 +65,7 @@ impl TokenServer {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let routes = Router::new().route("/token", axum::routing::get(get).post(post));
-        let routes = routes.with_state(Arc::new(office));
+        let routes = routes.with_state(Arc::new(server));
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             // The server is aborted at the end of the test.
@@ -89,25 +89,25 @@ impl TokenServer {
 
 /// Requests of Docker and of podman's library.
 async fn get(
-    State(office): State<Arc<TokenServerState>>,
+    State(server): State<Arc<TokenServerState>>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Response {
     let login = headers.get(header::AUTHORIZATION).map(|value| {
-        let shown = value.to_str().ok()?.strip_prefix("Basic ")?;
-        let login = String::from_utf8(BASE64_STANDARD.decode(shown).ok()?).ok()?;
+        let encoded = value.to_str().ok()?.strip_prefix("Basic ")?;
+        let login = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
         let (user, password) = login.split_once(':')?;
         Some((user.to_owned(), password.to_owned()))
     });
     // podman's library sends an empty user if it has no login.
     let login = login.filter(|login| login.as_ref().is_none_or(|(user, _)| !user.is_empty()));
-    office.answer(login, &query.unwrap_or_default())
+    server.answer(login, &query.unwrap_or_default())
 }
 
 /// Requests of containerd, which follow OAuth 2.
-async fn post(State(office): State<Arc<TokenServerState>>, body: String) -> Response {
+async fn post(State(server): State<Arc<TokenServerState>>, body: String) -> Response {
     let login = field(&body, "username").map(|user| Some((user, field(&body, "password")?)));
-    office.answer(login, &body)
+    server.answer(login, &body)
 }
 
 fn field(form: &str, name: &str) -> Option<String> {
@@ -131,7 +131,7 @@ fn fields(form: &str, name: &str) -> impl Iterator<Item = String> {
 impl TokenServerState {
     /// `login` is `None` without credentials, and `Some(None)` if they are malformed.
     fn answer(&self, login: Option<Option<(String, String)>>, form: &str) -> Response {
-        let known = match &login {
+        let authenticated = match &login {
             None => false,
             Some(Some((user, password)))
                 if *user == self.policy.user && *password == self.policy.password =>
@@ -140,7 +140,7 @@ impl TokenServerState {
             }
             Some(_) => return StatusCode::UNAUTHORIZED.into_response(),
         };
-        match self.token(known, form) {
+        match self.token(authenticated, form) {
             Ok(token) => {
                 Json(json!({"token": token, "access_token": token, "expires_in": LIFETIME}))
                     .into_response()
@@ -149,11 +149,11 @@ impl TokenServerState {
         }
     }
 
-    fn token(&self, known: bool, form: &str) -> Result<String> {
+    fn token(&self, authenticated: bool, form: &str) -> Result<String> {
         let scopes: Vec<_> = fields(form, "scope").collect();
         let scopes = scopes.iter().flat_map(|scopes| scopes.split(' '));
         let granted: Vec<Value> = scopes
-            .filter_map(|scope| self.granted(known, scope))
+            .filter_map(|scope| self.granted(authenticated, scope))
             .collect();
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         let head = json!({
@@ -162,7 +162,7 @@ impl TokenServerState {
             "x5c": [BASE64_STANDARD.encode(&self.certificate)],
         });
         let claims = json!({
-            "iss": ISSUER, "aud": SERVICE, "sub": if known { &self.policy.user } else { "" },
+            "iss": ISSUER, "aud": SERVICE, "sub": if authenticated { &self.policy.user } else { "" },
             "exp": now + LIFETIME, "nbf": now - 10, "iat": now, "jti": now.to_string(),
             "access": granted,
         });
@@ -175,10 +175,10 @@ impl TokenServerState {
     }
 
     /// For a scope like `repository:name:pull,push`. Only reading is granted.
-    fn granted(&self, known: bool, scope: &str) -> Option<Value> {
+    fn granted(&self, authenticated: bool, scope: &str) -> Option<Value> {
         let (kind, rest) = scope.split_once(':')?;
         let (name, _) = rest.rsplit_once(':')?;
-        let may = known || self.policy.public.iter().any(|public| public == name);
-        may.then(|| json!({"type": kind, "name": name, "actions": ["pull"]}))
+        let allowed = authenticated || self.policy.public.iter().any(|public| public == name);
+        allowed.then(|| json!({"type": kind, "name": name, "actions": ["pull"]}))
     }
 }

@@ -26,14 +26,14 @@ impl Tunnel {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let heads = Arc::<Mutex<Vec<String>>>::default();
-        let (host, heard) = (format!("CONNECT {host} "), heads.clone());
+        let (host, recorded) = (format!("CONNECT {host} "), heads.clone());
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let mut tunnels = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                let (host, heard) = (host.clone(), heard.clone());
+                let (host, recorded) = (host.clone(), recorded.clone());
                 // Errors of a tunnel concern only its two ends.
-                tunnels.spawn(async move { serve(stream, &host, target, &heard).await });
+                tunnels.spawn(async move { serve(stream, &host, target, &recorded).await });
             }
         });
         Ok(Self {
@@ -67,26 +67,29 @@ async fn serve(
 ) -> Result<()> {
     let mut stream = BufReader::new(stream);
     let head = head(&mut stream).await?;
-    let known = head.starts_with(host);
+    let is_allowed = head.starts_with(host);
     heads.lock().push(head);
-    if !known {
+    if !is_allowed {
         let refusal = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n";
         return Ok(stream.write_all(refusal).await?);
     }
-    let mut onward = TcpStream::connect(target).await?;
+    let mut upstream = TcpStream::connect(target).await?;
     stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
-    copy_bidirectional(&mut stream, &mut onward).await?;
+    copy_bidirectional(&mut stream, &mut upstream).await?;
     Ok(())
 }
 
 async fn head(stream: &mut BufReader<TcpStream>) -> Result<String> {
     let mut head = String::new();
     for _ in 0..MAX_LINES {
-        let read = stream.read_line(&mut head).await.context("a head")?;
-        ensure!(read > 0, "a head that breaks off");
+        let read = stream
+            .read_line(&mut head)
+            .await
+            .context("reading the request headers")?;
+        ensure!(read > 0, "the request headers are truncated");
         if head.ends_with("\r\n\r\n") {
             return Ok(head);
         }
     }
-    anyhow::bail!("a head without an end")
+    anyhow::bail!("too many request headers")
 }

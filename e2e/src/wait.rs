@@ -13,7 +13,7 @@ pub async fn until<T>(what: &str, condition: impl AsyncFnMut() -> Option<T>) -> 
 }
 
 pub async fn until_within<T>(
-    patience: Duration,
+    timeout: Duration,
     what: &str,
     mut condition: impl AsyncFnMut() -> Option<T>,
 ) -> Result<T> {
@@ -22,8 +22,8 @@ pub async fn until_within<T>(
         if let Some(value) = condition().await {
             return Ok(value);
         }
-        if started.elapsed() > patience {
-            bail!("waited {patience:?} for: {what}");
+        if started.elapsed() > timeout {
+            bail!("waited {timeout:?} for: {what}");
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -83,7 +83,9 @@ impl Web {
     /// depends on `seed`.
     pub fn put(&self, path: &str, size: u64, (seed, age): (u64, u64)) -> Result<Digest> {
         let target = self.root.join(path);
-        let parent = target.parent().context("a file lies in a directory")?;
+        let parent = target
+            .parent()
+            .context("the path has no parent directory")?;
         std::fs::create_dir_all(parent)?;
         let new = self.root.join("new");
         let (mut file, mut hasher) = (File::create(&new)?, Digest::Sha256([0; 32]).hasher());
@@ -111,7 +113,9 @@ impl Web {
     /// Creates or replaces a file with this content.
     pub fn write(&self, path: &str, content: &[u8]) -> Result<()> {
         let target = self.file(path);
-        let parent = target.parent().context("a file lies in a directory")?;
+        let parent = target
+            .parent()
+            .context("the path has no parent directory")?;
         std::fs::create_dir_all(parent)?;
         std::fs::write(&target, content)?;
         let file = File::options().write(true).open(&target)?;
@@ -145,7 +149,11 @@ impl Web {
 
 fn parse(line: &str) -> Result<SentFile> {
     let mut words = line.splitn(4, ' ');
-    let mut next = || words.next().context("a line of four words");
+    let mut next = || {
+        words
+            .next()
+            .context("a log line has fewer than four fields")
+    };
     let sent = SentFile {
         method: next()?.to_owned(),
         status: next()?.parse()?,

@@ -1,4 +1,4 @@
-//! One node before a registry of its own: a mirror by itself, or one with all roles.
+//! One node with its own registry: a standalone mirror, or a process with all roles.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -14,22 +14,22 @@ use crate::load::{self, Target};
 use crate::servers::{self, NAME, Server};
 use crate::{local, wait};
 
-/// The next one's first port: each has three, as several may run at once.
-static NEXT: AtomicU16 = AtomicU16::new(15_300);
+/// The first port of the next node. Each node gets three ports, since several may run at once.
+static NEXT_PORT: AtomicU16 = AtomicU16::new(15_300);
 
-/// What the node is.
+/// The roles that the node runs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Node {
     Mirror,
     AllRoles,
 }
 
-/// One node before a registry with some blobs, apart from all others.
+/// A node and a registry with some blobs, independent of the shared servers.
 #[derive(Debug)]
 pub(crate) struct Alone {
     pub(crate) mirror: Server,
     pub(crate) blobs: Vec<Blob>,
-    /// The path of the manifest that names them.
+    /// The URL path of the manifest that lists the blobs.
     pub(crate) manifest: String,
     admin: SocketAddr,
     directory: PathBuf,
@@ -39,18 +39,18 @@ pub(crate) struct Alone {
 }
 
 impl Alone {
-    /// `name` is in the name of its data directory, which may be there already.
+    /// Starts the node in the data directory `data-<name>`, which may already exist.
     pub(crate) fn start(directory: &Path, name: &str, node: Node, sizes: &[u64]) -> Result<Self> {
         Self::start_with(directory, name, node, sizes, |settings| settings)
     }
 
-    /// The same with further settings.
+    /// As [`Alone::start`]; `customise` adds settings.
     pub(crate) fn start_with(
         directory: &Path,
         name: &str,
         node: Node,
         sizes: &[u64],
-        further: impl FnOnce(TestSettings) -> TestSettings,
+        customise: impl FnOnce(TestSettings) -> TestSettings,
     ) -> Result<Self> {
         let runtime = tokio::runtime::Runtime::new()?;
         let storage = directory.join(format!("registry-{name}"));
@@ -74,8 +74,8 @@ impl Alone {
                 .set("manager.listen", "127.0.0.1:0")
                 .set("manager.api_listen", "127.0.0.1:0");
         }
-        let first = NEXT.fetch_add(3, Ordering::Relaxed);
-        let [address, pieces, admin] = [0, 1, 2].map(|further| local(first + further));
+        let first = NEXT_PORT.fetch_add(3, Ordering::Relaxed);
+        let [address, pieces, admin] = [0, 1, 2].map(|offset| local(first + offset));
         let settings = settings
             .set("admin.listen", admin.to_string())
             .set("identity.insecure", true)
@@ -83,7 +83,7 @@ impl Alone {
             .set("registry.default_upstream", NAME)
             .set("pieces.listen", pieces.to_string())
             .upstream(NAME, &format!("http://{}", registry.address()));
-        let settings = further(settings);
+        let settings = customise(settings);
         let mut children = Vec::new();
         let pid = servers::spawn(directory, name, command, &settings, &mut children)?;
         let alone = Self {
@@ -105,24 +105,24 @@ impl Alone {
         Ok(alone)
     }
 
-    /// As it tells programs.
+    /// The node's response to `GET /metrics`.
     pub(crate) fn metrics(&self) -> Result<String> {
         let target = Target::file(self.admin, "/metrics");
         let mut stream = target.connect()?;
         let host = self.admin;
         let request = format!("GET /metrics HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
     }
 
-    /// One of its figures that has no labels.
+    /// The value of a metric without labels.
     pub(crate) fn metric(&self, name: &str) -> Result<f64> {
         let metrics = self.metrics()?;
         let mut lines = metrics.lines();
         let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        Ok(value.context("no such figure")?.parse()?)
+        Ok(value.context("no such metric")?.parse()?)
     }
 
     /// Waits until a blob is in the store.

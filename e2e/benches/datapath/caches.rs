@@ -1,5 +1,5 @@
-//! Other caches before the same registry: Debian's registry as pull-through cache, and nginx with a
-//! cache of slices. A client that verifies pulls the same blobs through each, cold and then warm.
+//! Compares the mirror with other caches of the same registry: Debian's registry as a pull-through cache, and nginx
+//! with a slice cache. A verifying client pulls the same blobs through each, cold and then warm.
 
 use anyhow::Result;
 

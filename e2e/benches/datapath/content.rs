@@ -1,4 +1,4 @@
-//! What the registries of the comparisons hold.
+//! The blobs and manifests in the benchmarks' registries.
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -11,11 +11,11 @@ use crate::{COLD, MIB};
 
 const REPOSITORY: &str = "bench/blobs";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// How many blobs of how many mebibytes show how cost grows with size.
+/// Count and size in MiB of the blobs that show how cost grows with size.
 const SIZES: [(u64, u64); 4] = [(64, 1), (8, 16), (1, 256), (1, 1024)];
 const SERVED_SIZE: u64 = 512 * MIB;
 
-/// Content of the registry.
+/// A blob in the registry.
 #[derive(Debug)]
 pub(crate) struct Blob {
     pub(crate) digest: Digest,
@@ -23,7 +23,7 @@ pub(crate) struct Blob {
 }
 
 impl Blob {
-    /// Its path in a registry, and in a mirror of one whose default that registry is.
+    /// The URL path in the registry, and in a mirror that has it as its default upstream.
     pub(crate) fn path(&self) -> String {
         format!("/v2/{REPOSITORY}/blobs/{}", self.digest)
     }
@@ -39,7 +39,7 @@ impl Blob {
     }
 }
 
-/// What the registry was given.
+/// The content that was pushed to the registry.
 pub(crate) struct Pushed {
     pub(crate) cold: Vec<Blob>,
     pub(crate) caches: Vec<Blob>,
@@ -51,7 +51,7 @@ pub(crate) struct Pushed {
 
 pub(crate) async fn push(pusher: &Pusher) -> Result<Pushed> {
     let mut next = 0;
-    let mut some = async |count: u64, size: u64| {
+    let mut push_blobs = async |count: u64, size: u64| {
         let mut blobs = Vec::new();
         for _ in 0..count {
             next += 1;
@@ -59,11 +59,11 @@ pub(crate) async fn push(pusher: &Pusher) -> Result<Pushed> {
         }
         Ok::<_, anyhow::Error>(blobs)
     };
-    let cold = some(COLD as u64, COLD_SIZE).await?;
-    let caches = some(3, COLD_SIZE).await?;
+    let cold = push_blobs(COLD as u64, COLD_SIZE).await?;
+    let caches = push_blobs(3, COLD_SIZE).await?;
     let mut sizes = Vec::new();
     for (count, size) in SIZES {
-        sizes.push((size * MIB, some(count, size * MIB).await?));
+        sizes.push((size * MIB, push_blobs(count, size * MIB).await?));
     }
     let small = push_blob(pusher, u64::MAX, 10 * MIB).await?;
     let served = push_blob(pusher, 0, SERVED_SIZE).await?;
@@ -80,7 +80,7 @@ pub(crate) async fn push(pusher: &Pusher) -> Result<Pushed> {
     })
 }
 
-/// Pushes an image of these blobs, and gives its path.
+/// Pushes an image with these blobs, and returns the URL path of its manifest.
 pub(crate) async fn push_manifest(
     pusher: &Pusher,
     blobs: impl Iterator<Item = &Blob>,
@@ -113,7 +113,7 @@ pub(crate) async fn push_blob(pusher: &Pusher, seed: u64, size: u64) -> Result<B
     Ok(Blob { digest, size })
 }
 
-/// Bytes that nothing compresses, the same for the same seed.
+/// Incompressible bytes, determined by the seed.
 pub(crate) fn random(seed: u64, size: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(size).unwrap_or_default()];
     let mut random = blake3::Hasher::new();

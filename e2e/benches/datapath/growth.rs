@@ -1,4 +1,4 @@
-//! How cost grows with blobs and with clients, and whether a crowd is served fairly.
+//! How CPU cost grows with blob size and client count, and whether many concurrent clients are served fairly.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +11,14 @@ use crate::report::{Figure, Report};
 use crate::servers::Servers;
 use crate::{GIB, MIB};
 
-/// Clients that want one blob at the same moment.
+/// The number of clients that request one blob at the same time.
 const CROWD: usize = 1000;
-/// A client of a crowd reads little at a time.
+/// The read buffer of each of those clients.
 const SMALL_READ: usize = 16 << 10;
-/// Bytes of one load of cached content.
+/// Bytes of cached content to transfer per measurement.
 const LOAD: u64 = 2 << 30;
 
-/// Cold pulls of blobs of several sizes: what a mirror spends on a GiB, receiving and serving once.
+/// The mirror's CPU time per GiB for cold pulls of blobs of several sizes.
 pub(crate) fn sizes(servers: &Servers, report: &mut Report) -> Result<()> {
     let mut points = Vec::new();
     for (size, blobs) in &servers.sizes {
@@ -45,7 +45,7 @@ pub(crate) fn sizes(servers: &Servers, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// A cached blob to ever more clients.
+/// Serves a cached blob to a growing number of clients.
 pub(crate) fn clients(servers: &Servers, report: &mut Report) -> Result<()> {
     let blob = &servers.served;
     let target = Target::file(servers.mirror.address, &blob.path());
@@ -73,14 +73,14 @@ pub(crate) fn clients(servers: &Servers, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// One of a crowd: reads a little, and lets the others read, as if each were a machine of its own.
+/// One of many clients. It yields after each small read, to simulate clients on separate machines.
 async fn client(
     target: &Target,
     mut stream: tokio::net::TcpStream,
-    begun: Instant,
+    started: Instant,
 ) -> Result<Duration> {
     stream.write_all(target.whole().as_bytes()).await?;
-    let (mut buffer, mut got) = ([0; SMALL_READ], Vec::new());
+    let (mut buffer, mut received) = ([0; SMALL_READ], Vec::new());
     let mut left = None;
     while left != Some(0) {
         let read = stream.read(&mut buffer).await?;
@@ -88,13 +88,13 @@ async fn client(
         match &mut left {
             Some(left) => *left -= read,
             None => {
-                got.extend_from_slice(&buffer[..read]);
-                left = load::body_left(&got)?;
+                received.extend_from_slice(&buffer[..read]);
+                left = load::body_left(&received)?;
             }
         }
         tokio::task::yield_now().await;
     }
-    Ok(begun.elapsed())
+    Ok(started.elapsed())
 }
 
 /// A thousand clients ask one node for one cached blob of 10 MiB, all at once.
@@ -110,10 +110,10 @@ pub(crate) fn crowd(servers: &Servers, report: &mut Report) -> Result<()> {
         for _ in 0..CROWD {
             clients.push(tokio::net::TcpStream::connect(target.address()).await?);
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let clients = clients
             .into_iter()
-            .map(|stream| client(&target, stream, begun));
+            .map(|stream| client(&target, stream, started));
         futures_util::future::try_join_all(clients).await
     })?;
     let fastest = times.iter().min().context("clients")?.as_secs_f64();

@@ -1,4 +1,4 @@
-//! What a node with much in its store costs beside one with little; and one that is given much at once.
+//! How a node's CPU cost depends on the size of its store, and its memory use during many large concurrent pulls.
 
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -17,30 +17,29 @@ use crate::report::{Figure, Report, median};
 use crate::servers::Server;
 use crate::{GIB, MIB, scale, wait};
 
-/// Blobs that a store holds besides those that are asked for.
-const HELD: [u32; 3] = [1, 1000, 100_000];
+/// The numbers of filler blobs in the stores, besides those that are requested.
+const FILLER_BLOBS: [u32; 3] = [1, 1000, 100_000];
 /// Each node pulls one blob of this size cold, and then serves it repeatedly.
-const SERVED: u64 = 256 * MIB;
+const SERVED_SIZE: u64 = 256 * MIB;
 const ROUNDS: usize = 5;
 /// A node counts as idle if it uses at most this CPU time in this period.
-const QUIET: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
-/// Bytes of one load.
+const IDLE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
+/// Bytes to transfer per measurement.
 const LOAD: u64 = 2 << 30;
 
-/// Blobs that come and go at once, and the bytes of each.
-const AT_ONCE: u64 = 16;
-const LARGE: u64 = 1024 * MIB;
-/// Memory is looked at this often.
-const LOOK: Duration = Duration::from_millis(20);
+/// The number of concurrent pulls in the memory benchmark.
+const CONCURRENT_PULLS: u64 = 16;
+const LARGE_BLOB_SIZE: u64 = 1024 * MIB;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A cold pull and a cached blob, with ever more other blobs in the store. The nodes take turns, as all
-/// that is compared here.
+/// Measures cold and cached pulls on nodes with stores of different sizes. The nodes take turns, so that background
+/// load affects all alike.
 pub(crate) fn grow(directory: &Path, report: &mut Report) -> Result<()> {
-    let nodes = HELD.map(|held| holding(directory, held));
+    let nodes = FILLER_BLOBS.map(|held| node_with_blobs(directory, held));
     let nodes = nodes.into_iter().collect::<Result<Vec<_>>>()?;
-    let mut spent = HELD.map(|_| (Vec::new(), Vec::new()));
+    let mut costs = FILLER_BLOBS.map(|_| (Vec::new(), Vec::new()));
     for round in 0..ROUNDS {
-        for (node, (cold, cached)) in nodes.iter().zip(&mut spent) {
+        for (node, (cold, cached)) in nodes.iter().zip(&mut costs) {
             let blob = node.blobs.get(round).context("a blob for each round")?;
             let target = Target::file(node.mirror.address, &blob.path());
             cold.push(cost(&node.mirror, blob.size, || {
@@ -57,34 +56,38 @@ pub(crate) fn grow(directory: &Path, report: &mut Report) -> Result<()> {
             cached.push(cost(&node.mirror, LOAD, || load.run(&target).map(drop))?);
         }
     }
-    let (cold, cached): (Vec<_>, Vec<_>) = spent.into_iter().unzip();
-    for (name, spent) in [("a cold pull", cold), ("a cached blob", cached)] {
-        let medians = spent.into_iter().map(median);
+    let (cold, cached): (Vec<_>, Vec<_>) = costs.into_iter().unzip();
+    for (name, costs) in [("a cold pull", cold), ("a cached blob", cached)] {
+        let medians = costs.into_iter().map(median);
         report.grows(Series {
             name: name.to_owned(),
             along: "blobs in the store",
             unit: "CPU s/GiB",
-            points: HELD.map(f64::from).into_iter().zip(medians).collect(),
+            points: FILLER_BLOBS
+                .map(f64::from)
+                .into_iter()
+                .zip(medians)
+                .collect(),
         });
     }
     Ok(())
 }
 
 /// An idle node with `held` blobs in its store.
-fn holding(directory: &Path, held: u32) -> Result<Alone> {
+fn node_with_blobs(directory: &Path, held: u32) -> Result<Alone> {
     // A separate name, so that waiting for a log line cannot match another run's.
     let name = format!("held-{held}");
     let directory = directory.join(&name);
     fill(&directory.join(format!("data-{name}/store")), held)?;
-    let alone = Alone::start(&directory, &name, Node::AllRoles, &[SERVED; ROUNDS])?;
-    wait("the store to know its blobs", || {
+    let alone = Alone::start(&directory, &name, Node::AllRoles, &[SERVED_SIZE; ROUNDS])?;
+    wait("the store to index its blobs", || {
         Ok(alone.metric("darner_store_blobs")? >= f64::from(held))
     })?;
     // At startup the node announces its whole store to the scheduler.
-    wait("the node to have nothing else to do", || {
+    wait("the node to become idle", || {
         let before = alone.mirror.processor_time()?;
-        std::thread::sleep(QUIET.0);
-        Ok(alone.mirror.processor_time()? - before <= QUIET.1)
+        std::thread::sleep(IDLE.0);
+        Ok(alone.mirror.processor_time()? - before <= IDLE.1)
     })?;
     Ok(alone)
 }
@@ -97,7 +100,7 @@ fn cost(server: &Server, bytes: u64, work: impl FnOnce() -> Result<()>) -> Resul
     Ok(used.as_secs_f64() / (bytes as f64 / GIB))
 }
 
-/// Small blobs, in a store that has not been opened yet: without this line it would be refused.
+/// Fills a new store with small blobs. The node would refuse a store without the `format` file.
 fn fill(store: &Path, count: u32) -> Result<()> {
     let blobs = store.join("blobs/sha256");
     std::fs::create_dir_all(&blobs)?;
@@ -112,21 +115,21 @@ fn fill(store: &Path, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// Sixteen blobs come from upstream and go out to a client each, all at once.
+/// Measures memory while sixteen clients each pull a different cold blob.
 pub(crate) fn memory(directory: &Path, report: &mut Report) -> Result<()> {
-    let size = LARGE / scale();
-    let sizes = vec![size; AT_ONCE as usize];
+    let size = LARGE_BLOB_SIZE / scale();
+    let sizes = vec![size; CONCURRENT_PULLS as usize];
     let alone = Alone::start(directory, "memory", Node::Mirror, &sizes)?;
     let idle = alone.mirror.memory("RssAnon")?;
-    let over = AtomicBool::new(false);
-    let most = std::thread::scope(|scope| {
-        let watched = scope.spawn(|| {
-            let mut most = 0;
-            while !over.load(Ordering::Relaxed) {
-                most = most.max(alone.mirror.memory("RssAnon")?);
-                std::thread::sleep(LOOK);
+    let finished = AtomicBool::new(false);
+    let peak = std::thread::scope(|scope| {
+        let sampler = scope.spawn(|| {
+            let mut peak = 0;
+            while !finished.load(Ordering::Relaxed) {
+                peak = peak.max(alone.mirror.memory("RssAnon")?);
+                std::thread::sleep(SAMPLE_INTERVAL);
             }
-            Ok::<_, anyhow::Error>(most)
+            Ok::<_, anyhow::Error>(peak)
         });
         let read = |blob: &Blob| load::read(&Target::file(alone.mirror.address, &blob.path()));
         let clients: Vec<_> = alone
@@ -134,23 +137,23 @@ pub(crate) fn memory(directory: &Path, report: &mut Report) -> Result<()> {
             .iter()
             .map(|blob| scope.spawn(move || read(blob)))
             .collect();
-        let ended: Vec<_> = clients.into_iter().map(|client| client.join()).collect();
-        over.store(true, Ordering::Relaxed);
+        let results: Vec<_> = clients.into_iter().map(|client| client.join()).collect();
+        finished.store(true, Ordering::Relaxed);
         let panicked = |_| anyhow::anyhow!("a thread panicked");
-        let most = watched.join().map_err(panicked)??;
-        for client in ended {
+        let peak = sampler.join().map_err(panicked)??;
+        for client in results {
             client.map_err(panicked)??;
         }
-        Ok::<_, anyhow::Error>(most)
+        Ok::<_, anyhow::Error>(peak)
     })?;
     let name = format!("mirror, 16 blobs of {} MiB in and out at once", size / MIB);
     let figure = |bytes: u64| Figure::new("MiB anonymous", bytes as f64 / MIB as f64);
     report.alone("mirror, before that", figure(idle));
-    report.alone(&name, figure(most));
+    report.alone(&name, figure(peak));
     for blob in &alone.blobs {
         alone.wait_held(blob)?;
     }
-    // What is used again is given back after a moment.
+    // The node frees its reusable buffers after a short delay.
     std::thread::sleep(Duration::from_secs(2));
     let after = alone.mirror.memory("RssAnon")?;
     report.alone("the same, 2 s afterwards", figure(after));

@@ -1,4 +1,4 @@
-//! Clients: threads with a socket each.
+//! Load generators. Each client is a thread with one socket.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,7 +13,7 @@ use crate::content::Blob;
 use crate::processors::Processors;
 use crate::secured::{Member, Secured};
 
-/// Read from a socket at once: more does not help.
+/// The size of socket reads; larger ones are not faster.
 pub(crate) const BUFFER: usize = 256 << 10;
 
 /// The server and the content to request.
@@ -21,14 +21,13 @@ pub(crate) const BUFFER: usize = 256 << 10;
 pub(crate) struct Target {
     address: SocketAddr,
     path: String,
-    /// Bytes in a piece, where pieces are asked for.
+    /// The piece length, if pieces are requested; `None` for range requests.
     piece_length: Option<u64>,
     /// The requesting child: a peer serves children in turn.
     child: u64,
     member: Option<Member>,
 }
 
-/// A connection.
 #[derive(Debug)]
 pub(crate) enum Connection {
     Plain(TcpStream),
@@ -36,7 +35,7 @@ pub(crate) enum Connection {
 }
 
 impl Target {
-    /// A path, in part by `Range`.
+    /// A URL path; parts of it are requested with `Range`.
     pub(crate) fn file(address: SocketAddr, path: &str) -> Self {
         Self {
             address,
@@ -47,7 +46,7 @@ impl Target {
         }
     }
 
-    /// Content's pieces, as peers ask for them.
+    /// A blob's pieces, requested with the peer protocol.
     pub(crate) fn pieces(address: SocketAddr, blob: &Blob) -> Self {
         let path = format!("/v1/tasks/{}/pieces", blob.digest);
         Self {
@@ -59,15 +58,15 @@ impl Target {
         }
     }
 
-    /// The same for another child.
-    fn of_child(&self, child: u64) -> Self {
+    /// The same target, requested by another child.
+    fn for_child(&self, child: u64) -> Self {
         Self {
             child,
             ..self.clone()
         }
     }
 
-    /// The same, asked for by a member under TLS.
+    /// The same target, requested over TLS with a member's certificate.
     pub(crate) fn secured(self, member: &Member) -> Self {
         let member = Some(member.clone());
         Self { member, ..self }
@@ -101,7 +100,7 @@ impl Target {
         format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nrange: bytes={start}-{last}\r\n\r\n")
     }
 
-    /// A request for everything.
+    /// A request for the whole content.
     pub(crate) fn whole(&self) -> String {
         format!(
             "GET {} HTTP/1.1\r\nhost: {}\r\n\r\n",
@@ -145,7 +144,7 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Has everything in memory and every code path taken.
+    /// Runs a short load to warm up caches and code paths.
     pub(crate) fn warm(&self, target: &Target) -> Result<()> {
         let once = Self {
             bytes: self.size.max(self.request * self.connections),
@@ -154,14 +153,14 @@ impl Load {
         once.run(target).map(drop)
     }
 
-    /// How long it takes.
+    /// Runs the load and returns its duration.
     pub(crate) fn run(&self, target: &Target) -> Result<Duration> {
         let next = AtomicU64::new(0);
-        let begun = Instant::now();
+        let started = Instant::now();
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..self.connections)
                 .map(|child| {
-                    let (target, next) = (target.of_child(child), &next);
+                    let (target, next) = (target.for_child(child), &next);
                     scope.spawn(move || self.client(&target, next))
                 })
                 .collect();
@@ -172,7 +171,7 @@ impl Load {
             }
             Ok::<_, anyhow::Error>(())
         })?;
-        Ok(begun.elapsed())
+        Ok(started.elapsed())
     }
 
     fn client(&self, target: &Target, next: &AtomicU64) -> Result<()> {
@@ -199,26 +198,26 @@ impl Load {
     }
 }
 
-/// Reads an answer and gives out its body as it comes.
+/// Reads a response and passes its body to `on_chunk` as it arrives. Returns the body's length.
 pub(crate) fn read_body(
     stream: &mut impl Read,
     buffer: &mut [u8],
-    mut take: impl FnMut(&[u8]) -> Result<()>,
+    mut on_chunk: impl FnMut(&[u8]) -> Result<()>,
 ) -> Result<u64> {
-    read_pieces(stream, buffer, |_, bytes| take(bytes))
+    read_pieces(stream, buffer, |_, bytes| on_chunk(bytes))
 }
 
-/// The same, of a peer: which of the pieces asked for it sends is for the peer to choose, and each part of
-/// the body comes with the number of the first.
+/// As [`read_body`], for a peer's response. The peer chooses which of the requested pieces it sends, so `on_chunk` also
+/// gets the index of the first one.
 pub(crate) fn read_pieces(
     stream: &mut impl Read,
     buffer: &mut [u8],
-    mut take: impl FnMut(Option<u64>, &[u8]) -> Result<()>,
+    mut on_chunk: impl FnMut(Option<u64>, &[u8]) -> Result<()>,
 ) -> Result<u64> {
     let mut filled = 0;
     let body = loop {
         let read = stream.read(&mut buffer[filled..])?;
-        ensure!(read > 0, "the connection ended before an answer");
+        ensure!(read > 0, "the connection ended before a response");
         filled += read;
         let end = buffer[..filled]
             .windows(4)
@@ -227,49 +226,49 @@ pub(crate) fn read_pieces(
             break end + 4;
         }
     };
-    let length = length_of(&buffer[..body])?;
-    let first = field_of(&buffer[..body], FIRST_PIECE);
+    let length = content_length(&buffer[..body])?;
+    let first = header_value(&buffer[..body], FIRST_PIECE);
     let first = first.map(|first| first.parse()).transpose()?;
-    take(first, &buffer[body..filled])?;
+    on_chunk(first, &buffer[body..filled])?;
     let mut left = length - (filled - body) as u64;
     while left > 0 {
-        let most = buffer
+        let limit = buffer
             .len()
             .min(usize::try_from(left).unwrap_or(usize::MAX));
-        let read = stream.read(&mut buffer[..most])?;
+        let read = stream.read(&mut buffer[..limit])?;
         ensure!(read > 0, "the connection ended {left} bytes early");
-        take(first, &buffer[..read])?;
+        on_chunk(first, &buffer[..read])?;
         left -= read as u64;
     }
     Ok(length)
 }
 
-/// The length of the body that follows an answer's head.
-fn length_of(head: &[u8]) -> Result<u64> {
+/// The `Content-Length` of a successful response.
+fn content_length(head: &[u8]) -> Result<u64> {
     let head = String::from_utf8_lossy(head).to_ascii_lowercase();
     let status = head.split(' ').nth(1).unwrap_or_default();
     if !status.starts_with('2') {
-        bail!("an answer of status {status}");
+        bail!("the response has status {status}");
     }
-    let length = field_of(head.as_bytes(), "content-length");
-    Ok(length.context("no length")?.parse()?)
+    let length = header_value(head.as_bytes(), "content-length");
+    Ok(length.context("no Content-Length")?.parse()?)
 }
 
-fn field_of(head: &[u8], name: &str) -> Option<String> {
+fn header_value(head: &[u8], name: &str) -> Option<String> {
     let head = String::from_utf8_lossy(head).to_ascii_lowercase();
     let mut fields = head.lines().filter_map(|line| line.split_once(": "));
     let (_, value) = fields.find(|(found, _)| *found == name)?;
     Some(value.to_owned())
 }
 
-/// How many bytes of a body are still to come, once the whole head has.
-pub(crate) fn body_left(got: &[u8]) -> Result<Option<usize>> {
-    let end = got.windows(4).position(|end| end == b"\r\n\r\n");
+/// The number of body bytes still to come; `None` until the headers are complete.
+pub(crate) fn body_left(received: &[u8]) -> Result<Option<usize>> {
+    let end = received.windows(4).position(|end| end == b"\r\n\r\n");
     let Some(body) = end.map(|end| end + 4) else {
         return Ok(None);
     };
-    let length = usize::try_from(length_of(&got[..body])?)?;
-    Ok(Some(length - (got.len() - body)))
+    let length = usize::try_from(content_length(&received[..body])?)?;
+    Ok(Some(length - (received.len() - body)))
 }
 
 /// A pull of one blob.
@@ -284,7 +283,7 @@ pub(crate) struct Pulled {
 /// Pulls a blob whole and verifies it, as a runtime does.
 pub(crate) fn pull(target: &Target, blob: &Blob) -> Result<Pulled> {
     let mut hasher = blob.digest.hasher();
-    let pulled = whole(target, |bytes| hasher.update(bytes))?;
+    let pulled = download(target, |bytes| hasher.update(bytes))?;
     ensure!(
         hasher.finish() == blob.digest,
         "wrong bytes from {}",
@@ -293,32 +292,32 @@ pub(crate) fn pull(target: &Target, blob: &Blob) -> Result<Pulled> {
     Ok(pulled)
 }
 
-/// Reads a blob whole and throws it away.
+/// Downloads a blob and discards it without verifying.
 pub(crate) fn read(target: &Target) -> Result<Pulled> {
-    whole(target, |_| ())
+    download(target, |_| ())
 }
 
-fn whole(target: &Target, mut take: impl FnMut(&[u8])) -> Result<Pulled> {
+fn download(target: &Target, mut on_chunk: impl FnMut(&[u8])) -> Result<Pulled> {
     let mut stream = target.connect()?;
     let processors = Processors::now()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     stream.write_all(target.whole().as_bytes())?;
     let mut first_byte = None;
     read_body(&mut stream, &mut vec![0; BUFFER], |bytes| {
         if !bytes.is_empty() {
-            first_byte.get_or_insert_with(|| begun.elapsed());
+            first_byte.get_or_insert_with(|| started.elapsed());
         }
-        take(bytes);
+        on_chunk(bytes);
         Ok(())
     })?;
     Ok(Pulled {
-        took: begun.elapsed(),
+        took: started.elapsed(),
         first_byte: first_byte.context("an empty blob")?,
         busy: processors.busy_since()?,
     })
 }
 
-/// Small requests, one after the other on each connection.
+/// The results of sequential small requests on each connection.
 #[derive(Debug)]
 pub(crate) struct SmallRequestResults {
     pub(crate) count: u64,
@@ -339,7 +338,7 @@ pub(crate) fn ask(
         let mut took = Vec::new();
         let mut due = Instant::now();
         while Instant::now() < until {
-            let begun = match pause {
+            let started = match pause {
                 None => Instant::now(),
                 Some(pause) => {
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
@@ -350,7 +349,7 @@ pub(crate) fn ask(
             };
             stream.write_all(target.whole().as_bytes())?;
             read_body(&mut stream, &mut buffer, |_| Ok(()))?;
-            took.push(begun.elapsed());
+            took.push(started.elapsed());
         }
         Ok::<_, anyhow::Error>(took)
     };

@@ -1,5 +1,5 @@
-//! Half an hour of everything at once, with a store that is too small for it: whether memory, open files
-//! and threads grow. Only run when it is named; `BENCH_SCALE` makes it shorter.
+//! A 30-minute soak test with mixed requests and a store that is too small for the content. It shows whether memory,
+//! open files or threads leak. Runs only when named; `BENCH_SCALE` shortens it.
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;
@@ -17,18 +17,16 @@ use crate::report::{Figure, Report};
 use crate::{MIB, scale};
 
 /// Sizes of blobs in KiB, and how many of each there are: 876 MiB in all.
-const KIB: [u64; 4] = [64, 1024, 8 << 10, 64 << 10];
-const OF_EACH: u64 = 12;
-/// What the store takes, so that content comes and goes all the time.
+const SIZES_KIB: [u64; 4] = [64, 1024, 8 << 10, 64 << 10];
+const BLOBS_PER_SIZE: u64 = 12;
+/// Less than the content, so that the store evicts all the time.
 const CAPACITY: &str = "400MiB";
 const CLIENTS: u64 = 4;
-/// A client rests between two requests.
-const REST: Duration = Duration::from_millis(50);
-/// The process is looked at this often.
-const LOOK: Duration = Duration::from_secs(5);
+/// The pause between two requests of a client.
+const PAUSE: Duration = Duration::from_millis(50);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const MINUTES: u64 = 30;
 
-/// What the process has at a moment.
 #[derive(Clone, Copy)]
 struct ProcessUsageSample {
     minute: f64,
@@ -38,55 +36,63 @@ struct ProcessUsageSample {
 }
 
 pub(crate) fn run(directory: &Path, report: &mut Report) -> Result<()> {
-    let lasts = Duration::from_secs(60 * MINUTES / scale());
-    let sizes = (0..OF_EACH).flat_map(|_| KIB).map(|kib| kib << 10);
+    let duration = Duration::from_secs(60 * MINUTES / scale());
+    let sizes = (0..BLOBS_PER_SIZE)
+        .flat_map(|_| SIZES_KIB)
+        .map(|kib| kib << 10);
     let sizes: Vec<_> = sizes.collect();
     let alone = Alone::start_with(directory, "mixed", Node::Mirror, &sizes, |settings| {
         settings.set("store.capacity", CAPACITY)
     })?;
-    let until = Instant::now() + lasts;
+    let deadline = Instant::now() + duration;
     let (requests, failed) = (AtomicU64::new(0), AtomicBool::new(false));
-    let looks = std::thread::scope(|scope| {
+    let samples = std::thread::scope(|scope| {
         let (alone, requests, failed) = (&alone, &requests, &failed);
         let clients: Vec<_> = (0..CLIENTS)
-            .map(|number| scope.spawn(move || client(alone, number, until, (requests, failed))))
+            .map(|number| scope.spawn(move || client(alone, number, deadline, (requests, failed))))
             .collect();
-        let looks = watch(alone, until, failed);
+        let samples = sample_usage(alone, deadline, failed);
         for client in clients {
             client
                 .join()
                 .map_err(|_| anyhow::anyhow!("a client panicked"))??;
         }
-        looks
+        samples
     })?;
-    tell(&alone, &looks, requests.into_inner(), report)
+    report_growth(&alone, &samples, requests.into_inner(), report)
 }
 
-fn tell(
+fn report_growth(
     alone: &Alone,
-    looks: &[ProcessUsageSample],
+    samples: &[ProcessUsageSample],
     requests: u64,
     report: &mut Report,
 ) -> Result<()> {
-    let last = looks.last().context("nothing was looked at")?.minute;
+    let last = samples.last().context("no samples were taken")?.minute;
     let name = format!("{last:.0} minutes of mixed load, the last sixth beside the second");
-    let mean = |from: f64, of: fn(&ProcessUsageSample) -> f64| {
+    let mean = |from: f64, value_of: fn(&ProcessUsageSample) -> f64| {
         let sixth = last / 6.0;
-        let within = looks
+        let within = samples
             .iter()
-            .filter(|look| (from..from + 1.0).contains(&(look.minute / sixth)));
-        let values: Vec<_> = within.map(of).collect();
+            .filter(|sample| (from..from + 1.0).contains(&(sample.minute / sixth)));
+        let values: Vec<_> = within.map(value_of).collect();
         values.iter().sum::<f64>() / values.len().max(1) as f64
     };
-    for (unit, of) in [
+    for (unit, value_of) in [
         (
             "MiB anonymous",
-            (|look| look.anonymous) as fn(&ProcessUsageSample) -> f64,
+            (|sample| sample.anonymous) as fn(&ProcessUsageSample) -> f64,
         ),
-        ("open files", |look| look.files),
-        ("threads", |look| look.threads),
+        ("open files", |sample| sample.files),
+        ("threads", |sample| sample.threads),
     ] {
-        report.beside(&name, "then", unit, mean(1.0, of), mean(5.0, of));
+        report.beside(
+            &name,
+            "then",
+            unit,
+            mean(1.0, value_of),
+            mean(5.0, value_of),
+        );
     }
     report.alone(&name, Figure::new("requests", requests as f64));
     let evictions = alone.metric("darner_store_evictions_total")?;
@@ -95,84 +101,95 @@ fn tell(
         name: "memory under mixed load".to_owned(),
         along: "minutes",
         unit: "MiB anonymous",
-        points: looks
+        points: samples
             .iter()
-            .map(|look| (look.minute.max(0.01), look.anonymous))
+            .map(|sample| (sample.minute.max(0.01), sample.anonymous))
             .collect(),
     });
     Ok(())
 }
 
-/// Looks at the process until the end, or until a client has failed.
-fn watch(alone: &Alone, until: Instant, failed: &AtomicBool) -> Result<Vec<ProcessUsageSample>> {
-    let begun = Instant::now();
-    let mut looks = Vec::new();
-    while Instant::now() < until && !failed.load(Ordering::Relaxed) {
-        std::thread::sleep(LOOK);
+/// Samples the mirror's resource use until the deadline, or until a client fails.
+fn sample_usage(
+    alone: &Alone,
+    deadline: Instant,
+    failed: &AtomicBool,
+) -> Result<Vec<ProcessUsageSample>> {
+    let started = Instant::now();
+    let mut samples = Vec::new();
+    while Instant::now() < deadline && !failed.load(Ordering::Relaxed) {
+        std::thread::sleep(SAMPLE_INTERVAL);
         let pid = alone.mirror.pids.first().context("no process")?;
-        looks.push(ProcessUsageSample {
-            minute: begun.elapsed().as_secs_f64() / 60.0,
+        samples.push(ProcessUsageSample {
+            minute: started.elapsed().as_secs_f64() / 60.0,
             anonymous: alone.mirror.memory("RssAnon")? as f64 / MIB as f64,
             files: std::fs::read_dir(format!("/proc/{pid}/fd"))?.count() as f64,
             threads: std::fs::read_dir(format!("/proc/{pid}/task"))?.count() as f64,
         });
     }
-    Ok(looks)
+    Ok(samples)
 }
 
 fn client(
     alone: &Alone,
     number: u64,
-    until: Instant,
+    deadline: Instant,
     (requests, failed): (&AtomicU64, &AtomicBool),
 ) -> Result<()> {
-    let mut chance = number + 1;
-    while Instant::now() < until && !failed.load(Ordering::Relaxed) {
-        if let Err(error) = one(alone, &mut chance) {
+    let mut random_state = number + 1;
+    while Instant::now() < deadline && !failed.load(Ordering::Relaxed) {
+        if let Err(error) = random_request(alone, &mut random_state) {
             failed.store(true, Ordering::Relaxed);
             return Err(error);
         }
         requests.fetch_add(1, Ordering::Relaxed);
-        std::thread::sleep(REST);
+        std::thread::sleep(PAUSE);
     }
     Ok(())
 }
 
-/// Something that clients do.
-fn one(alone: &Alone, chance: &mut u64) -> Result<()> {
-    let mut below = |most: u64| {
-        *chance = chance
+/// Sends one request of a random kind.
+fn random_request(alone: &Alone, random_state: &mut u64) -> Result<()> {
+    let mut random_below = |most: u64| {
+        *random_state = random_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1);
-        (*chance >> 33) % most
+        (*random_state >> 33) % most
     };
-    // One in two asks for one of a few that are asked for often.
+    // Half of the requests go to a few popular blobs.
     let count = alone.blobs.len() as u64;
-    let popular = if below(2) == 0 { count / 6 } else { count };
-    let blob = &alone.blobs[usize::try_from(below(popular))?];
+    let popular = if random_below(2) == 0 {
+        count / 6
+    } else {
+        count
+    };
+    let blob = &alone.blobs[usize::try_from(random_below(popular))?];
     let target = |path: &str| Target::file(alone.mirror.address, path);
     let whole = target(&blob.path());
-    match below(8) {
+    match random_below(8) {
         0 => load::read(&target(&alone.manifest)).map(drop),
         1 => {
-            let start = below(blob.size);
+            let start = random_below(blob.size);
             range(&whole, blob, start..blob.size.min(start + MIB))
         }
         2 => {
-            // It has seen enough.
+            // The client disconnects after the first bytes.
             let mut stream = whole.connect()?;
             stream.write_all(whole.whole().as_bytes())?;
-            let seen = stream.read(&mut [0; 512])?;
-            ensure!(seen > 0, "no answer about {}", blob.digest);
+            let received = stream.read(&mut [0; 512])?;
+            ensure!(received > 0, "no response for {}", blob.digest);
             Ok(())
         }
         3 => {
-            let unknown = Digest::sha256(&below(1 << 20).to_be_bytes());
+            let unknown = Digest::sha256(&random_below(1 << 20).to_be_bytes());
             let path = blob
                 .path()
                 .replace(&blob.digest.to_string(), &unknown.to_string());
             let status = status(&target(&path))?;
-            ensure!(status.contains(" 404 "), "of unknown content: {status}");
+            ensure!(
+                status.contains(" 404 "),
+                "expected 404 for an unknown blob: {status}"
+            );
             Ok(())
         }
         _ => load::pull(&whole, blob).map(drop),
@@ -191,7 +208,7 @@ fn range(target: &Target, blob: &Blob, bytes: std::ops::Range<u64>) -> Result<()
 fn status(target: &Target) -> Result<String> {
     let mut stream = target.connect()?;
     stream.write_all(target.whole().as_bytes())?;
-    let mut answer = [0; 64];
-    let length = stream.read(&mut answer)?;
-    Ok(String::from_utf8_lossy(&answer[..length]).into_owned())
+    let mut response = [0; 64];
+    let length = stream.read(&mut response)?;
+    Ok(String::from_utf8_lossy(&response[..length]).into_owned())
 }

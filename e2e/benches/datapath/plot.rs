@@ -1,14 +1,14 @@
-//! The figures as a picture: what costs how much beside others, and how cost grows. Plain SVG.
+//! Draws the results as SVG: Darner's cost relative to other programs, and how cost grows.
 
 use std::fmt::Write as _;
 
 const WIDTH: f64 = 860.0;
-/// Where names end and bars begin.
+/// The x coordinate where labels end and bars begin.
 const LEFT: f64 = 470.0;
 const LINE: f64 = 20.0;
 const PANEL: f64 = 190.0;
 
-/// How a figure grows with something.
+/// A measurement as a function of one parameter.
 #[derive(Debug)]
 pub(crate) struct Series {
     pub(crate) name: String,
@@ -17,14 +17,14 @@ pub(crate) struct Series {
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// A figure of Darner's over another's.
+/// Darner's result divided by another program's.
 #[derive(Debug)]
 pub(crate) struct Ratio {
     pub(crate) name: String,
     pub(crate) ratio: f64,
 }
 
-/// One picture of all.
+/// One SVG document with all ratios and series.
 pub(crate) fn picture(ratios: &[Ratio], series: &[Series]) -> String {
     let bars = 50.0 + ratios.len() as f64 * LINE;
     let height = bars + series.len() as f64 * (PANEL + 30.0) + 20.0;
@@ -38,10 +38,10 @@ pub(crate) fn picture(ratios: &[Ratio], series: &[Series]) -> String {
         (10.0, 20.0),
         "Darner's figure over the other's; the line is 1",
     );
-    let most = ratios.iter().map(|one| one.ratio).fold(1.5, f64::max);
-    let scale = (WIDTH - LEFT - 60.0) / most;
-    for (rank, one) in ratios.iter().enumerate() {
-        let y = 40.0 + rank as f64 * LINE;
+    let largest = ratios.iter().map(|one| one.ratio).fold(1.5, f64::max);
+    let scale = (WIDTH - LEFT - 60.0) / largest;
+    for (index, one) in ratios.iter().enumerate() {
+        let y = 40.0 + index as f64 * LINE;
         text(&mut svg, (10.0, y + 12.0), &one.name);
         rectangle(&mut svg, (LEFT, y), one.ratio * scale, LINE - 5.0);
         let end = LEFT + one.ratio * scale + 5.0;
@@ -51,31 +51,31 @@ pub(crate) fn picture(ratios: &[Ratio], series: &[Series]) -> String {
         let x = LEFT + scale;
         line(&mut svg, &[(x, 34.0), (x, bars - 10.0)], "#b00");
     }
-    for (rank, one) in series.iter().enumerate() {
-        panel(&mut svg, bars + rank as f64 * (PANEL + 30.0), one);
+    for (index, one) in series.iter().enumerate() {
+        panel(&mut svg, bars + index as f64 * (PANEL + 30.0), one);
     }
     svg.push_str("</svg>\n");
     svg
 }
 
-/// The points of a series, from nothing upwards, along a scale of doublings.
+/// Draws a series. The y axis starts at zero, and the points are evenly spaced along the x axis.
 fn panel(svg: &mut String, top: f64, series: &Series) {
     let title = format!("{}, {}, along {}", series.name, series.unit, series.along);
     text(svg, (10.0, top + 15.0), &title);
-    let (left, right, floor) = (60.0, WIDTH - 60.0, top + PANEL);
+    let (left, right, bottom) = (60.0, WIDTH - 60.0, top + PANEL);
     let steps = (series.points.len().max(2) - 1) as f64;
-    let most = series.points.iter().map(|(_, y)| *y).fold(0.0, f64::max);
-    let most = most.max(f64::MIN_POSITIVE) * 1.15;
-    let place = |(rank, (_, y)): (usize, &(f64, f64))| {
-        let x = left + rank as f64 * (right - left) / steps;
-        (x, floor - y / most * (PANEL - 30.0))
+    let largest = series.points.iter().map(|(_, y)| *y).fold(0.0, f64::max);
+    let largest = largest.max(f64::MIN_POSITIVE) * 1.15;
+    let position = |(index, (_, y)): (usize, &(f64, f64))| {
+        let x = left + index as f64 * (right - left) / steps;
+        (x, bottom - y / largest * (PANEL - 30.0))
     };
-    let places: Vec<_> = series.points.iter().enumerate().map(place).collect();
-    line(svg, &[(left, floor), (right, floor)], "#888");
-    line(svg, &places, "#06c");
-    for ((x, y), (at, value)) in places.iter().zip(&series.points) {
+    let positions: Vec<_> = series.points.iter().enumerate().map(position).collect();
+    line(svg, &[(left, bottom), (right, bottom)], "#888");
+    line(svg, &positions, "#06c");
+    for ((x, y), (at, value)) in positions.iter().zip(&series.points) {
         text(svg, (*x - 12.0, y - 6.0), &format!("{value:.3}"));
-        text(svg, (*x - 8.0, floor + 14.0), &format!("{at}"));
+        text(svg, (*x - 8.0, bottom + 14.0), &format!("{at}"));
     }
 }
 

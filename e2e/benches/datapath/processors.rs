@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 /// The resolution of the kernel's CPU accounting.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Time of all processors since the machine began, in the kernel's ticks.
+/// The time of all processors since boot, in kernel ticks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Processors {
     busy: u64,
@@ -37,7 +37,7 @@ impl Processors {
         Ok(TICK * u32::try_from(busy)?)
     }
 
-    /// The share of the time since then in which they were not idle, in percent.
+    /// The percentage of the time since this sample in which the processors were busy.
     pub(crate) fn busy_since(self) -> Result<f64> {
         let now = Self::now()?;
         let all = now.all.saturating_sub(self.all).max(1);

@@ -1,4 +1,4 @@
-//! The figures: a table and a picture for people, JSON for programs.
+//! Writes the results as a Markdown table, an SVG plot and JSON.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ impl Figure {
     }
 }
 
-/// What has been measured.
+/// All results so far.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     rows: Vec<Row>,
@@ -38,7 +38,7 @@ struct Row {
 }
 
 impl Report {
-    /// Darner's figure beside another's.
+    /// Records Darner's result together with that of the program `other`.
     pub(crate) fn beside(&mut self, name: &str, other: &str, unit: &str, theirs: f64, ours: f64) {
         self.push(Row {
             name: name.to_owned(),
@@ -47,7 +47,7 @@ impl Report {
         });
     }
 
-    /// A figure with nothing beside it.
+    /// Records a result without a comparison.
     pub(crate) fn alone(&mut self, name: &str, figure: Figure) {
         self.push(Row {
             name: name.to_owned(),
@@ -56,7 +56,7 @@ impl Report {
         });
     }
 
-    /// How a figure grows.
+    /// Records a series, and each of its points as a row.
     pub(crate) fn grows(&mut self, series: Series) {
         for (at, value) in &series.points {
             let name = format!("{}, {at} {}", series.name, series.along);
@@ -133,7 +133,6 @@ impl Row {
     }
 }
 
-/// The middle one.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)

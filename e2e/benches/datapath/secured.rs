@@ -1,5 +1,4 @@
-//! Clients under TLS: members of the cluster that is measured, with a certificate that one of its
-//! processes was given.
+//! TLS clients that act as cluster members, with the certificate of one of the cluster's processes.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -14,17 +13,17 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use crate::load::BUFFER;
 
-/// What a member connects with.
+/// A member's TLS client configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct Member(Arc<ClientConfig>);
 
 impl Member {
-    /// The member whose key and certificates are in a file.
+    /// Loads the key and certificate chain from a PEM file.
     pub(crate) fn of(pem: &Path) -> Result<Self> {
         let chain = CertificateDer::pem_file_iter(pem)?.collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_file(pem)?;
         let provider = rustls::crypto::aws_lc_rs::default_provider();
-        // As the processes speak to each other.
+        // The cipher suite that Darner's processes use with each other.
         let suite = rustls::crypto::aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256;
         let provider = rustls::crypto::CryptoProvider {
             cipher_suites: vec![suite],
@@ -51,7 +50,7 @@ impl Member {
 
 pub(crate) type Secured = StreamOwned<ClientConnection, BufferedBenchSocket>;
 
-/// A socket that is read much at once: the library reads little.
+/// A socket with a large read buffer, since rustls reads in small chunks.
 #[derive(Debug)]
 pub(crate) struct BufferedBenchSocket(BufReader<TcpStream>);
 

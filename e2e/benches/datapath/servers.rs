@@ -1,5 +1,5 @@
-//! The processes: Debian's registry with the blobs, nginx over its storage, a mirror beside it, and
-//! a cluster of a seed and another mirror.
+//! The shared servers: Debian's registry with the blobs, nginx serving the registry's storage, a standalone node, and a
+//! cluster with a seed and four mirrors.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
@@ -24,15 +24,15 @@ const NGINX_TLS: u16 = 15_201;
 const SLICES: u16 = 15_202;
 const PULL_THROUGH: u16 = 15_210;
 
-/// Per second, in what `/proc` tells programs.
-const TICKS: u64 = 100;
+/// Clock ticks per second in `/proc/<pid>/stat`.
+const TICKS_PER_SECOND: u64 = 100;
 
 /// A server under test.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) address: SocketAddr,
-    /// Empty for one that is not measured.
+    /// Empty if the server's resource use is not measured.
     pub(crate) pids: Vec<u32>,
 }
 
@@ -42,13 +42,13 @@ impl Server {
         let mut sum = 0;
         for pid in &self.pids {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-            // The name may hold anything, and ends with the last bracket.
+            // The command name may contain any character, and ends at the last parenthesis.
             let (_, fields) = stat.rsplit_once(") ").context("/proc stat")?;
             let fields: Vec<_> = fields.split(' ').collect();
             let field = |number: usize| fields.get(number).context("/proc stat");
             sum += field(11)?.parse::<u64>()? + field(12)?.parse::<u64>()?;
         }
-        Ok(Duration::from_millis(sum * 1000 / TICKS))
+        Ok(Duration::from_millis(sum * 1000 / TICKS_PER_SECOND))
     }
 
     /// A line of `/proc/PID/status`, in bytes.
@@ -62,13 +62,13 @@ impl Server {
     }
 }
 
-/// All of them. They end when dropped.
+/// The shared servers. They stop when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Servers {
     pub(crate) directory: PathBuf,
     pub(crate) registry: Server,
     pub(crate) nginx: Server,
-    /// The same files under TLS.
+    /// nginx's TLS listener, which serves the same files.
     pub(crate) nginx_tls: SocketAddr,
     pub(crate) mirror: Server,
     pub(crate) mirror_pieces: SocketAddr,
@@ -77,9 +77,9 @@ pub(crate) struct Servers {
     /// Mirrors of the same cluster as the seed.
     pub(crate) parents: [Server; 3],
     pub(crate) child: Server,
-    /// In the registry and nowhere else.
+    /// Blobs that no mirror has cached at the start.
     pub(crate) cold: Vec<Blob>,
-    /// The registry behind other caches.
+    /// Debian's registry as a pull-through cache.
     pub(crate) pull_through: Server,
     pub(crate) slices: Server,
     /// Pulled through each of the caches.
@@ -149,7 +149,7 @@ impl Servers {
             children,
             _registry: registry,
         };
-        // As a runtime does before it asks for blobs.
+        // Request the manifest before any blob, as a container runtime does.
         let [first, second, third] = &servers.parents;
         let mirrors = [
             &servers.mirror,
@@ -188,7 +188,6 @@ impl Servers {
         Ok(std::fs::remove_file(&path)?)
     }
 
-    /// Ends all of them.
     pub(crate) fn stop(&mut self) {
         end(&mut self.children);
     }
@@ -204,10 +203,10 @@ pub(crate) fn wait_held(directory: &Path, mirror: &Server, blob: &Blob) -> Resul
     let (algorithm, hex) = (blob.digest.algorithm(), blob.digest.hex());
     let store = directory.join(format!("data-{}/store", mirror.name));
     let path = store.join(format!("blobs/{algorithm}/{hex}"));
-    wait("a blob to be held", || Ok(path.exists()))
+    wait("a blob to be stored", || Ok(path.exists()))
 }
 
-/// Ends processes. A master that is killed would leave its workers behind.
+/// Stops processes with SIGTERM: killing nginx's master would leave its workers running.
 pub(crate) fn end(children: &mut Vec<std::process::Child>) {
     for child in children.iter() {
         let pid = rustix::process::Pid::from_child(child);
@@ -222,7 +221,7 @@ pub(crate) fn end(children: &mut Vec<std::process::Child>) {
     }
 }
 
-/// A mirror with its front end at `port` and its pieces listener at the one after.
+/// Starts a mirror with its registry listener on `port` and its pieces listener on `port + 1`.
 fn start(
     directory: &Path,
     name: &str,
@@ -260,11 +259,11 @@ fn manager(directory: &Path, children: &mut Vec<std::process::Child>) -> Result<
         ]);
         command.arg("--config").arg(directory.join("manager.toml"));
         let output = command.output().context("darner")?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "no join token: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "no join token: {stderr}");
         std::fs::write(token(directory, role), output.stdout)?;
     }
-    // It takes up the database that holds them.
+    // The manager opens the database in which the tokens were just created.
     spawn(directory, "manager", "manager", &settings, children)?;
     wait("the manager", || {
         Ok(std::net::TcpStream::connect(MANAGER).is_ok())
@@ -326,7 +325,7 @@ fn unmeasured(address: SocketAddr) -> Server {
     }
 }
 
-/// Debian's registry as a cache of the other one.
+/// Starts Debian's registry as a pull-through cache of `registry`.
 fn pull_through(
     directory: &Path,
     registry: SocketAddr,
@@ -402,7 +401,7 @@ fn nginx(
         || Ok(std::net::TcpStream::connect(address).is_ok()),
     )?;
     let mut pids = vec![master];
-    // It listens before it has started them.
+    // nginx listens before it has started its workers.
     wait("nginx's workers", || {
         let children = std::fs::read_to_string(format!("/proc/{master}/task/{master}/children"))?;
         pids.truncate(1);

@@ -1,16 +1,16 @@
-//! A slow link: what leaves one port is held to a rate by the kernel. The whole loopback device of
-//! this namespace is set up for it, and for nothing else.
+//! Simulates a slow link: the kernel rate-limits the traffic from one port. This replaces the queueing discipline of
+//! the namespace's loopback device.
 
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// A port that sends at a rate, until this is dropped.
+/// A rate limit on a port, removed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Shaped(());
 
 impl Shaped {
-    /// `rate` as `tc` writes it, such as `1gbit`.
+    /// `rate` has the syntax of `tc`, such as `1gbit`.
     pub(crate) fn begin(port: u16, rate: &str) -> Result<Self> {
         let device = ["dev", "lo"];
         tc(
@@ -19,7 +19,7 @@ impl Shaped {
             &device,
             "root handle 1: htb default 10 r2q 1000",
         )?;
-        // Dropping it takes away whatever has been set up.
+        // Created early, so that its `Drop` cleans up if a later step fails.
         let shaped = Self(());
         let classes = [
             "1:10 htb rate 100gbit".to_owned(),
@@ -42,7 +42,7 @@ impl Shaped {
 impl Drop for Shaped {
     fn drop(&mut self) {
         if let Err(error) = tc("qdisc", "del", &["dev", "lo"], "root") {
-            eprintln!("the loopback device stays slow: {error:#}");
+            eprintln!("cannot remove the loopback device's rate limit: {error:#}");
         }
     }
 }
@@ -55,11 +55,11 @@ fn tc(object: &str, verb: &str, device: &[&str], rest: &str) -> Result<()> {
         .args(device)
         .args(rest.split(' '));
     let output = command.output().context("tc (package iproute2)")?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
         "tc {object} {verb} {rest}: {}",
-        said.trim()
+        stderr.trim()
     );
     Ok(())
 }

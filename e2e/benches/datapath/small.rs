@@ -1,4 +1,4 @@
-//! Small blobs, one after the other: what a node adds to the time of each.
+//! The latency that a node adds to sequential pulls of small blobs.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::report::{Report, median};
 const SIZE: u64 = 20_000;
 const BLOBS: usize = 40;
 
-/// Each is read through the node first, cold, and then straight from the registry.
+/// Reads each blob through the node, cold, and then directly from the registry.
 pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
     for (node, name, what) in [
         (Node::Mirror, "small-mirror", "a mirror by itself"),
@@ -20,18 +20,18 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
     ] {
         // A separate directory, so that waiting for a log line cannot match another run's.
         let alone = Alone::start(&directory.join(name), name, node, &[SIZE; BLOBS])?;
-        let (mut through, mut straight) = (Vec::new(), Vec::new());
+        let (mut mirrored, mut direct) = (Vec::new(), Vec::new());
         for blob in &alone.blobs {
             for (address, times) in [
-                (alone.mirror.address, &mut through),
-                (alone.registry.address(), &mut straight),
+                (alone.mirror.address, &mut mirrored),
+                (alone.registry.address(), &mut direct),
             ] {
                 let pulled = load::read(&Target::file(address, &blob.path()))?;
                 times.push(pulled.took.as_secs_f64() * 1e3);
             }
         }
         let name = format!("cold blob of {} KB through {what}", SIZE / 1000);
-        let (theirs, ours) = (median(straight), median(through));
+        let (theirs, ours) = (median(direct), median(mirrored));
         report.beside(&name, "straight", "ms", theirs, ours);
     }
     Ok(())

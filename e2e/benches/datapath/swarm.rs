@@ -19,34 +19,34 @@ use crate::report::{Figure, Report};
 use crate::{BUSY, scale, wait, write};
 
 const MIRRORS: u8 = 8;
-/// Bits a second of each link, in each direction.
+/// The bandwidth of each link in bit/s, in each direction.
 const LINK: u64 = 200_000_000;
 /// The share of a full Ethernet frame that is TCP payload, with timestamps.
 const GOODPUT: f64 = 1448.0 / 1514.0;
 /// The large image.
 const LAYERS: u64 = 5;
 const LAYER: u64 = 100_000_000;
-/// The small ones.
+/// The small images.
 const SMALL_IMAGES: u64 = 16;
 const SMALL_BLOBS: u64 = 30;
-/// As containerd does.
-const AT_ONCE: &str = "3";
+/// Concurrent blob downloads per client: containerd's default.
+const PARALLEL_BLOBS: &str = "3";
 const REPOSITORY: &str = "bench/swarm";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// Where a node's mirror listens within its namespace, for its own clients and for others.
-const FRONT: u16 = 16_500;
-const PIECES: u16 = 16_501;
-const REGISTRY: u16 = 16_600;
+/// A mirror's registry port within its namespace.
+const MIRROR_PORT: u16 = 16_500;
+const PIECES_PORT: u16 = 16_501;
+const REGISTRY_PORT: u16 = 16_600;
 const BRIDGE: &str = "swarm0";
 
-/// An image: its manifest and its blobs, by their paths, and the bytes of all.
+/// The URL paths of an image's manifest and blobs, and the total size of the blobs.
 struct Image {
     manifest: String,
     blobs: Vec<String>,
     bytes: u64,
 }
 
-/// A process behind a link of its own.
+/// A process in its own network namespace, behind a rate-limited link.
 struct Node {
     child: Child,
     address: Ipv4Addr,
@@ -76,16 +76,16 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
     );
     let before = cluster.sent()?;
     let processors = Processors::now()?;
-    let took = cluster.pull_all(std::slice::from_ref(&large), FRONT)?;
+    let took = cluster.pull_all(std::slice::from_ref(&large), MIRROR_PORT)?;
     let busy = processors.busy_since()?;
     let after = cluster.sent()?;
-    // No scheme is faster: design, section 6, with the seed beside the registry.
+    // The theoretical lower bound (design, section 6), with the seed next to the registry.
     let rate = link as f64 / 8.0 * GOODPUT;
     let nodes = f64::from(MIRRORS) + 1.0;
     let (whole, bound) = (large.bytes as f64 / rate, nodes / (nodes + 1.0));
     let bound = whole.max(whole * bound);
     report.beside(&name, "bound", "s", bound, took.as_secs_f64());
-    // Headers and what is acknowledged are counted too.
+    // The link counters include packet headers and ACKs.
     let times = |sent: u64| sent as f64 / large.bytes as f64;
     for (what, after, before) in [
         ("bytes from upstream over the image's", after.0, before.0),
@@ -99,10 +99,10 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
         "16 small images, {} MB in all, 8 mirrors at once",
         bytes / 1_000_000
     );
-    let through = cluster.pull_all(&small, FRONT)?;
-    let straight = cluster.pull_all(&small, REGISTRY)?;
-    let (straight, through) = (straight.as_secs_f64(), through.as_secs_f64());
-    report.beside(&name, "straight", "s", straight, through);
+    let mirrored = cluster.pull_all(&small, MIRROR_PORT)?;
+    let direct = cluster.pull_all(&small, REGISTRY_PORT)?;
+    let (direct, mirrored) = (direct.as_secs_f64(), mirrored.as_secs_f64());
+    report.beside(&name, "straight", "s", direct, mirrored);
     Ok(())
 }
 
@@ -131,7 +131,7 @@ impl Cluster {
         let registry = registry(directory, storage)?;
         let mut others = vec![manager(directory)?];
         others.push(scheduler(directory)?);
-        let upstream = format!("http://{}:{REGISTRY}", registry.address);
+        let upstream = format!("http://{}:{REGISTRY_PORT}", registry.address);
         let seed = mirror(directory, 11, "seed", &upstream)?;
         let mirrors =
             (1..=MIRRORS).map(|number| mirror(directory, 11 + number, "mirror", &upstream));
@@ -142,27 +142,30 @@ impl Cluster {
             _others: others,
             directory: directory.to_owned(),
         };
-        // All are to know of each other.
+        // Give the nodes time to discover each other.
         std::thread::sleep(Duration::from_secs(3));
         Ok(cluster)
     }
 
-    /// Bytes that have come from the registry and from the seed, by their links.
+    /// The bytes that the registry and the seed have sent, from their link counters.
     fn sent(&self) -> Result<(u64, u64)> {
         Ok((sent_by(self.registry.address)?, sent_by(self.seed.address)?))
     }
 
-    /// How long it takes until every node has had all of them, one after the other: from its own mirror
-    /// or from the registry, by the port.
+    /// The time until every node has pulled all `images` in sequence. `port` selects the source: the node's own mirror
+    /// or the registry.
     fn pull_all(&self, images: &[Image], port: u16) -> Result<Duration> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let clients = self.mirrors.iter().enumerate().map(|(number, node)| {
             let host = match port {
-                REGISTRY => self.registry.address,
+                REGISTRY_PORT => self.registry.address,
                 _ => Ipv4Addr::LOCALHOST,
             };
             let script = self.directory.join(format!("pull-{number}.sh"));
-            write(&script, &pulls(images, SocketAddr::from((host, port))))?;
+            write(
+                &script,
+                &pull_script(images, SocketAddr::from((host, port))),
+            )?;
             let mut client = Command::new("nsenter");
             client.args(["-t", &node.child.id().to_string(), "-n", "/bin/sh"]);
             client.arg(script).spawn().context("nsenter")
@@ -171,18 +174,19 @@ impl Cluster {
         for mut client in clients {
             ensure!(client.wait()?.success(), "a pull has failed");
         }
-        Ok(begun.elapsed())
+        Ok(started.elapsed())
     }
 }
 
-/// What a runtime asks for: a manifest, and then its blobs, a few at once.
-fn pulls(images: &[Image], at: SocketAddr) -> String {
+/// A shell script that pulls like a container runtime: the manifest, then a few blobs at a time.
+fn pull_script(images: &[Image], at: SocketAddr) -> String {
     let mut script = "set -e\n".to_owned();
     for image in images {
         let accepts = format!("-H 'Accept: {MANIFEST}'");
         let manifest = &image.manifest;
         script += &format!("curl -sSf {accepts} -o /dev/null http://{at}{manifest}\n");
-        script += &format!("curl -sSf --parallel --parallel-immediate --parallel-max {AT_ONCE}");
+        script +=
+            &format!("curl -sSf --parallel --parallel-immediate --parallel-max {PARALLEL_BLOBS}");
         for blob in &image.blobs {
             script += &format!(" -o /dev/null http://{at}{blob}");
         }
@@ -239,10 +243,10 @@ fn behind_link(directory: &Path, number: u8, program: &Path, arguments: &[&str])
     let address = Ipv4Addr::new(10, 77, 0, number);
     let log = std::fs::File::create(directory.join(format!("node-{number}.log")))?;
     let mut command = Command::new("unshare");
-    // It begins once it is told that its link is there.
-    let begin = format!("{} read -r go && exec \"$0\" \"$@\"", as_here()?);
+    // The program starts after a line on standard input signals that its link is ready.
+    let startup = format!("{} read -r go && exec \"$0\" \"$@\"", copy_tcp_settings()?);
     command
-        .args(["--net", "--", "/bin/sh", "-c", &begin])
+        .args(["--net", "--", "/bin/sh", "-c", &startup])
         .arg(program);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("DARNER_") {
@@ -256,14 +260,14 @@ fn behind_link(directory: &Path, number: u8, program: &Path, arguments: &[&str])
         address,
     };
     let pid = node.child.id().to_string();
-    // It has a namespace of its own once it has left ours.
+    // Wait until `unshare` has created the namespace.
     let ours = std::fs::read_link("/proc/self/ns/net")?;
     wait("a namespace", || {
         Ok(std::fs::read_link(format!("/proc/{pid}/ns/net"))? != ours)
     })?;
     link(&pid, address)?;
-    let mut go = node.child.stdin.take().context("no input")?;
-    go.write_all(b"\n")?;
+    let mut start_signal = node.child.stdin.take().context("no input")?;
+    start_signal.write_all(b"\n")?;
     Ok(node)
 }
 
@@ -271,8 +275,8 @@ fn behind_link(directory: &Path, number: u8, program: &Path, arguments: &[&str])
 /// here each packet costs CPU that all nodes share.
 const SEGMENTS: u32 = 16;
 
-/// Shell commands that set up TCP as in this namespace. A new one has what the machine began with instead.
-fn as_here() -> Result<String> {
+/// Shell commands that copy this namespace's TCP settings. A new namespace has the machine's defaults.
+fn copy_tcp_settings() -> Result<String> {
     let mut commands = format!("echo {SEGMENTS} >/proc/sys/net/ipv4/tcp_min_tso_segs &&");
     for name in ["tcp_congestion_control", "tcp_rmem", "tcp_wmem"] {
         let file = format!("/proc/sys/net/ipv4/{name}");
@@ -297,7 +301,7 @@ fn host_device(address: Ipv4Addr) -> String {
     format!("swarm-{}", address.octets()[3])
 }
 
-/// A link between the bridge and the namespace of a process, slow in both directions.
+/// Connects a process's namespace to the bridge, with a rate limit in both directions.
 fn link(pid: &str, address: Ipv4Addr) -> Result<()> {
     let device = host_device(address);
     let peer = ["type", "veth", "peer", "name", "eth0", "netns", pid];
@@ -309,7 +313,7 @@ fn link(pid: &str, address: Ipv4Addr) -> Result<()> {
     ];
     let device = ["qdisc", "add", "dev", device.as_str()];
     run("tc", &[&device[..], &shaped[..]].concat())?;
-    let within = ["-t", pid, "-n"];
+    let nsenter_args = ["-t", pid, "-n"];
     let address = format!("{address}/24");
     let commands: [&[&str]; 3] = [
         &["ip", "link", "set", "lo", "up"],
@@ -317,10 +321,13 @@ fn link(pid: &str, address: Ipv4Addr) -> Result<()> {
         &["ip", "link", "set", "eth0", "up"],
     ];
     for command in commands {
-        run("nsenter", &[&within[..], command].concat())?;
+        run("nsenter", &[&nsenter_args[..], command].concat())?;
     }
     let device = ["tc", "qdisc", "add", "dev", "eth0"];
-    run("nsenter", &[&within[..], &device[..], &shaped[..]].concat())
+    run(
+        "nsenter",
+        &[&nsenter_args[..], &device[..], &shaped[..]].concat(),
+    )
 }
 
 fn ip(arguments: &[&str]) -> Result<()> {
@@ -330,12 +337,12 @@ fn ip(arguments: &[&str]) -> Result<()> {
 fn run(program: &str, arguments: &[&str]) -> Result<()> {
     let output = Command::new(program).args(arguments).output();
     let output = output.with_context(|| program.to_owned())?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
         "{program} {}: {}",
         arguments.join(" "),
-        said.trim()
+        stderr.trim()
     );
     Ok(())
 }
@@ -344,7 +351,7 @@ fn registry(directory: &Path, storage: &Path) -> Result<Node> {
     let config = directory.join("swarm-registry.yml");
     let text = format!(
         "version: 0.1\nlog: {{level: error, accesslog: {{disabled: true}}}}\n\
-         http: {{addr: ':{REGISTRY}', secret: 'not used by one instance'}}\n\
+         http: {{addr: ':{REGISTRY_PORT}', secret: 'not used by one instance'}}\n\
          storage:\n  filesystem: {{rootdirectory: '{}', maxthreads: 200}}\n",
         storage.display()
     );
@@ -352,14 +359,14 @@ fn registry(directory: &Path, storage: &Path) -> Result<Node> {
     let program = place::required_tool("docker-registry")?;
     let config = config.display().to_string();
     let node = behind_link(directory, 10, &program, &["serve", &config])?;
-    is_up("the registry", (node.address, REGISTRY).into())?;
+    wait_listening("the registry", (node.address, REGISTRY_PORT).into())?;
     Ok(node)
 }
 
-fn is_up(what: &str, address: SocketAddr) -> Result<()> {
+fn wait_listening(what: &str, address: SocketAddr) -> Result<()> {
     wait(what, || {
-        let patience = Duration::from_millis(500);
-        Ok(std::net::TcpStream::connect_timeout(&address, patience).is_ok())
+        let timeout = Duration::from_millis(500);
+        Ok(std::net::TcpStream::connect_timeout(&address, timeout).is_ok())
     })
 }
 
@@ -372,14 +379,14 @@ fn manager(directory: &Path) -> Result<Node> {
     write(&file, &settings.text())?;
     for role in ["scheduler", "seed", "mirror"] {
         let mut command = darner::command()?;
-        let wanted = ["--uses", "10000", "--role", role, "--config"];
+        let flags = ["--uses", "10000", "--role", role, "--config"];
         command
             .args(["manager", "token", "create"])
-            .args(wanted)
+            .args(flags)
             .arg(&file);
         let output = command.output().context("darner")?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "no join token: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "no join token: {stderr}");
         std::fs::write(token(directory, role), output.stdout)?;
     }
     let file = file.display().to_string();
@@ -389,7 +396,7 @@ fn manager(directory: &Path) -> Result<Node> {
         &place::darner()?,
         &["manager", "--config", &file],
     )?;
-    is_up("the manager", (node.address, 16_110).into())?;
+    wait_listening("the manager", (node.address, 16_110).into())?;
     Ok(node)
 }
 
@@ -418,7 +425,7 @@ fn scheduler(directory: &Path) -> Result<Node> {
         &place::darner()?,
         &["scheduler", "--config", &file],
     )?;
-    is_up("the scheduler", (node.address, 16_100).into())?;
+    wait_listening("the scheduler", (node.address, 16_100).into())?;
     Ok(node)
 }
 
@@ -429,12 +436,12 @@ fn mirror(directory: &Path, number: u8, role: &str, upstream: &str) -> Result<No
         .set("mirror.role", role)
         .set(
             "registry.listen",
-            SocketAddr::from((Ipv4Addr::LOCALHOST, FRONT)).to_string(),
+            SocketAddr::from((Ipv4Addr::LOCALHOST, MIRROR_PORT)).to_string(),
         )
         .set("registry.default_upstream", "registry.test")
         .set(
             "pieces.listen",
-            SocketAddr::from((address, PIECES)).to_string(),
+            SocketAddr::from((address, PIECES_PORT)).to_string(),
         )
         .upstream("registry.test", upstream);
     let file = directory.join(format!("swarm-{name}.toml"));
@@ -446,6 +453,6 @@ fn mirror(directory: &Path, number: u8, role: &str, upstream: &str) -> Result<No
         &place::darner()?,
         &["mirror", "--config", &file],
     )?;
-    is_up(&name, (address, PIECES).into())?;
+    wait_listening(&name, (address, PIECES_PORT).into())?;
     Ok(node)
 }

@@ -1,15 +1,14 @@
-//! Thousands of nodes at one real manager process: how soon a change reaches all of them, what they
-//! cost while nothing changes, and how much memory they take.
+//! Thousands of simulated nodes on one real manager process. Measures how fast a configuration change reaches all of
+//! them, and the manager's steady-state CPU use and peak memory.
 //!
 //! ```text
 //! cargo build --release -p darner
 //! cargo bench -p darner-e2e --bench manager -- [nodes=5000] [changes=5] [seconds=60]
 //! ```
-//! The manager has one thread and SQLite. Each node is what a real one is to a manager: it has joined
-//! with a token, has a certificate and a connection of its own under mutual TLS 1.3, is registered, sends
-//! its keep-alives with its figures, and follows the configuration with the very code of a mirror. They
-//! run in another process of the same machine, so what the manager costs is told in its own processor
-//! time.
+//! The manager has one thread and uses SQLite. Each node behaves like a real one: it joins with a token, has its own
+//! certificate and mutual TLS 1.3 connection, registers, sends keep-alives with statistics, and watches the
+//! configuration with the mirror's code. The nodes run on the same machine, so the manager's cost is reported as its
+//! CPU time.
 
 mod fleet;
 
@@ -23,7 +22,7 @@ use darner_service::identity::token::JoinToken;
 
 use fleet::Fleet;
 
-/// How much there is of everything.
+/// The size of the benchmark.
 #[derive(Debug, Clone, Copy)]
 struct Shape {
     nodes: usize,
@@ -32,31 +31,31 @@ struct Shape {
 }
 
 /// The project's targets for 5,000 nodes.
-const BARS: [(&str, f64); 3] = [
+const TARGETS: [(&str, f64); 3] = [
     ("a change is with every node after, seconds", 2.0),
     ("steady, hundredths of a core", 10.0),
     ("memory at its peak, MiB", 512.0),
 ];
-/// After the last node has come: what is written late is written.
+/// The time for the manager's deferred writes to finish before a measurement.
 const SETTLE: Duration = Duration::from_secs(10);
 
 fn main() {
-    let shape = shape().unwrap_or_else(|wrong| {
-        eprintln!("{wrong}");
+    let shape = shape().unwrap_or_else(|usage| {
+        eprintln!("{usage}");
         std::process::exit(2);
     });
     scene::run_for("bench_manager", Duration::from_secs(1800), async |scene| {
         let figures = measure(scene, shape).await?;
         println!("\n{:<52} {:>12} {:>12}", "", "measured", "bar");
-        for ((what, bar), figure) in BARS.iter().zip(figures) {
-            let verdict = if figure <= *bar { "met" } else { "MISSED" };
-            println!("{what:<52} {figure:>12.2} {bar:>12.2} {verdict}");
+        for ((what, target), figure) in TARGETS.iter().zip(figures) {
+            let verdict = if figure <= *target { "met" } else { "MISSED" };
+            println!("{what:<52} {figure:>12.2} {target:>12.2} {verdict}");
         }
         Ok(())
     });
 }
 
-/// `name=value` each; what cargo itself passes begins with a dash.
+/// Parses `name=value` arguments. Skips cargo's own, which begin with a dash.
 fn shape() -> Result<Shape, String> {
     let mut shape = Shape {
         nodes: 5000,
@@ -64,30 +63,30 @@ fn shape() -> Result<Shape, String> {
         seconds: 60,
     };
     for argument in std::env::args().skip(1).filter(|one| !one.starts_with('-')) {
-        let wrong = || format!("{argument}: expected nodes=, changes= or seconds= and a number");
-        let (name, value) = argument.split_once('=').ok_or_else(wrong)?;
-        let value: usize = value.parse().map_err(|_| wrong())?;
+        let usage = || format!("{argument}: expected nodes=, changes= or seconds= and a number");
+        let (name, value) = argument.split_once('=').ok_or_else(usage)?;
+        let value: usize = value.parse().map_err(|_| usage())?;
         match name {
             "nodes" => shape.nodes = value,
             "changes" => shape.changes = value,
             "seconds" => shape.seconds = value as u64,
-            _ => return Err(wrong()),
+            _ => return Err(usage()),
         }
     }
     Ok(shape)
 }
 
-/// The figures, in the order of [`BARS`].
+/// The figures, in the order of [`TARGETS`].
 async fn measure(scene: &Scene, shape: Shape) -> Result<[f64; 3]> {
     let manager = start(scene).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     let cpu = processor_seconds(&manager)?;
     let fleet = Fleet::join(scene, &manager, shape.nodes).await?;
-    say(
+    print_figure(
         "all nodes have joined and follow, seconds",
-        began.elapsed().as_secs_f64(),
+        started.elapsed().as_secs_f64(),
     );
-    say(
+    print_figure(
         "and cost the manager, processor seconds",
         processor_seconds(&manager)? - cpu,
     );
@@ -98,24 +97,24 @@ async fn measure(scene: &Scene, shape: Shape) -> Result<[f64; 3]> {
         let cpu = processor_seconds(&manager)?;
         let took = fleet.change(number).await?;
         slowest = slowest.max(took.as_secs_f64());
-        say(
+        print_figure(
             "a change is with every node after, seconds",
             took.as_secs_f64(),
         );
-        say(
+        print_figure(
             "and cost the manager, processor seconds",
             processor_seconds(&manager)? - cpu,
         );
     }
 
     tokio::time::sleep(SETTLE).await;
-    let (cpu, began) = (processor_seconds(&manager)?, Instant::now());
+    let (cpu, started) = (processor_seconds(&manager)?, Instant::now());
     tokio::time::sleep(Duration::from_secs(shape.seconds)).await;
-    let steady = (processor_seconds(&manager)? - cpu) / began.elapsed().as_secs_f64();
+    let steady = (processor_seconds(&manager)? - cpu) / started.elapsed().as_secs_f64();
     let registered = registered(&manager).await?;
     anyhow::ensure!(
         registered as usize >= shape.nodes,
-        "only {registered} are members"
+        "only {registered} nodes are registered"
     );
     Ok([
         slowest,
@@ -125,7 +124,7 @@ async fn measure(scene: &Scene, shape: Shape) -> Result<[f64; 3]> {
 }
 
 async fn start(scene: &Scene) -> Result<Darner> {
-    // Good for any number of processes, so that joining is not what is measured.
+    // Tokens with unlimited uses, so that the benchmark does not measure their creation.
     let tokens = [Role::Mirror, Role::Seed].map(JoinToken::generate);
     let tokens: Result<Vec<_>, _> = tokens.into_iter().collect();
     let tokens = tokens.ok().context("no randomness")?;
@@ -155,12 +154,12 @@ async fn registered(manager: &Darner) -> Result<f64> {
     Ok(metrics.sum("darner_manager_hosts", "role=\"mirror\""))
 }
 
-fn say(what: &str, figure: f64) {
+fn print_figure(what: &str, figure: f64) {
     println!("{what:<60} {figure:>10.3}");
 }
 
-/// Clock ticks a second in `/proc/<pid>/stat`: the same on every Linux that Rust runs on.
-const TICKS: f64 = 100.0;
+/// Clock ticks per second in `/proc/<pid>/stat`: the same on every Linux that Rust runs on.
+const TICKS_PER_SECOND: f64 = 100.0;
 
 fn processor_seconds(process: &Darner) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.id()))?;
@@ -168,7 +167,7 @@ fn processor_seconds(process: &Darner) -> Result<f64> {
     let (_, fields) = stat.rsplit_once(')').context("no name")?;
     let fields: Vec<_> = fields.split_whitespace().collect();
     let ticks: f64 = fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
-    Ok(ticks / TICKS)
+    Ok(ticks / TICKS_PER_SECOND)
 }
 
 fn peak_memory(process: &Darner) -> Result<f64> {

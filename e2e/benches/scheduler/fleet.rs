@@ -1,4 +1,4 @@
-//! Many nodes, as a scheduler sees them: each with a connection and a stream of its own.
+//! Simulated nodes, each with its own connection and session to the scheduler.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,18 +22,18 @@ use tonic::transport::Endpoint;
 use crate::scheduler::Scheduler;
 use crate::{PIECES, Shape};
 
-/// Messages of one node that wait to be sent.
-const OUTGOING: usize = 64;
-/// Connections that are made at once.
-const AT_ONCE: usize = 64;
-/// A node says it lives this often.
+/// The capacity of a node's send queue.
+const SEND_QUEUE: usize = 64;
+/// The number of connections opened concurrently.
+const CONNECT_BATCH: usize = 64;
+/// The heartbeat interval.
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// What every parent sends a child, in bytes a second.
+/// The throughput that children report for every parent, in bytes per second.
 const RATE: u64 = 100_000_000;
-/// Hosts that do the same at once.
-const TOGETHER: usize = 256;
-/// Keys in one part of a listing.
-const PART: usize = 512;
+/// The number of hosts that send before waiting for the scheduler to catch up.
+const SEND_BATCH: usize = 256;
+/// Keys per inventory message.
+const INVENTORY_CHUNK: usize = 512;
 
 /// All nodes.
 pub(crate) struct Fleet {
@@ -47,13 +47,13 @@ pub(crate) struct Fleet {
 struct Node {
     outgoing: mpsc::Sender<wire::NodeMessage>,
     pieces: u32,
-    heard: Arc<Mutex<FleetNodeInbox>>,
+    inbox: Arc<Mutex<FleetNodeInbox>>,
 }
 
-/// What a node waits for, and what it was last told.
+/// When a node's pending join was sent, and its current parents.
 #[derive(Default)]
 struct FleetNodeInbox {
-    asked: Option<Instant>,
+    join_sent_at: Option<Instant>,
     parents: Vec<String>,
 }
 
@@ -64,7 +64,7 @@ struct Counts {
     latencies: Mutex<Vec<Duration>>,
 }
 
-/// How long answers took.
+/// The scheduler's response times, sorted.
 pub(crate) struct Latencies(Vec<Duration>);
 
 impl Latencies {
@@ -85,7 +85,7 @@ impl Latencies {
     }
 }
 
-/// What the hosts hold besides what they download.
+/// The key of a blob that all hosts hold and none downloads.
 fn held_key(number: usize) -> Digest {
     Digest::sha256(format!("held {number}").as_bytes())
 }
@@ -107,20 +107,20 @@ impl Fleet {
         };
         let mut number = 0;
         while number < shape.hosts {
-            let some = number..(number + AT_ONCE).min(shape.hosts);
-            number = some.end;
-            let opening = some.map(|number| open(&url, number, counts.clone()));
+            let batch = number..(number + CONNECT_BATCH).min(shape.hosts);
+            number = batch.end;
+            let opening = batch.map(|number| open(&url, number, counts.clone()));
             for opened in futures_util::future::try_join_all(opening).await? {
-                let (node, reading, living) = opened;
+                let (node, receiving, heartbeats) = opened;
                 fleet.nodes.push(node);
-                fleet.running.spawn(reading);
-                fleet.running.spawn(living);
+                fleet.running.spawn(receiving);
+                fleet.running.spawn(heartbeats);
             }
         }
         Ok(fleet)
     }
 
-    async fn say(&self, node: usize, message: &NodeMessage) -> Result<()> {
+    async fn send(&self, node: usize, message: &NodeMessage) -> Result<()> {
         self.counts.sent.fetch_add(1, Ordering::Relaxed);
         let sent = self.nodes[node].outgoing.send(message.into()).await;
         sent.context("the scheduler has ended a session")
@@ -128,13 +128,13 @@ impl Fleet {
 
     /// Sends in batches, so that no heartbeat queues behind the messages of all hosts.
     async fn pace(&self, node: usize, scheduler: &Scheduler) -> Result<()> {
-        if node.is_multiple_of(TOGETHER) {
+        if node.is_multiple_of(SEND_BATCH) {
             self.settle(scheduler).await?;
         }
         Ok(())
     }
 
-    /// Every host lists what it holds: the same contents.
+    /// Every host announces the same inventory.
     pub(crate) async fn list_held(
         &self,
         contents: Range<usize>,
@@ -143,14 +143,14 @@ impl Fleet {
         let keys: Vec<_> = contents.map(held_key).collect();
         for node in 0..self.nodes.len() {
             self.pace(node, scheduler).await?;
-            for part in keys.chunks(PART) {
+            for part in keys.chunks(INVENTORY_CHUNK) {
                 let keys = part.to_vec();
                 let listed = false;
-                self.say(node, &NodeMessage::Inventory { keys, listed })
+                self.send(node, &NodeMessage::Inventory { keys, listed })
                     .await?;
             }
             let keys = Vec::new();
-            self.say(node, &NodeMessage::Inventory { keys, listed: true })
+            self.send(node, &NodeMessage::Inventory { keys, listed: true })
                 .await?;
         }
         Ok(())
@@ -162,7 +162,7 @@ impl Fleet {
         for number in 0..self.shape.tasks {
             let holder = (number + self.shape.tasks / 2) % self.nodes.len();
             let keys = vec![task(number)];
-            self.say(holder, &NodeMessage::Inventory { keys, listed: true })
+            self.send(holder, &NodeMessage::Inventory { keys, listed: true })
                 .await?;
         }
         Ok(())
@@ -187,7 +187,7 @@ impl Fleet {
             self.pace(node, scheduler).await?;
             let task = task(self.task_of(node, round));
             let outcome = Outcome::Abandoned;
-            self.say(node, &NodeMessage::Leave { task, outcome })
+            self.send(node, &NodeMessage::Leave { task, outcome })
                 .await?;
         }
         Ok(())
@@ -203,12 +203,12 @@ impl Fleet {
             held,
             lease: None,
         };
-        self.say(node, &NodeMessage::Join(join)).await
+        self.send(node, &NodeMessage::Join(join)).await
     }
 
-    /// These hosts complete `run` pieces each. Returns how many that were.
+    /// Each of `hosts` reports `run` more pieces. Returns the total number of pieces reported.
     pub(crate) async fn complete(&mut self, hosts: Range<u64>, run: u32) -> Result<u64> {
-        let mut told = 0;
+        let mut reported = 0;
         for node in hosts {
             let node = usize::try_from(node)?;
             let number = node % self.shape.tasks;
@@ -220,7 +220,7 @@ impl Fleet {
                     task: task(number),
                     outcome: Outcome::Abandoned,
                 };
-                self.say(node, &leave).await?;
+                self.send(node, &leave).await?;
                 self.join(node, number, 0).await?;
                 continue;
             }
@@ -232,17 +232,17 @@ impl Fleet {
                 rates: self.rates(node),
                 queued: false,
             };
-            self.say(node, &NodeMessage::Progress(progress)).await?;
+            self.send(node, &NodeMessage::Progress(progress)).await?;
             self.nodes[node].pieces += run;
-            told += u64::from(run);
+            reported += u64::from(run);
         }
-        Ok(told)
+        Ok(reported)
     }
 
-    /// What a node says of every parent it has.
+    /// The throughput that a node reports for each of its parents.
     fn rates(&self, node: usize) -> Vec<ParentRate> {
-        let heard = self.nodes[node].heard.lock();
-        let rates = heard.parents.iter().filter_map(|parent| {
+        let inbox = self.nodes[node].inbox.lock();
+        let rates = inbox.parents.iter().filter_map(|parent| {
             Some(ParentRate {
                 parent: parent.parse().ok()?,
                 bytes_per_second: RATE,
@@ -261,33 +261,33 @@ impl Fleet {
                 task: task(number),
                 outcome: Outcome::Abandoned,
             };
-            self.say(node, &leave).await?;
-            self.nodes[node].heard.lock().asked = Some(Instant::now());
+            self.send(node, &leave).await?;
+            self.nodes[node].inbox.lock().join_sent_at = Some(Instant::now());
             self.join(node, number, self.nodes[node].pieces).await?;
         }
         Ok(())
     }
 
-    /// Waits until the scheduler has heard everything.
+    /// Waits until the scheduler has received all messages sent so far.
     pub(crate) async fn settle(&self, scheduler: &Scheduler) -> Result<()> {
         let sent = self.counts.sent.load(Ordering::Relaxed) as f64;
-        let begun = Instant::now();
+        let started = Instant::now();
         while scheduler.heard().await? < sent {
             ensure!(
-                begun.elapsed() < Duration::from_secs(60),
-                "messages are lost"
+                started.elapsed() < Duration::from_secs(60),
+                "the scheduler has not received all messages after a minute"
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         Ok(())
     }
 
-    /// Selections told so far: every message that names parents.
+    /// The number of parent assignments received so far.
     pub(crate) fn answered(&self) -> u64 {
         self.counts.answered.load(Ordering::Relaxed)
     }
 
-    /// How long answers have taken since this was last asked for.
+    /// The response times since the last call.
     pub(crate) fn take_latencies(&self) -> Option<Latencies> {
         let mut all = std::mem::take(&mut *self.counts.latencies.lock());
         all.sort_unstable();
@@ -307,7 +307,7 @@ async fn open(
     let channel = Endpoint::from_shared(url.to_owned())?.tcp_nodelay(true);
     let channel = channel.connect().await.context("connecting")?;
     let mut client = SchedulerClient::new(channel);
-    let (outgoing, queue) = mpsc::channel(OUTGOING);
+    let (outgoing, queue) = mpsc::channel(SEND_QUEUE);
     outgoing
         .send((&NodeMessage::Hello(host(number)?)).into())
         .await?;
@@ -316,31 +316,35 @@ async fn open(
         .attend(ReceiverStream::new(queue))
         .await?
         .into_inner();
-    let heard: Arc<Mutex<FleetNodeInbox>> = Arc::default();
-    let (hears, told) = (heard.clone(), counts.clone());
-    let reading = async move {
+    let inbox: Arc<Mutex<FleetNodeInbox>> = Arc::default();
+    let (reader_inbox, reader_counts) = (inbox.clone(), counts.clone());
+    let receiving = async move {
         while let Ok(Some(message)) = incoming.message().await {
             let Some(Body::Parents(parents)) = message.body else {
                 continue;
             };
-            told.answered.fetch_add(1, Ordering::Relaxed);
-            let mut heard = hears.lock();
+            reader_counts.answered.fetch_add(1, Ordering::Relaxed);
+            let mut inbox = reader_inbox.lock();
             let parents = parents.parents.into_iter();
-            heard.parents = parents.filter_map(|one| Some(one.host?.id)).collect();
-            if let Some(since) = heard.asked.take() {
-                told.latencies.lock().push(since.elapsed());
+            inbox.parents = parents.filter_map(|one| Some(one.host?.id)).collect();
+            if let Some(since) = inbox.join_sent_at.take() {
+                reader_counts.latencies.lock().push(since.elapsed());
             }
         }
     };
-    let lives = outgoing.clone();
-    let living = async move {
-        // Not all at the same moment.
+    let heartbeat_sender = outgoing.clone();
+    let heartbeats = async move {
+        // Stagger the heartbeats.
         tokio::time::sleep(HEARTBEAT / 1000 * u32::try_from(number % 1000).unwrap_or(0)).await;
         let mut clock = tokio::time::interval(HEARTBEAT);
         loop {
             clock.tick().await;
             counts.sent.fetch_add(1, Ordering::Relaxed);
-            if lives.send((&NodeMessage::Heartbeat).into()).await.is_err() {
+            if heartbeat_sender
+                .send((&NodeMessage::Heartbeat).into())
+                .await
+                .is_err()
+            {
                 return;
             }
         }
@@ -348,9 +352,9 @@ async fn open(
     let node = Node {
         outgoing,
         pieces: 0,
-        heard,
+        inbox,
     };
-    Ok((node, reading, living))
+    Ok((node, receiving, heartbeats))
 }
 
 fn host(number: usize) -> Result<Host> {

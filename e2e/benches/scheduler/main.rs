@@ -1,13 +1,12 @@
-//! Load on a real scheduler process over real connections: what it takes in, how fast it chooses,
-//! and what it needs for that.
+//! Load on a real scheduler process over real connections. Measures message throughput, the speed of parent selection,
+//! and memory use.
 //!
 //! ```text
 //! cargo build --release -p darner
 //! cargo bench -p darner-e2e --bench scheduler -- [hosts=10000] [tasks=1000] [held=1000] [seconds=20]
 //! ```
-//! The scheduler has one thread. The load comes from another process on the same machine, so its
-//! capacity is told per second of its own processor time, which does not depend on what else the
-//! machine does.
+//! The scheduler has one thread. The load generator runs on the same machine, so throughput is reported per second of
+//! the scheduler's CPU time, which does not depend on other load.
 
 mod fleet;
 mod scheduler;
@@ -20,31 +19,31 @@ use darner_e2e::scene;
 use fleet::{Fleet, Latencies};
 use scheduler::Scheduler;
 
-/// How much there is of everything.
+/// The size of the benchmark.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Shape {
-    /// Hosts that attend.
+    /// Connected hosts.
     hosts: usize,
-    /// Tasks under way; every host downloads one.
+    /// Active tasks; every host downloads one.
     tasks: usize,
-    /// Further contents that every host holds complete.
+    /// Additional complete blobs that every host holds.
     held: usize,
     /// How long each load lasts.
     seconds: u64,
 }
 
-/// Pieces of every content under way.
+/// The number of pieces of each task.
 pub(crate) const PIECES: u32 = 2000;
-/// Piece completions in one message: two messages a second and host make the rate.
-const RUN: u32 = 10;
-/// Hosts that leave their task and join it again in a second. Each is a selection for itself and one
-/// for every child that it had.
-const JOINS: u64 = 500;
-/// Downloads of one host, when memory is measured: the first is not counted, since with it the
-/// connection's own buffers grow.
+/// Completed pieces per progress message. Each host sends two messages per second.
+const PIECES_PER_MESSAGE: u32 = 10;
+/// Hosts per second that leave and rejoin their task. Each causes a parent selection for itself and for each of its
+/// children.
+const JOINS_PER_SECOND: u64 = 500;
+/// Downloads per host in the memory measurement. The first is not counted, since it also grows the connection's
+/// buffers.
 const DOWNLOADS: usize = 5;
 /// The project's targets.
-const BARS: [(&str, f64, bool); 5] = [
+const TARGETS: [(&str, f64, bool); 5] = [
     (
         "piece completions per second of processor time",
         200_000.0,
@@ -61,27 +60,27 @@ const BARS: [(&str, f64, bool); 5] = [
 ];
 
 fn main() {
-    let shape = shape().unwrap_or_else(|wrong| {
-        eprintln!("{wrong}");
+    let shape = shape().unwrap_or_else(|usage| {
+        eprintln!("{usage}");
         std::process::exit(2);
     });
     scene::run_for("bench_scheduler", Duration::from_secs(900), async |scene| {
         let figures = measure(&Scheduler::start(scene).await?, shape).await?;
         println!("\n{:<52} {:>12} {:>12}", "", "measured", "bar");
-        for ((what, bar, at_least), figure) in BARS.iter().zip(figures) {
+        for ((what, target, at_least), figure) in TARGETS.iter().zip(figures) {
             let met = if *at_least {
-                figure >= *bar
+                figure >= *target
             } else {
-                figure <= *bar
+                figure <= *target
             };
             let verdict = if met { "met" } else { "MISSED" };
-            println!("{what:<52} {figure:>12.1} {bar:>12.1} {verdict}");
+            println!("{what:<52} {figure:>12.1} {target:>12.1} {verdict}");
         }
         Ok(())
     });
 }
 
-/// `name=value` each; what cargo itself passes begins with a dash.
+/// Parses `name=value` arguments. Skips cargo's own, which begin with a dash.
 fn shape() -> Result<Shape, String> {
     let mut shape = Shape {
         hosts: 10_000,
@@ -90,36 +89,36 @@ fn shape() -> Result<Shape, String> {
         seconds: 20,
     };
     for argument in std::env::args().skip(1).filter(|one| !one.starts_with('-')) {
-        let wrong =
+        let usage =
             || format!("{argument}: expected hosts=, tasks=, held= or seconds= and a number");
-        let (name, value) = argument.split_once('=').ok_or_else(wrong)?;
-        let value: usize = value.parse().map_err(|_| wrong())?;
+        let (name, value) = argument.split_once('=').ok_or_else(usage)?;
+        let value: usize = value.parse().map_err(|_| usage())?;
         match name {
             "hosts" => shape.hosts = value,
             "tasks" => shape.tasks = value,
             "held" => shape.held = value,
             "seconds" => shape.seconds = value as u64,
-            _ => return Err(wrong()),
+            _ => return Err(usage()),
         }
     }
     Ok(shape)
 }
 
-/// The figures, in the order of [`BARS`].
+/// The figures, in the order of [`TARGETS`].
 async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 5]> {
     let empty = scheduler.memory()?;
     let mut fleet = Fleet::attend(scheduler.url()?, shape).await?;
     scheduler
         .wait_for("darner_scheduler_hosts", shape.hosts)
         .await?;
-    let attended = scheduler.memory()?;
-    say(
+    let connected = scheduler.memory()?;
+    print_figure(
         "a host that attends, bytes",
-        (attended - empty) / shape.hosts as f64,
+        (connected - empty) / shape.hosts as f64,
     );
 
-    let begun = Instant::now();
-    // The first half is not counted: with it the connections' own buffers grow.
+    let started = Instant::now();
+    // The first half is not counted, since it also grows the connections' buffers.
     let half = shape.hosts * (shape.held / 2);
     fleet.list_held(0..shape.held / 2, scheduler).await?;
     scheduler
@@ -134,26 +133,26 @@ async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 5]> {
         .wait_for("darner_scheduler_holdings", holdings)
         .await?;
     let per_holding = (scheduler.memory()? - listed) / (holdings - half).max(1) as f64;
-    say(
+    print_figure(
         "all holdings listed, seconds",
-        begun.elapsed().as_secs_f64(),
+        started.elapsed().as_secs_f64(),
     );
 
     fleet.hold_tasks().await?;
     fleet.join_all(0, scheduler).await?;
     fleet.settle(scheduler).await?;
     // Let the scheduler send all pending messages.
-    tokio::time::sleep(TOLD).await;
+    tokio::time::sleep(DRAIN_TIME).await;
     let one = scheduler.memory()?;
     for round in 1..DOWNLOADS {
         fleet.join_all(round, scheduler).await?;
         fleet.settle(scheduler).await?;
     }
-    tokio::time::sleep(TOLD).await;
+    tokio::time::sleep(DRAIN_TIME).await;
     let downloads = (DOWNLOADS - 1) * shape.hosts;
     let per_download =
         (scheduler.memory()? - one) / downloads as f64 - f64::from(PIECES).div_euclid(8.0);
-    say(
+    print_figure(
         "an active download without its piece set, bytes",
         per_download,
     );
@@ -163,14 +162,14 @@ async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 5]> {
     fleet.settle(scheduler).await?;
 
     let progress = load(scheduler, &mut fleet, shape, true, false).await?;
-    say("under completions alone, processors", progress.processors);
+    print_figure("under completions alone, processors", progress.processors);
     let selections = load(scheduler, &mut fleet, shape, false, true).await?;
-    say("under selections alone, processors", selections.processors);
+    print_figure("under selections alone, processors", selections.processors);
     selections
         .latencies
         .say("answer to a join, under selections alone");
     let both = load(scheduler, &mut fleet, shape, true, true).await?;
-    say("under both, processors", both.processors);
+    print_figure("under both, processors", both.processors);
     both.latencies.say("answer to a join, under both");
     let p99 = scheduler.decision_quantile(0.99).await?;
     Ok([
@@ -190,7 +189,8 @@ struct Load {
     latencies: Latencies,
 }
 
-/// Runs for the shape's time: every host completes pieces, or some join and leave, or both.
+/// Runs for `shape.seconds`. With `completions` every host reports pieces; with `selections` some hosts leave and
+/// rejoin.
 async fn load(
     scheduler: &Scheduler,
     fleet: &mut Fleet,
@@ -200,8 +200,8 @@ async fn load(
 ) -> Result<Load> {
     const STEP: Duration = Duration::from_millis(10);
     let steps = shape.seconds * 100;
-    let (cpu, begun) = (scheduler.processor_seconds()?, Instant::now());
-    let mut told = 0;
+    let (cpu, started) = (scheduler.processor_seconds()?, Instant::now());
+    let mut reported = 0;
     let answered = fleet.answered();
     let mut clock = tokio::time::interval(STEP);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Burst);
@@ -211,33 +211,33 @@ async fn load(
             // Every host twice a second, evenly spread.
             let (from, to) = (step % 50, step % 50 + 1);
             let hosts = from * shape.hosts as u64 / 50..to * shape.hosts as u64 / 50;
-            told += fleet.complete(hosts, RUN).await?;
+            reported += fleet.complete(hosts, PIECES_PER_MESSAGE).await?;
         }
         if selections {
-            fleet.select(JOINS / 100).await?;
+            fleet.select(JOINS_PER_SECOND / 100).await?;
         }
     }
     fleet.settle(scheduler).await?;
     let processor_seconds = scheduler.processor_seconds()? - cpu;
-    let passed = begun.elapsed().as_secs_f64();
+    let elapsed = started.elapsed().as_secs_f64();
     let answered = fleet.answered() - answered;
     println!(
-        "{passed:.1} s: {:.0} completions/s, {:.0} selections/s",
-        told as f64 / passed,
-        answered as f64 / passed
+        "{elapsed:.1} s: {:.0} completions/s, {:.0} selections/s",
+        reported as f64 / elapsed,
+        answered as f64 / elapsed
     );
     Ok(Load {
-        completions: told as f64,
+        completions: reported as f64,
         selections: answered as f64,
         processor_seconds,
-        processors: processor_seconds / passed,
+        processors: processor_seconds / elapsed,
         latencies: fleet.take_latencies().context("no latencies")?,
     })
 }
 
 /// The longest that the scheduler keeps sending after many hosts have joined.
-const TOLD: Duration = Duration::from_secs(5);
+const DRAIN_TIME: Duration = Duration::from_secs(5);
 
-fn say(what: &str, figure: f64) {
+fn print_figure(what: &str, figure: f64) {
     println!("{what:<60} {figure:>10.3}");
 }

@@ -1,4 +1,4 @@
-//! The process under load, and what it costs.
+//! The scheduler process under load, and its resource use.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, bail};
 use darner_e2e::darner::Darner;
 use darner_e2e::{cluster, scene::Scene};
 
-/// Clock ticks a second in `/proc/<pid>/stat`: the same on every Linux that Rust runs on.
-const TICKS: f64 = 100.0;
+/// Clock ticks per second in `/proc/<pid>/stat`: the same on every Linux that Rust runs on.
+const TICKS_PER_SECOND: f64 = 100.0;
 /// The timeout of every wait.
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
 
@@ -19,7 +19,6 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Starts it.
     pub(crate) async fn start(scene: &Scene) -> Result<Self> {
         let settings = cluster::node(scene, "scheduler")?
             .set("scheduler.listen", "127.0.0.1:0")
@@ -32,12 +31,12 @@ impl Scheduler {
         Ok(Self { process })
     }
 
-    /// Where nodes attend it.
+    /// The URL that nodes connect to.
     pub(crate) fn url(&self) -> Result<String> {
         self.process.url("scheduler")
     }
 
-    /// Bytes of memory it takes.
+    /// Resident memory in bytes.
     pub(crate) fn memory(&self) -> Result<f64> {
         let status = std::fs::read_to_string(self.proc("status"))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -46,14 +45,14 @@ impl Scheduler {
         Ok(kib * 1024.0)
     }
 
-    /// Processor time it has taken.
+    /// User and system CPU time so far.
     pub(crate) fn processor_seconds(&self) -> Result<f64> {
         let stat = std::fs::read_to_string(self.proc("stat"))?;
         // The name, in brackets, may have spaces; utime and stime are the 12th and 13th after it.
         let (_, fields) = stat.rsplit_once(')').context("no name")?;
         let fields: Vec<_> = fields.split_whitespace().collect();
         let ticks: f64 = fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
-        Ok(ticks / TICKS)
+        Ok(ticks / TICKS_PER_SECOND)
     }
 
     fn proc(&self, file: &str) -> impl AsRef<Path> {
@@ -62,26 +61,26 @@ impl Scheduler {
 
     /// Waits until a gauge is at least `least`.
     pub(crate) async fn wait_for(&self, gauge: &str, least: usize) -> Result<()> {
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         loop {
             let now = self.process.metrics().await?.sum(gauge, "");
             if now >= least as f64 {
                 return Ok(());
             }
-            if begun.elapsed() > WAIT_LIMIT {
+            if started.elapsed() > WAIT_LIMIT {
                 bail!("{gauge} is {now} after {WAIT_LIMIT:?}, expected {least}");
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Messages it has taken in.
+    /// The number of messages that the scheduler has received.
     pub(crate) async fn heard(&self) -> Result<f64> {
         let metrics = self.process.metrics().await?;
         Ok(metrics.sum("darner_scheduler_messages_total", "direction=\"in\""))
     }
 
-    /// The bound of its histogram that this share of all decisions stayed within, in seconds.
+    /// The `share` quantile of decision times in seconds, rounded up to a histogram bucket's bound.
     pub(crate) async fn decision_quantile(&self, share: f64) -> Result<f64> {
         let text = self.process.metrics().await?.text;
         let buckets = text.lines().filter_map(|line| {

@@ -13,9 +13,9 @@ use crate::process;
 
 /// Large files, so that runtimes spend little time on unpacking.
 const FILE: usize = 1 << 20;
-/// Of each stretch of this many bytes, the first [`NOISE`] bytes do not compress, and the others
-/// nearly vanish. Layers of programs compress about as well.
-const STRETCH: usize = 10 << 10;
+/// The first [`NOISE`] bytes of each block of this size are random and the rest are zero, so that the layers compress
+/// about as well as real ones.
+const BLOCK: usize = 10 << 10;
 const NOISE: usize = 4 << 10;
 
 #[derive(Debug, Clone)]
@@ -62,8 +62,8 @@ impl GeneratedLayer {
 
 fn content(seed: u64, length: usize) -> Vec<u8> {
     let mut bytes = noise(seed, length);
-    for stretch in bytes.chunks_mut(STRETCH) {
-        stretch.iter_mut().skip(NOISE).for_each(|byte| *byte = 0);
+    for block in bytes.chunks_mut(BLOCK) {
+        block.iter_mut().skip(NOISE).for_each(|byte| *byte = 0);
     }
     bytes
 }

@@ -25,16 +25,18 @@ impl CloudStorage for Azure {
         format!("/{ACCOUNT}/{BUCKET}")
     }
 
-    fn is_signed(&self, asked: &StorageRequest) -> bool {
-        let said = |name| asked.said(name);
-        let counts = said("sr") == "b" && said("sp").contains('r');
-        counts && is_now(said("st"), said("se")) && said("sig") == signed(&signed_fields(asked))
+    fn is_signed(&self, request: &StorageRequest) -> bool {
+        let parameter = |name| request.said(name);
+        let may_read_blob = parameter("sr") == "b" && parameter("sp").contains('r');
+        may_read_blob
+            && is_now(parameter("st"), parameter("se"))
+            && parameter("sig") == sign(&signed_fields(request))
     }
 
-    fn may_list(&self, asked: &StorageRequest) -> bool {
-        let expected = format!("SharedKey {ACCOUNT}:{}", signed(&signed_request(asked)));
-        let is_list = asked.said("restype") == "container" && asked.said("comp") == "list";
-        is_list && asked.header(header::AUTHORIZATION) == Some(&expected)
+    fn may_list(&self, request: &StorageRequest) -> bool {
+        let expected = format!("SharedKey {ACCOUNT}:{}", sign(&signed_request(request)));
+        let is_list = request.said("restype") == "container" && request.said("comp") == "list";
+        is_list && request.header(header::AUTHORIZATION) == Some(&expected)
     }
 
     fn page(&self, listed: &[(&str, usize)]) -> String {
@@ -56,8 +58,8 @@ impl CloudStorage for Azure {
         ("BlobNotFound", "AuthenticationFailed")
     }
 
-    fn environment(&self, url: String, whose: StorageUser) -> Vec<(&'static str, String)> {
-        let key = match whose {
+    fn environment(&self, url: String, user: StorageUser) -> Vec<(&'static str, String)> {
+        let key = match user {
             StorageUser::Reader => KEY,
             StorageUser::Stranger => OTHER_KEY,
         };
@@ -76,32 +78,32 @@ impl CloudStorage for Azure {
 
 /// The signed fields of a query, in the order of the service's version of December 2020. All values
 /// are decoded, including the name of the blob.
-fn signed_fields(asked: &StorageRequest) -> String {
-    let name = format!("/blob{}", asked.name());
+fn signed_fields(request: &StorageRequest) -> String {
+    let name = format!("/blob{}", request.name());
     let fields = [
-        asked.said("sp"),
-        asked.said("st"),
-        asked.said("se"),
+        request.said("sp"),
+        request.said("st"),
+        request.said("se"),
         &name,
-        asked.said("si"),
-        asked.said("sip"),
-        asked.said("spr"),
-        asked.said("sv"),
-        asked.said("sr"),
-        asked.said("snapshot"),
-        asked.said("ses"),
-        asked.said("rscc"),
-        asked.said("rscd"),
-        asked.said("rsce"),
-        asked.said("rscl"),
-        asked.said("rsct"),
+        request.said("si"),
+        request.said("sip"),
+        request.said("spr"),
+        request.said("sv"),
+        request.said("sr"),
+        request.said("snapshot"),
+        request.said("ses"),
+        request.said("rscc"),
+        request.said("rscd"),
+        request.said("rsce"),
+        request.said("rscl"),
+        request.said("rsct"),
     ];
     fields.join("\n")
 }
 
 /// The signed text of a request without a body.
-fn signed_request(asked: &StorageRequest) -> String {
-    let mut lines = vec![asked.method.to_string()];
+fn signed_request(request: &StorageRequest) -> String {
+    let mut lines = vec![request.method.to_string()];
     // The length is included only if there is a body.
     let headers = [
         header::CONTENT_ENCODING,
@@ -116,23 +118,23 @@ fn signed_request(asked: &StorageRequest) -> String {
         header::IF_UNMODIFIED_SINCE,
         header::RANGE,
     ];
-    let headers = headers.map(|name| asked.header(name).unwrap_or_default().to_owned());
+    let headers = headers.map(|name| request.header(name).unwrap_or_default().to_owned());
     lines.extend(headers);
-    let mut own: Vec<_> = asked
+    let mut ms_headers: Vec<_> = request
         .headers
         .iter()
         .filter(|(name, _)| name.as_str().starts_with("x-ms-"))
         .map(|(name, value)| format!("{name}:{}", value.to_str().unwrap_or_default()))
         .collect();
-    own.sort_unstable();
-    lines.extend(own);
-    lines.push(format!("/{ACCOUNT}{}", asked.path));
-    let query = asked.query.iter();
+    ms_headers.sort_unstable();
+    lines.extend(ms_headers);
+    lines.push(format!("/{ACCOUNT}{}", request.path));
+    let query = request.query.iter();
     lines.extend(query.map(|(name, value)| format!("{}:{value}", name.to_lowercase())));
     lines.join("\n")
 }
 
-fn signed(text: &str) -> String {
+fn sign(text: &str) -> String {
     let key = BASE64_STANDARD.decode(KEY).unwrap_or_default();
     let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
     BASE64_STANDARD.encode(hmac::sign(&key, text.as_bytes()))

@@ -58,9 +58,8 @@ impl Google {
         public.verify(text.as_bytes(), signature).is_ok()
     }
 
-    /// Whether the account itself has signed the token, as clients do that request none from a
-    /// server.
-    fn has_made(&self, token: &str) -> Option<bool> {
+    /// Whether the token is a JWT that the account signed itself, as clients do instead of requesting one.
+    fn is_self_signed(&self, token: &str) -> Option<bool> {
         let (text, signature) = token.rsplit_once('.')?;
         let (_, claims) = text.split_once('.')?;
         let decoded = |part| BASE64_URL_SAFE_NO_PAD.decode(part).ok();
@@ -78,19 +77,19 @@ impl CloudStorage for Google {
         format!("/{BUCKET}")
     }
 
-    fn is_signed(&self, asked: &StorageRequest) -> bool {
-        let Some(found) = DIALECT.signature(asked, HOST) else {
+    fn is_signed(&self, request: &StorageRequest) -> bool {
+        let Some(found) = DIALECT.signature(request, HOST) else {
             return false;
         };
-        let signature = bytes(&found.signature).unwrap_or_default();
-        let of_storage = found.scope.ends_with("/auto/storage/goog4_request");
-        of_storage && found.signer == ACCOUNT && self.has_signed(&found.text, &signature)
+        let signature = decode_hex(&found.signature).unwrap_or_default();
+        let is_storage_scope = found.scope.ends_with("/auto/storage/goog4_request");
+        is_storage_scope && found.signer == ACCOUNT && self.has_signed(&found.text, &signature)
     }
 
-    fn may_list(&self, asked: &StorageRequest) -> bool {
-        let shown = asked.header(header::AUTHORIZATION);
-        let token = shown.and_then(|shown| shown.strip_prefix("Bearer "));
-        token.and_then(|token| self.has_made(token)) == Some(true)
+    fn may_list(&self, request: &StorageRequest) -> bool {
+        let authorization = request.header(header::AUTHORIZATION);
+        let token = authorization.and_then(|authorization| authorization.strip_prefix("Bearer "));
+        token.and_then(|token| self.is_self_signed(token)) == Some(true)
     }
 
     fn page(&self, listed: &[(&str, usize)]) -> String {
@@ -101,8 +100,8 @@ impl CloudStorage for Google {
         ("NoSuchKey", "SignatureDoesNotMatch")
     }
 
-    fn environment(&self, url: String, whose: StorageUser) -> Vec<(&'static str, String)> {
-        let file = match whose {
+    fn environment(&self, url: String, user: StorageUser) -> Vec<(&'static str, String)> {
+        let file = match user {
             StorageUser::Reader => &self.reader,
             StorageUser::Stranger => &self.stranger,
         };
@@ -117,7 +116,7 @@ impl CloudStorage for Google {
     }
 }
 
-fn bytes(hex: &str) -> Option<Vec<u8>> {
+fn decode_hex(hex: &str) -> Option<Vec<u8>> {
     let at = (0..hex.len()).step_by(2);
     at.map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok())
         .collect()

@@ -26,22 +26,22 @@ impl CloudStorage for S3 {
         format!("/{BUCKET}")
     }
 
-    fn is_signed(&self, asked: &StorageRequest) -> bool {
-        let host = asked.header(header::HOST).unwrap_or_default();
-        let Some(found) = DIALECT.signature(asked, host) else {
+    fn is_signed(&self, request: &StorageRequest) -> bool {
+        let host = request.header(header::HOST).unwrap_or_default();
+        let Some(found) = DIALECT.signature(request, host) else {
             return false;
         };
         let mut key = format!("AWS4{SECRET}").into_bytes();
         for part in found.scope.split('/') {
-            key = signed(&key, part);
+            key = sign(&key, part);
         }
-        found.signer == ACCESS_KEY && found.signature == hex(&signed(&key, &found.text))
+        found.signer == ACCESS_KEY && found.signature == hex(&sign(&key, &found.text))
     }
 
     /// Checks only the name of the key, since the signatures in headers are not tested here.
-    fn may_list(&self, asked: &StorageRequest) -> bool {
-        let shown = asked.header(header::AUTHORIZATION);
-        shown.is_some_and(|shown| shown.contains(ACCESS_KEY))
+    fn may_list(&self, request: &StorageRequest) -> bool {
+        let authorization = request.header(header::AUTHORIZATION);
+        authorization.is_some_and(|authorization| authorization.contains(ACCESS_KEY))
     }
 
     fn page(&self, listed: &[(&str, usize)]) -> String {
@@ -52,8 +52,8 @@ impl CloudStorage for S3 {
         ("NoSuchKey", "SignatureDoesNotMatch")
     }
 
-    fn environment(&self, url: String, whose: StorageUser) -> Vec<(&'static str, String)> {
-        let (key, secret) = match whose {
+    fn environment(&self, url: String, user: StorageUser) -> Vec<(&'static str, String)> {
+        let (key, secret) = match user {
             StorageUser::Reader => (ACCESS_KEY, SECRET),
             StorageUser::Stranger => ("AKIAOTHEROTHER", "another"),
         };
@@ -71,7 +71,7 @@ impl CloudStorage for S3 {
     }
 }
 
-fn signed(key: &[u8], text: &str) -> Vec<u8> {
+fn sign(key: &[u8], text: &str) -> Vec<u8> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
     hmac::sign(&key, text.as_bytes()).as_ref().to_vec()
 }

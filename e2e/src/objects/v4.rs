@@ -7,14 +7,14 @@ use sha2::{Digest as _, Sha256};
 
 use super::{StorageRequest, hex, is_now};
 
-/// The characters that are not encoded in a canonical query.
+/// The characters that are percent-encoded in a canonical query.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
 
-/// The names of a cloud.
+/// A cloud's names for the query parameters and the algorithm.
 #[derive(Debug)]
 pub(super) struct Dialect {
     /// The beginning of the names, for example `X-Amz`.
@@ -37,32 +37,32 @@ pub(super) struct QuerySignature {
 
 impl Dialect {
     /// The signature of a request to `host`, if it is complete and has not expired.
-    pub(super) fn signature(&self, asked: &StorageRequest, host: &str) -> Option<QuerySignature> {
-        let said = |name: &str| asked.said(&format!("{}-{name}", self.prefix));
-        let (signer, scope) = said("Credential").split_once('/')?;
-        let date = said("Date");
-        let counts = said("Algorithm") == self.algorithm
-            && said("SignedHeaders") == "host"
-            && counts(date, said("Expires").parse().ok()?)?;
+    pub(super) fn signature(&self, request: &StorageRequest, host: &str) -> Option<QuerySignature> {
+        let parameter = |name: &str| request.said(&format!("{}-{name}", self.prefix));
+        let (signer, scope) = parameter("Credential").split_once('/')?;
+        let date = parameter("Date");
+        let is_valid = parameter("Algorithm") == self.algorithm
+            && parameter("SignedHeaders") == "host"
+            && is_unexpired(date, parameter("Expires").parse().ok()?)?;
         let canonical = format!(
             "{}\n{}\n{}\nhost:{host}\n\nhost\nUNSIGNED-PAYLOAD",
-            asked.method,
-            asked.path,
-            self.query(asked)
+            request.method,
+            request.path,
+            self.query(request)
         );
         let canonical = hex(&Sha256::digest(canonical));
-        counts.then(|| QuerySignature {
+        is_valid.then(|| QuerySignature {
             signer: signer.to_owned(),
             scope: scope.to_owned(),
             text: format!("{}\n{date}\n{scope}\n{canonical}", self.algorithm),
-            signature: said("Signature").to_owned(),
+            signature: parameter("Signature").to_owned(),
         })
     }
 
     /// The sorted query without the signature.
-    fn query(&self, asked: &StorageRequest) -> String {
+    fn query(&self, request: &StorageRequest) -> String {
         let signature = format!("{}-Signature", self.prefix);
-        let pairs = asked.query.iter().filter(|(name, _)| **name != signature);
+        let pairs = request.query.iter().filter(|(name, _)| **name != signature);
         let encoded = |text| utf8_percent_encode(text, ENCODED);
         let mut pairs: Vec<_> = pairs
             .map(|(name, value)| format!("{}={}", encoded(name), encoded(value)))
@@ -73,7 +73,7 @@ impl Dialect {
 }
 
 /// Whether now is within `seconds` after a date like `20260101T000000Z`.
-fn counts(date: &str, seconds: u64) -> Option<bool> {
+fn is_unexpired(date: &str, seconds: u64) -> Option<bool> {
     let (day, time) = date.split_once('T')?;
     let part = |text: &str, from, to| text.get(from..to).map(str::to_owned);
     let from = format!(

@@ -113,8 +113,8 @@ impl QuirkAnswer {
             false => {
                 let halves = [self.body.slice(..length / 2), self.body.slice(length / 2..)];
                 let halves = stream::iter(halves.into_iter().enumerate());
-                Body::from_stream(halves.then(move |(place, half)| async move {
-                    tokio::time::sleep(pause * u32::from(place > 0)).await;
+                Body::from_stream(halves.then(move |(index, half)| async move {
+                    tokio::time::sleep(pause * u32::from(index > 0)).await;
                     Ok::<_, Infallible>(half)
                 }))
             }

@@ -108,36 +108,39 @@ fn layer(name: &str, length: usize) -> Vec<u8> {
 }
 
 /// The answer of a registry without quirks.
-pub(super) fn plain(content: &HashMap<String, QuirkContent>, asked: &QuirkRequest) -> QuirkAnswer {
-    if asked.path == "/v2/" {
+pub(super) fn plain(
+    content: &HashMap<String, QuirkContent>,
+    request: &QuirkRequest,
+) -> QuirkAnswer {
+    if request.path == "/v2/" {
         return QuirkAnswer::new(200, "application/json", "{}");
     }
-    let mut parts = asked.path.rsplit('/');
-    let (last, what) = (parts.next(), parts.next());
+    let mut parts = request.path.rsplit('/');
+    let (last, kind) = (parts.next(), parts.next());
     let found = last.and_then(|last| content.get(last));
-    let is_here = asked.path.starts_with(&format!("/v2/{REPOSITORY}/"));
-    match found.filter(|_| is_here) {
-        Some(found) if what == Some("manifests") && found.media_type == MANIFEST => described(
+    let is_in_repository = request.path.starts_with(&format!("/v2/{REPOSITORY}/"));
+    match found.filter(|_| is_in_repository) {
+        Some(found) if kind == Some("manifests") && found.media_type == MANIFEST => with_digest(
             found,
             QuirkAnswer::new(200, found.media_type, found.bytes.clone()),
         ),
-        Some(found) if what == Some("blobs") => {
-            let type_of_blobs = "application/octet-stream";
-            let whole = QuirkAnswer::new(200, type_of_blobs, found.bytes.clone());
-            ranged(asked, described(found, whole))
+        Some(found) if kind == Some("blobs") => {
+            let blob_type = "application/octet-stream";
+            let whole = QuirkAnswer::new(200, blob_type, found.bytes.clone());
+            ranged(request, with_digest(found, whole))
         }
         _ => QuirkAnswer::refusal(404),
     }
 }
 
-fn described(content: &QuirkContent, answer: QuirkAnswer) -> QuirkAnswer {
+fn with_digest(content: &QuirkContent, answer: QuirkAnswer) -> QuirkAnswer {
     answer.with("docker-content-digest", content.digest.to_string())
 }
 
 /// The requested range.
-fn ranged(asked: &QuirkRequest, whole: QuirkAnswer) -> QuirkAnswer {
+fn ranged(request: &QuirkRequest, whole: QuirkAnswer) -> QuirkAnswer {
     let size = whole.body.len();
-    let range = asked.headers.get(RANGE).and_then(|range| {
+    let range = request.headers.get(RANGE).and_then(|range| {
         let (first, last) = range
             .to_str()
             .ok()?

@@ -16,23 +16,23 @@ const SMALL: usize = 100_000;
 const LARGE: usize = 24 << 20;
 
 pub const LIST: &[Quirk] = &[
-    quirk("plain", |_, plain| plain),
-    quirk("head-404", |asked, plain| no_head(asked, plain, 404)),
-    quirk("head-403", |asked, plain| no_head(asked, plain, 403)),
-    quirk("head-405", |asked, plain| no_head(asked, plain, 405)),
-    quirk("head-500", |asked, plain| no_head(asked, plain, 500)),
-    quirk("head-429", |asked, plain| no_head(asked, plain, 429)),
+    quirk("plain", |_, normal| normal),
+    quirk("head-404", |request, normal| no_head(request, normal, 404)),
+    quirk("head-403", |request, normal| no_head(request, normal, 403)),
+    quirk("head-405", |request, normal| no_head(request, normal, 405)),
+    quirk("head-500", |request, normal| no_head(request, normal, 500)),
+    quirk("head-429", |request, normal| no_head(request, normal, 429)),
     quirk("head-json", head_json),
     quirk("head-typeless", head_typeless),
     quirk("type-of-files", type_of_files),
     quirk("no-digest", no_digest),
     quirk("head-other-digest", head_other_digest),
     quirk("other-digest", other_digest),
-    large(quirk("ranges-400", |asked, plain| {
-        no_ranges(asked, plain, 400)
+    large(quirk("ranges-400", |request, normal| {
+        no_ranges(request, normal, 400)
     })),
-    large(quirk("ranges-501", |asked, plain| {
-        no_ranges(asked, plain, 501)
+    large(quirk("ranges-501", |request, normal| {
+        no_ranges(request, normal, 501)
     })),
     large(quirk("ranges-some", ranges_some)),
     quirk("no-length", no_length),
@@ -40,43 +40,49 @@ pub const LIST: &[Quirk] = &[
     quirk("odd-encoding", odd_encoding),
     quirk("always-gzip", always_gzip),
     quirk("relative-redirect", relative_redirect),
-    quirk("long-way", long_way),
-    quirk("any-letters", any_letters),
+    quirk("long-way", many_redirects),
+    quirk("any-letters", non_ascii_redirect),
     quirk("storage", storage),
     quirk("other-registry", other_registry),
     quirk("other-tokens", other_tokens),
     quirk("ping-tokens", ping_tokens),
     quirk("moved-tokens", moved_tokens),
     quirk("limited-once", limited_once),
-    quirk("comma-at-end", |asked, plain| {
-        tokens(asked, plain, r#"Bearer realm="{}/token",service="r","#)
+    quirk("comma-at-end", |request, normal| {
+        tokens(request, normal, r#"Bearer realm="{}/token",service="r","#)
     }),
-    quirk("no-comma", |asked, plain| {
-        tokens(asked, plain, r#"Bearer realm="{}/token" service="r""#)
+    quirk("no-comma", |request, normal| {
+        tokens(request, normal, r#"Bearer realm="{}/token" service="r""#)
     }),
-    quirk("no-quotes", |asked, plain| {
+    quirk("no-quotes", |request, normal| {
         tokens(
-            asked,
-            plain,
+            request,
+            normal,
             r#"Bearer realm="{}/token",service=r.example,scope="""#,
         )
     }),
-    quirk("two-spaces", |asked, plain| {
-        tokens(asked, plain, r#"Bearer  realm="{}/token",service="r""#)
+    quirk("two-spaces", |request, normal| {
+        tokens(request, normal, r#"Bearer  realm="{}/token",service="r""#)
     }),
-    quirk("accents", |asked, plain| {
+    quirk("accents", |request, normal| {
         let challenge = r#"Bearer realm="{}/token",service="r",error_description="refusé""#;
-        tokens(asked, plain, challenge)
+        tokens(request, normal, challenge)
     }),
-    quirk("life-of-zero", |asked, plain| {
-        short_lived(asked, plain, r#"{"token":"t","expires_in":0}"#)
+    quirk("life-of-zero", |request, normal| {
+        short_lived(request, normal, r#"{"token":"t","expires_in":0}"#)
     }),
-    quirk("life-below-zero", |asked, plain| {
-        short_lived(asked, plain, r#"{"access_token":"t","expires_in":-1}"#)
+    quirk("life-below-zero", |request, normal| {
+        short_lived(request, normal, r#"{"access_token":"t","expires_in":-1}"#)
     }),
-    quirk("expired-400", |asked, plain| expired(asked, plain, 400)),
-    quirk("expired-401", |asked, plain| expired(asked, plain, 401)),
-    quirk("expired-403", |asked, plain| expired(asked, plain, 403)),
+    quirk("expired-400", |request, normal| {
+        expired(request, normal, 400)
+    }),
+    quirk("expired-401", |request, normal| {
+        expired(request, normal, 401)
+    }),
+    quirk("expired-403", |request, normal| {
+        expired(request, normal, 403)
+    }),
     slow(quirk("late-layers", late_layers)),
     slow(quirk("late-manifests", late_manifests)),
     slow(quirk("paused-layers", paused_layers)),
@@ -106,277 +112,277 @@ const fn slow(quirk: Quirk) -> Quirk {
 }
 
 /// Refuses `HEAD` for manifests: Nexus (404), registry.centos.org (403), others (405).
-fn no_head(asked: &QuirkRequest, plain: QuirkAnswer, status: u16) -> QuirkAnswer {
-    match asked.is_head() && asked.is_manifest() {
+fn no_head(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAnswer {
+    match request.is_head() && request.is_manifest() {
         true => QuirkAnswer::refusal(status),
-        false => plain,
+        false => normal,
     }
 }
 
 /// Answers `HEAD` for a manifest with `application/json` (Katello).
-fn head_json(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.is_head() && asked.is_manifest() {
-        true => plain.with("content-type", "application/json"),
-        false => plain,
+fn head_json(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.is_head() && request.is_manifest() {
+        true => normal.with("content-type", "application/json"),
+        false => normal,
     }
 }
 
-fn head_typeless(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.is_head() && asked.is_manifest() {
-        true => plain.without("content-type"),
-        false => plain,
+fn head_typeless(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.is_head() && request.is_manifest() {
+        true => normal.without("content-type"),
+        false => normal,
     }
 }
 
 /// A file server derives the media type from the end of the tag.
-fn type_of_files(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.is_manifest() {
-        true => plain.with("content-type", "text/plain; charset=utf-8"),
-        false => plain,
+fn type_of_files(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.is_manifest() {
+        true => normal.with("content-type", "text/plain; charset=utf-8"),
+        false => normal,
     }
 }
 
-fn no_digest(_: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    plain.without("docker-content-digest")
+fn no_digest(_: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    normal.without("docker-content-digest")
 }
 
 /// Answers `HEAD` with the digest of another form of the manifest, which cannot be requested.
-fn head_other_digest(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.is_head() && asked.is_manifest() {
-        true => plain.with("docker-content-digest", Digest::sha256(b"").to_string()),
-        false => plain,
+fn head_other_digest(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.is_head() && request.is_manifest() {
+        true => normal.with("docker-content-digest", Digest::sha256(b"").to_string()),
+        false => normal,
     }
 }
 
 /// Names the digest that the manifest had before the registry converted it.
-fn other_digest(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.is_manifest() {
-        true => plain.with("docker-content-digest", Digest::sha256(b"").to_string()),
-        false => plain,
+fn other_digest(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.is_manifest() {
+        true => normal.with("docker-content-digest", Digest::sha256(b"").to_string()),
+        false => normal,
     }
 }
 
 /// Refuses `Range` (Artifactory).
-fn no_ranges(asked: &QuirkRequest, plain: QuirkAnswer, status: u16) -> QuirkAnswer {
-    match asked.has_range() {
+fn no_ranges(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAnswer {
+    match request.has_range() {
         true => QuirkAnswer::refusal(status),
-        false => plain,
+        false => normal,
     }
 }
 
-/// Some of the servers behind one name answer requests for a range with the whole content.
-fn ranges_some(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    if plain.status == 206 && asked.before.is_multiple_of(2) {
+/// Some of the servers behind one name refuse range requests with 416.
+fn ranges_some(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    if normal.status == 206 && request.before.is_multiple_of(2) {
         return QuirkAnswer::refusal(416);
     }
-    plain
+    normal
 }
 
-fn no_length(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
+fn no_length(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
     QuirkAnswer {
-        is_chunked: asked.is_blob(),
-        ..plain
+        is_chunked: request.is_blob(),
+        ..normal
     }
 }
 
 /// More headers than many libraries accept by default.
-fn many_headers(_: &QuirkRequest, mut plain: QuirkAnswer) -> QuirkAnswer {
+fn many_headers(_: &QuirkRequest, mut normal: QuirkAnswer) -> QuirkAnswer {
     for number in 0..150 {
         let name = format!("x-policy-{number}").parse();
         let value = "p".repeat(200).parse();
         if let (Ok(name), Ok(value)) = (name, value) {
-            plain.headers.insert::<http::HeaderName>(name, value);
+            normal.headers.insert::<http::HeaderName>(name, value);
         }
     }
-    plain
+    normal
 }
 
 /// An object store returns the encoding with which a blob was uploaded.
-fn odd_encoding(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.is_blob() {
-        true => plain.with("content-encoding", "aws-chunked"),
-        false => plain,
+fn odd_encoding(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.is_blob() {
+        true => normal.with("content-encoding", "aws-chunked"),
+        false => normal,
     }
 }
 
 /// A cache sends the answer that it stored for another client.
-fn always_gzip(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    if !asked.is_manifest() || asked.is_head() {
-        return plain;
+fn always_gzip(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    if !request.is_manifest() || request.is_head() {
+        return normal;
     }
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     match encoder
-        .write_all(&plain.body)
+        .write_all(&normal.body)
         .and_then(|()| encoder.finish())
     {
-        Ok(packed) => QuirkAnswer {
-            body: packed.into(),
-            ..plain.with("content-encoding", "gzip")
+        Ok(compressed) => QuirkAnswer {
+            body: compressed.into(),
+            ..normal.with("content-encoding", "gzip")
         },
         Err(_) => QuirkAnswer::refusal(500),
     }
 }
 
-fn relative_redirect(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.path.strip_prefix("/v2/team/") {
-        Some(rest) if asked.before.is_multiple_of(2) => {
+fn relative_redirect(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.path.strip_prefix("/v2/team/") {
+        Some(rest) if request.before.is_multiple_of(2) => {
             QuirkAnswer::new(307, "text/html", "").with("location", format!("/v2/team/{rest}"))
         }
-        _ => plain,
+        _ => normal,
     }
 }
 
 /// Eight redirects to a blob. Go's clients follow ten.
-fn long_way(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    let steps = asked.path.split('/').filter(|part| *part == "on").count();
-    match asked.path.strip_prefix("/v2/team/app/") {
-        Some(rest) if asked.is_blob() && steps < 8 => {
+fn many_redirects(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    let steps = request.path.split('/').filter(|part| *part == "on").count();
+    match request.path.strip_prefix("/v2/team/app/") {
+        Some(rest) if request.is_blob() && steps < 8 => {
             let next = format!("/v2/team/app/on/{rest}");
             QuirkAnswer::new(307, "text/html", "").with("location", next)
         }
-        _ => plain,
+        _ => normal,
     }
 }
 
 /// The URL of a redirect has characters outside ASCII.
-fn any_letters(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.path.strip_prefix("/v2/team/app/blobs/") {
+fn non_ascii_redirect(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.path.strip_prefix("/v2/team/app/blobs/") {
         Some(rest) => {
             let next = format!("/v2/team/app/caf\u{e9}/blobs/{rest}");
             QuirkAnswer::new(307, "text/html", "").with("location", next)
         }
-        None => plain,
+        None => normal,
     }
 }
 
 /// The first request of every client gets 429 with `Retry-After`.
-fn limited_once(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.is_blob() && !asked.is_head() && !asked.is_repeated {
+fn limited_once(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.is_blob() && !request.is_head() && !request.is_repeated {
         true => QuirkAnswer::refusal(429).with("retry-after", "1"),
-        false => plain,
+        false => normal,
     }
 }
 
 /// Blobs are in a storage that accepts signed `GET` requests without credentials, and nothing else.
-fn storage(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    if !asked.is_blob() {
-        return plain;
+fn storage(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    if !request.is_blob() {
+        return normal;
     }
-    match (asked.is_other, asked.is_head(), asked.shown()) {
-        (false, ..) => moved(asked),
-        (true, false, None) => plain,
+    match (request.is_other, request.is_head(), request.shown()) {
+        (false, ..) => redirect_to_other_host(request),
+        (true, false, None) => normal,
         _ => QuirkAnswer::new(403, "application/xml", "<Error/>"),
     }
 }
 
 /// A company's own host name, which redirects to a registry with anonymous tokens.
-fn other_registry(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match asked.is_other {
-        false => moved(asked),
-        true => tokens(asked, plain, r#"Bearer realm="{}/token",service="r""#),
+fn other_registry(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match request.is_other {
+        false => redirect_to_other_host(request),
+        true => tokens(request, normal, r#"Bearer realm="{}/token",service="r""#),
     }
 }
 
-fn moved(asked: &QuirkRequest) -> QuirkAnswer {
-    let there = format!("{}{}", asked.hosts[1], asked.path);
-    QuirkAnswer::new(307, "text/html", "").with("location", there)
+fn redirect_to_other_host(request: &QuirkRequest) -> QuirkAnswer {
+    let location = format!("{}{}", request.hosts[1], request.path);
+    QuirkAnswer::new(307, "text/html", "").with("location", location)
 }
 
 /// The token server is another host, as for GitLab.
-fn other_tokens(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    let challenge = format!(r#"Bearer realm="{}/token",service="r""#, asked.hosts[1]);
-    tokens(asked, plain, &challenge)
+fn other_tokens(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    let challenge = format!(r#"Bearer realm="{}/token",service="r""#, request.hosts[1]);
+    tokens(request, normal, &challenge)
 }
 
 /// The token server has moved, and redirects.
-fn moved_tokens(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    match &*asked.path {
+fn moved_tokens(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    match &*request.path {
         "/token" => QuirkAnswer::new(302, "text/html", "").with("location", "/tokens/new"),
         "/tokens/new" => QuirkAnswer::new(200, "application/json", r#"{"token":"t"}"#),
-        _ => tokens(asked, plain, r#"Bearer realm="{}/token",service="r""#),
+        _ => tokens(request, normal, r#"Bearer realm="{}/token",service="r""#),
     }
 }
 
 /// Only the answer for `/v2/` has a challenge.
-fn ping_tokens(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    let answer = tokens(asked, plain, r#"Bearer realm="{}/token",service="r""#);
-    match asked.path == "/v2/" {
+fn ping_tokens(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    let answer = tokens(request, normal, r#"Bearer realm="{}/token",service="r""#);
+    match request.path == "/v2/" {
         true => answer,
         false => answer.without("www-authenticate"),
     }
 }
 
 /// Anonymous tokens. In the challenge, `{}` stands for the host.
-fn tokens(asked: &QuirkRequest, plain: QuirkAnswer, challenge: &str) -> QuirkAnswer {
-    given(asked, plain, (challenge, r#"{"token":"t"}"#))
+fn tokens(request: &QuirkRequest, normal: QuirkAnswer, challenge: &str) -> QuirkAnswer {
+    require_token(request, normal, (challenge, r#"{"token":"t"}"#))
 }
 
-fn short_lived(asked: &QuirkRequest, plain: QuirkAnswer, reply: &'static str) -> QuirkAnswer {
-    given(
-        asked,
-        plain,
+fn short_lived(request: &QuirkRequest, normal: QuirkAnswer, reply: &'static str) -> QuirkAnswer {
+    require_token(
+        request,
+        normal,
         (r#"Bearer realm="{}/token",service="r""#, reply),
     )
 }
 
-fn given(
-    asked: &QuirkRequest,
-    plain: QuirkAnswer,
+fn require_token(
+    request: &QuirkRequest,
+    normal: QuirkAnswer,
     (challenge, reply): (&str, &'static str),
 ) -> QuirkAnswer {
-    if asked.path == "/token" {
+    if request.path == "/token" {
         return QuirkAnswer::new(200, "application/json", reply);
     }
-    match asked.shown() {
-        Some("Bearer t") => plain,
+    match request.shown() {
+        Some("Bearer t") => normal,
         _ => {
-            let challenge = challenge.replace("{}", asked.host());
+            let challenge = challenge.replace("{}", request.host());
             QuirkAnswer::refusal(401).with("www-authenticate", challenge)
         }
     }
 }
 
 /// Refuses expired tokens in an unusual way: ECR Public (400), dhi.io (401 without a challenge).
-fn expired(asked: &QuirkRequest, plain: QuirkAnswer, status: u16) -> QuirkAnswer {
-    let good = if asked.is_later { "second" } else { "first" };
-    if asked.path == "/token" {
-        let reply = format!(r#"{{"token":"{good}","expires_in":3600}}"#);
+fn expired(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAnswer {
+    let valid_token = if request.is_later { "second" } else { "first" };
+    if request.path == "/token" {
+        let reply = format!(r#"{{"token":"{valid_token}","expires_in":3600}}"#);
         return QuirkAnswer::new(200, "application/json", reply);
     }
-    match asked
+    match request
         .shown()
-        .and_then(|shown| shown.strip_prefix("Bearer "))
+        .and_then(|token| token.strip_prefix("Bearer "))
     {
-        Some(shown) if shown == good => plain,
+        Some(token) if token == valid_token => normal,
         Some(_) => QuirkAnswer::refusal(status),
         None => {
-            let challenge = format!(r#"Bearer realm="{}/token",service="r""#, asked.host());
+            let challenge = format!(r#"Bearer realm="{}/token",service="r""#, request.host());
             QuirkAnswer::refusal(401).with("www-authenticate", challenge)
         }
     }
 }
 
 /// A cache that downloads a whole layer before it sends any of it (Nexus, Quay).
-fn late_layers(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    let is_late = asked.is_blob() && !asked.is_head() && plain.body.len() >= SMALL / 2;
+fn late_layers(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    let is_late = request.is_blob() && !request.is_head() && normal.body.len() >= SMALL / 2;
     QuirkAnswer {
         after: Duration::from_secs(if is_late { 12 } else { 0 }),
-        ..plain
+        ..normal
     }
 }
 
 /// A balancer changes to another server during the download of a layer.
-fn paused_layers(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
-    let is_paused = asked.is_blob() && !asked.is_head() && plain.body.len() >= SMALL / 2;
+fn paused_layers(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+    let is_paused = request.is_blob() && !request.is_head() && normal.body.len() >= SMALL / 2;
     QuirkAnswer {
         pause: Duration::from_secs(if is_paused { 12 } else { 0 }),
-        ..plain
+        ..normal
     }
 }
 
-fn late_manifests(asked: &QuirkRequest, plain: QuirkAnswer) -> QuirkAnswer {
+fn late_manifests(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
     QuirkAnswer {
-        after: Duration::from_secs(if asked.is_manifest() { 7 } else { 0 }),
-        ..plain
+        after: Duration::from_secs(if request.is_manifest() { 7 } else { 0 }),
+        ..normal
     }
 }

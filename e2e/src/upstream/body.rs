@@ -1,4 +1,4 @@
-//! The bodies of upstream's answers: counted, throttled or damaged.
+//! The upstream's response bodies: counted, throttled or corrupted.
 
 use std::io;
 use std::sync::Arc;
@@ -32,32 +32,32 @@ struct LinkUse {
 
 impl ProxyLink {
     pub(super) fn throttle(&self, bytes_per_second: Option<u64>) {
-        let mut pace = self.state.lock();
-        pace.bytes_per_second = bytes_per_second;
+        let mut usage = self.state.lock();
+        usage.bytes_per_second = bytes_per_second;
     }
 
     /// The number of bytes to send at once.
     fn step(&self) -> usize {
-        let pace = self.state.lock();
-        let rate = pace.bytes_per_second.unwrap_or(u64::MAX);
+        let usage = self.state.lock();
+        let rate = usage.bytes_per_second.unwrap_or(u64::MAX);
         let step = usize::try_from(rate / STEPS_PER_SECOND).unwrap_or(STEP);
         step.clamp(1, STEP)
     }
 
     /// The time at which `bytes` more may be sent.
     fn take(&self, bytes: usize) -> Option<Instant> {
-        let mut pace = self.state.lock();
-        let rate = pace.bytes_per_second?;
+        let mut usage = self.state.lock();
+        let rate = usage.bytes_per_second?;
         let now = Instant::now();
-        let start = pace.free_at.map_or(now, |free| free.max(now));
-        let lasts = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        pace.free_at = Some(start + lasts);
-        Some(start + lasts)
+        let start = usage.free_at.map_or(now, |free| free.max(now));
+        let duration = Duration::from_secs_f64(bytes as f64 / rate as f64);
+        usage.free_at = Some(start + duration);
+        Some(start + duration)
     }
 }
 
 struct Outgoing {
-    answer: reqwest::Response,
+    response: reqwest::Response,
     fault: Option<InjectedFault>,
     link: Arc<ProxyLink>,
     counter: Arc<AtomicU64>,
@@ -67,13 +67,13 @@ struct Outgoing {
 
 /// The registry's body, with the fault and the bandwidth limit.
 pub(super) fn send(
-    answer: reqwest::Response,
+    response: reqwest::Response,
     fault: Option<InjectedFault>,
     link: Arc<ProxyLink>,
     counter: Arc<AtomicU64>,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send {
     let outgoing = Outgoing {
-        answer,
+        response,
         fault,
         link,
         counter,
@@ -89,7 +89,7 @@ pub(super) fn send(
 impl Outgoing {
     async fn step(&mut self) -> io::Result<Option<Bytes>> {
         while self.rest.is_empty() {
-            match self.answer.chunk().await.map_err(io::Error::other)? {
+            match self.response.chunk().await.map_err(io::Error::other)? {
                 Some(chunk) => self.rest = chunk,
                 None => return Ok(None),
             }
@@ -98,7 +98,7 @@ impl Outgoing {
         if let Some(InjectedFault::Cut(at) | InjectedFault::Stall(at)) = self.fault {
             let left = at.saturating_sub(self.sent);
             if left == 0 {
-                return self.give_up().await;
+                return self.cut_or_stall().await;
             }
             length = length.min(usize::try_from(left).unwrap_or(length));
         }
@@ -114,7 +114,7 @@ impl Outgoing {
         Ok(Some(step))
     }
 
-    async fn give_up(&self) -> io::Result<Option<Bytes>> {
+    async fn cut_or_stall(&self) -> io::Result<Option<Bytes>> {
         if matches!(self.fault, Some(InjectedFault::Stall(_))) {
             std::future::pending::<()>().await;
         }

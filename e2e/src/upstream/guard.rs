@@ -25,31 +25,37 @@ pub const TOKEN: &str = "token-that-no-log-may-show";
 
 impl TestUpstreamAuth {
     /// The answer to a request that is not forwarded to the registry.
-    pub(super) fn answer<B>(&self, request: &Request<B>, me: SocketAddr) -> Option<Response<Body>> {
-        let shown = request.headers().get(header::AUTHORIZATION);
-        let shown = shown.and_then(|value| value.to_str().ok());
+    pub(super) fn answer<B>(
+        &self,
+        request: &Request<B>,
+        own_address: SocketAddr,
+    ) -> Option<Response<Body>> {
+        let authorization = request.headers().get(header::AUTHORIZATION);
+        let authorization = authorization.and_then(|value| value.to_str().ok());
         match self {
             Self::Open => None,
-            Self::Basic(wanted) if shown == Some(wanted) => None,
+            Self::Basic(expected) if authorization == Some(expected) => None,
             Self::Basic(_) => Some(challenge("Basic realm=\"upstream\"".to_owned())),
-            Self::Bearer(wanted) if request.uri().path() == "/token" => {
-                let granted = wanted.is_none() || shown == wanted.as_deref();
+            Self::Bearer(expected) if request.uri().path() == "/token" => {
+                let granted = expected.is_none() || authorization == expected.as_deref();
                 Some(token(granted))
             }
-            Self::Bearer(_) if shown == Some(&format!("Bearer {TOKEN}")) => None,
-            Self::Tokens(tokens) if opens(tokens, request.uri().path(), shown) => None,
+            Self::Bearer(_) if authorization == Some(&format!("Bearer {TOKEN}")) => None,
+            Self::Tokens(tokens) if grants_access(tokens, request.uri().path(), authorization) => {
+                None
+            }
             Self::Bearer(_) | Self::Tokens(_) => Some(challenge(format!(
-                "Bearer realm=\"http://{me}/token\",service=\"upstream\",scope=\"{}\"",
+                "Bearer realm=\"http://{own_address}/token\",service=\"upstream\",scope=\"{}\"",
                 scope(request.uri().path())
             ))),
         }
     }
 }
 
-fn opens(tokens: &[(String, String)], path: &str, shown: Option<&str>) -> bool {
-    let token = shown.and_then(|shown| shown.strip_prefix("Bearer "));
-    tokens.iter().any(|(repository, wanted)| {
-        path.starts_with(&format!("/v2/{repository}/")) && token == Some(wanted)
+fn grants_access(tokens: &[(String, String)], path: &str, authorization: Option<&str>) -> bool {
+    let token = authorization.and_then(|authorization| authorization.strip_prefix("Bearer "));
+    tokens.iter().any(|(repository, expected)| {
+        path.starts_with(&format!("/v2/{repository}/")) && token == Some(expected)
     })
 }
 
