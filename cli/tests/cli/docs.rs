@@ -32,13 +32,13 @@ fn pages() -> Vec<PathBuf> {
 
 /// The anchor that Markdown renderers generate for a heading.
 fn anchor(heading: &str) -> String {
-    let kept = heading.trim_start_matches('#').trim().to_lowercase();
-    let kept = kept.chars().filter_map(|char| match char {
+    let slug = heading.trim_start_matches('#').trim().to_lowercase();
+    let slug = slug.chars().filter_map(|char| match char {
         ' ' => Some('-'),
         '-' | '_' => Some(char),
         char => char.is_alphanumeric().then_some(char),
     });
-    kept.collect()
+    slug.collect()
 }
 
 #[test]
@@ -61,9 +61,10 @@ fn links_point_to_existing_files_and_headings() {
                 assert!(file.is_file(), "{page:?}: {target}: no such picture");
                 continue;
             }
-            let there = fs::read_to_string(&file);
-            let there = there.unwrap_or_else(|error| panic!("{page:?}: {target}: {error}"));
-            let mut headings = there.lines().filter(|line| line.starts_with('#'));
+            let target_text = fs::read_to_string(&file);
+            let target_text =
+                target_text.unwrap_or_else(|error| panic!("{page:?}: {target}: {error}"));
+            let mut headings = target_text.lines().filter(|line| line.starts_with('#'));
             assert!(
                 heading.is_empty() || headings.any(|line| anchor(line) == heading),
                 "{page:?}: {target}: no such heading"
@@ -75,10 +76,10 @@ fn links_point_to_existing_files_and_headings() {
 
 #[test]
 fn files_named_in_the_docs_exist() {
-    let mut named = 0;
+    let mut paths_checked = 0;
     for page in pages() {
         let text = fs::read_to_string(&page).unwrap();
-        // What is between backticks.
+        // Inline code spans.
         for code in text.split('`').skip(1).step_by(2) {
             let is_path = |char: char| char.is_alphanumeric() || "/_-.@".contains(char);
             let Some((top, _)) = code.split_once('/').filter(|_| code.chars().all(is_path)) else {
@@ -87,24 +88,24 @@ fn files_named_in_the_docs_exist() {
             if ["", "target"].contains(&top) || !workspace().join(top).is_dir() {
                 continue;
             }
-            named += 1;
+            paths_checked += 1;
             let path = workspace().join(code);
-            // A module's directory may be gone, and its file be there.
+            // A module may be a single file instead of a directory.
             assert!(
                 path.exists() || path.with_extension("rs").exists(),
                 "{page:?}: {code}: no such file"
             );
         }
     }
-    assert!(named > 20, "{named} paths");
+    assert!(paths_checked > 20, "{paths_checked} paths");
 }
 
-/// A block of settings begins with the name of its file, which is that of the command.
+/// Each settings block starts with its file name, which is also the name of the command.
 #[test]
 fn settings_in_the_readme_are_valid() {
     let readme = fs::read_to_string(workspace().join("README.md")).unwrap();
     let directory = tempfile::tempdir().unwrap();
-    // Everything is beside the file here.
+    // Use paths relative to the settings file.
     let readme = readme.replace("/etc/darner/join.token", "join.token");
     let readme = readme.replace("/var/lib/darner", "data");
     let mut checked = Vec::new();

@@ -1,4 +1,4 @@
-//! `darner doctor` without a mirror and without a network: what it finds on a host in a directory.
+//! `darner doctor` without a mirror or a network, on a fake host root in a temporary directory.
 
 use std::fs;
 use std::net::TcpListener;
@@ -9,13 +9,13 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 const CONTAINERD: &str = "etc/containerd/config.toml";
-const EVERY_REGISTRY: &str = "etc/containerd/certs.d/_default/hosts.toml";
-/// containerd reads host files.
+const DEFAULT_HOSTS_FILE: &str = "etc/containerd/certs.d/_default/hosts.toml";
+/// A containerd configuration that enables host files.
 const WITH_HOSTS: &str = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"/etc/containerd/certs.d\"\n";
 
 struct Host {
     root: TempDir,
-    taken: TcpListener,
+    busy_port: TcpListener,
 }
 
 impl Host {
@@ -29,7 +29,7 @@ impl Host {
         fs::create_dir_all(root.path().join("var/lib")).unwrap();
         Self {
             root,
-            taken: TcpListener::bind("127.0.0.1:0").unwrap(),
+            busy_port: TcpListener::bind("127.0.0.1:0").unwrap(),
         }
     }
 
@@ -43,11 +43,11 @@ impl Host {
         command
     }
 
-    /// The exit status, and what was found.
+    /// Returns the exit status and the findings.
     fn doctor(&self) -> (i32, Vec<Value>) {
-        let taken = self.taken.local_addr().unwrap();
+        let busy_port = self.busy_port.local_addr().unwrap();
         let mut command = self.darner(&["doctor", "--offline", "-o", "json"]);
-        command.args(["--set", &format!("pieces.listen={taken}")]);
+        command.args(["--set", &format!("pieces.listen={busy_port}")]);
         command.args(["--set", "registry.listen=127.0.0.1:1"]);
         command.args(["--set", "admin.listen=192.0.2.1:7430"]);
         command.args(["--set", "pieces.advertise=192.0.2.1:7421"]);
@@ -55,18 +55,18 @@ impl Host {
             .arg("--data-dir")
             .arg(self.path().join("var/lib/darner"));
         let output = command.output().unwrap();
-        let told: Value = serde_json::from_slice(&output.stdout)
+        let report: Value = serde_json::from_slice(&output.stdout)
             .unwrap_or_else(|error| panic!("{error}: {output:?}"));
-        let findings = told["findings"].as_array().unwrap().clone();
+        let findings = report["findings"].as_array().unwrap().clone();
         (output.status.code().unwrap(), findings)
     }
 }
 
 fn find<'a>(findings: &'a [Value], check: &str, subject: &str) -> &'a Value {
-    let fits = |finding: &&Value| {
+    let is_match = |finding: &&Value| {
         finding["check"] == check && finding["subject"].as_str().unwrap().contains(subject)
     };
-    let found = findings.iter().find(fits);
+    let found = findings.iter().find(is_match);
     found.unwrap_or_else(|| panic!("no {check} {subject} in {findings:#?}"))
 }
 
@@ -78,7 +78,7 @@ fn each_problem_is_reported_with_cause_and_remedy() {
     )]);
     let (status, findings) = host.doctor();
     assert_eq!(status, 1);
-    for (check, subject, word) in [
+    for (check, subject, expected_text) in [
         ("mirror", "127.0.0.1:1", "does not answer"),
         ("port", "pieces.listen", "another process"),
         ("port", "admin.listen", "cannot be listened on"),
@@ -87,7 +87,7 @@ fn each_problem_is_reported_with_cause_and_remedy() {
         let finding = find(&findings, check, subject);
         assert_eq!(finding["level"], "failure", "{finding}");
         assert!(
-            finding["found"].as_str().unwrap().contains(word),
+            finding["found"].as_str().unwrap().contains(expected_text),
             "{finding}"
         );
         assert!(!finding["fix"].as_str().unwrap().is_empty(), "{finding}");
@@ -97,17 +97,17 @@ fn each_problem_is_reported_with_cause_and_remedy() {
     assert_eq!(advertised["level"], "warning");
     find(&findings, "disk", "darner");
     let entries = fs::read_dir(host.path().join("var/lib")).unwrap().count();
-    assert_eq!(entries, 0, "nothing was changed");
+    assert_eq!(entries, 0, "the doctor must not create files");
 }
 
 #[test]
 fn a_runtime_is_reported_as_not_set_up_then_set_up_then_changed() {
     let host = Host::new(&[("etc/docker/daemon.json", "{}\n")]);
-    let level = |word: &str| {
+    let level = |expected_text: &str| {
         let (_, findings) = host.doctor();
         let finding = find(&findings, "runtime", "Docker").clone();
         assert!(
-            finding["found"].as_str().unwrap().contains(word),
+            finding["found"].as_str().unwrap().contains(expected_text),
             "{finding}"
         );
         finding["level"].as_str().unwrap().to_owned()
@@ -126,20 +126,20 @@ fn a_runtime_is_reported_as_not_set_up_then_set_up_then_changed() {
 }
 
 /// Files on the host, and the expected finding: check, part of its subject, level, part of its text.
-type Trap = (&'static [(&'static str, &'static str)], [&'static str; 4]);
+type Misconfiguration = (&'static [(&'static str, &'static str)], [&'static str; 4]);
 
-const ONE: &str = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = \"/etc/containerd/certs.d\"\n";
-const TWO: &str = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = \"/etc/containerd/certs.d:/etc/docker/certs.d\"\n";
+const ONE_CONFIG_PATH: &str = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = \"/etc/containerd/certs.d\"\n";
+const TWO_CONFIG_PATHS: &str = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = \"/etc/containerd/certs.d:/etc/docker/certs.d\"\n";
 const DROP_IN: &str = "[Service]\nEnvironment=\"HTTP_PROXY=http://u:canary@proxy.test:3128\" 'NO_PROXY=a.test,10.0.0.0/8'\n";
-const FAR: &str = "[host.\"http://192.0.2.9:7420\"]\n";
+const REMOTE_MIRROR: &str = "[host.\"http://192.0.2.9:7420\"]\n";
 
-const TRAPS: &[Trap] = &[
+const MISCONFIGURATIONS: &[Misconfiguration] = &[
     (
-        &[("etc/containerd/config.toml", TWO)],
+        &[("etc/containerd/config.toml", TWO_CONFIG_PATHS)],
         ["runtime", "containerd", "warning", "does not pull"],
     ),
     (
-        &[("etc/containerd/config.toml", ONE)],
+        &[("etc/containerd/config.toml", ONE_CONFIG_PATH)],
         ["runtime", "containerd", "note", "--hosts-dir"],
     ),
     (
@@ -151,7 +151,7 @@ const TRAPS: &[Trap] = &[
     ),
     (
         &[
-            ("etc/containerd/config.toml", ONE),
+            ("etc/containerd/config.toml", ONE_CONFIG_PATH),
             ("etc/containerd/certs.d/quay.io/hosts.toml", "# none\n"),
         ],
         ["runtime", "containerd", "note", "directory of their own"],
@@ -184,7 +184,7 @@ const TRAPS: &[Trap] = &[
         ],
         ["fall-back", "Podman", "ok", "go on to the registry"],
     ),
-    // As docs/how-to/runtimes.md has it.
+    // As documented in docs/how-to/runtimes.md.
     (
         &[
             ("etc/containers/registries.conf", ""),
@@ -230,7 +230,7 @@ const TRAPS: &[Trap] = &[
         )],
         ["tls", "daemon.json", "failure", "accept any certificate"],
     ),
-    // As docs/how-to/runtimes.md has it.
+    // As documented in docs/how-to/runtimes.md.
     (
         &[
             (
@@ -246,8 +246,8 @@ const TRAPS: &[Trap] = &[
     ),
     (
         &[
-            ("etc/containerd/config.toml", ONE),
-            ("etc/containerd/certs.d/_default/hosts.toml", FAR),
+            ("etc/containerd/config.toml", ONE_CONFIG_PATH),
+            ("etc/containerd/certs.d/_default/hosts.toml", REMOTE_MIRROR),
         ],
         ["runtime", "containerd", "failure", "not written by darner"],
     ),
@@ -255,20 +255,25 @@ const TRAPS: &[Trap] = &[
 
 #[test]
 fn every_misconfiguration_is_reported_with_a_remedy() {
-    for (files, [check, subject, level, word]) in TRAPS {
+    for (files, [check, subject, level, expected_text]) in MISCONFIGURATIONS {
         let host = Host::new(files);
         let (_, findings) = host.doctor();
-        let fits = findings.iter().any(|finding| {
-            let has = |key: &str, word: &str| finding[key].as_str().unwrap_or("").contains(word);
+        let is_match = findings.iter().any(|finding| {
+            let has = |key: &str, expected_text: &str| {
+                finding[key].as_str().unwrap_or("").contains(expected_text)
+            };
             has("check", check)
                 && has("subject", subject)
                 && has("level", level)
-                && has("found", word)
+                && has("found", expected_text)
         });
-        assert!(fits, "no {check} {subject} {level} {word} in {findings:#?}");
+        assert!(
+            is_match,
+            "no {check} {subject} {level} {expected_text} in {findings:#?}"
+        );
         assert!(
             !format!("{findings:?}").contains("canary"),
-            "a secret is told"
+            "a finding contains a secret"
         );
     }
 }
@@ -284,14 +289,14 @@ fn a_remote_mirror_gets_a_warning_and_must_not_be_behind_a_proxy() {
             "# of the house\nhttp_proxy=\"http://u:canary@proxy.test:3128\"\n",
         ),
     ]);
-    let far = [
+    let remote = [
         "setup",
         "docker",
         "--mirror",
         "http://192.0.2.9:7420",
         "--no-proof",
     ];
-    host.darner(&far).assert().success();
+    host.darner(&remote).assert().success();
     let (_, findings) = host.doctor();
     let proxied = find(&findings, "proxy", "Docker");
     assert_eq!(proxied["level"], "failure");
@@ -300,10 +305,10 @@ fn a_remote_mirror_gets_a_warning_and_must_not_be_behind_a_proxy() {
     assert!(proxied["fix"].as_str().unwrap().contains("192.0.2.9"));
     assert!(
         !format!("{findings:?}").contains("canary"),
-        "a secret is told"
+        "a finding contains a secret"
     );
-    let far = find(&findings, "fall-back", "Docker");
-    assert_eq!(far["level"], "warning");
+    let remote = find(&findings, "fall-back", "Docker");
+    assert_eq!(remote["level"], "warning");
     let defaults = host.path().join("etc/default/docker");
     fs::write(defaults, "http_proxy=http://p.test\nno_proxy=192.0.2.9\n").unwrap();
     let (_, findings) = host.doctor();
@@ -363,11 +368,11 @@ fn mistakes_in_host_files_are_reported() {
         ),
     ]);
     let (_, findings) = host.doctor();
-    for (registry, word) in [("ghcr.io", "server"), ("quay.io", "TLS")] {
+    for (registry, expected_text) in [("ghcr.io", "server"), ("quay.io", "TLS")] {
         let finding = find(&findings, "hosts.toml", registry);
         assert_eq!(finding["level"], "failure");
         assert!(
-            finding["found"].as_str().unwrap().contains(word),
+            finding["found"].as_str().unwrap().contains(expected_text),
             "{finding}"
         );
     }
@@ -377,7 +382,7 @@ fn mistakes_in_host_files_are_reported() {
 fn a_host_file_written_by_hand_may_name_the_mirror_by_tls() {
     for scheme in ["http", "https"] {
         let table = format!("[host.\"{scheme}://127.0.0.1:1\"]\ncapabilities = [\"pull\"]\n");
-        let host = Host::new(&[(CONTAINERD, WITH_HOSTS), (EVERY_REGISTRY, &table)]);
+        let host = Host::new(&[(CONTAINERD, WITH_HOSTS), (DEFAULT_HOSTS_FILE, &table)]);
         let (_, findings) = host.doctor();
         let finding = find(&findings, "runtime", "containerd");
         assert_eq!(finding["level"], "ok", "{finding}");
@@ -388,8 +393,8 @@ fn a_host_file_written_by_hand_may_name_the_mirror_by_tls() {
 #[test]
 fn in_a_pod_the_doctor_checks_the_nodes_runtime() {
     let table = "[host.\"http://127.0.0.1:1\"]\n";
-    let files = [(CONTAINERD, WITH_HOSTS), (EVERY_REGISTRY, table)];
-    for (files, level, word) in [
+    let files = [(CONTAINERD, WITH_HOSTS), (DEFAULT_HOSTS_FILE, table)];
+    for (files, level, expected_text) in [
         (&files[..], "ok", "pulls through the mirror"),
         (&files[..1], "failure", "_default/hosts.toml"),
         (&files[1..], "failure", "config_path"),
@@ -403,11 +408,11 @@ fn in_a_pod_the_doctor_checks_the_nodes_runtime() {
             .arg(format!("runtimes.host_root={}", host.path().display()))
             .output()
             .unwrap();
-        let told: Value = serde_json::from_slice(&output.stdout).unwrap();
-        let findings = told["findings"].as_array().unwrap();
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let findings = report["findings"].as_array().unwrap();
         let finding = find(findings, "runtime", "containerd");
         assert_eq!(finding["level"], level, "{finding}");
         let found = finding["found"].as_str().unwrap();
-        assert!(found.contains(word), "{finding}");
+        assert!(found.contains(expected_text), "{finding}");
     }
 }

@@ -1,4 +1,4 @@
-//! What `darner` does in a pod, for the node.
+//! Commands that run in a pod and act on its node.
 
 use std::fs;
 use std::path::Path;
@@ -20,11 +20,11 @@ impl Drop for HostFilesProcess {
 }
 
 fn wait_for(path: &Path) -> String {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match fs::read_to_string(path) {
             Ok(text) if !text.is_empty() => return text,
-            _ if begun.elapsed() > WAIT_LIMIT => panic!("no {}", path.display()),
+            _ if started.elapsed() > WAIT_LIMIT => panic!("no {}", path.display()),
             _ => std::thread::sleep(Duration::from_millis(50)),
         }
     }
@@ -33,28 +33,34 @@ fn wait_for(path: &Path) -> String {
 #[test]
 fn host_files_are_maintained_until_teardown() {
     let certs = tempfile::tempdir().unwrap();
-    let hosts_file = |more: &[&str]| {
+    let hosts_file = |arguments: &[&str]| {
         let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
         command.args(["setup", "hosts-file", "--certs-dir"]);
-        command.arg(certs.path()).args(more).stdout(Stdio::null());
+        command
+            .arg(certs.path())
+            .args(arguments)
+            .stdout(Stdio::null());
         command
     };
-    let mut keeper = HostFilesProcess(hosts_file(&["--keep", "--adopt"]).spawn().unwrap());
-    let every = certs.path().join("_default/hosts.toml");
-    let written = wait_for(&every);
+    let mut process = HostFilesProcess(hosts_file(&["--keep", "--adopt"]).spawn().unwrap());
+    let default_hosts = certs.path().join("_default/hosts.toml");
+    let written = wait_for(&default_hosts);
     assert!(written.contains("http://127.0.0.1:7420"), "{written}");
     fs::remove_dir_all(certs.path().join("_default")).unwrap();
-    assert_eq!(wait_for(&every), written);
-    kill_process(Pid::from_child(&keeper.0), Signal::TERM).unwrap();
-    assert_eq!(keeper.0.wait().unwrap().code(), Some(0));
-    assert!(every.exists(), "a mirror that restarts has them again");
+    assert_eq!(wait_for(&default_hosts), written);
+    kill_process(Pid::from_child(&process.0), Signal::TERM).unwrap();
+    assert_eq!(process.0.wait().unwrap().code(), Some(0));
+    assert!(
+        default_hosts.exists(),
+        "host files must survive a restart of the mirror"
+    );
     assert!(hosts_file(&["--remove"]).status().unwrap().success());
     assert_eq!(fs::read_dir(certs.path()).unwrap().count(), 0);
 
-    let mut keeper = HostFilesProcess(hosts_file(&["--keep", "--remove-at-end"]).spawn().unwrap());
-    wait_for(&every);
-    kill_process(Pid::from_child(&keeper.0), Signal::TERM).unwrap();
-    assert_eq!(keeper.0.wait().unwrap().code(), Some(0));
+    let mut process = HostFilesProcess(hosts_file(&["--keep", "--remove-at-end"]).spawn().unwrap());
+    wait_for(&default_hosts);
+    kill_process(Pid::from_child(&process.0), Signal::TERM).unwrap();
+    assert_eq!(process.0.wait().unwrap().code(), Some(0));
     assert_eq!(fs::read_dir(certs.path()).unwrap().count(), 0);
 }
 
@@ -70,7 +76,7 @@ fn no_temporary_directory_is_needed() {
         .env("TMPDIR", "/nowhere")
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("cannot be reached"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("cannot be reached"), "{stderr}");
     assert_eq!(output.status.code(), Some(4));
 }

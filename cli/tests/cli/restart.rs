@@ -17,26 +17,25 @@ use darner_scheduler::swarm::{
 
 const NODES: usize = 500;
 const SEEDS: usize = 3;
-/// Contents that every node holds, of [`CONTENTS`] that there are.
+/// Blobs that each node holds, out of [`CONTENTS`] in total.
 const HELD: usize = 200;
 const CONTENTS: usize = 2000;
-/// Pieces of a content that is being downloaded.
+/// Pieces of a blob that is being downloaded.
 const PIECES: u32 = 100;
-/// Pairs of nodes that each hold half of a content that no other node has.
-const HALVES: usize = 25;
+/// Pairs of nodes that each hold half of a blob that no other node has.
+const HALF_HOLDER_PAIRS: usize = 25;
 /// A scheduler grants no lease this long after its start: the default of `scheduler.settle`.
 const SETTLE: Duration = Duration::from_secs(2);
 /// Initial and maximum reconnect backoff.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The simulation's time step.
 const STEP: Duration = Duration::from_millis(10);
-/// The scheduler is away this long.
-const AWAY: Duration = Duration::from_secs(3);
+const DOWNTIME: Duration = Duration::from_secs(3);
 
-/// 95 % must be back by then.
-const BAR: Duration = Duration::from_secs(30);
+/// The scheduler must know 95 % of all holdings again within this time.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// At most this share of all keys may arrive within 100 ms.
-const BURST: f64 = 0.15;
+const MAX_BURST_SHARE: f64 = 0.15;
 
 struct Node {
     host: Host,
@@ -44,12 +43,12 @@ struct Node {
     held: Vec<Digest>,
     session: Option<SessionId>,
     retry_at: Duration,
-    pause: Duration,
+    backoff: Duration,
     /// The parents of the download that began after the restart.
     parents: Vec<HostId>,
 }
 
-/// What went over the wire since the scheduler's last start.
+/// Messages sent since the scheduler's last start.
 #[derive(Default)]
 struct Wire {
     /// Keys announced in each 100 ms since the simulation began.
@@ -63,9 +62,9 @@ struct Model {
     now: Duration,
     swarm: Option<SchedulerState>,
     nodes: Vec<Node>,
-    of_session: BTreeMap<SessionId, usize>,
+    node_by_session: BTreeMap<SessionId, usize>,
     next_session: u64,
-    lives: u64,
+    starts: u64,
     wire: Wire,
 }
 
@@ -77,7 +76,7 @@ fn content(number: usize) -> Digest {
     Digest::sha256(format!("content {number}").as_bytes())
 }
 
-/// Held by one node alone.
+/// A blob that only this node holds.
 fn rare(node: usize) -> Digest {
     Digest::sha256(format!("rare {node}").as_bytes())
 }
@@ -118,7 +117,7 @@ fn node(number: usize) -> Node {
         scheduler(),
         "http://s".into(),
     )]));
-    // Neighbours hold different contents, and each content has fifty holders.
+    // Neighbours hold different blobs, and each blob has fifty holders.
     let held = (0..HELD - 1).map(|nth| content((number * 7 + nth * 10) % CONTENTS));
     Node {
         host,
@@ -126,7 +125,7 @@ fn node(number: usize) -> Node {
         held: held.chain([rare(number)]).collect(),
         session: None,
         retry_at: Duration::ZERO,
-        pause: BACKOFF.0,
+        backoff: BACKOFF.0,
         parents: Vec::new(),
     }
 }
@@ -137,19 +136,19 @@ impl Model {
             now: Duration::ZERO,
             swarm: None,
             nodes: (0..NODES).map(node).collect(),
-            of_session: BTreeMap::new(),
+            node_by_session: BTreeMap::new(),
             next_session: 1,
-            lives: 0,
+            starts: 0,
             wire: Wire::default(),
         }
     }
 
     fn start(&mut self) {
-        self.lives += 1;
+        self.starts += 1;
         let options = SchedulerOptions {
             scheduler: scheduler(),
             settle: SETTLE,
-            first_lease: self.lives * 1_000_000,
+            first_lease: self.starts * 1_000_000,
         };
         self.swarm = Some(SchedulerState::new(self.now, options));
         self.wire = Wire::default();
@@ -157,35 +156,35 @@ impl Model {
 
     fn stop(&mut self) {
         self.swarm = None;
-        self.of_session.clear();
+        self.node_by_session.clear();
         for node in 0..NODES {
             self.nodes[node].session = None;
-            self.nodes[node].pause = BACKOFF.0;
+            self.nodes[node].backoff = BACKOFF.0;
             self.nodes[node].retry_at = self.now + BACKOFF.0;
-            self.tell(node, SessionInput::Down(scheduler()));
+            self.deliver(node, SessionInput::Down(scheduler()));
         }
     }
 
-    fn known(&self) -> usize {
+    fn known_holdings(&self) -> usize {
         self.swarm
             .as_ref()
             .map_or(0, |swarm| swarm.census().holdings)
     }
 
     /// Delivers an event to a node and runs the resulting actions.
-    fn tell(&mut self, node: usize, input: SessionInput) {
-        let mut said = VecDeque::from([(node, input)]);
-        while let Some((node, input)) = said.pop_front() {
+    fn deliver(&mut self, node: usize, input: SessionInput) {
+        let mut queue = VecDeque::from([(node, input)]);
+        while let Some((node, input)) = queue.pop_front() {
             for output in self.nodes[node].sessions.apply(input) {
                 match output {
-                    SessionOutput::Send(_, message) => said.extend(self.send(node, message)),
+                    SessionOutput::Send(_, message) => queue.extend(self.send(node, message)),
                     SessionOutput::Notify(_, TaskEvent::Parents { parents, .. }) => {
-                        let parents = parents.into_iter().map(|one| one.host.id);
+                        let parents = parents.into_iter().map(|parent| parent.host.id);
                         self.nodes[node].parents = parents.collect();
                     }
                     SessionOutput::Check(_, key) => {
                         let answer = self.answer(node, key);
-                        said.extend(self.send(node, answer));
+                        queue.extend(self.send(node, answer));
                     }
                     _ => {}
                 }
@@ -210,8 +209,8 @@ impl Model {
             return Vec::new();
         };
         if let NodeMessage::Inventory { keys, .. } = &message {
-            let tenth = self.now.as_millis() / 100;
-            *self.wire.keys.entry(tenth).or_default() += keys.len();
+            let bucket = self.now.as_millis() / 100;
+            *self.wire.keys.entry(bucket).or_default() += keys.len();
             self.wire.largest = self.wire.largest.max(keys.len());
         }
         self.apply(SchedulerEvent::Message(session, message))
@@ -221,12 +220,12 @@ impl Model {
         let Some(swarm) = &mut self.swarm else {
             return Vec::new();
         };
-        let mut heard = Vec::new();
+        let mut replies = Vec::new();
         for action in swarm.apply(self.now, event) {
             match action {
                 SchedulerAction::Send(session, message) => {
-                    let node = self.of_session[&session];
-                    // Without ranges it is an invitation to fetch it from peers.
+                    let node = self.node_by_session[&session];
+                    // A lease without ranges only tells the node to fetch from peers.
                     if let SchedulerMessage::Lease(lease) = &message
                         && !lease.ranges.is_empty()
                     {
@@ -236,38 +235,38 @@ impl Model {
                             .leases
                             .push(format!("{at:?} {reader}: {}", lease.task));
                     }
-                    heard.push((node, SessionInput::Received(scheduler(), message)));
+                    replies.push((node, SessionInput::Received(scheduler(), message)));
                 }
                 SchedulerAction::Close(session, reason) => {
-                    panic!("{session:?} is ended: {reason:?}")
+                    panic!("{session:?} was closed: {reason:?}")
                 }
                 SchedulerAction::Count(_) => {}
             }
         }
-        heard
+        replies
     }
 
-    fn attend(&mut self, node: usize) {
+    fn connect(&mut self, node: usize) {
         let now = self.now;
-        let one = &mut self.nodes[node];
-        if one.session.is_some() || now < one.retry_at {
+        let state = &mut self.nodes[node];
+        if state.session.is_some() || now < state.retry_at {
             return;
         }
         if self.swarm.is_none() {
-            one.retry_at = now + one.pause;
-            one.pause = (one.pause * 2).min(BACKOFF.1);
+            state.retry_at = now + state.backoff;
+            state.backoff = (state.backoff * 2).min(BACKOFF.1);
             return;
         }
         let session = SessionId(self.next_session);
         self.next_session += 1;
-        one.session = Some(session);
-        let (hello, keys) = (NodeMessage::Hello(one.host.clone()), one.held.clone());
-        self.of_session.insert(session, node);
-        let heard = self.send(node, hello);
+        state.session = Some(session);
+        let (hello, keys) = (NodeMessage::Hello(state.host.clone()), state.held.clone());
+        self.node_by_session.insert(session, node);
+        let replies = self.send(node, hello);
         let scheduler = scheduler();
-        self.tell(node, SessionInput::Up { scheduler, keys });
-        for (node, input) in heard {
-            self.tell(node, input);
+        self.deliver(node, SessionInput::Up { scheduler, keys });
+        for (node, input) in replies {
+            self.deliver(node, input);
         }
     }
 
@@ -275,27 +274,27 @@ impl Model {
         self.now += STEP;
         let millis = self.now.as_millis();
         for node in 0..NODES {
-            self.attend(node);
-            // Each node's clock begins somewhere else.
-            let own = millis + node as u128 * 10;
-            if own.is_multiple_of(100) {
-                self.tell(node, SessionInput::Turn);
+            self.connect(node);
+            // Stagger the nodes' timers.
+            let local_millis = millis + node as u128 * 10;
+            if local_millis.is_multiple_of(100) {
+                self.deliver(node, SessionInput::Turn);
             }
-            if own.is_multiple_of(1000) {
-                let heard = self.send(node, NodeMessage::Heartbeat);
-                for (node, input) in heard {
-                    self.tell(node, input);
+            if local_millis.is_multiple_of(1000) {
+                let replies = self.send(node, NodeMessage::Heartbeat);
+                for (node, input) in replies {
+                    self.deliver(node, input);
                 }
             }
         }
         if millis.is_multiple_of(TICK.as_millis()) {
             for (node, input) in self.apply(SchedulerEvent::Tick) {
-                self.tell(node, input);
+                self.deliver(node, input);
             }
         }
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
             self.step();
@@ -307,62 +306,74 @@ impl Model {
 fn a_restarted_scheduler_recovers_in_seconds_without_upstream_reads() {
     let mut model = Model::new();
     model.start();
-    model.pass(Duration::from_secs(8));
-    assert_eq!(model.known(), NODES * HELD);
-    for pair in 0..HALVES {
+    model.run_for(Duration::from_secs(8));
+    assert_eq!(model.known_holdings(), NODES * HELD);
+    for pair in 0..HALF_HOLDER_PAIRS {
         for (node, pieces) in [
             (pair, 0..PIECES / 2),
             (NODES - 1 - pair, PIECES / 2..PIECES),
         ] {
             let mut held = PieceSet::empty(PIECES);
             held.insert_range(pieces);
-            model.tell(node, SessionInput::Join(join(half(pair), held)));
+            model.deliver(node, SessionInput::Join(join(half(pair), held)));
         }
     }
     model.stop();
-    model.pass(AWAY);
+    model.run_for(DOWNTIME);
 
     model.start();
     let restarted = model.now;
-    // Clients go on asking meanwhile: for what fifty nodes hold, and for what one alone holds.
-    let askers: Vec<_> = (100..300).collect();
-    let mut back = None;
-    for (nth, asker) in askers.iter().copied().enumerate() {
-        model.pass(STEP * 2);
+    // Clients keep requesting blobs meanwhile: some with fifty holders, some with only one.
+    let requesters: Vec<_> = (100..300).collect();
+    let mut recovery_time = None;
+    for (nth, requester) in requesters.iter().copied().enumerate() {
+        model.run_for(STEP * 2);
         let wanted = if nth % 2 == 0 {
-            rare(asker + 150)
+            rare(requester + 150)
         } else {
-            (asker..CONTENTS)
+            (requester..CONTENTS)
                 .map(content)
-                .find(|one| !model.nodes[asker].held.contains(one))
-                .expect("nobody holds everything")
+                .find(|digest| !model.nodes[requester].held.contains(digest))
+                .expect("no node holds every blob")
         };
-        model.tell(
-            asker,
+        model.deliver(
+            requester,
             SessionInput::Join(join(wanted, PieceSet::empty(PIECES))),
         );
-        let known = model.known() * 100 >= NODES * HELD * 95;
-        back = back.or(known.then_some(model.now - restarted));
+        let recovered = model.known_holdings() * 100 >= NODES * HELD * 95;
+        recovery_time = recovery_time.or(recovered.then_some(model.now - restarted));
     }
-    while back.is_none() && model.now - restarted < BAR * 2 {
+    while recovery_time.is_none() && model.now - restarted < RECOVERY_LIMIT * 2 {
         model.step();
-        let known = model.known() * 100 >= NODES * HELD * 95;
-        back = back.or(known.then_some(model.now - restarted));
+        let recovered = model.known_holdings() * 100 >= NODES * HELD * 95;
+        recovery_time = recovery_time.or(recovered.then_some(model.now - restarted));
     }
-    let back = back.expect("most is never back");
-    assert!(back <= BAR, "95 % were back after {back:?} only");
-    model.pass(Duration::from_secs(6));
-    assert_eq!(model.known(), NODES * HELD, "after {back:?} 95 % were back");
+    let recovery_time = recovery_time.expect("the scheduler never recovered 95 % of the holdings");
+    assert!(
+        recovery_time <= RECOVERY_LIMIT,
+        "recovering 95 % of the holdings took {recovery_time:?}"
+    );
+    model.run_for(Duration::from_secs(6));
+    assert_eq!(
+        model.known_holdings(),
+        NODES * HELD,
+        "after {recovery_time:?} 95 % were back"
+    );
 
     // No node got a lease to read upstream, and every lookup found a holder.
     assert!(model.wire.leases.is_empty(), "{:?}", model.wire.leases);
-    for asker in askers {
-        assert!(!model.nodes[asker].parents.is_empty(), "node {asker}");
+    for requester in requesters {
+        assert!(
+            !model.nodes[requester].parents.is_empty(),
+            "node {requester}"
+        );
     }
-    // Bounded and spread.
-    let most = model.wire.keys.values().max().copied().unwrap_or(0);
-    let share = most as f64 / (NODES * HELD) as f64;
-    println!("95 % back after {back:?}; at most {share:.3} of all keys in a tenth of a second");
-    assert!(share <= BURST, "{share} of all keys came at once");
+    // Announcements are limited in size and spread over time.
+    let peak_keys = model.wire.keys.values().max().copied().unwrap_or(0);
+    let share = peak_keys as f64 / (NODES * HELD) as f64;
+    println!(
+        "95 % back after {recovery_time:?}; at most {share:.3} of all keys in a tenth of a second"
+    );
+    assert!(share <= MAX_BURST_SHARE, "{share} of all keys came at once");
     assert!(model.wire.largest <= 1024);
 }

@@ -1,5 +1,5 @@
-//! Wrong usage and settings: exit status 2, everything that is wrong on standard error, nothing on
-//! standard output, nothing started.
+//! Invalid usage or settings: exit status 2, all errors on standard error, nothing on standard output, and nothing is
+//! started.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use assert_cmd::Command;
 
-/// The program, with nothing of its settings in the environment but what `state` is for.
+/// The `darner` command with an empty environment, except for `state` as its state directory.
 fn darner(state: &Path) -> Command {
     let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
     command.env_clear().env("XDG_STATE_HOME", state);
@@ -32,7 +32,7 @@ fn every_error_is_reported_with_its_location() {
         .clone();
     let errors = String::from_utf8(output.stderr).unwrap();
     let errors = errors.replace(&format!("{}/", directory.path().display()), "");
-    let starts = [
+    let prefixes = [
         "cluster.toml: [identity] certificate: has nowhere to come from",
         "cluster.toml: [pieces] advertise: must be set",
         "cluster.toml:2: [registry] lisen: no such setting; did you mean [registry] listen?",
@@ -40,9 +40,12 @@ fn every_error_is_reported_with_its_location() {
         "DARNER_PIECES__LISTEN: \"nowhere\" is not an IP address and port",
         "--data-dir: is empty",
     ];
-    assert_eq!(errors.lines().count(), starts.len(), "{errors}");
-    for (line, start) in errors.lines().zip(starts) {
-        assert!(line.starts_with(start), "{line} is not {start}");
+    assert_eq!(errors.lines().count(), prefixes.len(), "{errors}");
+    for (line, start) in errors.lines().zip(prefixes) {
+        assert!(
+            line.starts_with(start),
+            "{line} does not start with {start}"
+        );
     }
     assert!(!state.exists());
 }
@@ -103,7 +106,7 @@ fn settings_are_checked_without_starting_anything() {
     assert!(!data_dir.exists());
 }
 
-/// Ports that are free: other tests and the host have the default ones.
+/// Uses free ports, since other tests or the host may occupy the default ones.
 const LISTEN: [&str; 10] = [
     "--set=registry.listen=127.0.0.1:0",
     "--set=pieces.listen=127.0.0.1:0",
@@ -117,8 +120,8 @@ const LISTEN: [&str; 10] = [
     "--set=shutdown.grace=1s",
 ];
 
-/// What prevents a start: the role, its settings, the process's exit status, and what each line about it says.
-const PREVENTED: [(&str, &str, i32, &[&str]); 4] = [
+/// Each case has the role, its settings, the exit status, and a part of each expected error line.
+const STARTUP_ERRORS: [(&str, &str, i32, &[&str]); 4] = [
     (
         "scheduler",
         "data_dir = 'file/below'\n",
@@ -159,20 +162,20 @@ const PREVENTED: [(&str, &str, i32, &[&str]); 4] = [
 #[test]
 fn the_check_and_the_process_report_the_same_startup_errors() {
     let directory = tempfile::tempdir().unwrap();
-    let at = |name: &str| directory.path().join(name);
+    let path_of = |name: &str| directory.path().join(name);
     for (name, text) in [
         ("data/piece-signing.key", "hunter2"),
         ("data/store/format", "darner-store 99"),
         ("data/registry-tls/authority.key", "hunter2"),
         ("file", ""),
     ] {
-        fs::create_dir_all(at(name).parent().unwrap()).unwrap();
-        fs::write(at(name), text).unwrap();
+        fs::create_dir_all(path_of(name).parent().unwrap()).unwrap();
+        fs::write(path_of(name), text).unwrap();
     }
-    let file = at("darner.toml");
+    let file = path_of("darner.toml");
     let run = |command: &[&str], text: &str, status: i32| {
         fs::write(&file, text).unwrap();
-        let ended = darner(directory.path())
+        let finished = darner(directory.path())
             .args(command)
             .args(LISTEN)
             .arg("--config")
@@ -181,21 +184,21 @@ fn the_check_and_the_process_report_the_same_startup_errors() {
             .assert()
             .code(status)
             .stdout("");
-        String::from_utf8_lossy(&ended.get_output().stderr).into_owned()
+        String::from_utf8_lossy(&finished.get_output().stderr).into_owned()
     };
-    let checked = PREVENTED.map(|(role, text, _, expected)| {
+    let checked = STARTUP_ERRORS.map(|(role, text, _, expected)| {
         let errors = run(&["config", "check", role], text, 2);
         assert_eq!(errors.lines().count(), expected.len(), "{errors}");
         for part in expected {
-            assert!(errors.contains(part), "{errors} is without {part}");
+            assert!(errors.contains(part), "{errors} does not contain {part}");
         }
         errors
     });
-    // Nothing was made or changed by it.
-    assert!(!at("new").exists());
-    assert_eq!(fs::read_dir(at("data")).unwrap().count(), 3);
-    for ((role, text, status, _), errors) in PREVENTED.into_iter().zip(checked) {
-        let said = run(&[role], text, status);
-        assert_eq!(said.ends_with(&errors), status == 2, "{said}\n{errors}");
+    // The check created and changed nothing.
+    assert!(!path_of("new").exists());
+    assert_eq!(fs::read_dir(path_of("data")).unwrap().count(), 3);
+    for ((role, text, status, _), errors) in STARTUP_ERRORS.into_iter().zip(checked) {
+        let stderr = run(&[role], text, status);
+        assert_eq!(stderr.ends_with(&errors), status == 2, "{stderr}\n{errors}");
     }
 }

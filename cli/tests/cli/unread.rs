@@ -19,7 +19,7 @@ fn host() -> TempDir {
 }
 
 /// Runs the command with its output pipe already closed, and returns the exit status.
-fn unread(root: &Path, arguments: &[&str]) -> Option<i32> {
+fn run_with_closed_stdout(root: &Path, arguments: &[&str]) -> Option<i32> {
     let (reader, writer) = io::pipe().unwrap();
     drop(reader);
     let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
@@ -28,36 +28,47 @@ fn unread(root: &Path, arguments: &[&str]) -> Option<i32> {
         .args(arguments)
         .stdout(writer)
         .stderr(Stdio::piped());
-    let ended = command.output().unwrap();
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!(said, "", "{arguments:?}");
-    ended.status.code()
+    let output = command.output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(stderr, "", "{arguments:?}");
+    output.status.code()
 }
 
 #[test]
 fn a_closed_output_pipe_is_not_a_failure() {
     let host = host();
     let root = host.path();
-    let at = ["--root", root.to_str().unwrap()];
-    let set_up = [&["setup", "docker"][..], &at].concat();
+    let root_flag = ["--root", root.to_str().unwrap()];
+    let set_up = [&["setup", "docker"][..], &root_flag].concat();
     let dry_run = [&set_up[..], &["--dry-run"]].concat();
-    let tear_down = [&["teardown"][..], &at].concat();
+    let tear_down = [&["teardown"][..], &root_flag].concat();
     let text = || fs::read_to_string(root.join(DAEMON)).unwrap();
 
-    assert_eq!(unread(root, &["config", "check", "up"]), Some(0));
-    assert_eq!(unread(root, &dry_run), Some(6));
-    assert_eq!(unread(root, &set_up), Some(0));
+    assert_eq!(
+        run_with_closed_stdout(root, &["config", "check", "up"]),
+        Some(0)
+    );
+    assert_eq!(run_with_closed_stdout(root, &dry_run), Some(6));
+    assert_eq!(run_with_closed_stdout(root, &set_up), Some(0));
     assert!(text().contains("registry-mirrors"), "{}", text());
-    assert_eq!(unread(root, &dry_run), Some(0), "all of it was done");
+    assert_eq!(
+        run_with_closed_stdout(root, &dry_run),
+        Some(0),
+        "setup must have finished its work"
+    );
     let doctor = [
         "doctor",
         "--offline",
         "--set",
         "registry.listen=127.0.0.1:1",
     ];
-    let doctor = [&doctor[..], &at].concat();
-    assert_eq!(unread(root, &doctor), Some(1), "no mirror runs there");
-    assert_eq!(unread(root, &tear_down), Some(0));
+    let doctor = [&doctor[..], &root_flag].concat();
+    assert_eq!(
+        run_with_closed_stdout(root, &doctor),
+        Some(1),
+        "the doctor must fail without a mirror"
+    );
+    assert_eq!(run_with_closed_stdout(root, &tear_down), Some(0));
     assert_eq!(text(), "{}\n");
 }
 
@@ -66,9 +77,9 @@ fn unwritable_output_is_a_failure() {
     let full = fs::File::options().write(true).open("/dev/full").unwrap();
     let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
     command.env_clear().env("XDG_STATE_HOME", "/nowhere");
-    let ended = command.args(["config", "check", "up"]).stdout(full);
-    let ended = ended.output().unwrap();
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert!(said.contains("cannot be written"), "{said}");
-    assert_eq!(ended.status.code(), Some(1));
+    let output = command.args(["config", "check", "up"]).stdout(full);
+    let output = output.output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("cannot be written"), "{stderr}");
+    assert_eq!(output.status.code(), Some(1));
 }

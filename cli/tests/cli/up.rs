@@ -16,18 +16,18 @@ use serde_json::Value;
 /// Longer than any step takes on a busy machine.
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
-/// A process, killed when a test gives up on it.
+/// A `darner up` process, killed on drop.
 struct Up {
     child: Child,
     log: BufReader<ChildStderr>,
 }
 
 impl Up {
-    fn start(data_dir: &Path, more: &[&str]) -> Self {
+    fn start(data_dir: &Path, extra_args: &[&str]) -> Self {
         let mut child = Command::new(assert_cmd::cargo::cargo_bin!("darner"))
             .args(["up", "--data-dir"])
             .arg(data_dir)
-            .args(more)
+            .args(extra_args)
             .env_clear()
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -38,21 +38,20 @@ impl Up {
         Self { child, log }
     }
 
-    /// On free ports.
-    fn somewhere(data_dir: &Path, more: &[&str]) -> Self {
+    fn start_on_free_ports(data_dir: &Path, extra_args: &[&str]) -> Self {
         let mut args = FREE_PORTS.to_vec();
-        args.extend(more);
+        args.extend(extra_args);
         Self::start(data_dir, &args)
     }
 
-    /// The log up to and with the first line whose message is `message`.
+    /// Reads the log up to and including the first line with this message.
     fn log_until(&mut self, message: &str) -> Vec<Value> {
         let mut lines = Vec::new();
         loop {
             let mut line = String::new();
             let length = self.log.read_line(&mut line).unwrap();
             assert!(length > 0, "the log ends before {message:?}: {lines:#?}");
-            // The invitation of the first administrator is for people.
+            // This line is for the operator and is not JSON.
             if line.starts_with("Make the first administrator") {
                 continue;
             }
@@ -69,8 +68,8 @@ impl Up {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// How it ended, and what it had written to standard output.
-    fn end(mut self) -> (ExitStatus, String) {
+    /// Waits for the process, and returns its exit status and standard output.
+    fn wait_for_exit(mut self) -> (ExitStatus, String) {
         let mut text = String::new();
         let mut rest = Vec::new();
         self.log.read_to_end(&mut rest).unwrap();
@@ -102,11 +101,11 @@ const FREE_PORTS: [&str; 12] = [
     "admin.listen=127.0.0.1:0",
 ];
 
-fn address(log: &[Value], what: &str) -> SocketAddr {
+fn address(log: &[Value], listener: &str) -> SocketAddr {
     let line = log
         .iter()
-        .find(|line| line["message"] == "listening" && line["what"] == what);
-    let line = line.unwrap_or_else(|| panic!("{what} is not in {log:#?}"));
+        .find(|line| line["message"] == "listening" && line["what"] == listener);
+    let line = line.unwrap_or_else(|| panic!("{listener} is not in {log:#?}"));
     line["address"].as_str().unwrap().parse().unwrap()
 }
 
@@ -115,9 +114,9 @@ fn get(address: SocketAddr, path: &str) -> String {
     tcp.set_read_timeout(Some(WAIT_LIMIT)).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
     tcp.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    tcp.read_to_string(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    tcp.read_to_string(&mut response).unwrap();
+    response
 }
 
 /// Runs `test` with a timeout.
@@ -128,7 +127,7 @@ fn with_timeout(test: impl FnOnce() + Send + 'static) {
         let _ = done.send(());
     });
     if let Err(mpsc::RecvTimeoutError::Timeout) = wait.recv_timeout(WAIT_LIMIT) {
-        panic!("no end after {WAIT_LIMIT:?}");
+        panic!("timed out after {WAIT_LIMIT:?}");
     }
     if let Err(panic) = running.join() {
         std::panic::resume_unwind(panic);
@@ -140,10 +139,10 @@ fn up_serves_logs_its_addresses_and_stops_on_request() {
     with_timeout(|| {
         let data_dir = tempfile::tempdir().unwrap();
         for signal in [Signal::INT, Signal::TERM] {
-            let mut up = Up::somewhere(data_dir.path(), &[]);
+            let mut up = Up::start_on_free_ports(data_dir.path(), &[]);
             let log = up.log_until("ready");
-            for what in ["registry", "pieces", "scheduler", "manager", "api", "admin"] {
-                let address = address(&log, what);
+            for listener in ["registry", "pieces", "scheduler", "manager", "api", "admin"] {
+                let address = address(&log, listener);
                 assert!(address.ip().is_loopback() && address.port() != 0);
                 drop(TcpStream::connect(address).unwrap());
             }
@@ -153,7 +152,7 @@ fn up_serves_logs_its_addresses_and_stops_on_request() {
             assert!(get(admin, "/metrics").contains("darner_build_info{"));
             let registry = address(&log, "registry");
             up.signal(signal);
-            let (status, text) = up.end();
+            let (status, text) = up.wait_for_exit();
             assert_eq!(status.code(), Some(0));
             for runtime in [
                 format!("[host.\"http://{registry}\"]"),
@@ -172,7 +171,7 @@ fn a_runtime_that_bypasses_the_mirror_is_reported_and_the_mirror_stays_ready() {
     with_timeout(|| {
         let (data_dir, host) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let root = format!("runtimes.host_root={}", host.path().display());
-        let mut up = Up::somewhere(data_dir.path(), &["--set", &root]);
+        let mut up = Up::start_on_free_ports(data_dir.path(), &["--set", &root]);
         let log = up.log_until("a container runtime does not use the mirror");
         let found = log.last().unwrap()["found"].as_str().unwrap().to_owned();
         assert!(found.contains("darner setup containerd"), "{found}");
@@ -185,7 +184,7 @@ fn a_runtime_that_bypasses_the_mirror_is_reported_and_the_mirror_stays_ready() {
             thread::sleep(Duration::from_millis(100));
         }
         up.signal(Signal::TERM);
-        up.end();
+        up.wait_for_exit();
     });
 }
 
@@ -204,11 +203,11 @@ fn a_taken_port_is_named_with_the_setting_to_change() {
         ] {
             let data_dir = tempfile::tempdir().unwrap();
             let set = format!("{key}={taken}");
-            let mut up = Up::somewhere(data_dir.path(), &["--set", &set]);
+            let mut up = Up::start_on_free_ports(data_dir.path(), &["--set", &set]);
             let log = up.log_until("the process cannot start");
             let error = log.last().unwrap()["error"].as_str().unwrap().to_owned();
             assert!(error.contains(setting), "{setting} is not in {error}");
-            assert_eq!(up.end().0.code(), Some(1));
+            assert_eq!(up.wait_for_exit().0.code(), Some(1));
         }
         drop(holder);
     });
@@ -220,11 +219,11 @@ fn a_data_directory_that_cannot_be_created_is_reported() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("file");
         std::fs::write(&file, "").unwrap();
-        let mut up = Up::somewhere(&file.join("data"), &[]);
+        let mut up = Up::start_on_free_ports(&file.join("data"), &[]);
         let log = up.log_until("the process cannot start");
         let error = log.last().unwrap()["error"].as_str().unwrap().to_owned();
         assert!(error.contains("set data_dir"), "{error}");
         // A restart would not help.
-        assert_eq!(up.end().0.code(), Some(2));
+        assert_eq!(up.wait_for_exit().0.code(), Some(2));
     });
 }

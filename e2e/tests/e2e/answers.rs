@@ -18,23 +18,23 @@ fn manifests_and_blobs_have_the_headers_that_clients_need() {
         let client = TestClient::new(&up, NAME)?;
         let image = upstream.images.middle.clone();
         let path = format!("{}/manifests/{}", image.repository, image.tag);
-        for answer in [client.head(&path).await?, client.get(&path).await?] {
-            ensure!(answer.status == 200, "{}", answer.describe());
-            ensure!(answer.header("docker-content-digest")? == image.digest.to_string());
-            ensure!(answer.header("content-type")? == image.manifests[0].media_type);
-            ensure!(answer.header("content-length")? == image.manifests[0].size.to_string());
-            ensure!(!answer.header(SOURCE)?.is_empty());
-            ensure!(answer.headers.get("content-encoding").is_none());
+        for response in [client.head(&path).await?, client.get(&path).await?] {
+            ensure!(response.status == 200, "{}", response.describe());
+            ensure!(response.header("docker-content-digest")? == image.digest.to_string());
+            ensure!(response.header("content-type")? == image.manifests[0].media_type);
+            ensure!(response.header("content-length")? == image.manifests[0].size.to_string());
+            ensure!(!response.header(SOURCE)?.is_empty());
+            ensure!(response.headers.get("content-encoding").is_none());
         }
         let blob = image.largest()?;
         let path = image.blob_path(blob);
         let cold = client.get(&path).await?;
         ensure!(cold.status == 200 && blob.digest.matches(&cold.body));
-        // The only node is the seed: what it reads for its own client comes from upstream.
+        // The only node is the seed, so its client's bytes come from upstream.
         ensure!(cold.header(SOURCE)? == "upstream", "{:?}", cold.headers);
         upstream.off();
         // The client gets its last byte before the blob is on disk.
-        wait::until("the blob is the store's", async || {
+        wait::until("the blob to be served from the store", async || {
             let warm = client.get(&path).await.ok()?;
             (warm.header(SOURCE).ok()? == "store").then_some(())
         })
@@ -60,41 +60,41 @@ fn the_ping_needs_no_network_and_tls_on_the_plain_port_is_rejected_at_once() {
         // The beginning of a TLS ClientHello, as podman sends it to every port.
         let hello = [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
         let exchange = raw::exchange(address, &hello);
-        let answer = tokio::time::timeout(Duration::from_secs(5), exchange).await;
-        let answer = answer.context("a TLS client is kept waiting")??;
+        let response = tokio::time::timeout(Duration::from_secs(5), exchange).await;
+        let response = response.context("a TLS client is kept waiting")??;
         ensure!(
-            answer.is_empty()
-                || answer.starts_with(b"HTTP/1.0 400")
-                || answer.starts_with(b"HTTP/1.1 400"),
+            response.is_empty()
+                || response.starts_with(b"HTTP/1.0 400")
+                || response.starts_with(b"HTTP/1.1 400"),
             "{:?}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
         Ok(())
     });
 }
 
-/// Asks for `range` and compares with the same bytes of the whole.
+/// Requests `range`, checks the status, `Content-Range` and length, and returns the body.
 async fn check_range(
     client: &TestClient,
     (image, blob): (&TestImage, &TestBlob),
     range: &str,
     expected: (u64, u64),
 ) -> Result<bytes::Bytes> {
-    let answer = client.range(&image.blob_path(blob), range).await?;
-    ensure!(answer.status == 206, "{range}: {}", answer.describe());
+    let response = client.range(&image.blob_path(blob), range).await?;
+    ensure!(response.status == 206, "{range}: {}", response.describe());
     let (first, end) = expected;
     let content_range = format!("bytes {first}-{}/{}", end - 1, blob.size);
     ensure!(
-        answer.header("content-range")? == content_range,
+        response.header("content-range")? == content_range,
         "{range}: {:?}",
-        answer.headers
+        response.headers
     );
     ensure!(
-        answer.body.len() as u64 == end - first,
+        response.body.len() as u64 == end - first,
         "{range}: {} bytes",
-        answer.body.len()
+        response.body.len()
     );
-    Ok(answer.body)
+    Ok(response.body)
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right() {
         let up = start_up(scene, &upstream).await?;
         let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.middle;
-        // Slow enough that every range below is asked for while the blob is arriving.
+        // Slow enough that every range below is requested while the blob is still downloading.
         upstream.throttle(Some(4 << 20));
         let blob = image.largest()?;
         let size = blob.size;
@@ -137,8 +137,8 @@ fn ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right() {
             .await?;
         ensure!(outside.status == 416, "{}", outside.describe());
         ensure!(outside.header("content-range")? == format!("bytes */{size}"));
-        let ratio = upstream.ledger().of_blob(&blob.digest);
-        let bytes: u64 = ratio.iter().map(|request| request.bytes).sum();
+        let requests = upstream.ledger().of_blob(&blob.digest);
+        let bytes: u64 = requests.iter().map(|request| request.bytes).sum();
         ensure!(
             bytes as f64 <= blob.size as f64 * 1.01,
             "{}",
@@ -185,16 +185,16 @@ fn a_client_that_hangs_up_does_not_stop_the_download() {
         client
             .get(&format!("{}/manifests/{}", image.repository, image.tag))
             .await?;
-        let stays = {
+        let finishing_client = {
             let (client, image, blob) = (client.clone(), image.clone(), blob.clone());
             async move { client.blob(&image, &blob).await }
         };
-        let leaves = async {
-            let mut answer = client.request(http::Method::GET, &path).send().await?;
-            answer.chunk().await?.context("no first byte")?;
+        let aborting_client = async {
+            let mut response = client.request(http::Method::GET, &path).send().await?;
+            response.chunk().await?.context("no first byte")?;
             anyhow::Ok(())
         };
-        let (pulled, ()) = tokio::try_join!(stays, leaves)?;
+        let (pulled, ()) = tokio::try_join!(finishing_client, aborting_client)?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
         upstream.off();
         client.blob(&image, blob).await.map(drop)
@@ -211,8 +211,8 @@ fn the_first_byte_does_not_wait_for_the_whole_blob() {
         let blob = image.largest()?;
         upstream.throttle(Some(4 << 20));
         let request = client.request(http::Method::GET, &image.blob_path(blob));
-        let mut answer = request.send().await?;
-        answer.chunk().await?.context("no first byte")?;
+        let mut response = request.send().await?;
+        response.chunk().await?.context("no first byte")?;
         let sent = upstream.ledger().blob_bytes(image);
         ensure!(
             sent < blob.size / 2,

@@ -12,9 +12,9 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::{cluster, place, process};
 
 fn token(scene: &Scene) -> Result<String> {
-    let kept = std::fs::read(scene.path("login.json"))?;
-    let kept: serde_json::Value = serde_json::from_slice(&kept)?;
-    Ok(kept["token"].as_str().context("no token")?.to_owned())
+    let login = std::fs::read(scene.path("login.json"))?;
+    let login: serde_json::Value = serde_json::from_slice(&login)?;
+    Ok(login["token"].as_str().context("no token")?.to_owned())
 }
 
 #[test]
@@ -40,9 +40,12 @@ fn every_response_matches_the_api_description() {
         tester.args(["--seed", "1", "--generation-deterministic"]);
         tester.args(["--max-examples", "10", "--no-color"]);
         let output = process::finish(tester).await?;
-        let told = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "{told}");
-        ensure!(told.contains("API Operations:"), "it asked nothing: {told}");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success(), "{stdout}");
+        ensure!(
+            stdout.contains("API Operations:"),
+            "schemathesis sent no request: {stdout}"
+        );
         Ok(())
     });
 }

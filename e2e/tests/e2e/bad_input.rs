@@ -66,21 +66,24 @@ impl Target {
         raw::request(self.address, "GET", target, "").await
     }
 
-    /// Sends each target and checks the answer; `(status, code)` pairs are all that is allowed.
+    /// Requests each target, and checks that the response has one of the `allowed` status and error code pairs.
     async fn expect(&self, targets: &[String], allowed: &[(u16, &str)]) -> Result<()> {
         for target in targets {
-            let answer = self.get(target).await?;
-            let code = answer.error_code()?;
-            let fits = allowed.contains(&(answer.status, code.as_str()));
-            ensure!(fits, "{target:.120}: {}", answer.describe());
+            let response = self.get(target).await?;
+            let code = response.error_code()?;
+            let is_allowed = allowed.contains(&(response.status, code.as_str()));
+            ensure!(is_allowed, "{target:.120}: {}", response.describe());
         }
         Ok(())
     }
 
-    /// It still works, has not panicked, and asked upstream nothing.
-    async fn unharmed(&mut self) -> Result<()> {
-        let asked = self.upstream.ledger().describe();
-        ensure!(asked.is_empty(), "upstream was asked:\n{asked}");
+    /// Checks that the mirror still works, has not panicked, and sent no request upstream.
+    async fn check_unaffected(&mut self) -> Result<()> {
+        let requests = self.upstream.ledger().describe();
+        ensure!(
+            requests.is_empty(),
+            "unexpected upstream requests:\n{requests}"
+        );
         let output = self.up.output();
         ensure!(!output.contains("panicked"), "a panic in the log");
         ensure!(self.up.is_running());
@@ -89,7 +92,7 @@ impl Target {
     }
 }
 
-fn each(values: &[&str], form: impl Fn(&str) -> String) -> Vec<String> {
+fn format_each(values: &[&str], form: impl Fn(&str) -> String) -> Vec<String> {
     values.iter().map(|value| form(value)).collect()
 }
 
@@ -119,8 +122,8 @@ fn malformed_names() {
             "%ff",
             &long,
         ];
-        let manifests = each(&names, |name| format!("/v2/{name}/manifests/v1?ns={NAME}"));
-        let blobs = each(&names, |name| {
+        let manifests = format_each(&names, |name| format!("/v2/{name}/manifests/v1?ns={NAME}"));
+        let blobs = format_each(&names, |name| {
             format!("/v2/{name}/blobs/sha256:{HEX}?ns={NAME}")
         });
         // A dot segment may already be resolved by an HTTP library: then it is another path.
@@ -131,7 +134,7 @@ fn malformed_names() {
         ];
         target.expect(&manifests, &allowed).await?;
         target.expect(&blobs, &allowed).await?;
-        target.unharmed().await
+        target.check_unaffected().await
     });
 }
 
@@ -141,7 +144,7 @@ fn malformed_tags_and_digests() {
         let mut target = Target::start(scene).await?;
         let long = "t".repeat(129);
         let tags = [".hidden", "-dash", "a%20b", "%00", "ta+g", &long];
-        let tags = each(&tags, |tag| {
+        let tags = format_each(&tags, |tag| {
             format!("/v2/test/tiny/manifests/{tag}?ns={NAME}")
         });
         let allowed = [
@@ -172,7 +175,7 @@ fn malformed_tags_and_digests() {
             let allowed = [(400, "DIGEST_INVALID"), (400, "NAME_INVALID")];
             target.expect(&targets, &allowed).await?;
         }
-        target.unharmed().await
+        target.check_unaffected().await
     });
 }
 
@@ -209,9 +212,9 @@ fn invalid_registry_names() {
             &label,
             &long,
         ];
-        let targets = each(&names, |ns| format!("/v2/test/tiny/manifests/v1?ns={ns}"));
+        let targets = format_each(&names, |ns| format!("/v2/test/tiny/manifests/v1?ns={ns}"));
         target.expect(&targets, &REFUSED).await?;
-        target.unharmed().await
+        target.check_unaffected().await
     });
 }
 
@@ -221,7 +224,7 @@ fn registries_that_are_not_configured() {
         let mut target = Target::start(scene).await?;
         let sentinel = Sentinel::start().await?;
         let port = sentinel.address.port();
-        let spelt = [
+        let loopback_spellings = [
             "127.0.0.1",
             "localhost",
             "0.0.0.0",
@@ -229,8 +232,8 @@ fn registries_that_are_not_configured() {
             "0x7f000001",
             "127.1",
         ];
-        let here = each(&spelt, |host| format!("{host}:{port}"));
-        let elsewhere = [
+        let loopback_hosts = format_each(&loopback_spellings, |host| format!("{host}:{port}"));
+        let other_hosts = [
             "169.254.169.254",
             "10.0.0.1:22",
             "localhost",
@@ -239,22 +242,23 @@ fn registries_that_are_not_configured() {
             "registry.tes",
         ];
         let mut targets = Vec::new();
-        for ns in here.iter().map(String::as_str).chain(elsewhere) {
+        for ns in loopback_hosts.iter().map(String::as_str).chain(other_hosts) {
             let escaped = ns.replace(':', "%3A");
             targets.push(format!("/v2/test/tiny/manifests/v1?ns={escaped}"));
             targets.push(format!("/v2/test/tiny/blobs/sha256:{HEX}?ns={ns}"));
         }
-        let local = &here[0];
+        let local = &loopback_hosts[0];
         for both in [format!("{NAME}&ns={local}"), format!("{local}&ns={NAME}")] {
             targets.push(format!("/v2/test/tiny/manifests/v1?ns={both}"));
         }
         // In the path such a name is a malformed repository of the default registry.
         targets.extend(
-            here.iter()
+            loopback_hosts
+                .iter()
                 .map(|host| format!("/v2/{host}/test/tiny/manifests/v1")),
         );
         target.expect(&targets, &REFUSED).await?;
-        // Nor does a header or a request line name a host to go to.
+        // Neither a header nor the request line can choose the host to connect to.
         for headers in [
             format!("X-Forwarded-Host: {local}\r\n"),
             format!("X-Original-Url: http://{local}/\r\n"),
@@ -264,11 +268,11 @@ fn registries_that_are_not_configured() {
         let absolute = format!("http://{local}/v2/");
         raw::request(target.address, "GET", &absolute, "").await?;
         raw::request(target.address, "CONNECT", local, "").await?;
-        target.unharmed().await?;
+        target.check_unaffected().await?;
         let connections = sentinel.connections.load(Ordering::Relaxed);
         ensure!(
             connections == 0,
-            "{connections} connections to a host nobody configured"
+            "{connections} connections to an unconfigured host"
         );
         Ok(())
     });
@@ -287,14 +291,14 @@ fn write_methods_and_unexpected_bodies() {
         for path in &paths {
             for method in ["POST", "PUT", "PATCH", "DELETE", "PROPFIND"] {
                 let headers = "Content-Length: 3\r\n\r\nabc";
-                let answer = raw::request(target.address, method, path, headers).await?;
+                let response = raw::request(target.address, method, path, headers).await?;
                 ensure!(
-                    answer.status == 405,
+                    response.status == 405,
                     "{method} {path}: {}",
-                    answer.describe()
+                    response.describe()
                 );
-                ensure!(answer.error_code()? == "UNSUPPORTED", "{method} {path}");
-                ensure!(answer.header("allow")?.contains("GET"));
+                ensure!(response.error_code()? == "UNSUPPORTED", "{method} {path}");
+                ensure!(response.header("allow")?.contains("GET"));
             }
         }
         for headers in [
@@ -302,10 +306,14 @@ fn write_methods_and_unexpected_bodies() {
             "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n",
             "Transfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n3\r\nabc\r\n0\r\n",
         ] {
-            let answer = raw::request(target.address, "GET", &paths[1], headers).await?;
-            ensure!(answer.status == 400, "a body on GET: {}", answer.describe());
+            let response = raw::request(target.address, "GET", &paths[1], headers).await?;
+            ensure!(
+                response.status == 400,
+                "a body on GET: {}",
+                response.describe()
+            );
         }
-        target.unharmed().await
+        target.check_unaffected().await
     });
 }
 
@@ -335,22 +343,27 @@ fn malformed_ranges() {
             "lines=1-2".to_owned(),
         ] {
             let headers = format!("Range: {range}\r\n");
-            let answer = raw::request(target.address, "GET", &path, &headers).await?;
+            let response = raw::request(target.address, "GET", &path, &headers).await?;
             // An unsatisfiable range is 416; a range that is not in bytes may be ignored.
-            let fits = match answer.status {
-                416 => answer.header("content-range")? == format!("bytes */{size}"),
-                200 => blob.digest.matches(&answer.body),
+            let is_allowed = match response.status {
+                416 => response.header("content-range")? == format!("bytes */{size}"),
+                200 => blob.digest.matches(&response.body),
                 _ => false,
             };
-            ensure!(fits, "{range}: {} {:?}", answer.status, answer.headers);
+            ensure!(
+                is_allowed,
+                "{range}: {} {:?}",
+                response.status,
+                response.headers
+            );
         }
-        // One byte past the end is cut to the end.
+        // A range that extends past the end is truncated.
         let headers = format!("Range: bytes={}-{}\r\n", size - 2, size + 9);
-        let answer = raw::request(target.address, "GET", &path, &headers).await?;
+        let response = raw::request(target.address, "GET", &path, &headers).await?;
         ensure!(
-            answer.status == 206 && answer.body.len() == 2,
+            response.status == 206 && response.body.len() == 2,
             "{:?}",
-            answer.headers
+            response.headers
         );
         ensure!(!target.up.output().contains("panicked"));
         Ok(())
@@ -374,10 +387,10 @@ fn bytes_that_are_not_http() {
             long_target.as_bytes(),
             many_headers.as_bytes(),
         ] {
-            let answer = raw::exchange(target.address, bytes).await?;
-            let text = String::from_utf8_lossy(&answer);
+            let response = raw::exchange(target.address, bytes).await?;
+            let text = String::from_utf8_lossy(&response);
             ensure!(!text.starts_with("HTTP/1.1 200"), "{text:.200}");
         }
-        target.unharmed().await
+        target.check_unaffected().await
     });
 }

@@ -16,14 +16,14 @@ use darner_e2e::upstream::{
 use darner_e2e::web::Web;
 use darner_e2e::{process, raw};
 
-/// A secret of a kind, and what it becomes where it is encoded.
+/// Returns the secret of this kind, in plain text and encoded for basic auth.
 fn canary(kind: &str) -> [String; 2] {
     let plain = format!("canary-{kind}-7f3a");
     let basic = BASE64_STANDARD.encode(format!("alice:{plain}"));
     [plain, basic]
 }
 
-/// Every kind that is planted.
+/// The places where a secret is planted.
 const KINDS: [&str; 14] = [
     "password-file",
     "docker-config",
@@ -51,16 +51,16 @@ fn basic(kind: &str) -> String {
     format!("Basic {basic}")
 }
 
-/// All secrets in all forms, and those of the rig's registry.
+/// Every planted secret in both forms, and the secrets of the test registry.
 fn secrets() -> Vec<String> {
     let mut all: Vec<_> = KINDS.into_iter().flat_map(canary).collect();
     all.extend([TOKEN.to_owned(), SIGNATURE.to_owned()]);
     all
 }
 
-fn check(text: &str, place: &str) -> Result<()> {
+fn check_no_secret_in(text: &str, location: &str) -> Result<()> {
     for secret in secrets() {
-        ensure!(!text.contains(&secret), "{secret} is in {place}");
+        ensure!(!text.contains(&secret), "{secret} is in {location}");
     }
     Ok(())
 }
@@ -93,8 +93,8 @@ async fn start(scene: &Scene, upstream: &TestUpstream, web: &Web) -> Result<Darn
     Darner::start_in(scene, "up", "up", &settings, &environment).await
 }
 
-/// Requests with secrets in every place that a request has, good and bad ones.
-async fn ask(up: &Darner, path: &str) -> Result<()> {
+/// Sends valid and invalid requests with a secret in every part of the request.
+async fn send_requests(up: &Darner, path: &str) -> Result<()> {
     let address = up.address("registry")?;
     let headers = [
         format!("Authorization: {}", basic("caller-basic")),
@@ -122,17 +122,17 @@ async fn ask(up: &Darner, path: &str) -> Result<()> {
     for target in &targets {
         for header in &headers {
             for method in ["GET", "HEAD", "PUT"] {
-                let answer = raw::request(address, method, target, header).await?;
-                check(&answer.describe(), "an answer")?;
-                check(&String::from_utf8_lossy(&answer.body), "an answer")?;
+                let response = raw::request(address, method, target, header).await?;
+                check_no_secret_in(&response.describe(), "a response")?;
+                check_no_secret_in(&String::from_utf8_lossy(&response.body), "a response")?;
             }
         }
     }
     Ok(())
 }
 
-/// A file behind a signed URL, and one behind a token.
-async fn files(up: &Darner, web: &Web) -> Result<()> {
+/// Requests files through the proxy, with signed URLs and a bearer token.
+async fn request_files(up: &Darner, web: &Web) -> Result<()> {
     let proxy = up.address("proxy")?;
     let bearer = format!("Authorization: Bearer {}\r\n", plain("file-bearer"));
     for url in [
@@ -146,12 +146,15 @@ async fn files(up: &Darner, web: &Web) -> Result<()> {
         format!("http://nobody.test/x?X-Sig={}", plain("file-signature")),
     ] {
         for method in ["GET", "CONNECT"] {
-            let answer = raw::request(proxy, method, &url, &bearer).await?;
-            check(&format!("{:?}", answer.headers), "an answer of the proxy")?;
-            if answer.status >= 300 {
-                check(
-                    &String::from_utf8_lossy(&answer.body),
-                    "an answer of the proxy",
+            let response = raw::request(proxy, method, &url, &bearer).await?;
+            check_no_secret_in(
+                &format!("{:?}", response.headers),
+                "a response of the proxy",
+            )?;
+            if response.status >= 300 {
+                check_no_secret_in(
+                    &String::from_utf8_lossy(&response.body),
+                    "a response of the proxy",
                 )?;
             }
         }
@@ -161,11 +164,11 @@ async fn files(up: &Darner, web: &Web) -> Result<()> {
 
 async fn check_all(scene: &Scene, up: &Darner) -> Result<()> {
     let logs = up.output();
-    ensure!(logs.contains("\"TRACE\""), "not everything was logged");
-    check(&logs, "the log")?;
-    check(&up.metrics().await?.text, "the metrics")?;
+    ensure!(logs.contains("\"TRACE\""), "trace logging is off");
+    check_no_secret_in(&logs, "the log")?;
+    check_no_secret_in(&up.metrics().await?.text, "the metrics")?;
     for page in ["/readyz", "/livez", "/status"] {
-        check(&up.admin(page).await?.1, page)?;
+        check_no_secret_in(&up.admin(page).await?.1, page)?;
     }
     let secrets = secrets();
     let secrets: Vec<_> = secrets.iter().map(String::as_str).collect();
@@ -183,14 +186,14 @@ fn no_process_leaks_a_secret_however_it_is_supplied() {
         let images = upstream.images.clone();
         let path = format!("{}/manifests/{}", images.tiny.repository, images.tiny.tag);
         let caller = basic("caller-basic");
-        for guard in [
+        for auth in [
             TestUpstreamAuth::Open,
             TestUpstreamAuth::Basic(caller.clone()),
             TestUpstreamAuth::Bearer(None),
             TestUpstreamAuth::Bearer(Some(caller)),
         ] {
-            upstream.guard(guard);
-            ask(&up, &path).await?;
+            upstream.guard(auth);
+            send_requests(&up, &path).await?;
         }
         // Cache private content, and follow a redirect to the blob host.
         upstream.guard(TestUpstreamAuth::Basic(basic("caller-basic")));
@@ -198,9 +201,9 @@ fn no_process_leaks_a_secret_however_it_is_supplied() {
         let client = TestClient::new(&up, NAME)?;
         let alice = client.with_credentials("alice", &plain("caller-basic"));
         alice.pull(&images.multi).await?;
-        files(&up, &web).await?;
+        request_files(&up, &web).await?;
         upstream.off();
-        ask(&up, &path).await?;
+        send_requests(&up, &path).await?;
         alice
             .pull(&images.multi)
             .await
@@ -224,9 +227,12 @@ fn a_misplaced_secret_in_settings_is_rejected_and_not_printed() {
             command.arg("mirror").arg("--config").arg(&file);
             let output = process::finish(command).await?;
             ensure!(output.status.code() == Some(2), "{line}: {output:?}");
-            for said in [&output.stdout, &output.stderr] {
-                let said = String::from_utf8_lossy(said);
-                ensure!(!said.contains(&secret), "{line} is answered with {said}");
+            for printed in [&output.stdout, &output.stderr] {
+                let printed = String::from_utf8_lossy(printed);
+                ensure!(
+                    !printed.contains(&secret),
+                    "the error for {line} contains the secret: {printed}"
+                );
             }
         }
         Ok(())

@@ -38,15 +38,14 @@ use darner_e2e::system::Release;
 use darner_e2e::{interrupted_pull, place};
 use rustix::process::Signal;
 
-use cases::{HANGING, MIRROR_AWAY, TOKEN, UPSTREAM_AWAY, USUAL};
+use cases::{ALL_UP, HANGING, MIRROR_DOWN, TOKEN, UPSTREAM_DOWN};
 use ground::ClientsFixture;
 use stations::{Client, Recovers, Station, clients_of};
 use table::{Report, Table};
 
-/// Bytes a second: slow enough to interrupt a pull.
-const SLOW: u64 = 4 << 20;
-/// How long the mirror hangs.
-const HANGS: Duration = Duration::from_secs(2);
+/// In bytes per second; slow enough to interrupt a pull.
+const SLOW_RATE: u64 = 4 << 20;
+const HANG_TIME: Duration = Duration::from_secs(2);
 
 /// One client of every station.
 fn first_of_each(stations: &[Station]) -> impl Iterator<Item = &Client> {
@@ -54,30 +53,30 @@ fn first_of_each(stations: &[Station]) -> impl Iterator<Item = &Client> {
 }
 
 /// The mirror hangs while all clients pull, and then resumes.
-async fn hang(ground: &ClientsFixture, table: &Table<'_>, stations: &[Station]) -> Result<()> {
-    let began = Instant::now();
-    ground.mirror.signal(Signal::STOP)?;
+async fn hang(fixture: &ClientsFixture, table: &Table<'_>, stations: &[Station]) -> Result<()> {
+    let started = Instant::now();
+    fixture.mirror.signal(Signal::STOP)?;
     let pulls = first_of_each(stations).map(async |client| {
-        let done = table.try_case(client, &HANGING).await;
-        (client, done)
+        let result = table.try_case(client, &HANGING).await;
+        (client, result)
     });
     let pulls = futures_util::future::join_all(pulls);
-    let wakes = async {
-        tokio::time::sleep(HANGS).await;
-        ground.mirror.signal(Signal::CONT)
+    let resume = async {
+        tokio::time::sleep(HANG_TIME).await;
+        fixture.mirror.signal(Signal::CONT)
     };
-    let (pulls, woken) = tokio::join!(pulls, wakes);
-    woken?;
+    let (pulls, resumed) = tokio::join!(pulls, resume);
+    resumed?;
     let mut report = Report::default();
-    for (client, done) in pulls {
-        report.add(client, HANGING.name, began.elapsed(), done);
+    for (client, result) in pulls {
+        report.add(client, HANGING.name, started.elapsed(), result);
     }
-    report.close("mirror hanging", began)
+    report.close("mirror hanging", started)
 }
 
 /// The mirror is killed while all clients pull.
-async fn kill(ground: &mut ClientsFixture, table: &Table<'_>, stations: &[Station]) -> Result<()> {
-    let began = Instant::now();
+async fn kill(fixture: &mut ClientsFixture, table: &Table<'_>, stations: &[Station]) -> Result<()> {
+    let started = Instant::now();
     let image = &table.images.middle;
     let wanted = ImagePull {
         image,
@@ -85,15 +84,15 @@ async fn kill(ground: &mut ClientsFixture, table: &Table<'_>, stations: &[Statio
         by_digest: false,
         who: PullUser::Anonymous,
     };
-    let every = place::setting("DARNER_EVERY_CLIENT").is_some();
+    let all_clients = place::setting("DARNER_EVERY_CLIENT").is_some();
     let clients = first_of_each(stations)
-        .filter(|client| every || client.recovers != Recovers::Late)
+        .filter(|client| all_clients || client.recovers != Recovers::Late)
         .map(async |client| {
-            let done = pull_and_recover(client, table, &wanted).await;
-            (client, done, began.elapsed())
+            let result = pull_and_recover(client, table, &wanted).await;
+            (client, result, started.elapsed())
         });
-    let ClientsFixture { token, mirror, .. } = ground;
-    token.throttle(Some(SLOW));
+    let ClientsFixture { token, mirror, .. } = fixture;
+    token.throttle(Some(SLOW_RATE));
     let killed = async {
         interrupted_pull::under_way(token, image).await?;
         mirror.kill()?;
@@ -103,11 +102,11 @@ async fn kill(ground: &mut ClientsFixture, table: &Table<'_>, stations: &[Statio
     let (pulls, killed) = tokio::join!(futures_util::future::join_all(clients), killed);
     killed?;
     let mut report = Report::default();
-    for (client, done, took) in pulls {
+    for (client, result, took) in pulls {
         let name = format!("mirror killed in the middle: {:?}", client.recovers);
-        report.add(client, &name, took, done);
+        report.add(client, &name, took, result);
     }
-    report.close("mirror killed", began)
+    report.close("mirror killed", started)
 }
 
 async fn pull_and_recover(
@@ -119,7 +118,10 @@ async fn pull_and_recover(
         if client.recovers != Recovers::AtTheNextPull {
             return Err(error);
         }
-        ensure!(!client.runtime.has(wanted).await?, "half an image is there");
+        ensure!(
+            !client.runtime.has(wanted).await?,
+            "the failed pull left a partial image"
+        );
         table.pull(client, wanted).await.context("the next pull")?;
     }
     client.runtime.check(wanted).await?;
@@ -127,22 +129,29 @@ async fn pull_and_recover(
 }
 
 /// Content pulled through the mirror was read from upstream once for all clients.
-fn once_for_all(ground: &ClientsFixture, images: &TestImages, past: usize) -> Result<()> {
-    ground.open.read_once(&images.multi)?;
-    ground.token.read_once(&images.multi)?;
+fn check_read_once(
+    fixture: &ClientsFixture,
+    images: &TestImages,
+    bypassing_clients: usize,
+) -> Result<()> {
+    fixture.open.read_once(&images.multi)?;
+    fixture.token.read_once(&images.multi)?;
     // These clients bypass the mirror for private content.
-    let ratio = ground.basic.ledger().ratio(&images.tiny);
-    let most = 1.01 + past as f64;
+    let ratio = fixture.basic.ledger().ratio(&images.tiny);
+    let max_ratio = 1.01 + bypassing_clients as f64;
     ensure!(
-        ratio <= most,
+        ratio <= max_ratio,
         "{ratio}:\n{}",
-        ground.basic.ledger().describe()
+        fixture.basic.ledger().describe()
     );
-    let asked = ground.elsewhere.asked_of_storage()?;
-    ensure!(!asked.is_empty(), "nothing was asked of the other host");
-    for one in asked {
-        let shown = &one.authorization;
-        ensure!(shown == "-", "credentials went there: {one:?}");
+    let requests = fixture.elsewhere.asked_of_storage()?;
+    ensure!(!requests.is_empty(), "the storage host got no request");
+    for request in requests {
+        let authorization = &request.authorization;
+        ensure!(
+            authorization == "-",
+            "credentials reached the storage host: {request:?}"
+        );
     }
     Ok(())
 }
@@ -150,33 +159,33 @@ fn once_for_all(ground: &ClientsFixture, images: &TestImages, past: usize) -> Re
 #[test]
 fn every_client_pulls_only_what_it_is_authorised_for_in_every_scenario() {
     scene::run("clients", async |scene| {
-        let mut ground = ClientsFixture::new(scene).await?;
+        let mut fixture = ClientsFixture::new(scene).await?;
         let images = scene.images().clone();
-        let began = Instant::now();
+        let started = Instant::now();
         let mut stations = Vec::new();
         for release in Release::ALL {
-            stations.extend(clients_of(release, scene, &ground).await?);
+            stations.extend(clients_of(release, scene, &fixture).await?);
         }
-        println!("all started in {:.0} s", began.elapsed().as_secs_f64());
-        let logins = ground.logins(scene)?;
+        println!("all started in {:.0} s", started.elapsed().as_secs_f64());
+        let logins = fixture.logins(scene)?;
         let table = Table {
             images: &images,
             logins: &logins,
         };
-        table.run(&stations, &USUAL, "all there").await?;
+        table.run(&stations, &ALL_UP, "all up").await?;
         let all = stations.iter().flatten();
-        let past = all.filter(|client| !client.shows_credentials).count();
-        once_for_all(&ground, &images, past)?;
-        ground.off();
+        let bypassing_clients = all.filter(|client| !client.sends_credentials).count();
+        check_read_once(&fixture, &images, bypassing_clients)?;
+        fixture.off();
         table
-            .run(&stations, &UPSTREAM_AWAY, "upstream away")
+            .run(&stations, &UPSTREAM_DOWN, "upstream away")
             .await?;
-        ground.on().await?;
-        hang(&ground, &table, &stations).await?;
-        let said = ground.mirror.output();
-        ensure!(!said.contains("canary"), "a password is in the log");
-        kill(&mut ground, &table, &stations).await?;
-        table.run(&stations, &MIRROR_AWAY, "mirror away").await?;
+        fixture.on().await?;
+        hang(&fixture, &table, &stations).await?;
+        let log = fixture.mirror.output();
+        ensure!(!log.contains("canary"), "a password is in the log");
+        kill(&mut fixture, &table, &stations).await?;
+        table.run(&stations, &MIRROR_DOWN, "mirror away").await?;
         scene.holds_none_of("data-up", &[PASSWORD])
     });
 }

@@ -9,32 +9,31 @@ use darner_proto::geometry::MIN_PIECE_LENGTH;
 
 const SEEDS: usize = 2;
 
-/// Requests that upstream saw of an image's blobs, each with the most that there may be, and of its
-/// manifests.
+/// Upstream request counts for an image: the actual and the maximum count for each blob, and the count for manifests.
 #[derive(Debug)]
-struct Asked {
-    of_blobs: Vec<(usize, usize)>,
-    of_manifests: usize,
+struct UpstreamRequestCounts {
+    per_blob: Vec<(usize, usize)>,
+    manifest_requests: usize,
 }
 
-impl Asked {
+impl UpstreamRequestCounts {
     fn of(ledger: &RequestLog, image: &TestImage) -> Self {
         let of_blob = |blob: &darner_e2e::image::TestBlob| {
-            let most = SEEDS * most_requests(blob.size / SEEDS as u64);
-            (ledger.of_blob(&blob.digest).len(), most)
+            let limit = SEEDS * max_requests(blob.size / SEEDS as u64);
+            (ledger.of_blob(&blob.digest).len(), limit)
         };
         let mut manifests = ledger.requests();
         manifests.retain(|request| request.path.contains("/manifests/"));
         Self {
-            of_blobs: image.blobs.iter().map(of_blob).collect(),
-            of_manifests: manifests.len(),
+            per_blob: image.blobs.iter().map(of_blob).collect(),
+            manifest_requests: manifests.len(),
         }
     }
 }
 
 /// The most requests that one seed makes for its part of a blob: with four concurrent reads, each takes an eighth of
 /// the remainder, between 2 and 64 pieces of the smallest length.
-fn most_requests(bytes: u64) -> usize {
+fn max_requests(bytes: u64) -> usize {
     let (mut left, mut requests) = (bytes.div_ceil(MIN_PIECE_LENGTH), 0);
     while left > 0 {
         left = left.saturating_sub((left / 8).clamp(2, 64));
@@ -43,7 +42,7 @@ fn most_requests(bytes: u64) -> usize {
     requests
 }
 
-fn cold_pull(name: &str, shape: ClusterShape) -> Asked {
+fn cold_pull(name: &str, shape: ClusterShape) -> UpstreamRequestCounts {
     scene::run(name, async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, shape).await?;
@@ -57,11 +56,11 @@ fn cold_pull(name: &str, shape: ClusterShape) -> Asked {
         }
         upstream.read_once(image)?;
         check_sources(&cluster, image).await?;
-        Ok(Asked::of(upstream.ledger(), image))
+        Ok(UpstreamRequestCounts::of(upstream.ledger(), image))
     })
 }
 
-/// Mirrors have everything from peers, and counted it so.
+/// Checks by the metrics that mirrors got everything from peers.
 async fn check_sources(cluster: &TestCluster, image: &TestImage) -> Result<()> {
     let mut from_upstream = 0.0;
     for node in cluster.mirrors.iter().chain(&cluster.seeds) {
@@ -78,7 +77,7 @@ async fn check_sources(cluster: &TestCluster, image: &TestImage) -> Result<()> {
         let upstream = metrics.sum("darner_fetched_bytes_total", "source=\"upstream\"");
         ensure!(
             upstream == 0.0,
-            "{} read upstream past the seeds",
+            "{} bypassed the seeds and read upstream",
             mirror.name()
         );
         let served = metrics.sum("darner_served_bytes_total", "");
@@ -127,14 +126,17 @@ mod timed {
         let six = cold_pull("cluster_of_six", seeds(SEEDS).mirrors(6));
         // Timing decides how reads split into requests, so two runs are not comparable. The count is bounded by the
         // content's size, not by the number of mirrors.
-        for asked in [&two, &six] {
-            for (requests, most) in &asked.of_blobs {
+        for counts in [&two, &six] {
+            for (requests, limit) in &counts.per_blob {
                 assert!(
-                    requests <= most,
-                    "{requests} requests, {most} at most: {asked:?}"
+                    requests <= limit,
+                    "{requests} requests, {limit} at most: {counts:?}"
                 );
             }
         }
-        assert!(six.of_manifests <= two.of_manifests, "{two:?} {six:?}");
+        assert!(
+            six.manifest_requests <= two.manifest_requests,
+            "{two:?} {six:?}"
+        );
     }
 }

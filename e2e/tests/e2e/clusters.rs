@@ -12,7 +12,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 
-async fn attended_by(scheduler: &Darner, nodes: f64) -> Result<()> {
+async fn wait_for_connected_nodes(scheduler: &Darner, nodes: f64) -> Result<()> {
     wait::until("the scheduler's own nodes", async || {
         let metrics = scheduler.metrics().await.ok()?;
         (metrics.sum("darner_scheduler_hosts", "") == nodes).then_some(())
@@ -20,15 +20,15 @@ async fn attended_by(scheduler: &Darner, nodes: f64) -> Result<()> {
     .await
 }
 
-fn ids(scene: &Scene, asked: &[&str]) -> Result<BTreeSet<String>> {
-    let found = told(scene, asked)?;
+fn ids(scene: &Scene, arguments: &[&str]) -> Result<BTreeSet<String>> {
+    let found = told(scene, arguments)?;
     let found = found.as_array().into_iter().flatten();
     let ids = found.filter_map(|node| Some(node["id"].as_str()?.to_owned()));
     Ok(ids.collect())
 }
 
-/// The list has those that are asked for, whatever they are.
-fn nodes_are_told_by_cluster(scene: &Scene) -> Result<()> {
+/// Checks the filters of `darner nodes`.
+fn check_node_filters(scene: &Scene) -> Result<()> {
     let all = ids(scene, &["nodes"])?;
     let (west, others): (BTreeSet<_>, BTreeSet<_>) =
         all.into_iter().partition(|id| id.starts_with("west-"));
@@ -39,17 +39,17 @@ fn nodes_are_told_by_cluster(scene: &Scene) -> Result<()> {
     ensure!(ids(scene, &["nodes", "--id", "west-"])? == west, "{west:?}");
     ensure!(ids(scene, &["nodes", "--cluster", "default"])? == others);
     let by_role = ["mirror", "seed", "scheduler"].map(|role| {
-        let narrowed = ["nodes", "--cluster", "west", "--role", role];
-        ids(scene, &narrowed)
+        let filtered = ["nodes", "--cluster", "west", "--role", role];
+        ids(scene, &filtered)
     });
     let by_role = by_role.into_iter().collect::<Result<Vec<_>>>()?;
     ensure!(by_role.iter().map(BTreeSet::len).sum::<usize>() == west.len());
     ensure!(by_role.into_iter().flatten().collect::<BTreeSet<_>>() == west);
-    let nobody = ids(
+    let unmatched = ids(
         scene,
         &["nodes", "--cluster", "west", "--label", "zone=nowhere"],
     )?;
-    ensure!(nobody.is_empty(), "{nobody:?}");
+    ensure!(unmatched.is_empty(), "{unmatched:?}");
     let mistyped = ask(scene, &["nodes", "--cluster", "wets"], "")?;
     ensure!(mistyped.status.code() == Some(1), "{mistyped:?}");
     Ok(())
@@ -69,19 +69,19 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         for name in ["west-1", "west-2"] {
             mirrors.push(join_mirror(scene, &upstream, manager, name).await?);
         }
-        attended_by(&scheduler, 2.0).await?;
-        attended_by(&cluster.scheduler, 2.0).await?;
+        wait_for_connected_nodes(&scheduler, 2.0).await?;
+        wait_for_connected_nodes(&cluster.scheduler, 2.0).await?;
         let nodes = told(scene, &["nodes"])?;
         for node in nodes.as_array().into_iter().flatten() {
             let id = node["id"].as_str().unwrap_or_default();
-            let own = if id.starts_with("west-") {
+            let expected = if id.starts_with("west-") {
                 "west"
             } else {
                 "default"
             };
-            ensure!(node["cluster"] == own, "{node}");
+            ensure!(node["cluster"] == expected, "{node}");
         }
-        nodes_are_told_by_cluster(scene)?;
+        check_node_filters(scene)?;
 
         let image = &upstream.images.middle;
         cluster.pull_everywhere(image).await?;
@@ -93,7 +93,7 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         ensure!((1.99..=2.02).contains(&ratio), "each reads once: {ratio}");
 
         // The same command updates a cluster; invalid values are refused.
-        let wider = [
+        let by_label = [
             "cluster",
             "set",
             "west",
@@ -102,13 +102,16 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
             "--position",
             "3",
         ];
-        let set = told(scene, &wider)?;
+        let set = told(scene, &by_label)?;
         ensure!(set["position"] == 3, "{set}");
-        let nobody = ask(scene, &["cluster", "set", "west"], "")?;
-        ensure!(nobody.status.code() == Some(1), "{nobody:?}");
+        let without_selector = ask(scene, &["cluster", "set", "west"], "")?;
+        ensure!(
+            without_selector.status.code() == Some(1),
+            "{without_selector:?}"
+        );
         // No node has that label, so all are in one cluster again.
-        attended_by(&scheduler, 4.0).await?;
-        attended_by(&cluster.scheduler, 4.0).await?;
+        wait_for_connected_nodes(&scheduler, 4.0).await?;
+        wait_for_connected_nodes(&cluster.scheduler, 4.0).await?;
         let removed = ask(scene, &["cluster", "remove", "west"], "")?;
         ensure!(removed.status.success(), "{removed:?}");
         let listed = told(scene, &["cluster", "list"])?;

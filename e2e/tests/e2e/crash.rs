@@ -11,10 +11,10 @@ use darner_e2e::{scene, wait};
 use darner_proto::digest::Digest;
 
 const UPSTREAM_RATE: u64 = 16 << 20;
-/// Bytes that were on their way, or in a piece that was not whole yet, when the process died.
+/// Allowance for bytes in transit or in incomplete pieces when the process died.
 const IN_FLIGHT: u64 = 12 << 20;
 
-/// Every file that the store shows as content is that content.
+/// Checks that every blob in the store matches its digest.
 fn check_store(data: &Path) -> Result<()> {
     let blobs = data.join("store/blobs/sha256");
     for entry in fs::read_dir(&blobs).with_context(|| blobs.display().to_string())? {
@@ -23,7 +23,7 @@ fn check_store(data: &Path) -> Result<()> {
         let digest: Digest = format!("sha256:{name}").parse()?;
         ensure!(
             digest.matches(&fs::read(&path)?),
-            "{} is wrong",
+            "{} does not match its digest",
             path.display()
         );
     }
@@ -42,13 +42,13 @@ fn a_download_resumes_from_disk_after_a_kill() {
         client.get(&tag).await?;
         upstream.throttle(Some(UPSTREAM_RATE));
         let sent = || upstream.ledger().blob_bytes(&image);
-        let (cut, killed) = tokio::join!(client.blob(&image, blob), async {
+        let (interrupted, killed) = tokio::join!(client.blob(&image, blob), async {
             wait::until_true("half of the blob", || sent() > blob.size / 2).await?;
             up.kill()
         });
         killed?;
         ensure!(
-            cut.is_err(),
+            interrupted.is_err(),
             "the client got the whole blob of a dead process"
         );
         let before = sent();
@@ -59,7 +59,7 @@ fn a_download_resumes_from_disk_after_a_kill() {
         up.restart().await?;
         let client = TestClient::new(&up, NAME)?;
         let early = client.blob(&image, blob).await;
-        ensure!(early.is_err(), "a partial download is shown as content");
+        ensure!(early.is_err(), "a partial download was served as complete");
         upstream.on().await?;
         upstream.throttle(None);
         // The scheduler caches a failed read for a second.
@@ -100,9 +100,9 @@ fn a_repeatedly_killed_mirror_holds_only_verified_content() {
         }
         upstream.throttle(None);
         TestClient::new(&up, NAME)?.pull(image).await?;
-        // A client has its last byte when the digest is right; the disk may take a moment longer.
+        // The client gets its last byte once the digest is verified, which may be before the blob is on disk.
         let blobs = scene.path("data-up/store/blobs/sha256");
-        wait::until_true("everything is kept", || {
+        wait::until_true("all blobs to be stored", || {
             let mut files = image.blobs.iter().map(|blob| blobs.join(blob.digest.hex()));
             files.all(|file| file.exists())
         })

@@ -13,7 +13,7 @@ use darner_e2e::process;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 
-/// A small file system of its own for a data directory. Gone when dropped.
+/// A small tmpfs for a data directory, unmounted on drop.
 struct SmallDisk {
     path: PathBuf,
 }
@@ -46,9 +46,12 @@ impl Drop for SmallDisk {
     }
 }
 
-/// `cuts` is whether a client may see its connection break and go on from there, as when the disk
-/// turns out to be full in the middle of a blob.
-async fn pull_on_a_small_disk(scene: &Scene, capacity: Option<&str>, cuts: bool) -> Result<()> {
+/// `allow_cuts` allows broken connections that the client resumes, as when the disk fills up in the middle of a blob.
+async fn pull_on_a_small_disk(
+    scene: &Scene,
+    capacity: Option<&str>,
+    allow_cuts: bool,
+) -> Result<()> {
     let upstream = TestUpstream::start(scene).await?;
     let mut settings = up_settings(scene, &upstream)?;
     if let Some(capacity) = capacity {
@@ -65,7 +68,7 @@ async fn pull_on_a_small_disk(scene: &Scene, capacity: Option<&str>, cuts: bool)
     for round in ["first", "second"] {
         let pulled = client.pull(image).await;
         let pulled = pulled.with_context(|| format!("{round} pull on a full disk"))?;
-        ensure!(cuts || pulled.cuts == 0, "{round}: {pulled:?}");
+        ensure!(allow_cuts || pulled.cuts == 0, "{round}: {pulled:?}");
     }
     // Content that fits is still cached.
     client.pull(&upstream.images.tiny).await?;
@@ -73,7 +76,7 @@ async fn pull_on_a_small_disk(scene: &Scene, capacity: Option<&str>, cuts: bool)
     client.pull(&upstream.images.tiny).await?;
     ensure!(
         upstream.ledger().blob_bytes(&upstream.images.tiny) == sent,
-        "nothing is kept"
+        "the small image was not cached"
     );
     ensure!(up.is_running());
     up.stop().await?;

@@ -1,4 +1,4 @@
-//! What `darner get` does when a file's server or this node's mirror goes away, and comes back.
+//! `darner get` while the file's server or the local mirror goes down and comes back.
 
 use anyhow::ensure;
 use darner_e2e::cluster::{TestCluster, in_plain_text, mirror_settings, seeds};
@@ -22,7 +22,7 @@ fn a_cached_file_is_served_by_digest_whatever_its_server_responds() {
         let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
         let digest = web.put("open/file", 5 * MIB + 7, (1, 200))?;
         let url = web.url("open/file");
-        let got = async |node: &Darner, name: &str| {
+        let get_and_check = async |node: &Darner, name: &str| {
             let output = scene.path(name);
             let mut command = get(node, &url, &output)?;
             command.arg("--digest").arg(digest.to_string());
@@ -30,17 +30,17 @@ fn a_cached_file_is_served_by_digest_whatever_its_server_responds() {
             ensure!(digest_of(&output)? == digest, "{name}");
             Ok(())
         };
-        got(&cluster.mirrors[0], "first").await?;
+        get_and_check(&cluster.mirrors[0], "first").await?;
         web.put("open/file", 3 * MIB, (2, 100))?;
         for node in &cluster.mirrors[..2] {
-            got(node, &format!("changed-{}", node.name())).await?;
+            get_and_check(node, &format!("changed-{}", node.name())).await?;
         }
         web.stop()?;
         for node in &cluster.mirrors {
-            got(node, &format!("gone-{}", node.name())).await?;
+            get_and_check(node, &format!("gone-{}", node.name())).await?;
         }
-        let without = get(&cluster.mirrors[0], &url, &scene.path("none"))?;
-        let failed = process::finish(without).await?;
+        let without_digest = get(&cluster.mirrors[0], &url, &scene.path("none"))?;
+        let failed = process::finish(without_digest).await?;
         ensure!(failed.status.code() == Some(4), "{failed:?}");
         Ok(())
     });
@@ -58,29 +58,35 @@ fn a_download_finishes_after_the_mirror_restarts() {
         let mut mirror = Darner::start(scene, "mirror", "mirror", &settings).await?;
         let (output, part) = (scene.path("got"), scene.path(".got.darner-part"));
         let command = get(&mirror, &web.url("open/file"), &output)?;
-        let mut getting = TestProcess::start("get", command, &scene.path("get.log"))?;
-        let beyond = async |length: u64| {
-            let there = || std::fs::metadata(&part).is_ok_and(|part| part.len() > length);
-            wait::until_true("more of the file", there).await
+        let mut download = TestProcess::start("get", command, &scene.path("get.log"))?;
+        let wait_for_length = async |length: u64| {
+            let is_longer = || std::fs::metadata(&part).is_ok_and(|part| part.len() > length);
+            wait::until_true("more of the file", is_longer).await
         };
-        beyond(MIB).await?;
+        wait_for_length(MIB).await?;
         mirror.kill()?;
         let length = std::fs::metadata(&part)?.len();
         mirror.restart().await?;
-        beyond(length + MIB).await?;
-        ensure!(!getting.output().contains(FROM_SERVER), "not waited for");
+        wait_for_length(length + MIB).await?;
+        ensure!(
+            !download.output().contains(FROM_SERVER),
+            "the command fell back to the server without waiting for the mirror"
+        );
 
         mirror.kill()?;
-        let given_up = |output: &str| output.contains(FROM_SERVER).then_some(());
-        getting.wait_output(FROM_SERVER, given_up).await?;
+        let fell_back = |output: &str| output.contains(FROM_SERVER).then_some(());
+        download.wait_output(FROM_SERVER, fell_back).await?;
         mirror.restart().await?;
-        ensure!(getting.wait().await?.success(), "{}", getting.output());
+        ensure!(download.wait().await?.success(), "{}", download.output());
         ensure!(digest_of(&output)? == digest);
         let served = mirror
             .metrics()
             .await?
             .sum("darner_file_served_bytes_total", "");
-        ensure!(served > MIB as f64, "the mirror was not asked again");
+        ensure!(
+            served > MIB as f64,
+            "the command did not return to the mirror"
+        );
         Ok(())
     });
 }

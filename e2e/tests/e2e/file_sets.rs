@@ -1,5 +1,4 @@
-//! Files by the directory, and files that others hold too: what `darner get` and `darner put` do
-//! beyond one file.
+//! Recursive downloads with `darner get`, and replicas with `darner put`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,7 +14,7 @@ use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
 use darner_e2e::web::Web;
 
-async fn cluster_of(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
+async fn start_cluster(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
     let upstream = TestUpstream::start(scene).await?;
     TestCluster::start_beside(scene, &upstream, seeds(2).mirrors(mirrors), web).await
 }
@@ -31,24 +30,24 @@ fn get_downloads_a_directory_recursively() {
             expected.insert(PathBuf::from(name), digest);
         }
         web.put("tree/beside", 1000, (9, 100))?;
-        let cluster = cluster_of(scene, &web, 2).await?;
+        let cluster = start_cluster(scene, &web, 2).await?;
         let output = scene.path("out");
         let recursive = |node: &Darner| -> Result<Command> {
             let mut command = get(node, &web.url("tree/x"), &output)?;
             command.arg("--recursive");
             Ok(command)
         };
-        let told = run(recursive(&cluster.mirrors[0])?).await?;
-        ensure!(files_below(&output)? == expected, "{told:?}");
-        let mut lines: Vec<_> = printed(&told).lines().map(str::to_owned).collect();
+        let listing = run(recursive(&cluster.mirrors[0])?).await?;
+        ensure!(files_below(&output)? == expected, "{listing:?}");
+        let mut lines: Vec<_> = printed(&listing).lines().map(str::to_owned).collect();
         lines.sort_unstable();
-        let told = expected.iter();
-        let told = told.map(|(path, digest)| format!("{digest}  {}", path.display()));
-        let mut told: Vec<_> = told.collect();
-        told.sort_unstable();
-        ensure!(lines == told, "{lines:?}");
+        let listing = expected.iter();
+        let listing = listing.map(|(path, digest)| format!("{digest}  {}", path.display()));
+        let mut listing: Vec<_> = listing.collect();
+        listing.sort_unstable();
+        ensure!(lines == listing, "{lines:?}");
         // A second run keeps existing files and downloads only missing or changed ones.
-        let kept = std::fs::metadata(output.join("one"))?.modified()?;
+        let modified_before = std::fs::metadata(output.join("one"))?.modified()?;
         std::fs::remove_file(output.join("deep/er/two"))?;
         let name = "with space & more";
         let changed = web.put(&format!("tree/x/{name}"), 300_002, (77, 50))?;
@@ -56,9 +55,9 @@ fn get_downloads_a_directory_recursively() {
         let sent = web.bytes_of("tree/x/one")?;
         run(recursive(&cluster.mirrors[0])?).await?;
         ensure!(files_below(&output)? == expected);
-        ensure!(std::fs::metadata(output.join("one"))?.modified()? == kept);
+        ensure!(std::fs::metadata(output.join("one"))?.modified()? == modified_before);
         ensure!(web.bytes_of("tree/x/one")? == sent);
-        // Another node has them from the first.
+        // A second node gets the files from the cluster, not from the server.
         let other = scene.path("other");
         let mut command = get(&cluster.mirrors[1], &web.url("tree/x/"), &other)?;
         command.arg("--recursive");
@@ -83,8 +82,8 @@ fn get_downloads_a_directory_recursively() {
 async fn holds(node: &Darner, digest: &str) -> Result<bool> {
     let client = reqwest::Client::builder().no_proxy().build()?;
     let url = format!("{}/file/{digest}", node.url("registry")?);
-    let answer = client.get(url).header("range", "bytes=0-0").send().await?;
-    let source = answer.headers().get("x-darner-source");
+    let response = client.get(url).header("range", "bytes=0-0").send().await?;
+    let source = response.headers().get("x-darner-source");
     Ok(source.is_some_and(|source| source == "store"))
 }
 
@@ -92,13 +91,13 @@ async fn holds(node: &Darner, digest: &str) -> Result<bool> {
 fn replicas_hold_a_file_before_put_returns_and_expire_together() {
     scene::run("files_replicas", async |scene| {
         let web = Web::start(scene, "0").await?;
-        let cluster = cluster_of(scene, &web, 2).await?;
+        let cluster = start_cluster(scene, &web, 2).await?;
         let source = scene.path("source");
         std::fs::write(&source, vec![7; 9 * (1 << 20) + 1])?;
         let flags = ["--replicas", "2", "--ttl", "40s"];
-        let told = put(&cluster.mirrors[0], &source, &flags).await?;
-        ensure!(told.status.success(), "{told:?}");
-        let digest = printed(&told);
+        let put_output = put(&cluster.mirrors[0], &source, &flags).await?;
+        ensure!(put_output.status.success(), "{put_output:?}");
+        let digest = printed(&put_output);
         for seed in &cluster.seeds {
             ensure!(
                 holds(seed, &digest).await?,
@@ -113,13 +112,13 @@ fn replicas_hold_a_file_before_put_returns_and_expire_together() {
         let nodes = || cluster.mirrors.iter().chain(&cluster.seeds);
         for node in nodes() {
             let gone = async || {
-                wait::until("its time to be over", async || {
+                wait::until("the file to expire", async || {
                     let held = node.metrics().await.ok()?.sum("darner_store_bytes", "");
                     (held < (1 << 20) as f64).then_some(())
                 })
                 .await
             };
-            // It takes longer than anything else that is waited for.
+            // Expiry can take longer than one wait's timeout, so wait twice.
             if gone().await.is_err() {
                 gone().await?;
             }
@@ -128,10 +127,10 @@ fn replicas_hold_a_file_before_put_returns_and_expire_together() {
             let gone = process::finish(get(node, &digest, &scene.path("gone"))?).await?;
             ensure!(gone.status.code() == Some(1), "{gone:?}");
         }
-        let more = put(&cluster.mirrors[0], &source, &["--replicas", "3"]).await?;
-        ensure!(more.status.code() == Some(1), "{more:?}");
-        let why = String::from_utf8_lossy(&more.stderr);
-        ensure!(why.contains("2 other nodes hold"), "{why}");
+        let too_many = put(&cluster.mirrors[0], &source, &["--replicas", "3"]).await?;
+        ensure!(too_many.status.code() == Some(1), "{too_many:?}");
+        let stderr = String::from_utf8_lossy(&too_many.stderr);
+        ensure!(stderr.contains("2 other nodes hold"), "{stderr}");
         Ok(())
     });
 }

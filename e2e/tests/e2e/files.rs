@@ -20,12 +20,12 @@ use futures_util::future::try_join_all;
 use reqwest::StatusCode;
 
 const MIB: u64 = 1 << 20;
-/// Large enough that a file takes many reads, and some of them are under way when it changes.
+/// Large enough that a file takes many reads, so that some are in flight when it changes.
 const LARGE: u64 = 256 * MIB + 12_345;
 
 /// Requests a URL from a node. All requests share one client: building one is slow enough for the server to time out
 /// the other connections.
-fn asked(node: &Darner, url: &str) -> Result<reqwest::RequestBuilder> {
+fn file_request(node: &Darner, url: &str) -> Result<reqwest::RequestBuilder> {
     static CLIENT: OnceLock<reqwest::Client> = OnceLock::new();
     let client = match CLIENT.get() {
         Some(client) => client,
@@ -48,9 +48,15 @@ async fn in_ranges(node: &Darner, url: &str, size: u64) -> Result<Digest> {
     ranges.reverse();
     let parts = ranges.into_iter().map(async |(start, end)| {
         let range = format!("bytes={start}-{}", end - 1);
-        let answer = asked(node, url)?.header("range", range).send().await?;
-        ensure!(answer.status() == StatusCode::PARTIAL_CONTENT, "{answer:?}");
-        Ok((start, answer.bytes().await?))
+        let response = file_request(node, url)?
+            .header("range", range)
+            .send()
+            .await?;
+        ensure!(
+            response.status() == StatusCode::PARTIAL_CONTENT,
+            "{response:?}"
+        );
+        Ok((start, response.bytes().await?))
     });
     let mut parts = try_join_all(parts).await?;
     parts.sort_by_key(|(start, _)| *start);
@@ -61,8 +67,8 @@ async fn in_ranges(node: &Darner, url: &str, size: u64) -> Result<Digest> {
     Ok(hasher.finish())
 }
 
-/// What has been sent of a file is the file, once.
-fn sent_once(web: &Web, path: &str, size: u64) -> Result<()> {
+/// Checks that the server sent the file exactly once.
+fn check_sent_once(web: &Web, path: &str, size: u64) -> Result<()> {
     let sent = web.bytes_of(path)?;
     let ratio = sent as f64 / size as f64;
     ensure!(
@@ -73,7 +79,7 @@ fn sent_once(web: &Web, path: &str, size: u64) -> Result<()> {
     Ok(())
 }
 
-async fn cluster_of(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
+async fn start_cluster(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
     let upstream = TestUpstream::start(scene).await?;
     TestCluster::start_beside(scene, &upstream, seeds(2).mirrors(mirrors), web).await
 }
@@ -87,9 +93,9 @@ fn curl(node: &Darner, url: &str, output: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// A node's readers of one file, each with a signature of its own: `darner get`, curl through the
-/// proxy, and one that reads ranges.
-async fn readers(
+/// Reads one file through a node in three ways, each with its own signature: `darner get`, curl through the proxy, and
+/// range requests.
+async fn read_in_three_ways(
     scene: &Scene,
     node: &Darner,
     web: &Web,
@@ -110,14 +116,14 @@ async fn readers(
     };
     let ranged = async {
         let ranged = in_ranges(node, &url("ranges"), size).await?;
-        ensure!(ranged == digest, "ranges make another file");
+        ensure!(ranged == digest, "the ranges do not add up to the file");
         Ok(())
     };
     tokio::try_join!(got, curled, ranged).map(drop)
 }
 
-/// Bytes of the large file: e2e/bench makes it a gigabyte.
-fn large() -> Result<u64> {
+/// The size of the large file; e2e/bench raises it to a gigabyte.
+fn large_size() -> Result<u64> {
     match place::setting("DARNER_FILE_MIB") {
         Some(mib) => Ok(mib.parse::<u64>()? * MIB),
         None => Ok(LARGE),
@@ -128,43 +134,43 @@ fn large() -> Result<u64> {
 fn a_signed_file_is_read_from_its_server_once() {
     scene::run("files_signed", async |scene| {
         let web = Web::start(scene, "0").await?;
-        let size = large()?;
+        let size = large_size()?;
         let digest = web.put("signed/model.bin", size, (1, 100))?;
         let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(4);
         let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         let all = cluster.mirrors.iter();
-        let all = all.map(|node| readers(scene, node, &web, (size, digest)));
+        let all = all.map(|node| read_in_three_ways(scene, node, &web, (size, digest)));
         try_join_all(all).await?;
-        let (took, sent) = (began.elapsed(), web.bytes_of("signed/model.bin")?);
+        let (took, sent) = (started.elapsed(), web.bytes_of("signed/model.bin")?);
         println!(
             "{} MiB to 12 readers on 4 nodes: {sent} bytes sent of {size}, {:.1} s",
             size / MIB,
             took.as_secs_f64()
         );
-        sent_once(&web, "signed/model.bin", size)?;
+        check_sent_once(&web, "signed/model.bin", size)?;
         // A client that the server refuses is refused even though every node holds the file.
         for url in [
             format!("{}?id=1&X-Sig=forged", web.url("signed/model.bin")),
             web.url("signed/model.bin"),
         ] {
             for node in cluster.mirrors.iter().chain(&cluster.seeds) {
-                let answer = asked(node, &url)?.send().await?;
-                ensure!(answer.status() == StatusCode::FORBIDDEN, "{answer:?}");
-                ensure!(!answer.headers().contains_key("x-darner-source"));
+                let response = file_request(node, &url)?.send().await?;
+                ensure!(response.status() == StatusCode::FORBIDDEN, "{response:?}");
+                ensure!(!response.headers().contains_key("x-darner-source"));
             }
         }
         // Content behind a signature is not served by digest either.
         let by_digest = format!("{}/file/{digest}", cluster.mirrors[0].url("registry")?);
-        let answer = reqwest::get(by_digest).await?;
-        ensure!(answer.status() == StatusCode::NOT_FOUND, "{answer:?}");
+        let response = reqwest::get(by_digest).await?;
+        ensure!(response.status() == StatusCode::NOT_FOUND, "{response:?}");
         Ok(())
     });
 }
 
 /// The file at `path` changes while a cluster reads it.
-fn changed(name: &str, path: &str) {
+fn read_while_changing(name: &str, path: &str) {
     scene::run(name, async |scene| {
         // Slow enough to be changed in the middle.
         let web = Web::start(scene, "10m").await?;
@@ -184,9 +190,9 @@ fn changed(name: &str, path: &str) {
             web.put(path, size, (2, 100))
         };
         let early = cluster.mirrors.iter().map(async |node| {
-            let answer = asked(node, &url)?.send().await?;
-            let served = answer.status().is_success();
-            let bytes = answer.bytes().await.ok().filter(|_| served);
+            let response = file_request(node, &url)?.send().await?;
+            let served = response.status().is_success();
+            let bytes = response.bytes().await.ok().filter(|_| served);
             Ok::<_, anyhow::Error>(bytes.map(|bytes| Digest::sha256(&bytes)))
         });
         let commands = cluster.mirrors.iter().flat_map(|node| {
@@ -198,21 +204,22 @@ fn changed(name: &str, path: &str) {
             ]
         });
         let commands = commands.map(async |(command, output)| {
-            let ended = process::finish(command?).await?;
-            let whole = ended.status.success();
-            whole.then(|| digest_of(&output)).transpose()
+            let finished = process::finish(command?).await?;
+            let succeeded = finished.status.success();
+            succeeded.then(|| digest_of(&output)).transpose()
         });
-        let (new, early, told) = tokio::join!(change, try_join_all(early), try_join_all(commands));
+        let (new, early, command_digests) =
+            tokio::join!(change, try_join_all(early), try_join_all(commands));
         let new = new?;
-        ensure!(new != old, "another version");
-        for found in early?.into_iter().chain(told?).flatten() {
+        ensure!(new != old, "the file did not change");
+        for found in early?.into_iter().chain(command_digests?).flatten() {
             ensure!(found == old || found == new, "a mixture of both versions");
         }
         // New requests get the new version.
         let late = cluster.mirrors.iter().map(async |node| {
-            let answer = asked(node, &url)?.send().await?;
-            ensure!(answer.status() == StatusCode::OK, "{answer:?}");
-            Ok(Digest::sha256(&answer.bytes().await?))
+            let response = file_request(node, &url)?.send().await?;
+            ensure!(response.status() == StatusCode::OK, "{response:?}");
+            Ok(Digest::sha256(&response.bytes().await?))
         });
         for found in try_join_all(late).await? {
             ensure!(found == new, "the new version is not served");
@@ -223,12 +230,12 @@ fn changed(name: &str, path: &str) {
 
 #[test]
 fn a_file_that_changes_is_read_whole_or_not_at_all() {
-    changed("files_changed", "open/tagged");
+    read_while_changing("files_changed", "open/tagged");
 }
 
 #[test]
 fn a_changing_file_versioned_by_date_is_read_whole_or_not_at_all() {
-    changed("files_changed_dated", "plain/dated");
+    read_while_changing("files_changed_dated", "plain/dated");
 }
 
 #[test]
@@ -236,58 +243,66 @@ fn unversioned_and_per_caller_files_are_not_shared() {
     scene::run("files_not_shared", async |scene| {
         let web = Web::start(scene, "0").await?;
         let size = 3 * MIB;
-        let bare = web.put("bare/file", size, (1, 100))?;
-        let mine = web.put("mine/file", size, (2, 100))?;
+        let unversioned = web.put("bare/file", size, (1, 100))?;
+        let per_caller = web.put("mine/file", size, (2, 100))?;
         let moved = web.put("open/file", size, (3, 100))?;
-        let cluster = cluster_of(scene, &web, 2).await?;
+        let cluster = start_cluster(scene, &web, 2).await?;
         for node in &cluster.mirrors {
-            let answer = asked(node, &web.url("bare/file"))?.send().await?;
-            ensure!(!answer.headers().contains_key("x-darner-source"));
-            ensure!(Digest::sha256(&answer.bytes().await?) == bare);
-            // With the digest told, it is known by that.
-            let answer = asked(node, &web.url("bare/file"))?;
-            let answer = answer.header("darner-digest", bare.to_string());
-            let answer = answer.send().await?;
-            ensure!(answer.headers().contains_key("x-darner-source"));
-            ensure!(Digest::sha256(&answer.bytes().await?) == bare);
+            let response = file_request(node, &web.url("bare/file"))?.send().await?;
+            ensure!(!response.headers().contains_key("x-darner-source"));
+            ensure!(Digest::sha256(&response.bytes().await?) == unversioned);
+            // If the client supplies the digest, the file can be shared.
+            let response = file_request(node, &web.url("bare/file"))?;
+            let response = response.header("darner-digest", unversioned.to_string());
+            let response = response.send().await?;
+            ensure!(response.headers().contains_key("x-darner-source"));
+            ensure!(Digest::sha256(&response.bytes().await?) == unversioned);
             // A per-caller file stays on this node, and the server is asked for each caller.
-            let right = async || {
-                let right = asked(node, &web.url("mine/file"))?;
-                Ok::<_, anyhow::Error>(right.header("authorization", "Bearer right").send().await?)
+            let authorised = async || {
+                let authorised = file_request(node, &web.url("mine/file"))?;
+                Ok::<_, anyhow::Error>(
+                    authorised
+                        .header("authorization", "Bearer right")
+                        .send()
+                        .await?,
+                )
             };
-            ensure!(Digest::sha256(&right().await?.bytes().await?) == mine);
-            wait::until("it to be kept", async || {
-                let again = right().await.ok()?;
+            ensure!(Digest::sha256(&authorised().await?.bytes().await?) == per_caller);
+            wait::until("the file to be stored", async || {
+                let again = authorised().await.ok()?;
                 (again.headers().get("x-darner-source")? == "store").then_some(())
             })
             .await?;
-            ensure!(Digest::sha256(&right().await?.bytes().await?) == mine);
+            ensure!(Digest::sha256(&authorised().await?.bytes().await?) == per_caller);
             for wrong in [Some("Bearer wrong"), None] {
-                let request = asked(node, &web.url("mine/file"))?;
+                let request = file_request(node, &web.url("mine/file"))?;
                 let request = match wrong {
                     Some(wrong) => request.header("authorization", wrong),
                     None => request,
                 };
-                let answer = request.send().await?;
-                ensure!(answer.status() == StatusCode::UNAUTHORIZED, "{answer:?}");
+                let response = request.send().await?;
+                ensure!(
+                    response.status() == StatusCode::UNAUTHORIZED,
+                    "{response:?}"
+                );
             }
             // Redirects are followed, but not to internal addresses.
-            let answer = asked(node, &web.url("moved/file"))?.send().await?;
-            ensure!(Digest::sha256(&answer.bytes().await?) == moved);
-            let answer = asked(node, &web.url("inside/file"))?.send().await?;
-            ensure!(answer.status() == StatusCode::BAD_GATEWAY, "{answer:?}");
-            let answer = asked(node, &web.url("open/none"))?.send().await?;
-            ensure!(answer.status() == StatusCode::NOT_FOUND, "{answer:?}");
+            let response = file_request(node, &web.url("moved/file"))?.send().await?;
+            ensure!(Digest::sha256(&response.bytes().await?) == moved);
+            let response = file_request(node, &web.url("inside/file"))?.send().await?;
+            ensure!(response.status() == StatusCode::BAD_GATEWAY, "{response:?}");
+            let response = file_request(node, &web.url("open/none"))?.send().await?;
+            ensure!(response.status() == StatusCode::NOT_FOUND, "{response:?}");
         }
         // Each node read the per-caller file itself.
         let sent = web.sent()?;
-        let of_mine = sent
+        let per_caller_reads = sent
             .iter()
             .filter(|sent| sent.path == "/mine/file" && sent.bytes >= size);
-        ensure!(of_mine.count() == 2, "{sent:?}");
-        // Twice straight, and once for the cluster.
+        ensure!(per_caller_reads.count() == 2, "{sent:?}");
+        // Once for each request without a digest, and once for the whole cluster with it.
         ensure!(web.bytes_of("bare/file")? == 3 * size, "{:?}", web.sent()?);
-        sent_once(&web, "open/file", size)
+        check_sent_once(&web, "open/file", size)
     });
 }
 
@@ -295,7 +310,7 @@ fn unversioned_and_per_caller_files_are_not_shared() {
 fn a_file_put_on_one_node_can_be_read_on_another() {
     scene::run("files_put", async |scene| {
         let web = Web::start(scene, "0").await?;
-        let cluster = cluster_of(scene, &web, 3).await?;
+        let cluster = start_cluster(scene, &web, 3).await?;
         let source: PathBuf = scene.path("source");
         let bytes: Vec<u8> = (0..5 * MIB + 7).map(|byte| (byte % 251) as u8).collect();
         std::fs::write(&source, &bytes)?;
@@ -309,8 +324,9 @@ fn a_file_put_on_one_node_can_be_read_on_another() {
             run(get(node, &digest, &output)?).await?;
             ensure!(std::fs::read(&output)? == bytes, "{}", node.name());
         }
-        let none = Digest::sha256(b"nobody has this").to_string();
-        let failed = process::finish(get(&cluster.mirrors[1], &none, &scene.path("none"))?).await?;
+        let unknown = Digest::sha256(b"nobody has this").to_string();
+        let failed =
+            process::finish(get(&cluster.mirrors[1], &unknown, &scene.path("none"))?).await?;
         ensure!(failed.status.code() == Some(1), "{failed:?}");
         ensure!(!scene.path("none").exists());
         Ok(())

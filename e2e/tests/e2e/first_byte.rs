@@ -18,21 +18,21 @@ use sha2::{Digest as _, Sha256};
 
 /// A piece takes eight seconds at this rate.
 const RATE: u64 = MIN_PIECE_LENGTH / 8;
-/// At this one half a minute, which is longer than a client is kept without headers.
-const TRICKLE: u64 = MIN_PIECE_LENGTH / 32;
-/// Far less than a piece takes, and more than everything else does on a busy machine.
-const SOON: Duration = Duration::from_secs(4);
+/// A piece takes half a minute at this rate, longer than the mirror lets a client wait for headers.
+const TRICKLE_RATE: u64 = MIN_PIECE_LENGTH / 32;
+/// Much shorter than a piece takes, but enough for all other work on a busy machine.
+const FIRST_BYTE_LIMIT: Duration = Duration::from_secs(4);
 /// A small blob takes a tenth of this; a mirror that waited for peers would take longer.
-const AT_ONCE: Duration = Duration::from_millis(300);
+const SMALL_BLOB_LIMIT: Duration = Duration::from_millis(300);
 
 /// A delay in seconds that must not make the registry count as down.
-const LATE: u64 = 6;
-const VERY_LATE: u64 = 18;
+const DELAY_SECS: u64 = 6;
+const LONG_DELAY_SECS: u64 = 18;
 /// The time that a small registry takes to restart.
-const AWAY: Duration = Duration::from_secs(6);
+const DOWNTIME: Duration = Duration::from_secs(6);
 
-/// The time of all layers together: longer than any idle timeout.
-const IN_TURN: Duration = Duration::from_secs(20);
+/// The download time of all layers together: longer than any idle timeout.
+const ALL_LAYERS_TIME: Duration = Duration::from_secs(20);
 
 /// Layers queued at a slow registry keep both their clients and their leases.
 #[test]
@@ -48,7 +48,7 @@ fn layers_queue_at_a_slow_registry() {
             .await?;
         let layers = image.own_layers()?;
         let bytes: u64 = layers.iter().map(|layer| layer.size).sum();
-        upstream.throttle(Some(bytes / IN_TURN.as_secs()));
+        upstream.throttle(Some(bytes / ALL_LAYERS_TIME.as_secs()));
         let pulls = layers.iter().map(|layer| client.blob(image, layer));
         let cuts: u32 = try_join_all(pulls)
             .await?
@@ -60,13 +60,15 @@ fn layers_queue_at_a_slow_registry() {
     });
 }
 
-/// Some registries begin late, as caches do that fetch a layer first.
+/// Some registries are slow to send the first byte, such as caches that fetch the layer first.
 #[test]
 fn the_mirror_waits_for_a_registry_with_a_late_first_byte() {
     scene::run("first_byte_late", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Late(LATE)).method(Method::GET));
+        upstream.rule(
+            InjectionRule::new("/blobs/", InjectedFault::Late(DELAY_SECS)).method(Method::GET),
+        );
         let image = &upstream.images.middle;
         let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         let pulled = client.blob(image, image.largest()?).await?;
@@ -75,14 +77,14 @@ fn the_mirror_waits_for_a_registry_with_a_late_first_byte() {
     });
 }
 
-/// One node asks for all, and the others wait for it.
+/// One node resolves the tag, and the other nodes wait for its result.
 #[test]
 fn a_slow_tag_lookup_is_sent_upstream_once() {
     scene::run("first_byte_tag", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
         upstream.rule(
-            InjectionRule::new("/manifests/", InjectedFault::Late(LATE)).method(Method::HEAD),
+            InjectionRule::new("/manifests/", InjectedFault::Late(DELAY_SECS)).method(Method::HEAD),
         );
         let image = &upstream.images.tiny;
         cluster.pull_everywhere(image).await?;
@@ -98,7 +100,7 @@ fn a_pull_survives_a_registry_slower_than_the_client_timeout() {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         upstream.rule(
-            InjectionRule::new("/blobs/", InjectedFault::Late(VERY_LATE)).method(Method::GET),
+            InjectionRule::new("/blobs/", InjectedFault::Late(LONG_DELAY_SECS)).method(Method::GET),
         );
         let image = &upstream.images.tiny;
         for pulled in cluster.pull_everywhere(image).await? {
@@ -118,17 +120,17 @@ fn a_download_survives_a_registry_restart() {
         let blob = image.largest()?;
         upstream.throttle(Some(blob.size / 4));
         let client = TestClient::new(&up, NAME)?;
-        let mut answer = client
+        let mut response = client
             .request(Method::GET, &image.blob_path(blob))
             .send()
             .await?;
-        ensure!(answer.status() == 200, "{}", answer.status());
-        let mut length = answer.chunk().await?.context("no bytes")?.len();
+        ensure!(response.status() == 200, "{}", response.status());
+        let mut length = response.chunk().await?.context("no bytes")?.len();
         upstream.off();
-        tokio::time::sleep(AWAY).await;
+        tokio::time::sleep(DOWNTIME).await;
         upstream.on().await?;
         upstream.throttle(None);
-        while let Some(chunk) = answer.chunk().await? {
+        while let Some(chunk) = response.chunk().await? {
             length += chunk.len();
         }
         ensure!(
@@ -150,19 +152,22 @@ fn a_mirror_waiting_for_its_seed_does_not_also_read_a_slow_registry() {
         let image = &upstream.images.middle;
         let blob = image.largest()?;
         let path = format!("{}/blobs/{}", image.repository, blob.digest);
-        let clients = cluster.mirrors.iter().map(|one| TestClient::new(one, NAME));
+        let clients = cluster
+            .mirrors
+            .iter()
+            .map(|mirror| TestClient::new(mirror, NAME));
         let clients: Vec<_> = clients.collect::<Result<_, _>>()?;
         let manifest = format!("{}/manifests/{}", image.repository, image.tag);
         try_join_all(clients.iter().map(|client| client.get(&manifest))).await?;
 
-        upstream.throttle(Some(TRICKLE));
+        upstream.throttle(Some(TRICKLE_RATE));
         let requests = clients.iter();
-        let answers = requests.map(|client| client.request(Method::GET, &path).send());
-        let answers = try_join_all(answers).await?;
+        let responses = requests.map(|client| client.request(Method::GET, &path).send());
+        let responses = try_join_all(responses).await?;
         upstream.throttle(None);
-        for answer in answers {
-            ensure!(answer.status() == 200, "{}", answer.status());
-            let body = answer.bytes().await?;
+        for response in responses {
+            ensure!(response.status() == 200, "{}", response.status());
+            let body = response.bytes().await?;
             ensure!(
                 Sha256::digest(&body)[..] == *blob.digest.hash(),
                 "wrong bytes"
@@ -192,14 +197,14 @@ mod timed {
             let path = format!("{}/blobs/{}", image.repository, blob.digest);
 
             upstream.throttle(Some(RATE));
-            let begun = Instant::now();
-            let mut answer = client.request(Method::GET, &path).send().await?;
-            ensure!(answer.status() == 200, "{}", answer.status());
-            let source = answer.headers().get(SOURCE).context("no source")?;
+            let started = Instant::now();
+            let mut response = client.request(Method::GET, &path).send().await?;
+            ensure!(response.status() == 200, "{}", response.status());
+            let source = response.headers().get(SOURCE).context("no source")?;
             ensure!(source == "upstream", "{source:?}");
-            let first = answer.chunk().await?.context("no bytes")?;
-            let took = begun.elapsed();
-            ensure!(took < SOON, "the first byte took {took:?}");
+            let first = response.chunk().await?.context("no bytes")?;
+            let took = started.elapsed();
+            ensure!(took < FIRST_BYTE_LIMIT, "the first byte took {took:?}");
             ensure!(
                 (first.len() as u64) < MIN_PIECE_LENGTH,
                 "{} bytes at once",
@@ -210,7 +215,7 @@ mod timed {
             let mut whole = Sha256::new();
             whole.update(&first);
             let mut length = first.len() as u64;
-            while let Some(chunk) = answer.chunk().await? {
+            while let Some(chunk) = response.chunk().await? {
                 whole.update(&chunk);
                 length += chunk.len() as u64;
             }
@@ -220,7 +225,8 @@ mod timed {
         });
     }
 
-    /// Readers of archives, tables and lazily pulled layers begin at the end: they do not wait for all that lies before it.
+    /// Readers of archives, tables and lazily pulled layers start at the end, and must not wait for the preceding
+    /// bytes.
     #[test]
     fn the_last_bytes_do_not_wait_for_the_whole() {
         scene::run("first_byte_last", async |scene| {
@@ -229,8 +235,8 @@ mod timed {
             let client = TestClient::new(&up, NAME)?;
             let image = &upstream.images.big;
             let blob = image.largest()?;
-            upstream.throttle(Some(blob.size / (10 * SOON.as_secs())));
-            let begun = Instant::now();
+            upstream.throttle(Some(blob.size / (10 * FIRST_BYTE_LIMIT.as_secs())));
+            let started = Instant::now();
             let tail = client
                 .request(Method::GET, &image.blob_path(blob))
                 .header(http::header::RANGE, "bytes=-8")
@@ -238,13 +244,16 @@ mod timed {
                 .await?;
             ensure!(tail.status() == 206, "{}", tail.status());
             let tail = tail.bytes().await?;
-            let took = begun.elapsed();
-            ensure!(took < SOON, "they took {took:?}");
+            let took = started.elapsed();
+            ensure!(took < FIRST_BYTE_LIMIT, "the last bytes took {took:?}");
 
             upstream.throttle(None);
             let whole = client.request(Method::GET, &image.blob_path(blob));
             let whole = whole.send().await?.bytes().await?;
-            ensure!(tail.len() == 8 && whole.ends_with(&tail), "other bytes");
+            ensure!(
+                tail.len() == 8 && whole.ends_with(&tail),
+                "the last bytes are wrong"
+            );
             client.pull(image).await?;
             upstream.read_once(image)
         });
@@ -259,13 +268,16 @@ mod timed {
             let mirror = Darner::start(scene, "mirror", "mirror", &settings).await?;
             let client = TestClient::new(&mirror, NAME)?;
             let image = &upstream.images.multi;
-            let begun = Instant::now();
+            let started = Instant::now();
             for blob in &image.blobs {
-                let answer = client.get(&image.blob_path(blob)).await?;
-                ensure!(answer.status == 200, "{}", answer.describe());
+                let response = client.get(&image.blob_path(blob)).await?;
+                ensure!(response.status == 200, "{}", response.describe());
             }
-            let (took, blobs) = (begun.elapsed(), image.blobs.len() as u32);
-            ensure!(took < AT_ONCE * blobs, "{blobs} blobs took {took:?}");
+            let (took, blobs) = (started.elapsed(), image.blobs.len() as u32);
+            ensure!(
+                took < SMALL_BLOB_LIMIT * blobs,
+                "{blobs} blobs took {took:?}"
+            );
             upstream.read_once(image)
         });
     }

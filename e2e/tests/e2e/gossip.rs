@@ -14,21 +14,21 @@ use darner_e2e::{place, raw, scene, wait};
 use darner_service::gossip::members::KEEPERS;
 use futures_util::future::try_join_all;
 
-/// Schedulers that are back are used again within this time.
-const HANDED_BACK: Duration = Duration::from_secs(10);
+/// Mirrors must use a restarted scheduler again within this time.
+const HAND_BACK_LIMIT: Duration = Duration::from_secs(10);
 /// Mirrors that lose their schedulers.
 const MIRRORS: usize = 8;
-/// Sessions when they keep the table among themselves.
+/// The number of sessions while the mirrors keep the table of holders themselves.
 const SESSIONS: f64 = (MIRRORS * KEEPERS) as f64;
-/// Members whose cost is measured, and for how long: DARNER_MEMBERS=30 does it in earnest.
-const MEASURED: usize = 6;
-const MEASURED_FOR: Duration = Duration::from_secs(4);
+/// The default number of members and duration of the idle measurement. Set DARNER_MEMBERS=30 for a full one.
+const IDLE_MEMBERS: usize = 6;
+const IDLE_TIME: Duration = Duration::from_secs(4);
 /// The largest CPU share of an idle member in a debug build.
-const SHARE: f64 = 0.05;
-/// Bytes a second: slow enough that something can happen in the middle of a pull.
-const SLOW: u64 = 8 << 20;
+const MAX_CPU_SHARE: f64 = 0.05;
+/// In bytes per second; slow enough to inject a failure in the middle of a pull.
+const SLOW_RATE: u64 = 8 << 20;
 
-async fn known_to_each_other(mirrors: &[Darner]) -> Result<()> {
+async fn wait_for_full_membership(mirrors: &[Darner]) -> Result<()> {
     for mirror in mirrors {
         wait::until("every mirror knows all others", async || {
             let metrics = mirror.metrics().await.ok()?;
@@ -40,14 +40,14 @@ async fn known_to_each_other(mirrors: &[Darner]) -> Result<()> {
 }
 
 /// Waits until these processes' schedulers have `hosts` sessions in total.
-async fn attended(processes: &[&Darner], hosts: f64) -> Result<()> {
-    wait::until("so many hosts attend", async || {
-        let mut attended = 0.0;
+async fn wait_for_sessions(processes: &[&Darner], hosts: f64) -> Result<()> {
+    wait::until("the expected number of scheduler sessions", async || {
+        let mut sessions = 0.0;
         for process in processes {
             let metrics = process.metrics().await.ok()?;
-            attended += metrics.sum("darner_scheduler_hosts", "");
+            sessions += metrics.sum("darner_scheduler_hosts", "");
         }
-        (attended == hosts).then_some(())
+        (sessions == hosts).then_some(())
     })
     .await
 }
@@ -59,14 +59,14 @@ fn a_non_member_gets_nothing_from_any_port_of_a_member() {
         let members = members::start(scene, &upstream, 2).await?;
         let image = &upstream.images.tiny;
         members::pull_everywhere(&members, image).await?;
-        for what in ["pieces", "scheduler"] {
-            let address = members[0].address(what)?;
+        for listener in ["pieces", "scheduler"] {
+            let address = members[0].address(listener)?;
             for path in ["/v1/gossip", "/v1/resolve"] {
                 let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n");
-                let answer = raw::exchange(address, request.as_bytes()).await?;
+                let response = raw::exchange(address, request.as_bytes()).await?;
                 ensure!(
-                    !answer.starts_with(b"HTTP/"),
-                    "{what}{path} answered in plain text"
+                    !response.starts_with(b"HTTP/"),
+                    "{listener}{path} answered in plain text"
                 );
             }
         }
@@ -82,9 +82,9 @@ fn a_non_member_gets_nothing_from_any_port_of_a_member() {
             (refused > 2.0).then_some(())
         })
         .await?;
-        for (process, knows) in [(&members[0], 2.0), (&members[1], 2.0), (&stranger, 1.0)] {
+        for (process, expected) in [(&members[0], 2.0), (&members[1], 2.0), (&stranger, 1.0)] {
             let known = process.metrics().await?.require("darner_gossip_members")?;
-            ensure!(known == knows, "{} knows {known}", process.name());
+            ensure!(known == expected, "{} knows {known}", process.name());
         }
         Ok(())
     });
@@ -97,7 +97,7 @@ mod timed {
     fn members_take_over_when_all_schedulers_die_and_hand_back_when_they_return() {
         scene::run("gossip_take_over", async |scene| {
             let upstream = TestUpstream::start(scene).await?;
-            upstream.throttle(Some(SLOW));
+            upstream.throttle(Some(SLOW_RATE));
             let cluster = TestCluster::start(scene, &upstream, seeds(0)).await?;
             let first = cluster
                 .gossiping_mirror(scene, &upstream, "mirror-1", None)
@@ -105,23 +105,23 @@ mod timed {
             let mut mirrors = vec![first];
             for number in 2..=MIRRORS {
                 let name = format!("mirror-{number}");
-                let by = Some(&mirrors[0]);
+                let contact = Some(&mirrors[0]);
                 let mirror = cluster
-                    .gossiping_mirror(scene, &upstream, &name, by)
+                    .gossiping_mirror(scene, &upstream, &name, contact)
                     .await?;
                 mirrors.push(mirror);
             }
-            known_to_each_other(&mirrors).await?;
+            wait_for_full_membership(&mirrors).await?;
             let TestCluster {
                 mut scheduler,
                 manager,
                 ..
             } = cluster;
             let mut second = add_scheduler(scene, &manager, "scheduler-2").await?;
-            attended(&[&scheduler], MIRRORS as f64).await?;
-            attended(&[&second], MIRRORS as f64).await?;
+            wait_for_sessions(&[&scheduler], MIRRORS as f64).await?;
+            wait_for_sessions(&[&second], MIRRORS as f64).await?;
             let all: Vec<_> = mirrors.iter().collect();
-            attended(&all, 0.0).await?;
+            wait_for_sessions(&all, 0.0).await?;
             let image = &upstream.images.middle;
             let clients = members::clients(&mirrors)?;
             pull_while(&clients, image, async {
@@ -134,18 +134,18 @@ mod timed {
             ensure!(ratio <= 1.05, "{ratio}:\n{}", upstream.ledger().describe());
             // A pull that begins without any scheduler.
             upstream.throttle(None);
-            attended(&all, SESSIONS).await?;
+            wait_for_sessions(&all, SESSIONS).await?;
             let image = &upstream.images.multi;
             members::pull_everywhere(&mirrors, image).await?;
             upstream.read_once(image)?;
-            let back = Instant::now();
+            let restarted = Instant::now();
             scheduler.restart().await?;
-            attended(&[&scheduler], MIRRORS as f64).await?;
-            attended(&all, 0.0).await?;
-            let took = back.elapsed();
-            ensure!(took < HANDED_BACK, "handed back after {took:?}");
+            wait_for_sessions(&[&scheduler], MIRRORS as f64).await?;
+            wait_for_sessions(&all, 0.0).await?;
+            let took = restarted.elapsed();
+            ensure!(took < HAND_BACK_LIMIT, "handed back after {took:?}");
             second.restart().await?;
-            attended(&[&second], MIRRORS as f64).await?;
+            wait_for_sessions(&[&second], MIRRORS as f64).await?;
             members::pull_everywhere(&mirrors, &upstream.images.tiny).await?;
             upstream.read_once(&upstream.images.tiny)?;
             drop(manager);
@@ -157,27 +157,27 @@ mod timed {
     fn members_that_have_nothing_to_do_cost_little() {
         let (count, time) = match place::setting("DARNER_MEMBERS") {
             Some(count) => (count.parse().expect("a number"), Duration::from_secs(40)),
-            None => (MEASURED, MEASURED_FOR),
+            None => (IDLE_MEMBERS, IDLE_TIME),
         };
         scene::run("gossip_idle", async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             let members = members::start(scene, &upstream, count).await?;
-            // What is measured is a length of time, after what joining costs.
+            // Let the work of joining finish before measuring.
             tokio::time::sleep(time / 4).await;
-            let spent = async || {
-                let spent = members.iter().map(async |member| {
+            let cpu_seconds = async || {
+                let cpu_seconds = members.iter().map(async |member| {
                     let metrics = member.metrics().await?;
                     metrics.require("process_cpu_seconds_total")
                 });
-                try_join_all(spent).await
+                try_join_all(cpu_seconds).await
             };
-            let (before, began) = (spent().await?, Instant::now());
+            let (before, started) = (cpu_seconds().await?, Instant::now());
             tokio::time::sleep(time).await;
-            let (after, took) = (spent().await?, began.elapsed().as_secs_f64());
+            let (after, took) = (cpu_seconds().await?, started.elapsed().as_secs_f64());
             let shares = before.iter().zip(&after);
             let mut shares: Vec<_> = shares.map(|(old, new)| (new - old) / took).collect();
             shares.sort_by(f64::total_cmp);
-            let percent = |place: usize| 100.0 * shares[place];
+            let percent = |index: usize| 100.0 * shares[index];
             println!(
                 "{count} members over {took:.0} s: {:.2} to {:.2} % of a core each, the median {:.2} %; \
                  those that keep the table from {:.2} %",
@@ -186,7 +186,7 @@ mod timed {
                 percent(count / 2),
                 percent(count.saturating_sub(KEEPERS))
             );
-            ensure!(shares[count - 1] < SHARE, "{shares:?}");
+            ensure!(shares[count - 1] < MAX_CPU_SHARE, "{shares:?}");
             Ok(())
         });
     }

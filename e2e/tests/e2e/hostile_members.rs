@@ -23,13 +23,13 @@ use prost::Message as _;
 use tokio::task::JoinSet;
 
 /// The time limit for a pull despite a lying member: mirrors soon back off from a peer that sends nothing.
-const IN_TIME: Duration = Duration::from_secs(30);
+const PULL_LIMIT: Duration = Duration::from_secs(30);
 /// How long the flood lasts.
-const FLOOD: Duration = Duration::from_secs(6);
+const FLOOD_TIME: Duration = Duration::from_secs(6);
 /// Connections that flood at once.
-const FLOODING: usize = 4;
+const FLOOD_CONNECTIONS: usize = 4;
 /// How much a member's memory may grow during a flood.
-const MORE_MEMORY: u64 = 96 << 20;
+const MAX_MEMORY_GROWTH: u64 = 96 << 20;
 
 #[test]
 fn a_member_that_lies_about_its_content_blocks_no_pull() {
@@ -40,7 +40,7 @@ fn a_member_that_lies_about_its_content_blocks_no_pull() {
         let liar = TestMember::by_key(scene, &members::key(scene)?, "liar").await?;
         let keys: Vec<_> = image.manifests.iter().chain(&image.blobs).collect();
         let keys: Vec<_> = keys.into_iter().map(|blob| blob.digest).collect();
-        // Over when this is dropped.
+        // Dropping this ends the sessions.
         let mut sessions = JoinSet::new();
         for member in &members {
             let session = liar.attend(&Port::of(member, "scheduler")?).await?;
@@ -51,9 +51,13 @@ fn a_member_that_lies_about_its_content_blocks_no_pull() {
             session.say(all).await?;
             sessions.spawn(session.ignore());
         }
-        let began = Instant::now();
+        let started = Instant::now();
         members::pull_everywhere(&members, &image).await?;
-        ensure!(began.elapsed() < IN_TIME, "took {:?}", began.elapsed());
+        ensure!(
+            started.elapsed() < PULL_LIMIT,
+            "took {:?}",
+            started.elapsed()
+        );
         let ratio = upstream.ledger().ratio(&image);
         ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.ledger().describe());
         // The liar still claims the blobs, beside their real holders.
@@ -64,7 +68,7 @@ fn a_member_that_lies_about_its_content_blocks_no_pull() {
     });
 }
 
-fn packet(from: &Member, said: &[(&Member, wire::GossipState)]) -> Result<Bytes> {
+fn packet(from: &Member, updates: &[(&Member, wire::GossipState)]) -> Result<Bytes> {
     let head = wire::GossipHead {
         from: Some(from.into()),
         to: Some(from.into()),
@@ -72,8 +76,8 @@ fn packet(from: &Member, said: &[(&Member, wire::GossipState)]) -> Result<Bytes>
         ..wire::GossipHead::default()
     };
     let mut packet = head.encode_length_delimited_to_vec();
-    packet.extend(u16::try_from(said.len())?.to_be_bytes());
-    for (member, state) in said {
+    packet.extend(u16::try_from(updates.len())?.to_be_bytes());
+    for (member, state) in updates {
         let update = wire::GossipUpdate {
             member: Some((*member).into()),
             incarnation: 0,
@@ -90,12 +94,12 @@ async fn send(guest: &TestMember, to: &Darner, packet: Bytes) -> Result<u16> {
     Ok(guest.ask(&port, request.body(packet)?).await?.0)
 }
 
-async fn count(member: &Darner, metric: &str) -> Result<f64> {
+async fn metric_value(member: &Darner, metric: &str) -> Result<f64> {
     member.metrics().await?.require(metric)
 }
 
-/// A name that is first in the order in which members keep the table.
-fn first_of(members: &[Darner]) -> Result<String> {
+/// Finds a name that outranks all members as keeper of the table of holders.
+fn top_ranked_name(members: &[Darner]) -> Result<String> {
     let mut best = 0;
     for member in members {
         best = best.max(rank(&member.name().parse()?));
@@ -114,7 +118,7 @@ fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
     scene::run("hostile_claims", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let members = members::start(scene, &upstream, 3).await?;
-        let name = first_of(&members)?;
+        let name = top_ranked_name(&members)?;
         let liar = TestMember::by_key(scene, &members::key(scene)?, &name).await?;
         let record = |id: &str, port: u16| {
             anyhow::Ok(Member {
@@ -130,30 +134,38 @@ fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
         };
         // A record in another member's name is ignored.
         let other = record("member-2", 9)?;
-        let farewell = packet(&other, &[(&other, wire::GossipState::Down)])?;
+        let forged_down = packet(&other, &[(&other, wire::GossipState::Down)])?;
         for member in &members {
-            send(&liar, member, farewell.clone()).await?;
-            let refused = count(member, "darner_gossip_refused_packets").await?;
-            ensure!(refused > 0.0, "{} heard it", member.name());
+            send(&liar, member, forged_down.clone()).await?;
+            let refused = metric_value(member, "darner_gossip_refused_packets").await?;
+            ensure!(
+                refused > 0.0,
+                "{} accepted the forged record",
+                member.name()
+            );
         }
         // In its own name it claims the table at an unreachable address, and declares all other members dead.
-        let itself = record(&name, 9)?;
-        let mut said = vec![(itself.clone(), wire::GossipState::Alive)];
-        for member in liar_lists(&liar, &members[0]).await? {
-            said.push((member, wire::GossipState::Down));
+        let own_record = record(&name, 9)?;
+        let mut updates = vec![(own_record.clone(), wire::GossipState::Alive)];
+        for member in fetch_members(&liar, &members[0]).await? {
+            updates.push((member, wire::GossipState::Down));
         }
-        let said: Vec<_> = said
+        let updates: Vec<_> = updates
             .iter()
             .map(|(member, state)| (member, *state))
             .collect();
-        let claim = packet(&itself, &said)?;
+        let claim = packet(&own_record, &updates)?;
         for member in &members {
             send(&liar, member, claim.clone()).await?;
         }
         let image = &upstream.images.middle;
-        let began = Instant::now();
+        let started = Instant::now();
         members::pull_everywhere(&members, image).await?;
-        ensure!(began.elapsed() < IN_TIME, "took {:?}", began.elapsed());
+        ensure!(
+            started.elapsed() < PULL_LIMIT,
+            "took {:?}",
+            started.elapsed()
+        );
         let ratio = upstream.ledger().ratio(image);
         ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.ledger().describe());
         // The unreachable member is soon removed, and the rest stay.
@@ -161,7 +173,7 @@ fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
     });
 }
 
-async fn liar_lists(guest: &TestMember, member: &Darner) -> Result<Vec<Member>> {
+async fn fetch_members(guest: &TestMember, member: &Darner) -> Result<Vec<Member>> {
     let request = Request::get(gossip::PATH).header(header::HOST, "member");
     let port = Port::of(member, "pieces")?;
     let (_, body) = guest.ask(&port, request.body(Bytes::new())?).await?;
@@ -177,7 +189,7 @@ fn memory(process: &Darner) -> Result<u64> {
 }
 
 async fn flood(guest: &TestMember, members: &[Darner], seed: usize) -> Result<()> {
-    let until = Instant::now() + FLOOD;
+    let until = Instant::now() + FLOOD_TIME;
     let mut number = seed as u64;
     while Instant::now() < until {
         let member = &members[seed % members.len()];
@@ -185,7 +197,7 @@ async fn flood(guest: &TestMember, members: &[Darner], seed: usize) -> Result<()
         let session = guest.attend(&Port::of(member, "scheduler")?).await;
         if let Ok(session) = session {
             for _ in 0..2000 {
-                number += FLOODING as u64;
+                number += FLOOD_CONNECTIONS as u64;
                 let key = Digest::sha256(&number.to_be_bytes());
                 let request = number;
                 if session
@@ -197,9 +209,9 @@ async fn flood(guest: &TestMember, members: &[Darner], seed: usize) -> Result<()
                 }
             }
         }
-        let nonsense = Bytes::from(vec![7; 4000]);
-        let _ = send(guest, member, nonsense).await;
-        let _ = liar_lists(guest, member).await;
+        let garbage = Bytes::from(vec![7; 4000]);
+        let _ = send(guest, member, garbage).await;
+        let _ = fetch_members(guest, member).await;
     }
     Ok(())
 }
@@ -207,7 +219,7 @@ async fn flood(guest: &TestMember, members: &[Darner], seed: usize) -> Result<()
 async fn guests(scene: &Scene) -> Result<Vec<TestMember>> {
     let key = members::key(scene)?;
     let mut guests = Vec::new();
-    for number in 0..FLOODING {
+    for number in 0..FLOOD_CONNECTIONS {
         guests.push(TestMember::by_key(scene, &key, &format!("flood-{number}")).await?);
     }
     Ok(guests)
@@ -220,7 +232,7 @@ fn a_member_that_fakes_registry_responses_blocks_no_pull() {
         let members = members::start(scene, &upstream, 3).await?;
         let liar = TestMember::by_key(scene, &members::key(scene)?, "liar").await?;
         let image = &upstream.images.tiny;
-        let asked = ResolveRequest {
+        let resolve = ResolveRequest {
             source: Source {
                 registry: NAME.parse()?,
                 repository: image.repository.parse()?,
@@ -229,12 +241,12 @@ fn a_member_that_fakes_registry_responses_blocks_no_pull() {
             ask: ResolveMode::Held,
             quiet: MAX_QUIET,
         };
-        let asked = Bytes::from(wire::ResolveRequest::from(&asked).encode_to_vec());
+        let resolve = Bytes::from(wire::ResolveRequest::from(&resolve).encode_to_vec());
         for member in &members {
             let path = format!("{PATH_PREFIX}/resolve");
             let request = Request::post(path).header(header::HOST, "member");
             let port = Port::of(member, "pieces")?;
-            let (status, _) = liar.ask(&port, request.body(asked.clone())?).await?;
+            let (status, _) = liar.ask(&port, request.body(resolve.clone())?).await?;
             ensure!(status == 200, "{status}");
         }
         members::pull_everywhere(&members, image).await
@@ -257,9 +269,13 @@ mod timed {
             let floods = floods.map(|(seed, guest)| flood(guest, &members, seed));
             let floods = futures_util::future::try_join_all(floods);
             let pulls = async {
-                let began = Instant::now();
+                let started = Instant::now();
                 members::pull_everywhere(&members, image).await?;
-                ensure!(began.elapsed() < IN_TIME, "took {:?}", began.elapsed());
+                ensure!(
+                    started.elapsed() < PULL_LIMIT,
+                    "took {:?}",
+                    started.elapsed()
+                );
                 Ok(())
             };
             tokio::try_join!(floods, pulls)?;
@@ -268,23 +284,27 @@ mod timed {
             ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.ledger().describe());
             let mut refused = 0.0;
             for (member, before) in members.iter().zip(before) {
-                refused += count(member, "darner_gossip_refused_packets").await?;
-                let more = memory(member)?.saturating_sub(before);
-                // What the pull itself takes is bounded elsewhere and well below this.
-                ensure!(more < MORE_MEMORY, "{} took {more} bytes", member.name());
+                refused += metric_value(member, "darner_gossip_refused_packets").await?;
+                let growth = memory(member)?.saturating_sub(before);
+                // The pull's own memory use is bounded elsewhere, and is well below this limit.
+                ensure!(
+                    growth < MAX_MEMORY_GROWTH,
+                    "{} took {growth} bytes",
+                    member.name()
+                );
             }
             ensure!(
                 refused > 0.0,
-                "no nonsense was heard: this test shows nothing"
+                "no invalid packet was refused, so this test proves nothing"
             );
-            wait::until("somebody was sent away for flooding", async || {
-                let mut sent_away = 0.0;
+            wait::until("a session to be closed for flooding", async || {
+                let mut closed = 0.0;
                 for member in &members {
                     let metrics = member.metrics().await.ok()?;
                     let reason = "reason=\"flooding\"";
-                    sent_away += metrics.sum("darner_scheduler_sessions_closed_total", reason);
+                    closed += metrics.sum("darner_scheduler_sessions_closed_total", reason);
                 }
-                (sent_away > 0.0).then_some(())
+                (closed > 0.0).then_some(())
             })
             .await?;
             members::settled(&members.iter().collect::<Vec<_>>()).await

@@ -9,13 +9,13 @@ use darner_e2e::hostile::{MaliciousPeer, PeerFault};
 use darner_e2e::scene;
 use darner_e2e::upstream::{NAME, TestUpstream};
 
-/// A pull past a lying peer may take this long: a late piece is asked of another peer after two
-/// seconds, and the liar is soon left alone.
-const IN_TIME: Duration = Duration::from_secs(20);
+/// The time limit for a pull despite a lying peer: a late piece is requested from another peer after two seconds, and
+/// the mirror soon backs off from the liar.
+const PULL_LIMIT: Duration = Duration::from_secs(20);
 
-/// A seed holds the image, a liar says it does too, and a mirror pulls it from both. `counted` is
-/// what the mirror calls the failure, when it has to see one.
-fn pull_beside(name: &str, lie: PeerFault, counted: Option<&str>) {
+/// A mirror pulls an image from a seed and from a lying peer that claims to hold it. If `failure_kind` is given, the
+/// mirror's metrics must count such a failure.
+fn pull_with_lying_peer(name: &str, lie: PeerFault, failure_kind: Option<&str>) {
     scene::run(name, async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(2).plain();
@@ -32,13 +32,17 @@ fn pull_beside(name: &str, lie: PeerFault, counted: Option<&str>) {
             .pull(image)
             .await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
-        ensure!(started.elapsed() < IN_TIME, "took {:?}", started.elapsed());
+        ensure!(
+            started.elapsed() < PULL_LIMIT,
+            "took {:?}",
+            started.elapsed()
+        );
         ensure!(
             liar.asked() > 0,
-            "the liar was never asked: this test shows nothing"
+            "the liar got no request, so this test proves nothing"
         );
         let metrics = cluster.mirrors[1].metrics().await?;
-        if let Some(kind) = counted {
+        if let Some(kind) = failure_kind {
             let label = format!("kind=\"{kind}\"");
             let failures = metrics.sum("darner_piece_failures_total", &label);
             ensure!(failures > 0.0, "no {kind} counted:\n{}", metrics.text);
@@ -50,8 +54,8 @@ fn pull_beside(name: &str, lie: PeerFault, counted: Option<&str>) {
 }
 
 #[test]
-fn wrong_bytes() {
-    pull_beside(
+fn a_pull_survives_a_peer_that_sends_wrong_bytes() {
+    pull_with_lying_peer(
         "peer_wrong_bytes",
         PeerFault::WrongBytes,
         Some("wrong_bytes"),
@@ -59,23 +63,23 @@ fn wrong_bytes() {
 }
 
 #[test]
-fn too_few_bytes() {
-    pull_beside("peer_too_few", PeerFault::TooFew, Some("wrong_length"));
+fn a_pull_survives_a_peer_that_sends_too_few_bytes() {
+    pull_with_lying_peer("peer_too_few", PeerFault::TooFew, Some("wrong_length"));
 }
 
 #[test]
-fn too_many_bytes() {
-    pull_beside("peer_too_many", PeerFault::TooMany, None);
+fn a_pull_survives_a_peer_that_sends_too_many_bytes() {
+    pull_with_lying_peer("peer_too_many", PeerFault::TooMany, None);
 }
 
 #[test]
-fn a_trickle() {
-    pull_beside("peer_trickle", PeerFault::Trickle, None);
+fn a_pull_survives_a_peer_that_sends_very_slowly() {
+    pull_with_lying_peer("peer_trickle", PeerFault::Trickle, None);
 }
 
 #[test]
-fn none_of_the_announced_bytes() {
-    pull_beside("peer_not_held", PeerFault::NotHeld, None);
+fn a_pull_survives_a_peer_that_lacks_what_it_announced() {
+    pull_with_lying_peer("peer_not_held", PeerFault::NotHeld, None);
 }
 
 #[test]
@@ -91,7 +95,11 @@ fn a_lying_peer_as_only_holder_does_not_block_a_cold_pull() {
             MaliciousPeer::start(PeerFault::WrongBytes, &scheduler, honest, &image.blobs).await?;
         let started = Instant::now();
         cluster.pull_everywhere(image).await?;
-        ensure!(started.elapsed() < IN_TIME, "took {:?}", started.elapsed());
+        ensure!(
+            started.elapsed() < PULL_LIMIT,
+            "took {:?}",
+            started.elapsed()
+        );
         Ok(())
     });
 }

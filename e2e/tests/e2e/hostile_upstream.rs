@@ -1,4 +1,4 @@
-//! An upstream that refuses, fails, cuts and lies.
+//! An upstream that refuses requests, fails, truncates bodies or sends wrong bytes.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use darner_e2e::wait;
 use http::Method;
 
 /// A client has headers or an error within this time, whatever upstream does.
-const ANSWERED: Duration = Duration::from_secs(11);
+const RESPONSE_LIMIT: Duration = Duration::from_secs(11);
 
 async fn start(scene: &Scene) -> Result<(TestUpstream, Darner, TestClient)> {
     let upstream = TestUpstream::start(scene).await?;
@@ -22,9 +22,9 @@ async fn start(scene: &Scene) -> Result<(TestUpstream, Darner, TestClient)> {
     Ok((upstream, up, client))
 }
 
-async fn in_time(answer: impl Future<Output = Result<HttpAnswer>>) -> Result<HttpAnswer> {
-    let answer = tokio::time::timeout(ANSWERED, answer).await;
-    answer.context("no answer in time")?
+async fn with_timeout(response: impl Future<Output = Result<HttpAnswer>>) -> Result<HttpAnswer> {
+    let response = tokio::time::timeout(RESPONSE_LIMIT, response).await;
+    response.context("the response timed out")?
 }
 
 fn tag_path(image: &TestImage) -> String {
@@ -44,10 +44,14 @@ fn refusals_of_manifests_are_passed_on() {
                 &image.repository,
                 InjectedFault::Status(status),
             ));
-            let answer = in_time(client.get(&tag_path(image))).await?;
-            ensure!(answer.status == status, "{status}: {}", answer.describe());
-            answer.error_code()?;
-            ensure!(answer.headers.get("x-darner-source").is_none());
+            let response = with_timeout(client.get(&tag_path(image))).await?;
+            ensure!(
+                response.status == status,
+                "{status}: {}",
+                response.describe()
+            );
+            response.error_code()?;
+            ensure!(response.headers.get("x-darner-source").is_none());
         }
         Ok(())
     });
@@ -63,9 +67,9 @@ fn an_upstream_that_is_busy_or_broken_is_never_429_to_a_client() {
                 &image.repository,
                 InjectedFault::Status(status),
             ));
-            let answer = in_time(client.get(&tag_path(image))).await?;
-            ensure!(answer.status == 503, "{status}: {}", answer.describe());
-            answer.error_code()?;
+            let response = with_timeout(client.get(&tag_path(image))).await?;
+            ensure!(response.status == 503, "{status}: {}", response.describe());
+            response.error_code()?;
         }
         Ok(())
     });
@@ -94,12 +98,12 @@ fn an_unavailable_blob_is_404_before_its_first_byte() {
             client.get(&tag_path(image)).await?;
             upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Status(status)));
             let path = image.blob_path(image.largest()?);
-            let answer = in_time(client.get(&path)).await?;
-            ensure!(answer.status == 404, "{status}: {}", answer.describe());
+            let response = with_timeout(client.get(&path)).await?;
+            ensure!(response.status == 404, "{status}: {}", response.describe());
             ensure!(
-                answer.error_code()? == "BLOB_UNKNOWN",
+                response.error_code()? == "BLOB_UNKNOWN",
                 "{}",
-                answer.describe()
+                response.describe()
             );
         }
         upstream.clear_rules();
@@ -125,11 +129,11 @@ fn truncated_bodies_are_resumed() {
         let pulled = client.pull(image).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
         let ledger = upstream.ledger();
-        let again = ledger.blob_bytes(image).saturating_sub(image.bytes());
-        // What hyper had taken from a stream and not passed on may come twice.
+        let reread_bytes = ledger.blob_bytes(image).saturating_sub(image.bytes());
+        // Bytes that hyper had buffered but not delivered may be read twice.
         ensure!(
-            again <= 1 << 20,
-            "{again} bytes came twice:\n{}",
+            reread_bytes <= 1 << 20,
+            "{reread_bytes} bytes came twice:\n{}",
             ledger.describe()
         );
         Ok(())
@@ -165,10 +169,10 @@ fn an_upstream_that_always_lies_leaves_nothing_in_the_store() {
         upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Corrupt).method(Method::GET));
         let blob = image.largest()?;
         for _ in 0..2 {
-            let got = client.blob(&image, blob).await;
-            let error = got
+            let result = client.blob(&image, blob).await;
+            let error = result
                 .err()
-                .context("a client was told that wrong bytes are all")?;
+                .context("a corrupt blob was served as complete")?;
             ensure!(!format!("{error:?}").contains(WRONG_BYTES), "{error:?}");
         }
         upstream.off();
@@ -195,9 +199,9 @@ fn a_wrong_manifest_is_not_passed_on() {
         upstream
             .rule(InjectionRule::new("/manifests/", InjectedFault::Corrupt).method(Method::GET));
         let path = format!("{}/manifests/{}", image.repository, image.digest);
-        let answer = in_time(client.get(&path)).await?;
-        ensure!(answer.status >= 400, "{}", answer.describe());
-        ensure!(answer.status != 429, "{}", answer.describe());
+        let response = with_timeout(client.get(&path)).await?;
+        ensure!(response.status >= 400, "{}", response.describe());
+        ensure!(response.status != 429, "{}", response.describe());
         Ok(())
     });
 }
@@ -271,23 +275,30 @@ fn a_resumed_request_gets_bytes_or_an_error() {
         );
         let mut length = 0;
         // Runtimes give up, without falling back, after three empty responses in a row.
-        let mut in_vain = 0;
+        let mut empty_responses = 0;
         for _ in 0..6 {
             let request = client.request(Method::GET, &image.blob_path(blob));
             let request = request.header("range", format!("bytes={length}-"));
-            let mut answer = request.send().await?;
-            let status = answer.status().as_u16();
+            let mut response = request.send().await?;
+            let status = response.status().as_u16();
             if status == 404 {
                 return Ok(());
             }
             ensure!(status == 206, "{status}");
             let before = length;
-            while let Ok(Some(chunk)) = answer.chunk().await {
+            while let Ok(Some(chunk)) = response.chunk().await {
                 length += chunk.len() as u64;
             }
             ensure!(length < blob.size, "{WRONG_BYTES}");
-            in_vain = if length > before { 0 } else { in_vain + 1 };
-            ensure!(in_vain < 3, "three times nothing at {length}");
+            empty_responses = if length > before {
+                0
+            } else {
+                empty_responses + 1
+            };
+            ensure!(
+                empty_responses < 3,
+                "three empty responses at offset {length}"
+            );
         }
         Ok(())
     });

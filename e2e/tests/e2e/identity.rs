@@ -56,14 +56,14 @@ fn two_machines_with_one_id_take_turns_and_report_each_other() {
         let manager = &cluster.manager;
         let twin = join_with(scene, manager, settings, ("mirror", "twin")).await?;
         let first = &cluster.mirrors[0];
-        wait::until("one of them to name the other", async || {
-            let told = async |node: &Darner, other: &Darner| {
+        wait::until("one node to report its twin", async || {
+            let reports = async |node: &Darner, other: &Darner| {
                 let (_, text) = node.admin("/readyz").await.ok()?;
                 let other = other.address("pieces").ok()?.to_string();
                 text.contains(&format!("a process at {other}"))
                     .then_some(())
             };
-            told(first, &twin).await.or(told(&twin, first).await)
+            reports(first, &twin).await.or(reports(&twin, first).await)
         })
         .await?;
         for node in [first, &twin] {
@@ -95,9 +95,9 @@ fn every_port_requires_a_certificate_and_roles_are_enforced() {
         let scheduler = TestMember::join(scene, &cluster.manager, Role::Scheduler, "other").await?;
         for port in ports(&cluster)? {
             ensure!(mirror.is_welcome(&port).await, "{}", port.name);
-            let welcome = scheduler.is_welcome(&port).await;
+            let admitted = scheduler.is_welcome(&port).await;
             ensure!(
-                welcome == (port.address == manager.address),
+                admitted == (port.address == manager.address),
                 "a scheduler at {}",
                 port.name
             );
@@ -119,7 +119,7 @@ fn every_port_requires_a_certificate_and_roles_are_enforced() {
     });
 }
 
-/// Every call that is described in `proto/wire`.
+/// Every gRPC method defined in `proto/wire`.
 fn calls() -> Result<Vec<String>> {
     let files = [
         "manager.proto",
@@ -129,8 +129,8 @@ fn calls() -> Result<Vec<String>> {
         "catalog.proto",
         "swarms.proto",
     ];
-    let described = protox::compile(files, [place::workspace().join("proto/wire")])?;
-    let services = described.file.iter().flat_map(|file| {
+    let descriptors = protox::compile(files, [place::workspace().join("proto/wire")])?;
+    let services = descriptors.file.iter().flat_map(|file| {
         let package = file.package();
         file.service.iter().map(move |service| (package, service))
     });
@@ -141,7 +141,7 @@ fn calls() -> Result<Vec<String>> {
     Ok(calls.collect())
 }
 
-/// All but the two calls by which one joins.
+/// Only the two methods for joining are open.
 #[test]
 fn calls_without_a_certificate_are_refused() {
     const OPEN: [&str; 2] = ["/darner.v1.Authority/Prove", "/darner.v1.Authority/Join"];
@@ -158,16 +158,18 @@ fn calls_without_a_certificate_are_refused() {
         for call in &calls {
             let refused = call_as_stranger(&manager, call).await.err();
             let code = refused.map(|status| status.code());
-            let ours = [".Manager/", ".Authority/", ".Catalog/"];
-            let is_ours = ours.iter().any(|one| call.contains(one));
-            let fits = match code {
-                Some(Code::Unauthenticated) => is_ours && !OPEN.contains(&&**call),
-                // What it says is looked at, and is nothing.
+            let manager_services = [".Manager/", ".Authority/", ".Catalog/"];
+            let is_manager_call = manager_services
+                .iter()
+                .any(|service_name| call.contains(service_name));
+            let is_expected = match code {
+                Some(Code::Unauthenticated) => is_manager_call && !OPEN.contains(&&**call),
+                // The call is admitted, and its empty request is rejected.
                 Some(Code::InvalidArgument | Code::FailedPrecondition) => OPEN.contains(&&**call),
-                Some(Code::Unimplemented) => !is_ours,
+                Some(Code::Unimplemented) => !is_manager_call,
                 _ => false,
             };
-            ensure!(fits, "{call} at the manager: {code:?}");
+            ensure!(is_expected, "{call} at the manager: {code:?}");
         }
         for port in ports(&cluster)?
             .iter()
@@ -177,11 +179,11 @@ fn calls_without_a_certificate_are_refused() {
                 let refused = call_as_stranger(port, call).await.err();
                 let code = refused.map(|status| status.code());
                 // The connection is closed without a more specific status.
-                let cut = matches!(
+                let is_closed = matches!(
                     code,
                     Some(Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
                 );
-                ensure!(cut, "{call} at {}: {code:?}", port.name);
+                ensure!(is_closed, "{call} at {}: {code:?}", port.name);
             }
         }
         Ok(())
@@ -200,13 +202,13 @@ fn joining_under_the_name_of_a_live_member_is_refused() {
         }
         let joining = TestMember::join(scene, &cluster.manager, Role::Mirror, "mirror-1");
         let mut joining = std::pin::pin!(joining);
-        let told = || {
-            let said = cluster.manager.output();
-            said.contains("its id belongs to a live member")
+        let is_refusal_logged = || {
+            let log = cluster.manager.output();
+            log.contains("its id belongs to a live member")
         };
         tokio::select! {
             _ = &mut joining => bail!("a second mirror-1 joined"),
-            told = wait::until_true("the refusal in the manager's log", told) => told?,
+            logged = wait::until_true("the refusal in the manager's log", is_refusal_logged) => logged?,
         }
         cluster.mirrors[0].stop().await?;
         joining.await.map(drop)
@@ -247,14 +249,14 @@ fn a_revocation_reaches_every_process_within_a_minute() {
         for port in &ports {
             open.push((port, guest.connect(port).await?));
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         cluster.manager.manage(&["revoke", "guest"])?;
         for (port, mut stream) in open {
-            // Whatever else comes on it, it ends.
+            // The connection must close, whatever is sent on it first.
             let mut rest = Vec::new();
             let reading = tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut rest);
-            let ended = tokio::time::timeout(Duration::from_secs(60), reading).await;
-            ended
+            let closed = tokio::time::timeout(Duration::from_secs(60), reading).await;
+            closed
                 .ok()
                 .with_context(|| format!("{} stays open", port.name))?
                 .ok();
@@ -268,7 +270,7 @@ fn a_revocation_reaches_every_process_within_a_minute() {
         let refused = guest.register(manager, Role::Mirror, "guest").await.err();
         let code = refused.map(|status| status.code());
         ensure!(code == Some(Code::Unauthenticated), "{code:?}");
-        let took = begun.elapsed();
+        let took = started.elapsed();
         ensure!(took < Duration::from_secs(60), "{took:?}");
         cluster.pull_everywhere(&upstream.images.middle).await?;
         Ok(())
@@ -282,16 +284,19 @@ fn a_revoked_node_rejoins_with_a_new_token() {
         let cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         let node = cluster.mirrors.first().context("no mirror")?;
         cluster.manager.manage(&["revoke", node.name()])?;
-        wait::until_true("word that the old token does not do", || {
-            says(node, "joining again failed")
+        wait::until_true("the log to report that the old token is refused", || {
+            has_logged(node, "joining again failed")
         })
         .await?;
         cluster.manager.join_token("mirror")?;
         let registered = || node.output().matches("registered with the manager").count();
         let before = registered();
-        wait::until_true("a new certificate", || says(node, "certificate renewed")).await?;
+        wait::until_true("a new certificate", || {
+            has_logged(node, "certificate renewed")
+        })
+        .await?;
         let renewed = Instant::now();
-        wait::until_true("word that it is a member", || registered() > before).await?;
+        wait::until_true("the node to register again", || registered() > before).await?;
         let took = renewed.elapsed();
         ensure!(took < Duration::from_secs(10), "{took:?}");
         cluster.attended().await?;
@@ -314,7 +319,7 @@ fn members_join_a_manager_that_has_lost_everything() {
         }
         for process in processes(&cluster).filter(|process| process.name() != "manager") {
             let what = format!("a new certificate for {}", process.name());
-            wait::until_true(&what, || says(process, "certificate renewed")).await?;
+            wait::until_true(&what, || has_logged(process, "certificate renewed")).await?;
         }
         cluster.attended().await?;
         let image = &upstream.images.middle;
@@ -339,7 +344,7 @@ fn a_node_whose_certificate_expired_rejoins_without_a_restart() {
         cluster.manager.join_token("mirror")?;
         node.signal(Signal::CONT)?;
         let before = renewals().await?;
-        wait::until("a certificate that counts", async || {
+        wait::until("a valid certificate", async || {
             renewals().await.ok().filter(|now| *now > before)
         })
         .await?;
@@ -347,7 +352,7 @@ fn a_node_whose_certificate_expired_rejoins_without_a_restart() {
     });
 }
 
-fn says(process: &Darner, what: &str) -> bool {
+fn has_logged(process: &Darner, what: &str) -> bool {
     process.output().contains(what)
 }
 
@@ -361,19 +366,19 @@ fn rotating_the_authority_fails_no_pull() {
             interrupted_pull::under_way(&upstream, image).await?;
             cluster.manager.manage(&["rotate-authority"])?;
             for process in processes(&cluster) {
-                wait::until_true("word of the new authority", || trusts(process, 2)).await?;
+                wait::until_true("the new authority to be trusted", || trusts(process, 2)).await?;
             }
             Ok(())
         };
         interrupted_pull::pull_while(&clients, image, rotate).await?;
-        // Whose certificate the new authority signed, and the others with theirs by the old one.
+        // The new authority signs this mirror's certificate, while the other nodes keep theirs from the old one.
         let late = join_mirror(scene, &upstream, &cluster.manager, "late").await?;
         upstream.throttle(None);
         TestClient::new(&late, NAME)?.pull(image).await?;
         upstream.read_once(image)?;
-        let from_peers = late.metrics().await?;
-        let from_peers = from_peers.sum("darner_fetched_bytes_total", "source=\"upstream\"");
-        ensure!(from_peers == 0.0, "{from_peers} bytes from upstream");
+        let from_upstream = late.metrics().await?;
+        let from_upstream = from_upstream.sum("darner_fetched_bytes_total", "source=\"upstream\"");
+        ensure!(from_upstream == 0.0, "{from_upstream} bytes from upstream");
         Ok(())
     });
 }
@@ -396,10 +401,10 @@ fn certificates_are_renewed_while_pulls_go_on() {
         let upstream = TestUpstream::start(scene).await?;
         let manager = manager_settings(scene)?.set("manager.certificate_lifetime", "18s");
         let cluster = TestCluster::start_with(scene, &upstream, SHAPE, &manager).await?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let images = [&upstream.images.tiny, &upstream.images.middle];
         // Outlast the first certificates and the connections made with them.
-        while begun.elapsed() < Duration::from_secs(22) {
+        while started.elapsed() < Duration::from_secs(22) {
             for image in images {
                 cluster.pull_everywhere(image).await?;
             }
@@ -444,8 +449,8 @@ fn a_token_is_limited_to_its_uses_and_its_role() {
             "{}00000000",
             token.trim().get(..token.trim().len() - 8).unwrap_or("")
         );
-        // With a file that holds something else a restart would not help, which status 2 says.
-        for (name, token, subcommand, status, said) in [
+        // Status 2 means that a restart would not help, as with a file that holds no suitable token.
+        for (name, token, subcommand, status, expected_error) in [
             ("wrong", wrong.as_str(), "scheduler", 1, "not know this"),
             ("role", token.as_str(), "mirror", 2, "for a scheduler"),
             ("none", "hunter2", "scheduler", 2, "is not a join token"),
@@ -459,7 +464,7 @@ fn a_token_is_limited_to_its_uses_and_its_role() {
                 output.status
             );
             ensure!(
-                text.contains(said) && !text.contains("hunter2"),
+                text.contains(expected_error) && !text.contains("hunter2"),
                 "{name}: {text}"
             );
         }

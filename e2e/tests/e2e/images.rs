@@ -12,20 +12,25 @@ use darner_e2e::wait;
 use serde_json::Value;
 
 /// Waits until the command lists `image` with the given numbers of nodes and of complete copies.
-async fn until_listed(scene: &Scene, image: &TestImage, nodes: u64, whole: u64) -> Result<Value> {
-    let what = format!("{} on {nodes} nodes, whole on {whole}", image.repository);
+async fn until_listed(
+    scene: &Scene,
+    image: &TestImage,
+    nodes: u64,
+    complete: u64,
+) -> Result<Value> {
+    let what = format!("{} on {nodes} nodes, whole on {complete}", image.repository);
     let name = format!("{NAME}/{}:{}", image.repository, image.tag);
     let found = wait::until(&what, async || {
         let images = told(scene, &["images", &name]).ok()?;
         let images = images.as_array()?.clone();
-        let mut these = images.into_iter();
-        these.find(|one| one["nodes"] == nodes && one["complete_nodes"] == whole)
+        let mut candidates = images.into_iter();
+        candidates.find(|entry| entry["nodes"] == nodes && entry["complete_nodes"] == complete)
     });
     found.await
 }
 
-/// `kubectl` and `crictl` show the digest of the index, which no tag may mean.
-async fn is_found_by_its_index(
+/// `kubectl` and `crictl` show the digest of the index, so lookups by it must work even if no tag points to it.
+async fn check_lookup_by_index(
     scene: &Scene,
     client: &TestClient,
     image: &TestImage,
@@ -33,19 +38,19 @@ async fn is_found_by_its_index(
     let (index, manifest) = (image.digest.to_string(), image.own_manifest()?.digest);
     for digest in [image.digest, manifest] {
         let path = format!("{}/manifests/{digest}", image.repository);
-        let answer = client.get(&path).await?;
-        ensure!(answer.status == 200, "{}", answer.describe());
+        let response = client.get(&path).await?;
+        ensure!(response.status == 200, "{}", response.describe());
     }
     client.blob(image, image.own_config()?).await?;
     let name = format!("{NAME}/{}:any@{index}", image.repository);
     wait::until("the node to be found by the image's index", async || {
         let nodes = told(scene, &["images", "nodes", &index]).ok()?;
         let mut nodes = nodes.as_array()?.iter();
-        nodes.any(|one| one["node"] == "mirror-2").then_some(())
+        nodes.any(|entry| entry["node"] == "mirror-2").then_some(())
     })
     .await?;
-    let shown = told(scene, &["images", "show", &index])?;
-    ensure!(shown["digest"] == manifest.to_string(), "{shown}");
+    let details = told(scene, &["images", "show", &index])?;
+    ensure!(details["digest"] == manifest.to_string(), "{details}");
     let images = told(scene, &["images", &name])?;
     ensure!(images[0]["digest"] == manifest.to_string(), "{images}");
     Ok(())
@@ -58,8 +63,8 @@ fn the_command_and_api_list_which_nodes_hold_which_images() {
         let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         operator::set_up(scene, &cluster.manager)?;
         let image = &upstream.images.middle;
-        let nothing = told(scene, &["images"])?;
-        ensure!(nothing.as_array().is_some_and(Vec::is_empty), "{nothing}");
+        let initial = told(scene, &["images"])?;
+        ensure!(initial.as_array().is_some_and(Vec::is_empty), "{initial}");
 
         TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(image)
@@ -70,30 +75,30 @@ fn the_command_and_api_list_which_nodes_hold_which_images() {
         ensure!(found["size_bytes"] == image.bytes(), "{found}");
         ensure!(found["private"] == false, "{found}");
 
-        // A layer more on the other node.
+        // The second mirror pulls only one layer.
         let client = TestClient::new(&cluster.mirrors[1], NAME)?;
         let manifest = format!("{}/manifests/{}", image.repository, image.tag);
-        let answer = client.get(&manifest).await?;
-        ensure!(answer.status == 200, "{}", answer.describe());
+        let response = client.get(&manifest).await?;
+        ensure!(response.status == 200, "{}", response.describe());
         client.blob(image, image.largest()?).await?;
         let found = until_listed(scene, image, 3, 2).await?;
         let digest = found["digest"].as_str().context("no digest")?;
-        let shares = wait::until("one layer to be told", async || {
+        let shares = wait::until("the single layer to be reported", async || {
             let nodes = told(scene, &["images", "nodes", digest]).ok()?;
             let nodes = nodes.as_array()?.clone();
-            let partly = nodes.iter().find(|node| node["complete"] == false)?;
-            let held = partly["blobs"]
+            let partial = nodes.iter().find(|node| node["complete"] == false)?;
+            let held = partial["blobs"]
                 .as_array()?
                 .iter()
                 .filter(|held| **held == true);
-            (partly["node"] == "mirror-2" && held.count() == 1).then(|| partly.clone())
+            (partial["node"] == "mirror-2" && held.count() == 1).then(|| partial.clone())
         });
         let share = shares.await?;
         ensure!(share["held_bytes"] == image.largest()?.size, "{share}");
-        let shown = told(scene, &["images", "show", digest])?;
+        let details = told(scene, &["images", "show", digest])?;
         ensure!(
-            shown["blobs"].as_array().map(Vec::len) == Some(image.blobs.len()),
-            "{shown}"
+            details["blobs"].as_array().map(Vec::len) == Some(image.blobs.len()),
+            "{details}"
         );
         let table = ask(scene, &["images", "--node", "mirror-2"], "")?;
         let table = String::from_utf8(table.stdout)?;
@@ -102,7 +107,7 @@ fn the_command_and_api_list_which_nodes_hold_which_images() {
             "{table}"
         );
 
-        is_found_by_its_index(scene, &client, &upstream.images.multi).await?;
+        check_lookup_by_index(scene, &client, &upstream.images.multi).await?;
 
         // Nodes report again to a restarted manager, and a departed node is not listed.
         cluster.manager.stop().await?;
@@ -122,7 +127,7 @@ fn held(scene: &Scene, node: &Darner, image: &TestImage) -> usize {
         .count()
 }
 
-/// Removes everywhere; the seed has gone meanwhile and is back.
+/// The seed is down during the removal, and applies it when it returns.
 #[test]
 fn an_image_removed_everywhere_is_read_from_upstream_again() {
     scene::run("images_removed", async |scene| {
@@ -149,19 +154,19 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
         for node in &cluster.mirrors {
             ensure!(held(scene, node, image) == 0, "{} holds some", node.name());
         }
-        // It was away, and does it now that it is back.
+        // The seed applies the removal that it missed.
         cluster.seeds[0].restart().await?;
         let done = wait::until("the seed to remove it, too", async || {
             let all = told(scene, &["images", "removals"]).ok()?;
-            let this = all
+            let removal = all
                 .as_array()?
                 .iter()
-                .find(|one| one["number"] == removed["number"])?
+                .find(|entry| entry["number"] == removed["number"])?
                 .clone();
-            (this["done"] == 3 && this["nodes"] == 3).then_some(())
+            (removal["done"] == 3 && removal["nodes"] == 3).then_some(())
         });
         done.await?;
-        wait::until("nobody to hold it", async || {
+        wait::until("no node to hold the image", async || {
             let images = told(scene, &["images", "--digest", digest]).ok()?;
             images.as_array()?.is_empty().then_some(())
         })
@@ -176,12 +181,12 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
         let read = upstream.ledger().blob_bytes(image) - before;
         ensure!(
             read == image.bytes(),
-            "{read} of {} bytes were read anew",
+            "{read} of {} bytes were read again",
             image.bytes()
         );
         until_listed(scene, image, 3, 3).await?;
 
-        // One layer alone, which the image needs: it is had again.
+        // Remove a single layer: the next pull reads only that layer again.
         let layer = image.blobs.last().context("no layer")?;
         let removed = told(scene, &["tasks", "rm", &layer.digest.to_string(), "--wait"])?;
         ensure!(removed["done"] == 3, "{removed}");
@@ -190,7 +195,7 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
         }
         cluster.pull_everywhere(image).await?;
         let again = upstream.ledger().blob_bytes(image) - before - read;
-        ensure!(again == layer.size, "{again} bytes were read anew");
+        ensure!(again == layer.size, "{again} bytes were read again");
         Ok(())
     });
 }

@@ -1,4 +1,4 @@
-//! A limit on how fast a node may send or receive makes pulls slower, and none fail.
+//! Upload and download rate limits slow pulls down, but fail none.
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::TestClient;
@@ -66,8 +66,8 @@ fn a_preheat_obeys_the_rate_limit() {
         ];
         let job = told(scene, &arguments)?;
         ensure!(job["phase"] == "done", "{job}");
-        let own: u64 = image.own_blobs()?.iter().map(|blob| blob.size).sum();
-        ensure!(sum(&job, "bytes") == 2 * own, "{job}");
+        let platform_bytes: u64 = image.own_blobs()?.iter().map(|blob| blob.size).sum();
+        ensure!(sum(&job, "bytes") == 2 * platform_bytes, "{job}");
         Ok(())
     });
 }

@@ -1,4 +1,4 @@
-//! Accounts that Podman and its kin keep under the mirror's own address: `[registry] logins`.
+//! Logins that Podman, Buildah and skopeo store under the mirror's own address: `[registry] logins`.
 
 use std::path::PathBuf;
 use std::process::{Command, Output};
@@ -27,8 +27,8 @@ async fn start(scene: &Scene, upstream: &TestUpstream) -> Result<Darner> {
     Darner::start(scene, "up", "up", &settings).await
 }
 
-/// A mirror of a cluster that takes accounts of the test registry.
-async fn joined(
+/// Adds a mirror to the cluster that accepts logins for the test registry.
+async fn join_with_logins(
     scene: &Scene,
     upstream: &TestUpstream,
     cluster: &TestCluster,
@@ -39,18 +39,18 @@ async fn joined(
 }
 
 fn with_logins(settings: TestSettings) -> TestSettings {
-    let named = toml::Value::Array(vec![NAME.into()]);
+    let registries = toml::Value::Array(vec![NAME.into()]);
     settings
-        .set("registry.logins", named)
+        .set("registry.logins", registries)
         .set("log.filter", "trace")
 }
 
-fn secrets_stay(scene: &Scene, up: &Darner) -> Result<()> {
-    logs_none(up)?;
+fn check_no_secret_leaked(scene: &Scene, up: &Darner) -> Result<()> {
+    check_no_secret_logged(up)?;
     scene.holds_none_of("data-up", &SECRETS)
 }
 
-fn logs_none(process: &Darner) -> Result<()> {
+fn check_no_secret_logged(process: &Darner) -> Result<()> {
     let log = process.output();
     for secret in SECRETS {
         let name = process.name();
@@ -59,9 +59,9 @@ fn logs_none(process: &Darner) -> Result<()> {
     Ok(())
 }
 
-/// The same with an account (`user:password`, in base64) under a place: a host, or a path of it.
-fn keeping(scene: &Scene, skopeo: &Skopeo, place: &str, account: &str) -> Result<Skopeo> {
-    let text = format!("{{\"auths\": {{\"{place}\": {{\"auth\": \"{account}\"}}}}}}");
+/// Returns `skopeo` with an account (`user:password` in base64) stored under `scope`: a host, optionally with a path.
+fn with_account(scene: &Scene, skopeo: &Skopeo, scope: &str, account: &str) -> Result<Skopeo> {
+    let text = format!("{{\"auths\": {{\"{scope}\": {{\"auth\": \"{account}\"}}}}}}");
     let path = scene.path(format!("{account}.json"));
     std::fs::write(&path, text)?;
     Ok(skopeo.with_logins(&path))
@@ -69,9 +69,9 @@ fn keeping(scene: &Scene, skopeo: &Skopeo, place: &str, account: &str) -> Result
 
 /// Only a client with the account stored under the mirror's address gets private content, which is read from upstream
 /// once.
-async fn skopeo_gets_it(scene: &Scene, guard: TestUpstreamAuth) -> Result<()> {
+async fn check_skopeo_login(scene: &Scene, auth: TestUpstreamAuth) -> Result<()> {
     let mut upstream = TestUpstream::start(scene).await?;
-    upstream.guard(guard);
+    upstream.guard(auth);
     let up = start(scene, &upstream).await?;
     let mirror = up.address("registry")?.to_string();
     let image = upstream.images.middle.clone();
@@ -79,38 +79,41 @@ async fn skopeo_gets_it(scene: &Scene, guard: TestUpstreamAuth) -> Result<()> {
     let stranger = Skopeo::new(scene, "stranger", NAME, &mirror)?;
     ensure!(
         stranger.copy(&image, &reference).await.is_err(),
-        "nobody's account opens it"
+        "an anonymous pull succeeded"
     );
     let alice = Skopeo::new(scene, "alice", NAME, &mirror)?;
-    for place in [format!("{mirror}/{NAME}"), mirror.clone()] {
-        let alice = keeping(scene, &alice, &place, ACCOUNT)?;
+    for scope in [format!("{mirror}/{NAME}"), mirror.clone()] {
+        let alice = with_account(scene, &alice, &scope, ACCOUNT)?;
         alice.copy(&image, &reference).await?;
-        let (bytes, whole) = (upstream.ledger().blob_bytes(&image), image.bytes());
-        ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
+        let (bytes, image_bytes) = (upstream.ledger().blob_bytes(&image), image.bytes());
+        ensure!(
+            bytes == image_bytes,
+            "upstream sent {bytes} for {image_bytes} bytes"
+        );
     }
     let mallory = Skopeo::new(scene, "mallory", NAME, &mirror)?;
-    let mallory = keeping(scene, &mallory, &mirror, WRONG)?;
-    for who in [&mallory, &stranger] {
+    let mallory = with_account(scene, &mallory, &mirror, WRONG)?;
+    for client in [&mallory, &stranger] {
         ensure!(
-            who.copy(&image, &reference).await.is_err(),
-            "it is given out"
+            client.copy(&image, &reference).await.is_err(),
+            "an unauthorised pull succeeded"
         );
     }
     // An authorised client can still pull for a while without upstream.
     upstream.off();
-    let alice = keeping(scene, &alice, &mirror, ACCOUNT)?;
+    let alice = with_account(scene, &alice, &mirror, ACCOUNT)?;
     alice.copy(&image, &image.digest_reference(NAME)).await?;
     ensure!(
         mallory.copy(&image, &reference).await.is_err(),
-        "it is given out"
+        "an unauthorised pull succeeded"
     );
-    secrets_stay(scene, &up)
+    check_no_secret_leaked(scene, &up)
 }
 
 #[test]
 fn skopeo_logs_in_to_a_registry_with_token_auth() {
     scene::run("logins_bearer", async |scene| {
-        skopeo_gets_it(
+        check_skopeo_login(
             scene,
             TestUpstreamAuth::Bearer(Some(format!("Basic {ACCOUNT}"))),
         )
@@ -121,20 +124,20 @@ fn skopeo_logs_in_to_a_registry_with_token_auth() {
 #[test]
 fn skopeo_logs_in_to_a_registry_with_basic_auth() {
     scene::run("logins_basic", async |scene| {
-        skopeo_gets_it(scene, TestUpstreamAuth::Basic(format!("Basic {ACCOUNT}"))).await
+        check_skopeo_login(scene, TestUpstreamAuth::Basic(format!("Basic {ACCOUNT}"))).await
     });
 }
 
-/// Podman, with all it keeps in one directory.
+/// Podman, with all its state in one directory.
 struct Podman {
     directory: PathBuf,
-    /// Podman wants it to have a short name.
+    /// Podman requires a short path for its run root.
     run: TempDir,
     mirror: String,
 }
 
 impl Podman {
-    /// One that pulls through `mirror`.
+    /// Configures Podman to pull through `mirror`.
     fn of(scene: &Scene, mirror: &Darner) -> Result<Self> {
         Ok(Self {
             directory: scene.make_directory(format!("podman-{}", mirror.name()))?,
@@ -162,22 +165,25 @@ impl Podman {
         process::finish(command).await
     }
 
-    async fn log_in(&self, place: &str, password: &str) -> Result<Output> {
+    async fn log_in(&self, address: &str, password: &str) -> Result<Output> {
         let arguments = ["login", "--tls-verify=false", "--username", "alice"];
-        let given = [&arguments[..], &["--password", password, place]].concat();
-        self.run(&given).await
+        let all_arguments = [&arguments[..], &["--password", password, address]].concat();
+        self.run(&all_arguments).await
     }
 
-    /// With the right account it pulls the image, of which upstream has sent no byte twice.
-    async fn is_let_in(&self, upstream: &TestUpstream, image: &TestImage) -> Result<()> {
-        let taken = self.log_in(&self.mirror, PASSWORD).await?;
-        ensure!(taken.status.success(), "{taken:?}");
+    /// Logs in, pulls the image, and checks that upstream sent it only once.
+    async fn log_in_and_pull(&self, upstream: &TestUpstream, image: &TestImage) -> Result<()> {
+        let login = self.log_in(&self.mirror, PASSWORD).await?;
+        ensure!(login.status.success(), "{login:?}");
         let pulled = self
             .run(&["pull", "--quiet", &image.reference(NAME)])
             .await?;
         ensure!(pulled.status.success(), "{pulled:?}");
-        let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
-        ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
+        let (bytes, image_bytes) = (upstream.ledger().blob_bytes(image), image.bytes());
+        ensure!(
+            bytes == image_bytes,
+            "upstream sent {bytes} for {image_bytes} bytes"
+        );
         Ok(())
     }
 }
@@ -194,12 +200,12 @@ fn podman_logs_in_to_the_mirror_and_pulls_a_private_image() {
         let pull = ["pull", "--quiet", &reference];
         ensure!(
             !podman.run(&pull).await?.status.success(),
-            "nobody's account"
+            "an anonymous pull succeeded"
         );
         let refused = podman.log_in(&podman.mirror, "wrong").await?;
         ensure!(!refused.status.success(), "{refused:?}");
-        podman.is_let_in(&upstream, image).await?;
-        secrets_stay(scene, &up)
+        podman.log_in_and_pull(&upstream, image).await?;
+        check_no_secret_leaked(scene, &up)
     });
 }
 
@@ -214,19 +220,22 @@ fn podman_on_two_nodes_gets_a_private_image_from_a_seed_that_checked_the_token()
         let pull = ["pull", "--quiet", &reference];
         let mut mirrors = Vec::new();
         for name in ["mirror-1", "mirror-2"] {
-            let mirror = joined(scene, &upstream, &cluster, name).await?;
+            let mirror = join_with_logins(scene, &upstream, &cluster, name).await?;
             let podman = Podman::of(scene, &mirror)?;
             // Cached content still requires authorisation.
             let refused = podman.run(&pull).await?;
-            ensure!(!refused.status.success(), "nobody's account: {refused:?}");
-            podman.is_let_in(&upstream, image).await?;
+            ensure!(
+                !refused.status.success(),
+                "an anonymous pull succeeded: {refused:?}"
+            );
+            podman.log_in_and_pull(&upstream, image).await?;
             mirrors.push(mirror);
         }
-        let given = cluster.seeds[0].metrics().await?;
-        let given = given.sum("darner_private_tickets_total", "");
-        ensure!(given >= 2.0, "{given} tickets");
+        let tickets = cluster.seeds[0].metrics().await?;
+        let tickets = tickets.sum("darner_private_tickets_total", "");
+        ensure!(tickets >= 2.0, "{tickets} tickets");
         for process in mirrors.iter().chain(&cluster.seeds) {
-            logs_none(process)?;
+            check_no_secret_logged(process)?;
         }
         for name in ["mirror-1", "mirror-2", "seed-1"] {
             scene.holds_none_of(format!("data-{name}"), &SECRETS)?;
@@ -249,9 +258,12 @@ fn public_images_need_no_account() {
             b"GET /v2/ HTTP/1.1\r\nHost: a.test\r\nConnection: close\r\n\r\n",
         )
         .await?;
-        let told = String::from_utf8_lossy(&ping).into_owned();
-        ensure!(told.starts_with("HTTP/1.1 401"), "{told}");
-        ensure!(told.contains("realm=\"http://a.test/token\""), "{told}");
+        let response = String::from_utf8_lossy(&ping).into_owned();
+        ensure!(response.starts_with("HTTP/1.1 401"), "{response}");
+        ensure!(
+            response.contains("realm=\"http://a.test/token\""),
+            "{response}"
+        );
         let image = &upstream.images.middle;
         let skopeo = Skopeo::new(scene, "skopeo", NAME, &mirror.to_string())?;
         skopeo.copy(image, &image.reference(NAME)).await?;
@@ -271,8 +283,11 @@ fn public_images_need_no_account() {
         std::fs::write(root.join("etc/docker/daemon.json"), mirrors)?;
         let dockerd = Dockerd::start(scene, &root).await?;
         dockerd.pull(&image.repository, &image.tag).await?;
-        let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
-        ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
+        let (bytes, image_bytes) = (upstream.ledger().blob_bytes(image), image.bytes());
+        ensure!(
+            bytes == image_bytes,
+            "upstream sent {bytes} for {image_bytes} bytes"
+        );
         Ok(())
     });
 }

@@ -16,11 +16,11 @@ use http::Method;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-/// The time limit for a small image of 8 contents after any failure: a timeout must not repeat for each content.
-const IN_TIME: Duration = Duration::from_secs(6);
-/// A connection on this machine takes less.
-const SOON: Duration = Duration::from_millis(300);
-/// Bytes between a count and the kill that follows it.
+/// The time limit for a small image of 8 blobs after any failure: a timeout must not repeat for each blob.
+const PULL_LIMIT: Duration = Duration::from_secs(6);
+/// A local connection that takes longer than this is stuck in the backlog.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Allowance for bytes read between sampling the metrics and the kill.
 const SLACK: u64 = 2 << 20;
 
 #[test]
@@ -34,27 +34,30 @@ fn a_seed_is_killed_and_only_what_it_alone_held_is_read_again() {
         pull_while(&clients, image, async {
             under_way(&upstream, image).await?;
             // The seed that has read more is the greater loss.
-            let (first, second) = (read_by(&seeds[0]).await?, read_by(&seeds[1]).await?);
-            let dies = usize::from(second > first);
-            let mut held = read_by(&seeds[1 - dies]).await?;
+            let (first, second) = (
+                upstream_bytes(&seeds[0]).await?,
+                upstream_bytes(&seeds[1]).await?,
+            );
+            let victim = usize::from(second > first);
+            let mut held = upstream_bytes(&seeds[1 - victim]).await?;
             for mirror in mirrors {
-                held = held.max(fetched_by(mirror).await?);
+                held = held.max(fetched_bytes(mirror).await?);
             }
-            seeds[dies].kill()?;
+            seeds[victim].kill()?;
             // Bytes that upstream has sent beyond what one survivor holds may be read again.
             let sent = upstream.ledger().blob_bytes(image);
             *lost.borrow_mut() = sent.saturating_sub(held);
             Ok(())
         })
         .await?;
-        let again = upstream
+        let reread_bytes = upstream
             .ledger()
             .blob_bytes(image)
             .saturating_sub(image.bytes());
         let lost = lost.into_inner();
         ensure!(
-            again <= lost + SLACK,
-            "{again} bytes read again, {lost} were lost:\n{}",
+            reread_bytes <= lost + SLACK,
+            "{reread_bytes} bytes read again, {lost} were lost:\n{}",
             upstream.ledger().describe()
         );
         Ok(())
@@ -69,7 +72,7 @@ async fn silent_port() -> Result<(SocketAddr, TcpListener, Vec<TcpStream>)> {
     let address = socket.local_addr()?;
     let listener = socket.listen(0)?;
     let mut waiting = Vec::new();
-    while let Ok(connected) = timeout(SOON, TcpStream::connect(address)).await {
+    while let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
         waiting.push(connected?);
     }
     Ok((address, listener, waiting))
@@ -79,8 +82,8 @@ async fn silent_port() -> Result<(SocketAddr, TcpListener, Vec<TcpStream>)> {
 fn another_seed_reads_what_upstream_refuses_to_the_first() {
     scene::run("loss_of_a_seeds_credential", async |scene| {
         let (upstream, cluster) = start(scene, seeds(1).mirrors(1)).await?;
-        let (place, storage) = (scene.path(""), &scene.images().storage);
-        let registry = (&*place, "refusing-registry");
+        let (directory, storage) = (scene.path(""), &scene.images().storage);
+        let registry = (&*directory, "refusing-registry");
         let registry =
             DistributionRegistry::start_as(registry, storage, true, &RegistryAccess::Open).await?;
         let refusing = TestUpstream::before(scene, registry).await?;
@@ -92,19 +95,19 @@ fn another_seed_reads_what_upstream_refuses_to_the_first() {
         let image = &upstream.images.multi;
         let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         client.pull(image).await?;
-        // With this many contents, each seed ranks first for some.
-        let mut asked = refusing.ledger().requests().into_iter();
-        ensure!(asked.any(|request| request.status == 403));
+        // With this many blobs, each seed ranks first for some.
+        let mut requests = refusing.ledger().requests().into_iter();
+        ensure!(requests.any(|request| request.status == 403));
         upstream.read_once(image)
     });
 }
 
-async fn read_by(node: &Darner) -> Result<u64> {
+async fn upstream_bytes(node: &Darner) -> Result<u64> {
     let metrics = node.metrics().await?;
     Ok(metrics.sum("darner_fetched_bytes_total", "source=\"upstream\"") as u64)
 }
 
-async fn fetched_by(node: &Darner) -> Result<u64> {
+async fn fetched_bytes(node: &Darner) -> Result<u64> {
     Ok(node.metrics().await?.sum("darner_fetched_bytes_total", "") as u64)
 }
 
@@ -136,15 +139,15 @@ fn a_mirror_is_killed() {
             anyhow::bail!("no mirrors");
         };
         let first = &mut cluster.mirrors[0];
-        let (unlucky, others) = tokio::join!(
+        let (doomed_pull, other_pulls) = tokio::join!(
             doomed.pull(image),
             pull_while(survivors, image, async {
                 under_way(&upstream, image).await?;
                 first.kill()
             })
         );
-        others?;
-        ensure!(unlucky.is_err(), "a dead mirror served its client");
+        other_pulls?;
+        ensure!(doomed_pull.is_err(), "a dead mirror served its client");
         upstream.read_once(image)
     });
 }
@@ -170,10 +173,10 @@ fn a_mirror_that_starts_without_its_manager_uses_the_last_configuration() {
         cluster.attended().await?;
         let image = &upstream.images.tiny;
         cluster.pull_everywhere(image).await?;
-        let read = read_by(&cluster.mirrors[0]).await?;
+        let read = upstream_bytes(&cluster.mirrors[0]).await?;
         ensure!(
             read == 0,
-            "the mirror read {read} bytes itself, past its seed"
+            "the mirror bypassed its seed and read {read} bytes from upstream"
         );
         Ok(())
     });
@@ -189,14 +192,15 @@ mod timed {
             let (address, _listener, _waiting) = silent_port().await?;
             let settings = mirror_settings(scene, &upstream, "far")?;
             let settings = settings.set("pieces.advertise", address.to_string());
-            let _far = join_with(scene, &cluster.manager, settings, ("seed", "far")).await?;
+            let _unreachable =
+                join_with(scene, &cluster.manager, settings, ("seed", "far")).await?;
             attended(&cluster.scheduler, 2).await?;
             let client = TestClient::new(&cluster.mirrors[0], NAME)?;
             client.pull(&upstream.images.tiny).await?;
-            let began = Instant::now();
+            let started = Instant::now();
             client.pull(&upstream.images.multi).await?;
-            let took = began.elapsed();
-            ensure!(took < IN_TIME, "{took:?}");
+            let took = started.elapsed();
+            ensure!(took < PULL_LIMIT, "{took:?}");
             Ok(())
         });
     }
@@ -214,7 +218,10 @@ mod timed {
             let started = Instant::now();
             cluster.pull_everywhere(image).await?;
             let took = started.elapsed();
-            ensure!(took < IN_TIME, "unattended, a small image took {took:?}");
+            ensure!(
+                took < PULL_LIMIT,
+                "without a scheduler, a small image took {took:?}"
+            );
             upstream.read_once(image)
         });
     }
@@ -244,7 +251,7 @@ mod timed {
             let client = TestClient::new(&cluster.mirrors[0], NAME)?;
             client.pull(&upstream.images.multi).await?;
             let took = started.elapsed();
-            ensure!(took < IN_TIME, "alone, a small image took {took:?}");
+            ensure!(took < PULL_LIMIT, "alone, a small image took {took:?}");
             Ok(())
         });
     }

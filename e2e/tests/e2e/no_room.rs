@@ -10,10 +10,10 @@ use darner_e2e::wait;
 use futures_util::future::try_join_all;
 use http::Method;
 
-/// Less than the largest layer has.
+/// Smaller than the largest layer.
 const CAPACITY: &str = "8MiB";
 
-/// A cluster, and besides `count` mirrors that have no room for the largest layer of the image.
+/// Starts a cluster, plus `count` mirrors that have no room for the image's largest layer.
 async fn start(
     scene: &Scene,
     upstream: &TestUpstream,
@@ -53,17 +53,17 @@ fn a_blob_on_a_seed_is_pulled_without_upstream() {
         let path = image.blob_path(layer);
         let whole = client.get(&path).await?;
         ensure!(whole.header(SOURCE)? == "seed", "{}", whole.describe());
-        // From within a piece to within another, and two parts at once.
+        // A range that starts and ends inside pieces, then a request for two ranges.
         let part = client.range(&path, "300000-900000").await?;
         ensure!(part.status == 206, "{}", part.describe());
         ensure!(part.body == whole.body.slice(300_000..900_001));
         let parts = client.range(&path, "5-9,5000000-5000004").await?;
         for bytes in [5..10, 5_000_000..5_000_005] {
-            let there = parts
+            let is_present = parts
                 .body
                 .windows(5)
-                .any(|five| five == &whole.body[bytes.clone()]);
-            ensure!(there, "{bytes:?}: {}", parts.describe());
+                .any(|window| window == &whole.body[bytes.clone()]);
+            ensure!(is_present, "{bytes:?}: {}", parts.describe());
         }
         ensure!(upstream.ledger().blob_bytes(&image) == sent);
         Ok(())
@@ -98,15 +98,15 @@ fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
         let layer = image.largest()?;
         let holders = format!("{}/holders/{}", small[0].url("registry")?, layer.digest);
         wait::until("the seed and the mirror hold it", async || {
-            let told = reqwest::get(&holders).await.ok()?.text().await.ok()?;
-            (told.contains("seed-1") && told.contains("mirror-1")).then_some(())
+            let body = reqwest::get(&holders).await.ok()?.text().await.ok()?;
+            (body.contains("seed-1") && body.contains("mirror-1")).then_some(())
         })
         .await?;
         let request =
             TestClient::new(&small[0], NAME)?.request(Method::GET, &image.blob_path(layer));
-        let mut answer = request.send().await?;
+        let mut response = request.send().await?;
         let (mut hash, mut length) = (layer.digest.hasher(), 0);
-        while let Some(chunk) = answer.chunk().await? {
+        while let Some(chunk) = response.chunk().await? {
             if length == 0 {
                 cluster.seeds[0].kill()?;
             }
@@ -117,10 +117,10 @@ fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
             }
         }
         ensure!(hash.finish() == layer.digest, "after {length} bytes");
-        let again = upstream.ledger().blob_bytes(image) - sent;
+        let reread_bytes = upstream.ledger().blob_bytes(image) - sent;
         ensure!(
-            again > 0 && again < layer.size * 3 / 4,
-            "{again} of {}",
+            reread_bytes > 0 && reread_bytes < layer.size * 3 / 4,
+            "{reread_bytes} of {}",
             layer.size
         );
         let fetched = small[0].metrics().await?;

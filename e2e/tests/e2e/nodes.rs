@@ -1,5 +1,5 @@
-//! A node's mirror and the node's containerd: which registries go through the mirror, and what is done when containerd
-//! does not ask it.
+//! A node's mirror and its containerd: which registries go through the mirror, and what happens when containerd
+//! bypasses it.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
             pair.key.display(),
             upstream.url()
         );
-        let _house = Nginx::start(scene, "house", &server, address).await?;
+        let _private_registry = Nginx::start(scene, "house", &server, address).await?;
         let tunnel = Tunnel::start(&format!("{HOST}:443"), address).await?;
         let settings = up_settings(scene, &upstream)?.registries("*");
         let settings = trusts(settings, authority.file());
@@ -59,7 +59,7 @@ fn a_host_file_that_is_removed_is_written_again() {
         let mut command = darner::command()?;
         command.args(["setup", "hosts-file", "--keep", "--mirror", &mirror]);
         command.arg("--certs-dir").arg(&directory);
-        let _keeper = TestProcess::start("keeper", command, &scene.path("keeper.log"))?;
+        let _maintainer = TestProcess::start("keeper", command, &scene.path("keeper.log"))?;
         fs::remove_dir_all(directory.join("_default"))?;
         let file = directory.join("_default/hosts.toml");
         wait::until_true("the host file", || file.exists()).await?;
@@ -78,15 +78,15 @@ fn a_node_whose_containerd_reads_no_host_files_is_reported_until_it_is_set_up() 
         let settings = up_settings(scene, &upstream)?.set("runtimes.host_root", root.as_str());
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let state = async || Some(up.admin("/readyz").await.ok()?.1);
-        let named = async || state().await.filter(|state| state.contains("config_path"));
-        let named = wait::until("the node's fault", named).await?;
-        ensure!(named.contains("darner setup containerd"), "{named}");
+        let reported = async || state().await.filter(|state| state.contains("config_path"));
+        let reported = wait::until("the runtime problem to be reported", reported).await?;
+        ensure!(reported.contains("darner setup containerd"), "{reported}");
         let mut command = darner::command()?;
         command.args(["setup", "containerd", "--no-proof", "--root", &root]);
         command.args(["--mirror", &up.url("registry")?]);
         process::run(command).await?;
-        let fine = async || state().await.filter(|state| !state.contains("runtime"));
-        wait::until("no fault", fine).await?;
+        let healthy = async || state().await.filter(|state| !state.contains("runtime"));
+        wait::until("the runtime problem to clear", healthy).await?;
         let containerd = host.start().await?;
         let image = &upstream.images.middle;
         containerd.pull(&image.reference(NAME)).await?;

@@ -14,34 +14,34 @@ use darner_proto::digest::Digest;
 
 const MIB: u64 = 1 << 20;
 const MODEL: &str = "a/model.bin";
-/// A name that a URL spells otherwise.
+/// A name that needs percent-encoding in a URL.
 const OTHER: &str = "deep/other file é";
 
 #[test]
 fn s3_objects_are_read_once_and_credentials_stay_with_the_client() {
     scene::run("objects_s3", async |scene| {
-        leave_once(scene, ObjectStorage::s3().await?).await
+        check_read_once(scene, ObjectStorage::s3().await?).await
     });
 }
 
 #[test]
 fn google_objects_are_read_once_and_credentials_stay_with_the_client() {
     scene::run("objects_google", async |scene| {
-        leave_once(scene, ObjectStorage::google(scene).await?).await
+        check_read_once(scene, ObjectStorage::google(scene).await?).await
     });
 }
 
 #[test]
 fn azure_objects_are_read_once_and_credentials_stay_with_the_client() {
     scene::run("objects_azure", async |scene| {
-        leave_once(scene, ObjectStorage::azure().await?).await
+        check_read_once(scene, ObjectStorage::azure().await?).await
     });
 }
 
-async fn leave_once(scene: &Scene, storage: ObjectStorage) -> Result<()> {
+async fn check_read_once(scene: &Scene, storage: ObjectStorage) -> Result<()> {
     let bytes: Vec<u8> = (0..12 * MIB + 5).map(|byte| (byte % 249) as u8).collect();
     let digest = Digest::sha256(&bytes);
-    let least = bytes.len() as u64;
+    let size = bytes.len() as u64;
     storage.put(MODEL, bytes);
     storage.put(&format!("a/{OTHER}"), vec![1; 1000]);
     storage.put("b", vec![2; 1000]);
@@ -57,57 +57,65 @@ async fn leave_once(scene: &Scene, storage: ObjectStorage) -> Result<()> {
         ensure!(printed(&run(command).await?) == digest.to_string());
         ensure!(digest_of(&output)? == digest);
     }
-    // And the one byte that each asks for to know the version.
+    // Each node also requests one byte to learn the version.
     let sent = storage.sent(MODEL);
-    ensure!((least..=least + 16).contains(&sent), "{sent} of {least}");
-    all_below(scene, &storage, &cluster.mirrors[0], digest).await?;
-    ensure!(storage.sent(MODEL) <= least + 16);
-    refused(scene, &storage, &cluster.mirrors[0]).await?;
+    ensure!((size..=size + 16).contains(&sent), "{sent} of {size}");
+    check_recursive_get(scene, &storage, &cluster.mirrors[0], digest).await?;
+    ensure!(storage.sent(MODEL) <= size + 16);
+    check_refusals(scene, &storage, &cluster.mirrors[0]).await?;
     for node in cluster.mirrors.iter().chain(&cluster.seeds) {
         for secret in storage.secrets() {
-            ensure!(!node.output().contains(&secret), "{} tells", node.name());
+            ensure!(
+                !node.output().contains(&secret),
+                "{} logged a secret",
+                node.name()
+            );
         }
     }
     Ok(())
 }
 
-/// All below a name, but for what cannot be called here as it is there, and once more with nothing that has to come again.
-async fn all_below(
+/// Downloads a prefix recursively, except for a key that is not a valid local path. A second run downloads no unchanged
+/// object.
+async fn check_recursive_get(
     scene: &Scene,
     storage: &ObjectStorage,
     node: &Darner,
     model: Digest,
 ) -> Result<()> {
     let output = scene.path("below");
-    // Storages take such a key, and programs that join paths make it.
+    // Object stores accept such keys, and programs that join paths produce them.
     storage.put("a//odd", vec![3; 10]);
-    let all = || -> Result<_> {
+    let recursive_get = || -> Result<_> {
         let mut command = get(node, &storage.url("a/"), &output)?;
         command.args(["--recursive", "--only-mirror"]);
         command.envs(storage.environment(StorageUser::Reader));
         Ok(command)
     };
-    let most = process::finish(all()?).await?;
-    let said = String::from_utf8_lossy(&most.stderr);
-    ensure!(!most.status.success() && said.contains("/odd"), "{said}");
+    let partial = process::finish(recursive_get()?).await?;
+    let stderr = String::from_utf8_lossy(&partial.stderr);
+    ensure!(
+        !partial.status.success() && stderr.contains("/odd"),
+        "{stderr}"
+    );
     let found = files_below(&output)?;
     let found = |name| found.get(Path::new(name)).filter(|_| found.len() == 2);
     ensure!(found("model.bin") == Some(&model));
     ensure!(found(OTHER) == Some(&Digest::sha256(&[1; 1000])));
     let sent = storage.sent(&format!("a/{OTHER}"));
     std::fs::remove_file(output.join("model.bin"))?;
-    process::finish(all()?).await?;
+    process::finish(recursive_get()?).await?;
     ensure!(digest_of(&output.join("model.bin"))? == model);
-    // For its version alone it is asked again.
-    let again = storage.sent(&format!("a/{OTHER}")) - sent;
-    ensure!(again <= 1, "{again} bytes came again");
+    // The unchanged object is requested again only to check its version.
+    let reread_bytes = storage.sent(&format!("a/{OTHER}")) - sent;
+    ensure!(reread_bytes <= 1, "{reread_bytes} bytes came again");
     Ok(())
 }
 
 /// Missing objects and wrong credentials are refused, whether or not the object is cached.
-async fn refused(scene: &Scene, storage: &ObjectStorage, node: &Darner) -> Result<()> {
+async fn check_refusals(scene: &Scene, storage: &ObjectStorage, node: &Darner) -> Result<()> {
     let output = scene.path("none");
-    for (key, flags, whose, status, says) in [
+    for (key, flags, user, status, expected_error) in [
         ("a/none", &[][..], StorageUser::Reader, 1, "404 Not Found"),
         (MODEL, &[], StorageUser::Stranger, 5, "403 Forbidden"),
         (
@@ -118,17 +126,17 @@ async fn refused(scene: &Scene, storage: &ObjectStorage, node: &Darner) -> Resul
             "403 Forbidden",
         ),
     ] {
-        for way in [&["--only-mirror"][..], &[]] {
+        for mode in [&["--only-mirror"][..], &[]] {
             let mut command = get(node, &storage.url(key), &output)?;
-            command.args(flags).args(way);
-            command.envs(storage.environment(whose));
-            let refused = process::finish(command).await?;
-            let why = String::from_utf8_lossy(&refused.stderr);
-            ensure!(refused.status.code() == Some(status), "{key}: {refused:?}");
-            ensure!(why.contains(says), "{key}: {why}");
-            ensure!(!output.exists(), "{key} leaves something");
+            command.args(flags).args(mode);
+            command.envs(storage.environment(user));
+            let failed = process::finish(command).await?;
+            let stderr = String::from_utf8_lossy(&failed.stderr);
+            ensure!(failed.status.code() == Some(status), "{key}: {failed:?}");
+            ensure!(stderr.contains(expected_error), "{key}: {stderr}");
+            ensure!(!output.exists(), "{key} left an output file");
             for secret in storage.secrets() {
-                ensure!(!why.contains(&secret), "{key}: {why}");
+                ensure!(!stderr.contains(&secret), "{key}: {stderr}");
             }
         }
     }

@@ -26,27 +26,27 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// Later than a registry's clients wait.
-const LATE: Duration = Duration::from_secs(12);
+/// Longer than registry clients wait for a response.
+const DELAY: Duration = Duration::from_secs(12);
 const CONTENT: &str = "content";
-/// The size of each rate-limited file, and the limit in bytes a second for all of them.
+/// The size of each rate-limited file, and their shared limit in bytes per second.
 const SIZE: usize = 200_000;
 const RATE: u64 = 200_000;
 const SMALL: usize = 40_000;
 
-/// A server with its own ideas; it ends with this.
-struct Odd {
+/// A web server with non-standard behaviour, stopped on drop.
+struct OddServer {
     address: SocketAddr,
     _serving: JoinSet<()>,
 }
 
-impl Odd {
+impl OddServer {
     async fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let mut serving = JoinSet::new();
         serving.spawn(async move {
-            // It is aborted.
+            // Runs until the task is aborted.
             let _ = axum::serve(listener, Router::new().fallback(answer)).await;
         });
         Ok(Self {
@@ -79,12 +79,12 @@ async fn answer(request: Request) -> Response {
         "/d/PAGE.HTML" | "/d/page" | "/d/page/" => Html("a page").into_response(),
         "/moved/" => (StatusCode::FOUND, [(header::LOCATION, "/d/sub/")]).into_response(),
         "/latest" => (StatusCode::FOUND, [(header::LOCATION, "/untold")]).into_response(),
-        // Neither tag nor date.
+        // Has neither `ETag` nor `Last-Modified`.
         "/untold" => CONTENT.into_response(),
         "/empty" => (tag, "").into_response(),
         "/changed" => (StatusCode::NON_AUTHORITATIVE_INFORMATION, tag, CONTENT).into_response(),
         "/late" if request.method() == Method::GET => {
-            tokio::time::sleep(LATE).await;
+            tokio::time::sleep(DELAY).await;
             (tag, CONTENT).into_response()
         }
         path if path.starts_with("/d/closed") => StatusCode::FORBIDDEN.into_response(),
@@ -94,7 +94,7 @@ async fn answer(request: Request) -> Response {
     }
 }
 
-/// `darner up` that shares what is at a host of this machine.
+/// Starts `darner up` with a route to a local web server.
 async fn start_up(scene: &Scene, host: SocketAddr, limit: Option<u64>) -> Result<Darner> {
     let upstream = TestUpstream::start(scene).await?;
     let mut settings = up_settings(scene, &upstream)?
@@ -109,23 +109,23 @@ async fn start_up(scene: &Scene, host: SocketAddr, limit: Option<u64>) -> Result
 #[test]
 fn unavailable_files_are_reported_and_the_rest_is_downloaded() {
     scene::run("odd_directory", async |scene| {
-        let server = Odd::start().await?;
+        let server = OddServer::start().await?;
         let up = start_up(scene, server.address, None).await?;
         let output = scene.path("out");
         let mut command = get(&up, &server.url("d/"), &output)?;
         command.arg("--recursive").arg("--only-mirror");
-        let told = process::finish(command).await?;
-        ensure!(told.status.code() == Some(5), "{told:?}");
-        let words = String::from_utf8_lossy(&told.stderr).into_owned();
+        let finished = process::finish(command).await?;
+        ensure!(finished.status.code() == Some(5), "{finished:?}");
+        let stderr = String::from_utf8_lossy(&finished.stderr).into_owned();
         for part in ["closed: ", "a%2fb: ", "6 files came; 2 did not"] {
-            ensure!(words.contains(part), "{words}");
+            ensure!(stderr.contains(part), "{stderr}");
         }
         let found: BTreeSet<_> = files_below(&output)?.into_keys().collect();
-        let latin = PathBuf::from(OsString::from_vec(b"caf\xe9".to_vec()));
+        let latin1_name = PathBuf::from(OsString::from_vec(b"caf\xe9".to_vec()));
         let expected = ["one", "PAGE.HTML", "page", "c++", "sub/two"].map(PathBuf::from);
-        let expected: BTreeSet<_> = expected.into_iter().chain([latin]).collect();
+        let expected: BTreeSet<_> = expected.into_iter().chain([latin1_name]).collect();
         ensure!(found == expected, "{found:?}");
-        // A directory that is elsewhere.
+        // A redirected directory.
         let output = scene.path("moved");
         let mut command = get(&up, &server.url("moved/"), &output)?;
         command.arg("--recursive");
@@ -138,7 +138,7 @@ fn unavailable_files_are_reported_and_the_rest_is_downloaded() {
 #[test]
 fn files_that_cannot_be_shared_are_still_downloaded() {
     scene::run("odd_files", async |scene| {
-        let server = Odd::start().await?;
+        let server = OddServer::start().await?;
         let up = start_up(scene, server.address, None).await?;
         let files = [
             ("latest", CONTENT),
@@ -173,16 +173,16 @@ fn files_that_cannot_be_shared_are_still_downloaded() {
 #[test]
 fn a_limit_makes_downloads_slower_and_none_fail() {
     scene::run("odd_limit", async |scene| {
-        let server = Odd::start().await?;
+        let server = OddServer::start().await?;
         let up = start_up(scene, server.address, Some(RATE)).await?;
         let expected = Digest::sha256(&[b'x'; SIZE]);
         let gets = (0..12).map(async |number| {
             let output = scene.path(format!("large-{number}"));
             let mut command = get(&up, &server.url(&format!("large/{number}")), &output)?;
             command.arg("--only-mirror");
-            let told = process::run(command).await?;
-            let words = String::from_utf8_lossy(&told.stderr);
-            ensure!(!words.contains("cut"), "{words}");
+            let finished = process::run(command).await?;
+            let stderr = String::from_utf8_lossy(&finished.stderr);
+            ensure!(!stderr.contains("cut"), "{stderr}");
             ensure!(digest_of(&output)? == expected);
             Ok(())
         });
@@ -193,28 +193,32 @@ fn a_limit_makes_downloads_slower_and_none_fail() {
 #[test]
 fn fifty_downloads_share_a_small_limit() {
     scene::run("odd_small_limit", async |scene| {
-        let server = Odd::start().await?;
+        let server = OddServer::start().await?;
         let up = start_up(scene, server.address, Some(100_000)).await?;
         let proxy = reqwest::Proxy::all(up.url("proxy")?)?;
         let client = reqwest::Client::builder().proxy(proxy).build()?;
-        let began = Instant::now();
+        let started = Instant::now();
         let gets = (0..50).map(async |number| {
-            let answer = client
+            let response = client
                 .get(server.url(&format!("small/{number}")))
                 .send()
                 .await?;
-            let answer = answer.error_for_status()?.bytes().await?;
-            ensure!(answer == vec![b'x'; SMALL], "{number}: {}", answer.len());
+            let response = response.error_for_status()?.bytes().await?;
+            ensure!(
+                response == vec![b'x'; SMALL],
+                "{number}: {}",
+                response.len()
+            );
             Ok(())
         });
         try_join_all(gets).await?;
-        let took = began.elapsed();
+        let took = started.elapsed();
         ensure!(took > Duration::from_secs(18), "no limit: {took:?}");
         Ok(())
     });
 }
 
-/// Servers end idle connections, and may do so just as the next request comes.
+/// Servers close idle connections, possibly just as the next request arrives.
 #[test]
 fn a_connection_closed_on_reuse_is_not_a_failure() {
     scene::run("odd_connection", async |scene| {
@@ -228,7 +232,7 @@ fn a_connection_closed_on_reuse_is_not_a_failure() {
                 let _ = stream
                     .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
                     .await;
-                // The next request on it is read, and the connection ended.
+                // Read the next request, then close the connection without a response.
                 let _ = stream.read(&mut request).await;
             }
         });
@@ -236,9 +240,9 @@ fn a_connection_closed_on_reuse_is_not_a_failure() {
         let proxy = reqwest::Proxy::all(up.url("proxy")?)?;
         let client = reqwest::Client::builder().proxy(proxy).build()?;
         for _ in 0..3 {
-            let answer = client.get(format!("http://{address}/x")).send().await?;
-            ensure!(answer.status() == StatusCode::OK, "{answer:?}");
-            ensure!(answer.text().await? == "ok");
+            let response = client.get(format!("http://{address}/x")).send().await?;
+            ensure!(response.status() == StatusCode::OK, "{response:?}");
+            ensure!(response.text().await? == "ok");
         }
         Ok(())
     });

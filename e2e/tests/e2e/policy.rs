@@ -1,5 +1,4 @@
-//! Holds `deny.toml` against what Cargo.lock brings in: licences, banned crates, where they come
-//! from. Needs nothing but cargo.
+//! Checks the dependencies against `deny.toml`: licences, banned crates and sources. Needs only cargo.
 
 use std::process::Command;
 
@@ -14,12 +13,12 @@ struct Package {
     name: String,
     version: Vec<u64>,
     licence: String,
-    /// Where it comes from, as cargo prints it: nothing for the registry.
+    /// The source as cargo prints it; `None` for the registry.
     origin: Option<String>,
 }
 
-/// Everything that is built for this machine, tests included. (The lock file alone also names what
-/// no feature of ours turns on.)
+/// All packages built for this machine, including for tests. The lock file would also list those that no feature
+/// enables.
 fn packages() -> Vec<Package> {
     let output = Command::new(env!("CARGO"))
         .args([
@@ -46,7 +45,7 @@ fn package(line: &str) -> Option<Package> {
     let (package, licence) = line.split_once('|')?;
     let mut words = package.split_whitespace();
     let name = words.next()?.to_owned();
-    let version = numbers(words.next()?.strip_prefix('v')?);
+    let version = parse_version(words.next()?.strip_prefix('v')?);
     let origin = words.find(|word| *word != "(proc-macro)");
     Some(Package {
         name,
@@ -71,41 +70,41 @@ fn is_met(expression: &str, allowed: &[&str]) -> bool {
         .replace('(', " ( ")
         .replace(')', " ) ");
     let words: Vec<_> = spaced.split_whitespace().collect();
-    let mut at = 0;
-    let met = any_of(&words, &mut at, allowed);
-    met && at == words.len()
+    let mut position = 0;
+    let met = any_of(&words, &mut position, allowed);
+    met && position == words.len()
 }
 
-fn any_of(words: &[&str], at: &mut usize, allowed: &[&str]) -> bool {
-    let mut met = all_of(words, at, allowed);
-    while words.get(*at) == Some(&"OR") {
-        *at += 1;
-        met |= all_of(words, at, allowed);
+fn any_of(words: &[&str], position: &mut usize, allowed: &[&str]) -> bool {
+    let mut met = all_of(words, position, allowed);
+    while words.get(*position) == Some(&"OR") {
+        *position += 1;
+        met |= all_of(words, position, allowed);
     }
     met
 }
 
-fn all_of(words: &[&str], at: &mut usize, allowed: &[&str]) -> bool {
-    let mut met = one(words, at, allowed);
-    while words.get(*at) == Some(&"AND") {
-        *at += 1;
-        met &= one(words, at, allowed);
+fn all_of(words: &[&str], position: &mut usize, allowed: &[&str]) -> bool {
+    let mut met = single_term(words, position, allowed);
+    while words.get(*position) == Some(&"AND") {
+        *position += 1;
+        met &= single_term(words, position, allowed);
     }
     met
 }
 
-fn one(words: &[&str], at: &mut usize, allowed: &[&str]) -> bool {
-    if words.get(*at) == Some(&"(") {
-        *at += 1;
-        let met = any_of(words, at, allowed);
-        *at += 1;
+fn single_term(words: &[&str], position: &mut usize, allowed: &[&str]) -> bool {
+    if words.get(*position) == Some(&"(") {
+        *position += 1;
+        let met = any_of(words, position, allowed);
+        *position += 1;
         return met;
     }
-    let mut licence = words.get(*at).copied().unwrap_or_default().to_owned();
-    *at += 1;
-    if words.get(*at) == Some(&"WITH") {
-        licence = format!("{licence} WITH {}", words.get(*at + 1).unwrap_or(&""));
-        *at += 2;
+    let mut licence = words.get(*position).copied().unwrap_or_default().to_owned();
+    *position += 1;
+    if words.get(*position) == Some(&"WITH") {
+        licence = format!("{licence} WITH {}", words.get(*position + 1).unwrap_or(&""));
+        *position += 2;
     }
     allowed.contains(&licence.as_str())
 }
@@ -140,13 +139,16 @@ fn every_licence_is_one_we_may_ship() {
     let allowed = strings(&policy, "licenses", "allow");
     let exceptions = policy["licenses"]["exceptions"].as_array().expect("a list");
     let excepted = |package: &Package| {
-        let mut of_it = exceptions
+        let mut matching = exceptions
             .iter()
             .filter(|exception| exception["crate"].as_str() == Some(&package.name));
-        of_it.any(|exception| {
-            let also = exception["allow"].as_array().expect("a list");
-            let also: Vec<_> = also.iter().filter_map(toml::Value::as_str).collect();
-            is_met(&package.licence, &also)
+        matching.any(|exception| {
+            let extra_licences = exception["allow"].as_array().expect("a list");
+            let extra_licences: Vec<_> = extra_licences
+                .iter()
+                .filter_map(toml::Value::as_str)
+                .collect();
+            is_met(&package.licence, &extra_licences)
         })
     };
     let refused: Vec<_> = packages()
@@ -164,19 +166,21 @@ fn no_banned_crate_and_no_second_copy_of_a_big_one() {
     let packages = packages();
     for ban in bans {
         let rule = ban["crate"].as_str().expect("a crate");
-        let (name, below) = match rule.split_once(":<") {
-            Some((name, version)) => (name, Some(numbers(version))),
+        let (name, min_version) = match rule.split_once(":<") {
+            Some((name, version)) => (name, Some(parse_version(version))),
             None => (rule, None),
         };
         for package in packages.iter().filter(|package| package.name == name) {
-            let banned = below.as_ref().is_none_or(|below| package.version < *below);
+            let banned = min_version
+                .as_ref()
+                .is_none_or(|min_version| package.version < *min_version);
             let (reason, found) = (&ban["reason"], &package.version);
             assert!(!banned, "{rule} is banned ({reason}), found {found:?}");
         }
     }
 }
 
-fn numbers(version: &str) -> Vec<u64> {
+fn parse_version(version: &str) -> Vec<u64> {
     let release = version.split(['-', '+']).next().unwrap_or_default();
     release
         .split('.')

@@ -21,28 +21,35 @@ async fn cluster(scene: &Scene, upstream: &TestUpstream) -> Result<TestCluster> 
     operated(scene, cluster).await
 }
 
-/// Pulls through every mirror. Upstream is asked for nothing but what tags mean.
+/// Pulls through every mirror, and checks that upstream gets no blob request.
 async fn pull_without_upstream(
     cluster: &TestCluster,
     upstream: &TestUpstream,
     image: &TestImage,
 ) -> Result<()> {
     let before = upstream.ledger().blob_bytes(image);
-    let asked = |upstream: &TestUpstream| {
+    let blob_requests = |upstream: &TestUpstream| {
         let blobs = image.blobs.iter();
-        let asked = blobs.map(|blob| upstream.ledger().of_blob(&blob.digest).len());
-        asked.sum::<usize>()
+        let blob_requests = blobs.map(|blob| upstream.ledger().of_blob(&blob.digest).len());
+        blob_requests.sum::<usize>()
     };
-    let requests = asked(upstream);
+    let requests = blob_requests(upstream);
     for client in cluster.clients()? {
         for blob in &image.blobs {
-            let answer = client.range(&image.blob_path(blob), "0-0").await?;
-            ensure!(answer.headers[SOURCE] == "store", "{}", answer.describe());
+            let response = client.range(&image.blob_path(blob), "0-0").await?;
+            ensure!(
+                response.headers[SOURCE] == "store",
+                "{}",
+                response.describe()
+            );
         }
     }
     cluster.pull_everywhere(image).await?;
     ensure!(upstream.ledger().blob_bytes(image) == before);
-    ensure!(asked(upstream) == requests, "upstream was asked for blobs");
+    ensure!(
+        blob_requests(upstream) == requests,
+        "upstream was asked for blobs"
+    );
     Ok(())
 }
 
@@ -55,15 +62,15 @@ fn an_image_is_on_every_node_and_upstream_was_read_once() {
         let name = name(image);
         upstream.throttle(Some(SLOW));
         let id = begin(scene, &name)?;
-        let whole = 5 * image.bytes();
+        let total_bytes = 5 * image.bytes();
         until(scene, &id, "progress", |job| {
-            (1..whole).contains(&sum(job, "bytes")) && job["phase"] == "running"
+            (1..total_bytes).contains(&sum(job, "bytes")) && job["phase"] == "running"
         })
         .await?;
         upstream.throttle(None);
-        let waited = told(scene, &["job", "wait", &id])?;
-        ensure!(waited["phase"] == "done", "{waited}");
-        ensure!(sum(&waited, "bytes") == whole, "{waited}");
+        let awaited_job = told(scene, &["job", "wait", &id])?;
+        ensure!(awaited_job["phase"] == "done", "{awaited_job}");
+        ensure!(sum(&awaited_job, "bytes") == total_bytes, "{awaited_job}");
         upstream.read_once(image)?;
         pull_without_upstream(&cluster, &upstream, image).await?;
 
@@ -80,13 +87,13 @@ fn an_image_is_on_every_node_and_upstream_was_read_once() {
             let why = item["why"].as_str().unwrap_or_default();
             ensure!(why.starts_with("upstream has no such image"), "{item}");
         }
-        let nobody = ask(scene, &["preheat", "r.test/A", "--wait"], "")?;
-        ensure!(nobody.status.code() == Some(1), "{nobody:?}");
+        let invalid_name = ask(scene, &["preheat", "r.test/A", "--wait"], "")?;
+        ensure!(invalid_name.status.code() == Some(1), "{invalid_name:?}");
         Ok(())
     });
 }
 
-/// An image of one small layer, under the tag `latest`. Its digest.
+/// Pushes an image with one small layer as `latest`, and returns its digest.
 async fn push(pusher: &Pusher, repository: &str, layer: &'static str) -> Result<Digest> {
     let blob = async |media_type: &str, text: &'static str| {
         let digest = pusher.blob(repository, text.into()).await?;
@@ -124,9 +131,9 @@ fn a_preheat_uses_the_latest_push_of_a_tag() {
             ensure!(job["phase"] == "done", "{job}");
             ensure!(job["digests"] == json!([digest]), "not {digest}: {job}");
             let id = job["id"].as_str().context("no id")?;
-            let shown = ask(scene, &["job", "show", id], "")?;
-            let shown = String::from_utf8(shown.stdout)?;
-            ensure!(shown.matches(&digest).count() == 5, "{shown}");
+            let stdout = ask(scene, &["job", "show", id], "")?;
+            let stdout = String::from_utf8(stdout.stdout)?;
+            ensure!(stdout.matches(&digest).count() == 5, "{stdout}");
             for client in &clients {
                 let pulled = client.get(tag).await?;
                 let is_new = pulled.header("docker-content-digest")? == digest;
@@ -150,9 +157,9 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
         let mut cluster = TestCluster::start(scene, &upstream, seeds(0)).await?;
         let password = scene.path("password");
         std::fs::write(&password, "canary-of-the-operator")?;
-        let join = async |role: &str, name: &str, knows: bool| {
+        let join = async |role: &str, name: &str, has_credentials: bool| {
             let mut settings = mirror_settings(scene, &upstream, name)?;
-            if knows {
+            if has_credentials {
                 settings = settings
                     .of_upstream("username", "alice")
                     .of_upstream("password_file", password.display().to_string());
@@ -172,12 +179,12 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
         upstream.guard(TestUpstreamAuth::Bearer(Some(OPERATOR.to_owned())));
 
         let image = &upstream.images.middle;
-        let ended = ask(
+        let finished = ask(
             scene,
             &["preheat", &name(image), "--wait", "-o", "json"],
             "",
         )?;
-        let job: Value = serde_json::from_slice(&ended.stdout)?;
+        let job: Value = serde_json::from_slice(&finished.stdout)?;
         for item in job["items"].as_array().context("no items")? {
             let (state, expected) = match item["node"] == "stranger" {
                 true => ("failed", "has no credentials"),
@@ -195,8 +202,8 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
             let refused = client.get(&blob).await?;
             ensure!(refused.status == 401, "{}", refused.describe());
             let alice = client.with_token(TOKEN);
-            let kept = alice.get(&blob).await?;
-            ensure!(kept.header(SOURCE)? == "store", "{}", kept.describe());
+            let cached = alice.get(&blob).await?;
+            ensure!(cached.header(SOURCE)? == "store", "{}", cached.describe());
             alice.pull(image).await?;
         }
         upstream.read_once(image)
@@ -215,11 +222,11 @@ fn a_manager_that_was_killed_finishes_its_jobs() {
         cluster.manager.kill()?;
         upstream.throttle(None);
         cluster.manager.restart().await?;
-        let waited = told(scene, &["job", "wait", &id])?;
-        ensure!(waited["phase"] == "done", "{waited}");
-        let attempts = waited["items"].as_array().into_iter().flatten();
+        let awaited_job = told(scene, &["job", "wait", &id])?;
+        ensure!(awaited_job["phase"] == "done", "{awaited_job}");
+        let attempts = awaited_job["items"].as_array().into_iter().flatten();
         let mut attempts = attempts.map(|item| item["attempt"].as_u64());
-        ensure!(attempts.all(|attempt| attempt == Some(1)), "{waited}");
+        ensure!(attempts.all(|attempt| attempt == Some(1)), "{awaited_job}");
         upstream.read_once(image)?;
         pull_without_upstream(&cluster, &upstream, image).await
     });
@@ -238,14 +245,14 @@ fn a_job_is_cancelled_and_retried() {
         ensure!(cancelled.status.success(), "{cancelled:?}");
         let job = told(scene, &["job", "show", &id])?;
         ensure!(job["phase"] == "cancelled", "{job}");
-        let waited = ask(scene, &["job", "wait", &id], "")?;
-        ensure!(waited.status.code() == Some(1), "{waited:?}");
+        let awaited_job = ask(scene, &["job", "wait", &id], "")?;
+        ensure!(awaited_job.status.code() == Some(1), "{awaited_job:?}");
 
         upstream.throttle(None);
         let retried = ask(scene, &["job", "retry", &id], "")?;
         ensure!(retried.status.success(), "{retried:?}");
-        let waited = told(scene, &["job", "wait", &id])?;
-        ensure!(waited["phase"] == "done", "{waited}");
+        let awaited_job = told(scene, &["job", "wait", &id])?;
+        ensure!(awaited_job["phase"] == "done", "{awaited_job}");
         upstream.read_once(image)?;
         pull_without_upstream(&cluster, &upstream, image).await
     });
@@ -268,18 +275,18 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
         ensure!(web.bytes_of("signed/model.bin")? <= size + size / 100);
         // The job does not reveal the URL's signature.
         let id = job["id"].as_str().context("no id")?;
-        for asked in [&["job", "show", id][..], &["job", "list"]] {
-            let told = told(scene, asked)?.to_string();
-            ensure!(told.contains("signed/model.bin"), "{told}");
-            ensure!(!told.contains("X-Sig"), "{told}");
+        for arguments in [&["job", "show", id][..], &["job", "list"]] {
+            let json = told(scene, arguments)?.to_string();
+            ensure!(json.contains("signed/model.bin"), "{json}");
+            ensure!(!json.contains("X-Sig"), "{json}");
         }
         for (flags, expected) in [
             (&["--phase", "done", "--by", "ann"][..], 1),
             (&["--phase", "running"], 0),
             (&["--by", "bob"], 0),
         ] {
-            // The list is of what is kept, which a job's end is a moment later.
-            wait::until("the list has it", async || {
+            // The list comes from the database, where a job's end is recorded a moment later.
+            wait::until("the job to be listed", async || {
                 let found = told(scene, &[&["job", "list"], flags].concat()).ok()?;
                 (found.as_array()?.len() == expected).then_some(())
             })
@@ -289,10 +296,10 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
         for node in cluster.mirrors.iter().chain(&cluster.seeds) {
             let client = reqwest::Client::builder().no_proxy().build()?;
             let signed = web.signed("signed/model.bin", node.name());
-            let asked = client.get(format!("{}/file", node.url("registry")?));
-            let answer = asked.header("darner-url", signed).send().await?;
-            ensure!(answer.headers()[SOURCE] == "store", "{answer:?}");
-            ensure!(Digest::sha256(&answer.bytes().await?) == digest);
+            let request = client.get(format!("{}/file", node.url("registry")?));
+            let response = request.header("darner-url", signed).send().await?;
+            ensure!(response.headers()[SOURCE] == "store", "{response:?}");
+            ensure!(Digest::sha256(&response.bytes().await?) == digest);
         }
         ensure!(web.bytes_of("signed/model.bin")? <= size + size / 100);
         for (url, why) in [
@@ -308,11 +315,11 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
             ensure!(failed.status.code() == Some(1), "{failed:?}");
             let job: Value = serde_json::from_slice(&failed.stdout)?;
             let items = job["items"].as_array().context("no items")?;
-            let told = items.iter().all(|item| {
-                let told = item["why"].as_str();
-                told.is_some_and(|told| told.contains(why))
+            let all_explained = items.iter().all(|item| {
+                let reason = item["why"].as_str();
+                reason.is_some_and(|reason| reason.contains(why))
             });
-            ensure!(told, "{url}: {job}");
+            ensure!(all_explained, "{url}: {job}");
         }
         Ok(())
     });

@@ -17,14 +17,16 @@ use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use serde_json::Value;
 
-/// Bytes that are in the files of a node's store: whole blobs, and what has come of others. Space that
-/// is set aside and not yet written to does not count.
+/// The bytes in a node's store, in complete and partial blobs. Preallocated space does not count.
 fn on_disk(scene: &Scene, node: &str) -> Result<u64> {
     let store = scene.path(format!("data-{node}/store"));
     let mut bytes = 0;
-    for place in ["blobs/sha256", "partial"] {
-        for entry in std::fs::read_dir(store.join(place)).into_iter().flatten() {
-            // A download that ends while this looks has another name by now: counted the next time.
+    for directory in ["blobs/sha256", "partial"] {
+        for entry in std::fs::read_dir(store.join(directory))
+            .into_iter()
+            .flatten()
+        {
+            // A download that finishes meanwhile is renamed; the next call counts it.
             if let Ok(file) = File::open(entry?.path()) {
                 bytes += written(&file)?;
             }
@@ -35,12 +37,12 @@ fn on_disk(scene: &Scene, node: &str) -> Result<u64> {
 
 /// The bytes of a file that have been written.
 fn written(file: &File) -> Result<u64> {
-    let (mut bytes, mut at) = (0, 0);
+    let (mut bytes, mut offset) = (0, 0);
     loop {
-        match rustix::fs::seek(file, SeekFrom::Data(at)) {
+        match rustix::fs::seek(file, SeekFrom::Data(offset)) {
             Ok(begin) => {
-                at = rustix::fs::seek(file, SeekFrom::Hole(begin))?;
-                bytes += at - begin;
+                offset = rustix::fs::seek(file, SeekFrom::Hole(begin))?;
+                bytes += offset - begin;
             }
             Err(Errno::NXIO) => return Ok(bytes),
             Err(error) => return Err(error.into()),
@@ -60,22 +62,25 @@ struct ReportedJobProgress {
 impl ReportedJobProgress {
     /// Checks that each node's progress never decreases or exceeds its disk, and that every blob is there when the job
     /// first reports completion.
-    fn look(&mut self, scene: &Scene, job: &Value, image: &TestImage) -> Result<()> {
+    fn check(&mut self, scene: &Scene, job: &Value, image: &TestImage) -> Result<()> {
         for item in job["items"].as_array().context("no items")? {
             let node = item["node"].as_str().context("no node")?;
             let claimed = item["bytes"].as_u64().context("no bytes")?;
             let before = self.bytes.insert(node.to_owned(), claimed);
             ensure!(before <= Some(claimed), "{before:?}, then {item}");
             self.layers(node, item, image)?;
-            // Downloads change their names as they end.
-            let mut there = on_disk(scene, node)?;
-            if there < claimed {
-                there = on_disk(scene, node)?;
+            // A finishing download is renamed and may be missed, so count again.
+            let mut disk_bytes = on_disk(scene, node)?;
+            if disk_bytes < claimed {
+                disk_bytes = on_disk(scene, node)?;
             }
-            ensure!(there >= claimed, "{node} has {there} bytes on disk: {item}");
+            ensure!(
+                disk_bytes >= claimed,
+                "{node} has {disk_bytes} bytes on disk: {item}"
+            );
             if item["state"] == "done" && self.done.insert(node.to_owned()) {
                 ensure!(claimed == image.bytes(), "{item}");
-                is_whole(scene, node, image)?;
+                check_complete(scene, node, image)?;
             }
         }
         Ok(())
@@ -108,8 +113,8 @@ impl ReportedJobProgress {
     }
 }
 
-/// Every blob is on a node, with its digest.
-fn is_whole(scene: &Scene, node: &str, image: &TestImage) -> Result<()> {
+/// Checks that every blob is on the node's disk and matches its digest.
+fn check_complete(scene: &Scene, node: &str, image: &TestImage) -> Result<()> {
     let blobs = scene.path(format!("data-{node}/store/blobs/sha256"));
     for blob in image.manifests.iter().chain(&image.blobs) {
         let bytes = std::fs::read(blobs.join(blob.digest.hex()));
@@ -119,9 +124,8 @@ fn is_whole(scene: &Scene, node: &str, image: &TestImage) -> Result<()> {
     Ok(())
 }
 
-/// An upstream, and the image of it that is brought to nodes: e2e/bench makes one of a gigabyte, and lets it
-/// come as fast as it can.
-async fn supply(scene: &Scene) -> Result<(TestUpstream, TestImage)> {
+/// Returns an upstream and the image to preheat. e2e/bench uses an unthrottled image of one gigabyte.
+async fn upstream_and_image(scene: &Scene) -> Result<(TestUpstream, TestImage)> {
     let Some(mib) = place::setting("DARNER_IMAGE_MIB") else {
         let upstream = TestUpstream::start(scene).await?;
         upstream.throttle(Some(4 * SLOW));
@@ -135,27 +139,31 @@ async fn supply(scene: &Scene) -> Result<(TestUpstream, TestImage)> {
 #[test]
 fn what_a_job_says_of_eight_nodes_is_on_their_disks() {
     scene::run("preheat_honest", async |scene| {
-        let (upstream, image) = supply(scene).await?;
+        let (upstream, image) = upstream_and_image(scene).await?;
         let image = &image;
         let cluster = TestCluster::start(scene, &upstream, seeds(2).mirrors(6)).await?;
         let _cluster = operated(scene, cluster).await?;
         let id = begin(scene, &name(image))?;
-        let (mut seen, mut looks, began) = (ReportedJobProgress::default(), 0, Instant::now());
+        let (mut progress, mut polls, started) =
+            (ReportedJobProgress::default(), 0, Instant::now());
         let ended = loop {
             let job = told(scene, &["job", "show", &id])?;
-            seen.look(scene, &job, image)?;
+            progress.check(scene, &job, image)?;
             if job["phase"] != "running" {
                 break job;
             }
-            looks += 1;
+            polls += 1;
         };
         ensure!(ended["phase"] == "done", "{ended}");
-        ensure!(looks > 3, "it ended after {looks} looks");
-        ensure!(seen.done.len() == 8, "{seen:?}");
-        ensure!(seen.layers.values().any(|bytes| *bytes > 0), "{seen:?}");
+        ensure!(polls > 3, "the job ended after only {polls} polls");
+        ensure!(progress.done.len() == 8, "{progress:?}");
+        ensure!(
+            progress.layers.values().any(|bytes| *bytes > 0),
+            "{progress:?}"
+        );
         let ratio = upstream.ledger().ratio(image);
-        let (mib, took) = (image.bytes() >> 20, began.elapsed());
-        println!("{mib} MiB to 8 nodes in {took:.1?}, upstream {ratio:.3}, {looks} looks");
+        let (mib, took) = (image.bytes() >> 20, started.elapsed());
+        println!("{mib} MiB to 8 nodes in {took:.1?}, upstream {ratio:.3}, {polls} polls");
         ensure!(ratio == 1.0, "{ratio}:\n{}", upstream.ledger().describe());
         Ok(())
     });
@@ -169,29 +177,32 @@ fn a_job_obeys_its_rate_limit() {
         let cluster = TestCluster::start(scene, &upstream, seeds(1)).await?;
         let cluster = operated(scene, cluster).await?;
         let image = &upstream.images.middle;
-        let (rate, begun) = (1 << 20, Instant::now());
+        let (rate, started) = (1 << 20, Instant::now());
         let limited = [&name(image), "--to", "seeds", "--rate", "1MiB"];
         let id = begin_with(scene, &limited)?;
         let job = told(scene, &["job", "show", &id])?;
         ensure!(job["bytes_per_second"] == rate, "{job}");
         until(scene, &id, "some seconds at that rate", |job| {
-            let most = rate * (begun.elapsed().as_secs() + 2);
-            assert!(sum(job, "bytes") <= most, "more than {most}: {job}");
-            sum(job, "bytes") > 0 && begun.elapsed() > Duration::from_secs(4)
+            let max_bytes = rate * (started.elapsed().as_secs() + 2);
+            assert!(
+                sum(job, "bytes") <= max_bytes,
+                "more than {max_bytes}: {job}"
+            );
+            sum(job, "bytes") > 0 && started.elapsed() > Duration::from_secs(4)
         })
         .await?;
-        // A client is not held back by it, on the same node and for the same blobs.
-        let least = Duration::from_secs(image.bytes() / rate) / 2;
-        let begun = Instant::now();
+        // The job's limit does not slow a client, even on the same node and for the same blobs.
+        let time_limit = Duration::from_secs(image.bytes() / rate) / 2;
+        let started = Instant::now();
         TestClient::new(&cluster.seeds[0], NAME)?
             .pull(image)
             .await?;
-        let pulled = begun.elapsed();
-        let waited = told(scene, &["job", "wait", &id])?;
-        ensure!(waited["phase"] == "done", "{waited}");
+        let took = started.elapsed();
+        let awaited_job = told(scene, &["job", "wait", &id])?;
+        ensure!(awaited_job["phase"] == "done", "{awaited_job}");
         ensure!(
-            pulled < least,
-            "the client waited for {pulled:?} of {least:?}"
+            took < time_limit,
+            "the client waited for {took:?} of {time_limit:?}"
         );
         Ok(())
     });

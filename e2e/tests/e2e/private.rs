@@ -18,10 +18,10 @@ const PASSWORD: &str = "canary-password-of-a-caller";
 /// `alice:canary-password-of-a-caller`.
 const BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
 
-/// `darner up` that logs all it can.
-async fn start_talkative(scene: &Scene, upstream: &TestUpstream) -> Result<Darner> {
+/// Starts `darner up` with trace logging.
+async fn start_with_trace_log(scene: &Scene, upstream: &TestUpstream) -> Result<Darner> {
     let settings = up_settings(scene, upstream)?.set("log.filter", "trace");
-    // So that its piece port can be asked without a certificate.
+    // Plain text lets the test call the piece port without a certificate.
     let settings = in_plain_text(settings);
     Darner::start(scene, "up", "up", &settings).await
 }
@@ -34,7 +34,7 @@ async fn check_secrecy(scene: &Scene, up: &Darner, secrets: &[&str]) -> Result<(
         ensure!(!logs.contains(secret), "{secret} is in a log");
         ensure!(!metrics.contains(secret), "{secret} is in the metrics");
     }
-    ensure!(logs.contains("\"TRACE\""), "not everything was logged");
+    ensure!(logs.contains("\"TRACE\""), "trace logging is off");
     scene.holds_none_of("data-up", secrets)
 }
 
@@ -43,7 +43,7 @@ fn private_content_is_cached_and_served_only_to_authorised_clients() {
     scene::run("private_basic", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
-        let up = start_talkative(scene, &upstream).await?;
+        let up = start_with_trace_log(scene, &upstream).await?;
         let stranger = TestClient::new(&up, NAME)?;
         let alice = stranger.with_credentials(USER, PASSWORD);
         let image = upstream.images.multi.clone();
@@ -62,32 +62,32 @@ fn private_content_is_cached_and_served_only_to_authorised_clients() {
         ensure!(refused.header("www-authenticate")? == "Basic realm=\"upstream\"");
         ensure!(
             before.body == refused.body,
-            "what is held shows in a refusal"
+            "the refusal reveals that the content is cached"
         );
         for blob in &image.blobs {
             let refused = stranger.get(&image.blob_path(blob)).await?;
             ensure!(refused.status == 401, "{}", refused.describe());
         }
-        no_peer_gets(&up, &image).await?;
+        check_hidden_from_peers(&up, &image).await?;
 
         // While upstream is down, a client with a grant is served. A client without one is asked for a password and
         // then sent upstream.
         upstream.off();
         alice.pull(&image).await.context("with upstream off")?;
-        let turned_away = stranger.get(&path).await?;
-        ensure!(turned_away.status == 401, "{}", turned_away.describe());
-        ensure!(turned_away.header("www-authenticate")? == "Basic realm=\"upstream\"");
+        let denied = stranger.get(&path).await?;
+        ensure!(denied.status == 401, "{}", denied.describe());
+        ensure!(denied.header("www-authenticate")? == "Basic realm=\"upstream\"");
         let wrong = stranger.with_credentials(USER, "wrong");
-        let turned_away = wrong.get(&path).await?;
-        ensure!(turned_away.status == 503, "{}", turned_away.describe());
-        let turned_away = wrong.get(&image.blob_path(image.largest()?)).await?;
-        ensure!(turned_away.status == 404, "{}", turned_away.describe());
+        let denied = wrong.get(&path).await?;
+        ensure!(denied.status == 503, "{}", denied.describe());
+        let denied = wrong.get(&image.blob_path(image.largest()?)).await?;
+        ensure!(denied.status == 404, "{}", denied.describe());
         check_secrecy(scene, &up, &[PASSWORD, &BASIC[6..]]).await
     });
 }
 
 /// The piece port serves neither cached private content nor content that the operator's credentials could read.
-async fn no_peer_gets(up: &Darner, image: &TestImage) -> Result<()> {
+async fn check_hidden_from_peers(up: &Darner, image: &TestImage) -> Result<()> {
     let pieces = up.address("pieces")?;
     for blob in &image.blobs {
         let (digest, size) = (&blob.digest, blob.size);
@@ -98,15 +98,15 @@ async fn no_peer_gets(up: &Darner, image: &TestImage) -> Result<()> {
         ] {
             let request = format!("GET {target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
             let exchange = raw::exchange(pieces, request.as_bytes());
-            let answer = tokio::time::timeout(Duration::from_secs(2), exchange).await;
-            let Ok(answer) = answer else {
-                // A stream of what is available, on which nothing ever becomes so.
+            let response = tokio::time::timeout(Duration::from_secs(2), exchange).await;
+            let Ok(response) = response else {
+                // The availability stream stays open and never offers a piece.
                 continue;
             };
-            let answer = answer?;
-            let text = String::from_utf8_lossy(&answer);
+            let response = response?;
+            let text = String::from_utf8_lossy(&response);
             let pieces = text.starts_with("HTTP/1.1 200") && target.contains("/pieces");
-            ensure!(!pieces, "{target}: {} bytes", answer.len());
+            ensure!(!pieces, "{target}: {} bytes", response.len());
         }
     }
     Ok(())
@@ -124,9 +124,9 @@ fn a_member_cannot_read_private_content_with_the_operators_credentials() {
             .of_upstream("password_file", file.display().to_string());
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let image = &upstream.images.tiny;
-        no_peer_gets(&up, image).await?;
-        let left = upstream.ledger().blob_bytes(image);
-        ensure!(left == 0, "{left} bytes have left upstream");
+        check_hidden_from_peers(&up, image).await?;
+        let sent = upstream.ledger().blob_bytes(image);
+        ensure!(sent == 0, "upstream sent {sent} bytes");
         Ok(())
     });
 }
@@ -137,7 +137,7 @@ fn credentials_are_not_carried_to_the_host_a_redirect_names() {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Redirect));
-        let up = start_talkative(scene, &upstream).await?;
+        let up = start_with_trace_log(scene, &upstream).await?;
         let alice = TestClient::new(&up, NAME)?.with_credentials(USER, PASSWORD);
         alice.pull(&upstream.images.multi).await?;
         check_secrecy(scene, &up, &[PASSWORD, &BASIC[6..], SIGNATURE]).await?;
@@ -158,14 +158,14 @@ fn content_readable_with_an_anonymous_token_is_public_and_cached() {
     scene::run("private_anonymous_token", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(None));
-        let up = start_talkative(scene, &upstream).await?;
+        let up = start_with_trace_log(scene, &upstream).await?;
         let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.middle;
         client.pull(image).await?;
-        let asked = upstream.ledger().count();
+        let request_count = upstream.ledger().count();
         client.pull(image).await?;
         ensure!(
-            upstream.ledger().count() == asked,
+            upstream.ledger().count() == request_count,
             "{}",
             upstream.ledger().describe()
         );
@@ -201,7 +201,7 @@ fn a_token_challenge_reaches_the_client_as_upstream_sent_it() {
     scene::run("private_bearer", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some(BASIC.to_owned())));
-        let up = start_talkative(scene, &upstream).await?;
+        let up = start_with_trace_log(scene, &upstream).await?;
         let image = &upstream.images.tiny;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         let refused = TestClient::new(&up, NAME)?.get(&path).await?;

@@ -38,15 +38,15 @@ async fn with_passwords(scene: &Scene) -> Result<TestUpstream> {
 /// A registry of two tenants: each has a token for one image.
 async fn with_tokens(scene: &Scene) -> Result<TestUpstream> {
     let upstream = TestUpstream::start(scene).await?;
-    let of = |image: &TestImage, token: &str| (image.repository.clone(), token.to_owned());
+    let entry = |image: &TestImage, token: &str| (image.repository.clone(), token.to_owned());
     let images = scene.images();
-    let tokens = vec![of(&images.multi, ALICE), of(&images.tiny, BOB)];
+    let tokens = vec![entry(&images.multi, ALICE), entry(&images.tiny, BOB)];
     upstream.guard(TestUpstreamAuth::Tokens(tokens));
     Ok(upstream)
 }
 
 /// A rule that matches every request.
-fn all(fault: InjectedFault) -> InjectionRule {
+fn rule_for_all(fault: InjectedFault) -> InjectionRule {
     InjectionRule::new("/v2/", fault).for_everybody()
 }
 
@@ -55,28 +55,31 @@ fn path_of(image: &TestImage) -> String {
     format!("{}/manifests/{}", image.repository, image.tag)
 }
 
-/// All of an answer that does not change from one to the next.
-async fn whole(client: &TestClient, method: &Method, path: &str) -> Result<String> {
-    let answer = client.request(method.clone(), path).send().await?;
-    let status = answer.status();
-    let mut headers: Vec<_> = answer
+/// Returns the status, headers and body of a response, without the `Date` header.
+async fn full_response(client: &TestClient, method: &Method, path: &str) -> Result<String> {
+    let response = client.request(method.clone(), path).send().await?;
+    let status = response.status();
+    let mut headers: Vec<_> = response
         .headers()
         .iter()
         .filter(|(name, _)| *name != "date")
         .map(|(name, value)| format!("{name}: {value:?}"))
         .collect();
     headers.sort();
-    Ok(format!("{status} {headers:?} {:?}", answer.bytes().await?))
+    Ok(format!(
+        "{status} {headers:?} {:?}",
+        response.bytes().await?
+    ))
 }
 
-/// These clients get nothing of a cached image, and the same response as for an uncached one.
-async fn tells_nothing(held: &TestImage, strangers: &[TestClient]) -> Result<()> {
+/// Checks that these clients get the same error for a cached image as for an uncached one.
+async fn check_reveals_nothing(held: &TestImage, strangers: &[TestClient]) -> Result<()> {
     let repository = &held.repository;
     let (digest, blob) = (&held.digest, &held.largest()?.digest);
     let unknown = Digest::sha256(b"held by nobody");
-    let mut asked = Vec::new();
+    let mut checks = Vec::new();
     for stranger in strangers {
-        for (of_held, of_none) in [
+        for (cached_path, unknown_path) in [
             (tag_path(&held.tag), tag_path("unknown")),
             (
                 format!("manifests/{digest}"),
@@ -86,68 +89,73 @@ async fn tells_nothing(held: &TestImage, strangers: &[TestClient]) -> Result<()>
         ] {
             for method in [Method::GET, Method::HEAD] {
                 let paths = [
-                    format!("{repository}/{of_held}"),
-                    format!("{repository}/{of_none}"),
-                    format!("test/never-heard-of/{of_held}"),
-                    format!("test/never-heard-of/{of_none}"),
+                    format!("{repository}/{cached_path}"),
+                    format!("{repository}/{unknown_path}"),
+                    format!("test/never-heard-of/{cached_path}"),
+                    format!("test/never-heard-of/{unknown_path}"),
                 ];
-                asked.push(async move {
-                    let told = paths.iter().map(|path| whole(stranger, &method, path));
-                    let told = try_join_all(told).await?;
-                    // A client without a password gets a challenge, as from the registry.
-                    let away = ["503 ", "404 ", "401 "]
+                checks.push(async move {
+                    let responses = paths
                         .iter()
-                        .any(|status| told[0].starts_with(status));
-                    let alike = told.iter().all(|one| *one == told[0]);
-                    ensure!(away && alike, "{method} {paths:?}: {told:#?}");
+                        .map(|path| full_response(stranger, &method, path));
+                    let responses = try_join_all(responses).await?;
+                    // A client without a password gets a challenge, as from the registry.
+                    let is_refused = ["503 ", "404 ", "401 "]
+                        .iter()
+                        .any(|status| responses[0].starts_with(status));
+                    let identical = responses.iter().all(|response| *response == responses[0]);
+                    ensure!(
+                        is_refused && identical,
+                        "{method} {paths:?}: {responses:#?}"
+                    );
                     Ok(())
                 });
             }
         }
     }
-    try_join_all(asked).await.map(drop)
+    try_join_all(checks).await.map(drop)
 }
 
 fn tag_path(tag: &str) -> String {
     format!("manifests/{tag}")
 }
 
-/// A client with a grant gets the whole image, and a warning that the tag may be stale.
-async fn has_it(client: &TestClient, image: &TestImage) -> Result<()> {
+/// Checks that a client with a grant gets the whole image, and a warning that the tag may be stale.
+async fn check_served(client: &TestClient, image: &TestImage) -> Result<()> {
     client.pull(image).await?;
-    let answer = client.get(&path_of(image)).await?;
+    let response = client.get(&path_of(image)).await?;
     ensure!(
-        answer.header("warning")?.starts_with("299 "),
+        response.header("warning")?.starts_with("299 "),
         "{}",
-        answer.describe()
+        response.describe()
     );
     let by_digest = format!("{}/manifests/{}", image.repository, image.digest);
-    let answer = client.get(&by_digest).await?;
+    let response = client.get(&by_digest).await?;
     ensure!(
-        !answer.headers.contains_key("warning"),
+        !response.headers.contains_key("warning"),
         "{}",
-        answer.describe()
+        response.describe()
     );
-    let answer = client
+    let response = client
         .range(&image.blob_path(image.largest()?), "5-14")
         .await?;
-    let part = answer.status == 206 && answer.body.len() == 10;
+    let part = response.status == 206 && response.body.len() == 10;
     ensure!(
-        part && answer.header(SOURCE)? == "store",
+        part && response.header(SOURCE)? == "store",
         "{}",
-        answer.describe()
+        response.describe()
     );
     Ok(())
 }
 
-/// The owner of the right credential, and others.
+/// One client with valid credentials, and several without.
 struct Callers {
     alice: TestClient,
     strangers: Vec<TestClient>,
 }
 
 /// Checks which clients a mirror of `upstream` still serves during an outage.
-async fn goes_on_for_one(
+async fn check_outage_access(
     scene: &Scene,
     mut upstream: TestUpstream,
     callers: impl Fn(&TestClient) -> Callers,
@@ -157,39 +165,45 @@ async fn goes_on_for_one(
     let Callers { alice, strangers } = callers(&TestClient::new(&up, NAME)?);
     alice.pull(&image).await?;
     upstream.read_once(&image)?;
-    upstream.rule(all(InjectedFault::Status(502)));
-    has_it(&alice, &image).await.context("502")?;
-    tells_nothing(&image, &strangers).await.context("502")?;
+    upstream.rule(rule_for_all(InjectedFault::Status(502)));
+    check_served(&alice, &image).await.context("502")?;
+    check_reveals_nothing(&image, &strangers)
+        .await
+        .context("502")?;
     // A refusal is not an outage: it revokes the grant.
     upstream.clear_rules();
-    upstream.rule(all(InjectedFault::Status(403)));
+    upstream.rule(rule_for_all(InjectedFault::Status(403)));
     wait::until("the registry is asked again", async || {
         let refused = alice.get(&path_of(&image)).await.ok()?;
         (refused.status == 403).then_some(())
     })
     .await?;
     upstream.off();
-    let ended = std::slice::from_ref(&alice);
-    tells_nothing(&image, ended)
+    let revoked = std::slice::from_ref(&alice);
+    check_reveals_nothing(&image, revoked)
         .await
         .context("refused before")?;
     upstream.on().await?;
     upstream.clear_rules();
     alice.pull(&image).await?;
     upstream.off();
-    has_it(&alice, &image).await.context("off")?;
-    tells_nothing(&image, &strangers).await.context("off")?;
+    check_served(&alice, &image).await.context("off")?;
+    check_reveals_nothing(&image, &strangers)
+        .await
+        .context("off")?;
     upstream.on().await?;
-    upstream.rule(all(InjectedFault::Status(429)));
-    has_it(&alice, &image).await.context("429")?;
-    tells_nothing(&image, &strangers).await.context("429")?;
+    upstream.rule(rule_for_all(InjectedFault::Status(429)));
+    check_served(&alice, &image).await.context("429")?;
+    check_reveals_nothing(&image, &strangers)
+        .await
+        .context("429")?;
     upstream.read_once(&image)?;
-    // Grants are in memory alone.
+    // Grants are kept only in memory.
     upstream.off();
     up.stop().await?;
     up.restart().await?;
     let Callers { alice, .. } = callers(&TestClient::new(&up, NAME)?);
-    tells_nothing(&image, &[alice])
+    check_reveals_nothing(&image, &[alice])
         .await
         .context("started again")
 }
@@ -206,7 +220,7 @@ fn in_an_outage_only_the_right_password_gets_cached_content() {
                 client.with_credentials("bob", PASSWORD),
             ],
         };
-        goes_on_for_one(scene, upstream, callers).await
+        check_outage_access(scene, upstream, callers).await
     });
 }
 
@@ -222,7 +236,7 @@ fn in_an_outage_only_the_right_tenants_token_gets_cached_content() {
                 client.with_token("wrong"),
             ],
         };
-        goes_on_for_one(scene, upstream, callers).await
+        check_outage_access(scene, upstream, callers).await
     });
 }
 
@@ -242,43 +256,48 @@ fn a_grant_expires_after_an_hour() {
         let mut upstream = with_passwords(scene).await?;
         let (up, clock) = start_with_clock(scene, &upstream).await?;
         let image = scene.images().multi.clone();
-        // Connections of before have idled for as long.
-        let at = |minutes: u32| -> Result<[TestClient; 2]> {
+        // Use new clients: after the clock jumps, old connections count as idle.
+        let clients_at = |minutes: u32| -> Result<[TestClient; 2]> {
             clock.set_ahead(minutes * MINUTE)?;
             let stranger = TestClient::new(&up, NAME)?;
             Ok([stranger.with_credentials(USER, PASSWORD), stranger])
         };
-        at(0)?[0].pull(&image).await?;
+        clients_at(0)?[0].pull(&image).await?;
         // A request by digest is not revalidated for five minutes.
         let blob = image.blob_path(image.largest()?);
-        for (minutes, asked) in [(4, 0), (6, 1), (8, 0)] {
+        for (minutes, expected) in [(4, 0), (6, 1), (8, 0)] {
             let before = upstream.ledger().count();
-            let answer = at(minutes)?[0].get(&blob).await?;
-            ensure!(answer.status == 200, "{}", answer.describe());
+            let response = clients_at(minutes)?[0].get(&blob).await?;
+            ensure!(response.status == 200, "{}", response.describe());
             let requests = upstream.ledger().requests();
-            let mut shown = requests[before..].to_vec();
-            shown.retain(|one| one.authorization.is_some());
-            ensure!(shown.len() == asked, "{minutes}: {shown:?}");
+            let mut authenticated = requests[before..].to_vec();
+            authenticated.retain(|request| request.authorization.is_some());
+            ensure!(
+                authenticated.len() == expected,
+                "{minutes}: {authenticated:?}"
+            );
         }
         // The grant dates from minute six.
         upstream.off();
         for minutes in [10, 12, 65] {
-            let [alice, stranger] = at(minutes)?;
+            let [alice, stranger] = clients_at(minutes)?;
             let what = || format!("{minutes} minutes");
-            has_it(&alice, &image).await.with_context(what)?;
-            tells_nothing(&image, &[stranger])
+            check_served(&alice, &image).await.with_context(what)?;
+            check_reveals_nothing(&image, &[stranger])
                 .await
                 .with_context(what)?;
         }
         for minutes in [67, 24 * 60] {
-            let callers = at(minutes)?;
+            let callers = clients_at(minutes)?;
             let what = || format!("{minutes} minutes");
-            tells_nothing(&image, &callers).await.with_context(what)?;
+            check_reveals_nothing(&image, &callers)
+                .await
+                .with_context(what)?;
         }
         // The content is still cached for clients that the registry authorises.
         upstream.on().await?;
         let before = upstream.ledger().blob_bytes(&image);
-        let [alice, stranger] = at(24 * 60 + 1)?;
+        let [alice, stranger] = clients_at(24 * 60 + 1)?;
         alice.pull(&image).await?;
         ensure!(upstream.ledger().blob_bytes(&image) == before);
         let refused = stranger.get(&blob).await?;
@@ -299,23 +318,25 @@ fn in_an_outage_only_a_node_with_a_grant_gets_the_rest_from_its_seed() {
         // Only this image's manifests have been requested.
         for manifest in &image.manifests {
             let path = format!("{}/manifests/{}", image.repository, manifest.digest);
-            let answer = second.get(&path).await?;
-            ensure!(answer.status == 200, "{}", answer.describe());
+            let response = second.get(&path).await?;
+            ensure!(response.status == 200, "{}", response.describe());
         }
         upstream.off();
-        has_it(&first, &image)
+        check_served(&first, &image)
             .await
             .context("where it was pulled")?;
         for blob in &image.blobs {
-            let answer = second.get(&image.blob_path(blob)).await?;
-            ensure!(answer.status == 200, "{}", answer.describe());
-            ensure!(answer.header(SOURCE)? == "seed" && blob.digest.matches(&answer.body));
+            let response = second.get(&image.blob_path(blob)).await?;
+            ensure!(response.status == 200, "{}", response.describe());
+            ensure!(response.header(SOURCE)? == "seed" && blob.digest.matches(&response.body));
         }
-        tells_nothing(&image, &[third])
+        check_reveals_nothing(&image, &[third])
             .await
             .context("a node that never asked")?;
         let others = [clients[0].with_token(BOB), clients[1].clone()];
-        tells_nothing(&image, &others).await.context("others")?;
+        check_reveals_nothing(&image, &others)
+            .await
+            .context("others")?;
         upstream.read_once(&image)
     });
 }
@@ -337,18 +358,18 @@ mod timed {
             clock.set_ahead(10 * MINUTE)?;
             let stranger = TestClient::new(&up, NAME)?;
             let alice = stranger.with_token(ALICE);
-            upstream.rule(all(InjectedFault::Silent));
-            let began = Instant::now();
+            upstream.rule(rule_for_all(InjectedFault::Silent));
+            let started = Instant::now();
             alice.pull(&image).await?;
-            let took = began.elapsed();
+            let took = started.elapsed();
             ensure!(took < Duration::from_secs(11), "{took:?}");
-            let began = Instant::now();
-            has_it(&alice, &image).await?;
-            let took = began.elapsed();
+            let started = Instant::now();
+            check_served(&alice, &image).await?;
+            let took = started.elapsed();
             ensure!(took < Duration::from_secs(2), "{took:?}");
-            let began = Instant::now();
-            tells_nothing(&image, std::slice::from_ref(&stranger)).await?;
-            let took = began.elapsed();
+            let started = Instant::now();
+            check_reveals_nothing(&image, std::slice::from_ref(&stranger)).await?;
+            let took = started.elapsed();
             ensure!(took < Duration::from_secs(11), "{took:?}");
             Ok(())
         });

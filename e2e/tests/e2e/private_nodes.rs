@@ -27,9 +27,9 @@ use prost::Message as _;
 const ALICE: &str = "canary-of-alice-5ecre7";
 const BOB: &str = "canary-of-bob-5ecre7";
 
-fn tokens(image: &TestImage, others: &TestImage) -> TestUpstreamAuth {
-    let of = |image: &TestImage, token: &str| (image.repository.clone(), token.to_owned());
-    TestUpstreamAuth::Tokens(vec![of(image, ALICE), of(others, BOB)])
+fn tokens(image: &TestImage, other_image: &TestImage) -> TestUpstreamAuth {
+    let entry = |image: &TestImage, token: &str| (image.repository.clone(), token.to_owned());
+    TestUpstreamAuth::Tokens(vec![entry(image, ALICE), entry(other_image, BOB)])
 }
 
 /// Neither a log nor a file of any process holds a credential.
@@ -47,8 +47,8 @@ fn a_private_image_is_read_from_upstream_once_for_all_authorised_clients() {
     scene::run("private_once", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(2).mirrors(3)).await?;
-        let (image, others) = (&upstream.images.middle, &upstream.images.tiny);
-        upstream.guard(tokens(image, others));
+        let (image, other_image) = (&upstream.images.middle, &upstream.images.tiny);
+        upstream.guard(tokens(image, other_image));
         let clients: Vec<_> = cluster
             .clients()?
             .iter()
@@ -58,12 +58,12 @@ fn a_private_image_is_read_from_upstream_once_for_all_authorised_clients() {
         upstream.read_once(image)?;
         for client in &clients {
             let blob = image.blob_path(&image.blobs[0]);
-            wait::until("the node keeps what it was sent", async || {
-                let kept = client.get(&blob).await.ok()?;
-                (kept.header(SOURCE).ok()? == "store").then_some(())
+            wait::until("the node to cache the blob", async || {
+                let cached = client.get(&blob).await.ok()?;
+                (cached.header(SOURCE).ok()? == "store").then_some(())
             })
             .await?;
-            // The others' token opens nothing of it, and no token nothing at all.
+            // Neither another tenant's token nor an invalid one gives access.
             let path = format!("{}/manifests/{}", image.repository, image.tag);
             for stranger in [client.with_token(BOB), client.with_token("none")] {
                 for path in [&path, &blob] {
@@ -72,12 +72,12 @@ fn a_private_image_is_read_from_upstream_once_for_all_authorised_clients() {
                 }
             }
         }
-        let given = cluster.seeds.iter().map(async |seed| {
+        let tickets = cluster.seeds.iter().map(async |seed| {
             let metrics = seed.metrics().await?;
             Ok::<_, anyhow::Error>(metrics.sum("darner_private_tickets_total", ""))
         });
-        let given: f64 = try_join_all(given).await?.iter().sum();
-        ensure!(given >= 3.0, "{given} tickets");
+        let tickets: f64 = try_join_all(tickets).await?.iter().sum();
+        ensure!(tickets >= 3.0, "{tickets} tickets");
         check_secrecy(scene, &cluster)
     });
 }
@@ -87,26 +87,26 @@ fn with_no_seed_left_each_node_reads_for_itself() {
     scene::run("private_seedless", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        let (image, others) = (&upstream.images.middle, &upstream.images.tiny);
-        upstream.guard(tokens(image, others));
+        let (image, other_image) = (&upstream.images.middle, &upstream.images.tiny);
+        upstream.guard(tokens(image, other_image));
         cluster.seeds[0].kill()?;
         let client = TestClient::new(&cluster.mirrors[0], NAME)?.with_token(ALICE);
         client.pull(image).await.map(drop)
     });
 }
 
-struct Asker<'a> {
+struct SeedClient<'a> {
     guest: &'a TestMember,
     port: &'a Port,
 }
 
-impl Asker<'_> {
-    /// What the seed says to a credential.
+impl SeedClient<'_> {
+    /// Sends credentials to the seed, and returns its reply.
     async fn prove(
         &self,
         image: &TestImage,
         target: ResolveTarget,
-        shown: &str,
+        credentials: &str,
     ) -> Result<PrivateReply> {
         let request = PrivateRequest {
             request: ResolveRequest {
@@ -118,7 +118,7 @@ impl Asker<'_> {
                 ask: ResolveMode::Owner,
                 quiet: Duration::ZERO,
             },
-            authorization: shown.to_owned(),
+            authorization: credentials.to_owned(),
         };
         let body = wire::PrivateRequest::from(&request).encode_to_vec();
         let request = Request::builder()
@@ -131,7 +131,7 @@ impl Asker<'_> {
         Ok(wire::PrivateReply::decode(body)?.try_into()?)
     }
 
-    /// The answer to a request for the first piece.
+    /// Requests the first piece.
     async fn piece(&self, digest: &Digest, ticket: Option<&str>) -> Result<(u16, Bytes)> {
         self.get(digest, "pieces?want=0-0", ticket).await
     }
@@ -156,56 +156,59 @@ fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
     scene::run("private_nodes_member", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        let (image, others) = (&upstream.images.middle, &upstream.images.tiny);
-        upstream.guard(tokens(image, others));
+        let (image, other_image) = (&upstream.images.middle, &upstream.images.tiny);
+        upstream.guard(tokens(image, other_image));
         let (blob, seed) = (image.blobs[0].digest, &cluster.seeds[0]);
         let port = Port::of(seed, "pieces")?;
         let one = TestMember::join(scene, &cluster.manager, Role::Mirror, "one").await?;
         let two = TestMember::join(scene, &cluster.manager, Role::Mirror, "two").await?;
-        let one = Asker {
+        let one = SeedClient {
             guest: &one,
             port: &port,
         };
-        let two = Asker {
+        let two = SeedClient {
             guest: &two,
             port: &port,
         };
         let bearer = |token: &str| format!("Bearer {token}");
-        // The same before the content is held and after.
+        // The responses are the same whether or not the content is cached.
         for round in ["cold", "held"] {
             for what in [
                 "pieces?want=0-0",
                 "availability?size=5&registry=a&repository=b",
             ] {
                 for ticket in [None, Some("guessed")] {
-                    let answer = one.get(&blob, what, ticket).await?;
-                    ensure!(answer == (403, Bytes::new()), "{round} {what}: {answer:?}");
+                    let response = one.get(&blob, what, ticket).await?;
+                    ensure!(
+                        response == (403, Bytes::new()),
+                        "{round} {what}: {response:?}"
+                    );
                 }
             }
             let manifest = ResolveTarget::Manifest(Reference::Digest(image.digest));
             for target in [ResolveTarget::Blob(blob), manifest] {
-                for shown in [
+                for credentials in [
                     bearer(BOB),
                     bearer("wrong"),
                     String::new(),
                     "Basic YTpi".to_owned(),
                 ] {
-                    let reply = one.prove(image, target.clone(), &shown).await?;
-                    let passwordless = !shown.starts_with("Basic");
-                    ensure!(reply.ticket.is_none(), "{round} {shown}: {reply:?}");
+                    let reply = one.prove(image, target.clone(), &credentials).await?;
+                    let passwordless = !credentials.starts_with("Basic");
+                    ensure!(reply.ticket.is_none(), "{round} {credentials}: {reply:?}");
                     ensure!(
                         refused(&reply) == passwordless,
-                        "{round} {shown}: {reply:?}"
+                        "{round} {credentials}: {reply:?}"
                     );
                 }
-                // By digest, under a name that its token does open.
-                let reply = one.prove(others, target, &bearer(BOB)).await?;
+                // The same digest, through a repository that the token can read.
+                let reply = one.prove(other_image, target, &bearer(BOB)).await?;
                 ensure!(refused(&reply), "{round}: {reply:?}");
             }
             let client = TestClient::new(&cluster.mirrors[0], NAME)?;
             client.with_token(ALICE).pull(image).await?;
         }
-        // Its open ways do not lead there either.
+        // The public piece endpoint does not serve it either.
         let open = Request::builder()
             .uri(format!("/v1/tasks/{blob}/pieces?want=0-0"))
             .header("host", "seed")
@@ -236,11 +239,11 @@ fn revoked_access_ends_between_nodes_when_the_grant_expires() {
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(0)).await?;
         let image = &upstream.images.middle;
         // A token's expiry shortens the grant.
-        let life = Duration::from_secs(6);
-        let ends = SystemTime::now().duration_since(UNIX_EPOCH)? + life;
+        let lifetime = Duration::from_secs(6);
+        let expiry = SystemTime::now().duration_since(UNIX_EPOCH)? + lifetime;
         let token = format!(
             "e30.{}.x",
-            base64url(&format!(r#"{{"exp":{}}}"#, ends.as_secs()))
+            base64url(&format!(r#"{{"exp":{}}}"#, expiry.as_secs()))
         );
         upstream.guard(TestUpstreamAuth::Tokens(vec![(
             image.repository.clone(),
@@ -248,31 +251,38 @@ fn revoked_access_ends_between_nodes_when_the_grant_expires() {
         )]));
         let port = Port::of(&cluster.seeds[0], "pieces")?;
         let guest = TestMember::join(scene, &cluster.manager, Role::Mirror, "one").await?;
-        let one = Asker {
+        let one = SeedClient {
             guest: &guest,
             port: &port,
         };
         let blob = image.blobs[0].digest;
-        let shown = format!("Bearer {token}");
-        let reply = one.prove(image, ResolveTarget::Blob(blob), &shown).await?;
+        let credentials = format!("Bearer {token}");
+        let reply = one
+            .prove(image, ResolveTarget::Blob(blob), &credentials)
+            .await?;
         let (ticket, good_for) = reply.ticket.context("no ticket")?;
-        ensure!(good_for <= life, "{good_for:?}");
+        ensure!(good_for <= lifetime, "{good_for:?}");
         one.get(&blob, "availability", Some(&ticket)).await?;
         ensure!(one.piece(&blob, Some(&ticket)).await?.0 == 200);
         upstream.guard(TestUpstreamAuth::Tokens(Vec::new()));
-        let waited = SystemTime::now();
+        let started = SystemTime::now();
         while one.piece(&blob, Some(&ticket)).await?.0 == 200 {
-            ensure!(waited.elapsed()? < 2 * life, "the ticket does not end");
+            ensure!(
+                started.elapsed()? < 2 * lifetime,
+                "the ticket does not expire"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         ensure!(one.piece(&blob, Some(&ticket)).await?.0 == 403);
-        let reply = one.prove(image, ResolveTarget::Blob(blob), &shown).await?;
+        let reply = one
+            .prove(image, ResolveTarget::Blob(blob), &credentials)
+            .await?;
         ensure!(refused(&reply), "{reply:?}");
         Ok(())
     });
 }
 
-/// As tokens write what they say.
+/// Unpadded base64url, as used in JWTs.
 fn base64url(text: &str) -> String {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let mut written = String::new();
@@ -281,8 +291,8 @@ fn base64url(text: &str) -> String {
             .iter()
             .fold(0u32, |bits, byte| bits << 8 | u32::from(*byte));
         let bits = bits << (8 * (3 - part.len()));
-        for place in 0..=part.len() {
-            let digit = (bits >> (18 - 6 * place)) & 63;
+        for index in 0..=part.len() {
+            let digit = (bits >> (18 - 6 * index)) & 63;
             written.push(char::from(DIGITS[digit as usize]));
         }
     }

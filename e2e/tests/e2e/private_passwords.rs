@@ -12,11 +12,11 @@ const USER: &str = "alice";
 const PASSWORD: &str = "canary-password-of-a-caller";
 /// `alice:canary-password-of-a-caller`.
 const BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
-const LATER: &str = "canary-password-of-later";
+const NEW_PASSWORD: &str = "canary-password-of-later";
 /// `alice:canary-password-of-later`.
-const BASIC_LATER: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWxhdGVy";
-/// What both passwords begin with, as they are and encoded.
-const BOTH_BEGIN: [&str; 2] = ["canary-password-of-", "YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mL"];
+const NEW_BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWxhdGVy";
+/// The common prefix of both passwords, in plain text and in base64.
+const PASSWORD_PREFIXES: [&str; 2] = ["canary-password-of-", "YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mL"];
 
 /// Which processes are configured to let seeds see passwords.
 struct PasswordSharingRoles {
@@ -25,13 +25,13 @@ struct PasswordSharingRoles {
 }
 
 impl PasswordSharingRoles {
-    /// A cluster of a seed and three mirrors that log all they can.
+    /// Starts a seed and three mirrors with trace logging.
     async fn start(self, scene: &Scene, upstream: &TestUpstream) -> Result<TestCluster> {
         let mut cluster = TestCluster::start(scene, upstream, seeds(0)).await?;
-        let node = async |role: &str, number: u32, agrees: bool| {
+        let node = async |role: &str, number: u32, enabled: bool| {
             let name = format!("{role}-{number}");
             let settings = mirror_settings(scene, upstream, &name)?
-                .of_upstream("seeds_see_passwords", agrees)
+                .of_upstream("seeds_see_passwords", enabled)
                 .set("log.filter", "trace");
             join_with(scene, &cluster.manager, settings, (role, &name)).await
         };
@@ -52,11 +52,11 @@ fn with_password(clients: &[TestClient], password: &str) -> Vec<TestClient> {
         .collect()
 }
 
-/// How often the seed has given a ticket, and how often it has refused one.
-async fn asked_of_seed(cluster: &TestCluster) -> Result<(f64, f64)> {
+/// Returns how many tickets the seed has granted and refused.
+async fn ticket_counts(cluster: &TestCluster) -> Result<(f64, f64)> {
     let metrics = cluster.seeds[0].metrics().await?;
-    let given = metrics.require("darner_private_tickets_total")?;
-    Ok((given, metrics.require("darner_private_refused_total")?))
+    let granted = metrics.require("darner_private_tickets_total")?;
+    Ok((granted, metrics.require("darner_private_refused_total")?))
 }
 
 #[test]
@@ -75,8 +75,12 @@ fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
         let refused = async |password: &str| {
             for client in with_password(&clients, password) {
                 for path in &paths {
-                    let answer = client.get(path).await?;
-                    ensure!(answer.status == 401, "{password}: {}", answer.describe());
+                    let response = client.get(path).await?;
+                    ensure!(
+                        response.status == 401,
+                        "{password}: {}",
+                        response.describe()
+                    );
                 }
             }
             Ok(())
@@ -85,24 +89,30 @@ fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
         let alice = with_password(&clients, PASSWORD);
         try_join_all(alice.iter().map(|client| client.pull(image))).await?;
         upstream.read_once(image)?;
-        let (given, _) = asked_of_seed(&cluster).await?;
-        ensure!(given >= 3.0, "{given} tickets");
+        let (granted, _) = ticket_counts(&cluster).await?;
+        ensure!(granted >= 3.0, "{granted} tickets");
         refused("wrong").await?;
 
         // The old password stops working once upstream has refused it; the new one opens the cached content.
-        upstream.guard(TestUpstreamAuth::Basic(BASIC_LATER.to_owned()));
+        upstream.guard(TestUpstreamAuth::Basic(NEW_BASIC.to_owned()));
         refused(PASSWORD).await?;
-        let alice = with_password(&clients, LATER);
+        let alice = with_password(&clients, NEW_PASSWORD);
         try_join_all(alice.iter().map(|client| client.pull(image))).await?;
         upstream.read_once(image)?;
 
         for process in cluster.seeds.iter().chain(&cluster.mirrors) {
             let logs = process.output();
-            ensure!(logs.contains("\"TRACE\""), "not everything was logged");
-            let told = BOTH_BEGIN.iter().find(|secret| logs.contains(**secret));
-            ensure!(told.is_none(), "{told:?} is in a log of {}", process.name());
+            ensure!(logs.contains("\"TRACE\""), "trace logging is off");
+            let leaked = PASSWORD_PREFIXES
+                .iter()
+                .find(|secret| logs.contains(**secret));
+            ensure!(
+                leaked.is_none(),
+                "{leaked:?} is in a log of {}",
+                process.name()
+            );
         }
-        scene.holds_none_of("", &BOTH_BEGIN)
+        scene.holds_none_of("", &PASSWORD_PREFIXES)
     });
 }
 
@@ -116,10 +126,10 @@ fn a_node_does_not_forward_passwords_by_default() {
             mirrors: false,
         };
         let cluster = seed_alone.start(scene, &upstream).await?;
-        each_reads_for_itself(&upstream, &cluster).await?;
-        // It would have answered a password with a ticket.
-        let asked = asked_of_seed(&cluster).await?;
-        ensure!(asked == (0.0, 0.0), "the seed was asked: {asked:?}");
+        check_each_mirror_reads_upstream(&upstream, &cluster).await?;
+        // The seed would have issued a ticket if it had received the password.
+        let counts = ticket_counts(&cluster).await?;
+        ensure!(counts == (0.0, 0.0), "the seed was asked: {counts:?}");
         Ok(())
     });
 }
@@ -134,14 +144,17 @@ fn a_seed_rejects_passwords_unless_configured_to_accept_them() {
             mirrors: true,
         };
         let cluster = mirrors_alone.start(scene, &upstream).await?;
-        each_reads_for_itself(&upstream, &cluster).await?;
-        let (given, _) = asked_of_seed(&cluster).await?;
-        ensure!(given == 0.0, "{given} tickets");
+        check_each_mirror_reads_upstream(&upstream, &cluster).await?;
+        let (granted, _) = ticket_counts(&cluster).await?;
+        ensure!(granted == 0.0, "{granted} tickets");
         Ok(())
     });
 }
 
-async fn each_reads_for_itself(upstream: &TestUpstream, cluster: &TestCluster) -> Result<()> {
+async fn check_each_mirror_reads_upstream(
+    upstream: &TestUpstream,
+    cluster: &TestCluster,
+) -> Result<()> {
     let (clients, image) = (cluster.clients()?, &upstream.images.middle);
     let alice = with_password(&clients, PASSWORD);
     try_join_all(alice.iter().map(|client| client.pull(image))).await?;

@@ -23,13 +23,13 @@ const MIB: u64 = 1 << 20;
 const LOGIN: &str = "alice:canary-password-of-a-caller";
 const BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
 
-/// curl through a node's proxy; says the status on standard output.
+/// curl through a node's proxy; prints the status on standard output.
 fn curl(node: &Darner, url: &str, output: &Path) -> Result<Command> {
     let mut command = Command::new(place::required_tool("curl")?);
     command.args(["--silent", "--show-error", "--max-time", "50"]);
     command.args(["--write-out", "%{http_code} %{http_connect}"]);
     command.arg("--proxy").arg(node.url("proxy")?);
-    // This machine has no proxy by nature, and a test has no variables.
+    // Use the proxy for localhost too, whatever the environment says.
     command.args(["--noproxy", ""]);
     command.arg("--output").arg(output).arg(url);
     Ok(command)
@@ -57,14 +57,14 @@ fn curl_gets_a_file_of_the_swarm_and_nothing_that_no_route_allows() {
         let ratio = web.bytes_of("signed/file")? as f64 / size as f64;
         ensure!((1.0..=1.01).contains(&ratio), "{ratio}: {:?}", web.sent()?);
         let node = &cluster.mirrors[0];
-        // A tunnel is not looked into, and leads to the same host.
+        // A tunnel is passed through to the same host without inspection.
         let output = scene.path("tunnelled");
         let mut tunnelled = curl(node, &web.url("open/file"), &output)?;
         tunnelled.arg("--proxytunnel");
         let status = run(tunnelled).await?.stdout;
         ensure!(status == b"200 200", "{status:?}");
         ensure!(Digest::sha256(&std::fs::read(&output)?) == small);
-        // A forged signature is the host's to refuse.
+        // The origin server refuses a forged signature.
         let forged = format!("{}?X-Sig=forged", web.url("signed/file"));
         let status = run(curl(node, &forged, &output)?).await?.stdout;
         ensure!(status.starts_with(b"403"), "{status:?}");
@@ -91,27 +91,30 @@ async fn refused(node: &Darner, web: &Web) -> Result<()> {
         "0",
     ] {
         for target in [format!("{host}:{port}"), format!("{host}:443")] {
-            let answer = raw::request(proxy, "CONNECT", &target, "").await?;
-            ensure!(answer.status == 403, "{target}: {}", answer.describe());
+            let response = raw::request(proxy, "CONNECT", &target, "").await?;
+            ensure!(response.status == 403, "{target}: {}", response.describe());
             let url = format!("http://{target}/");
-            let answer = raw::request(proxy, "GET", &url, "").await?;
-            ensure!(answer.status == 403, "{url}: {}", answer.describe());
+            let response = raw::request(proxy, "GET", &url, "").await?;
+            ensure!(response.status == 403, "{url}: {}", response.describe());
         }
     }
-    // The route is for the name.
+    // The route matches the host name, not its address.
     let target = format!("127.0.0.1:{web_port}");
-    let answer = raw::request(proxy, "CONNECT", &target, "").await?;
-    ensure!(answer.status == 403, "{}", answer.describe());
+    let response = raw::request(proxy, "CONNECT", &target, "").await?;
+    ensure!(response.status == 403, "{}", response.describe());
     for target in ["/", "/v2/", "https://localhost/", "ftp://localhost/"] {
-        let answer = raw::request(proxy, "GET", target, "").await?;
-        ensure!(answer.status == 400, "{target}: {}", answer.describe());
+        let response = raw::request(proxy, "GET", target, "").await?;
+        ensure!(response.status == 400, "{target}: {}", response.describe());
     }
-    let came = tokio::time::timeout(std::time::Duration::ZERO, sentinel.accept()).await;
-    ensure!(came.is_err(), "something was connected to");
+    let accepted = tokio::time::timeout(std::time::Duration::ZERO, sentinel.accept()).await;
+    ensure!(
+        accepted.is_err(),
+        "the proxy connected to a forbidden address"
+    );
     Ok(())
 }
 
-/// A client of a node's proxy that follows nothing by itself.
+/// A client of a node's proxy that does not follow redirects.
 fn client(node: &Darner) -> Result<reqwest::Client> {
     let builder = reqwest::Client::builder().redirect(redirect::Policy::none());
     Ok(builder.proxy(Proxy::all(node.url("proxy")?)?).build()?)
@@ -126,28 +129,28 @@ fn headers_and_redirects_of_a_host_reach_its_clients() {
         let upstream = TestUpstream::start(scene).await?;
         let cluster =
             TestCluster::start_beside(scene, &upstream, seeds(1).mirrors(2), &web).await?;
-        let told = |answer: &Response, name: &str| {
-            let values = answer.headers().get_all(name).iter();
+        let header_of = |response: &Response, name: &str| {
+            let values = response.headers().get_all(name).iter();
             let values: Vec<_> = values.filter_map(|value| value.to_str().ok()).collect();
             values.join(", ")
         };
-        // The second has the file from others.
+        // The second mirror gets the file from peers.
         for node in &cluster.mirrors {
             let client = client(node)?;
             for method in [Method::HEAD, Method::GET] {
                 let moved = client.request(method.clone(), web.url("moved/file"));
                 let moved = moved.send().await?;
                 ensure!(moved.status() == StatusCode::FOUND, "{moved:?}");
-                ensure!(told(&moved, "location") == web.url("open/file"));
-                ensure!(told(&moved, "x-commit") == "1a2b", "{moved:?}");
+                ensure!(header_of(&moved, "location") == web.url("open/file"));
+                ensure!(header_of(&moved, "x-commit") == "1a2b", "{moved:?}");
                 let file = client.request(method.clone(), web.url("told/file"));
                 let file = file.send().await?;
                 ensure!(file.status() == StatusCode::OK, "{file:?}");
-                ensure!(told(&file, "x-commit") == "1a2b", "{file:?}");
+                ensure!(header_of(&file, "x-commit") == "1a2b", "{file:?}");
                 let links = "<http://localhost/a>; rel=a, <http://localhost/b>; rel=b";
-                ensure!(told(&file, "link") == links, "{file:?}");
+                ensure!(header_of(&file, "link") == links, "{file:?}");
                 ensure!(
-                    told(&file, "content-length") == size.to_string(),
+                    header_of(&file, "content-length") == size.to_string(),
                     "{file:?}"
                 );
                 if method == Method::GET {
@@ -161,9 +164,9 @@ fn headers_and_redirects_of_a_host_reach_its_clients() {
     });
 }
 
-/// Reads a file in parts, as libraries of object storage do: each must be of the version that the first was of.
-async fn notices_another_version(web: &Web, client: &reqwest::Client, path: &str) -> Result<()> {
-    let asked = |range: &'static str| {
+/// Reads a file in ranges, as object storage libraries do: each range must be of the same version as the first.
+async fn check_version_change(web: &Web, client: &reqwest::Client, path: &str) -> Result<()> {
+    let range_request = |range: &'static str| {
         let request = client.get(web.url(path)).header("range", range);
         match path.starts_with("mine/") {
             true => request.header("authorization", "Bearer right"),
@@ -171,7 +174,7 @@ async fn notices_another_version(web: &Web, client: &reqwest::Client, path: &str
         }
     };
     web.put(path, MIB, (1, 200))?;
-    let first = asked("bytes=0-9").send().await?;
+    let first = range_request("bytes=0-9").send().await?;
     ensure!(first.status() == StatusCode::PARTIAL_CONTENT, "{first:?}");
     let validators = [
         ("if-match", "etag"),
@@ -179,25 +182,28 @@ async fn notices_another_version(web: &Web, client: &reqwest::Client, path: &str
     ];
     let validators = validators.map(|(condition, name)| (condition, first.headers()[name].clone()));
     for (condition, value) in &validators {
-        let same = asked("bytes=10-19")
+        let same = range_request("bytes=10-19")
             .header(*condition, value)
             .send()
             .await?;
         ensure!(same.status() == StatusCode::PARTIAL_CONTENT, "{same:?}");
     }
     web.put(path, MIB, (2, 100))?;
-    // Before the new version is held here, and then.
+    // Once before the new version is cached, and once after.
     for _ in 0..2 {
         for (condition, value) in &validators {
             for range in ["bytes=10-19", "bytes=0-"] {
-                let other = asked(range).header(*condition, value).send().await?;
+                let other = range_request(range)
+                    .header(*condition, value)
+                    .send()
+                    .await?;
                 ensure!(
                     other.status() == StatusCode::PRECONDITION_FAILED,
                     "{other:?}"
                 );
             }
         }
-        let new = asked("bytes=0-").send().await?;
+        let new = range_request("bytes=0-").send().await?;
         ensure!(new.status() == StatusCode::PARTIAL_CONTENT, "{new:?}");
         ensure!(new.bytes().await? == std::fs::read(web.file(path))?);
     }
@@ -213,13 +219,13 @@ fn a_client_that_reads_in_parts_notices_another_version() {
             TestCluster::start_beside(scene, &upstream, seeds(1).mirrors(1), &web).await?;
         let client = client(&cluster.mirrors[0])?;
         for path in ["open/file", "mine/file"] {
-            notices_another_version(&web, &client, path).await?;
+            check_version_change(&web, &client, path).await?;
         }
         Ok(())
     });
 }
 
-/// A host's directories, for a dockerd.
+/// Creates a host root directory for a dockerd.
 fn host(scene: &Scene, daemon: &str) -> Result<PathBuf> {
     let root = scene.make_directory("host")?;
     std::fs::create_dir_all(root.join("etc/docker"))?;
@@ -229,7 +235,7 @@ fn host(scene: &Scene, daemon: &str) -> Result<PathBuf> {
 }
 
 /// Only an authorised client can pull a private image, which is then cached.
-async fn pulls_privately(
+async fn check_private_pull(
     dockerd: &Dockerd,
     up: &Darner,
     upstream: &TestUpstream,
@@ -238,11 +244,14 @@ async fn pulls_privately(
     let name = format!("{NAME}/{}", image.repository);
     let refused = dockerd.pull_as(&name, &image.tag, "alice:wrong").await;
     ensure!(
-        !refused.is_ok_and(|told| told.contains("Downloaded newer image")),
-        "a wrong password pulls"
+        !refused.is_ok_and(|pull_output| pull_output.contains("Downloaded newer image")),
+        "a pull with a wrong password succeeded"
     );
-    let told = dockerd.pull_as(&name, &image.tag, LOGIN).await?;
-    ensure!(told.contains("Downloaded newer image"), "{told}");
+    let pull_output = dockerd.pull_as(&name, &image.tag, LOGIN).await?;
+    ensure!(
+        pull_output.contains("Downloaded newer image"),
+        "{pull_output}"
+    );
     upstream.read_once(&image)?;
     let served = up.metrics().await?.sum("darner_served_bytes_total", "");
     ensure!(served >= image.bytes() as f64, "{served} bytes were served");
@@ -260,7 +269,7 @@ fn dockerd_pulls_a_private_image_of_another_registry() {
         let root = host(scene, &format!(r#"{{"insecure-registries": ["{NAME}"]}}"#))?;
         let environment = [("HTTP_PROXY", &*proxy), ("HTTPS_PROXY", &*proxy)];
         let dockerd = Dockerd::start_in(scene, &root, &environment).await?;
-        let image = pulls_privately(&dockerd, &up, &upstream).await?;
+        let image = check_private_pull(&dockerd, &up, &upstream).await?;
         // The cached image still requires authorisation.
         let blob = &image.blobs[0].digest;
         let url = format!("http://{NAME}/v2/{}/blobs/{blob}", image.repository);
@@ -269,13 +278,13 @@ fn dockerd_pulls_a_private_image_of_another_registry() {
         let status = run(again).await?.stdout;
         ensure!(status.starts_with(b"200"), "{status:?}");
         upstream.read_once(&image)?;
-        let nobody = process::finish(curl(&up, &url, &scene.path("none"))?).await?;
-        ensure!(nobody.stdout.starts_with(b"401"), "{nobody:?}");
+        let anonymous = process::finish(curl(&up, &url, &scene.path("none"))?).await?;
+        ensure!(anonymous.stdout.starts_with(b"401"), "{anonymous:?}");
         Ok(())
     });
 }
 
-/// An authority as the manual has it made, limited to the registry's name.
+/// Creates a certificate authority as the manual describes, limited to the registry's name.
 async fn authority(scene: &Scene) -> Result<(PathBuf, PathBuf)> {
     let (certificate, key) = (scene.path("ca.pem"), scene.path("ca.key"));
     let mut openssl = Command::new(place::required_tool("openssl")?);
@@ -314,7 +323,7 @@ fn dockerd_pulls_through_intercepted_https() {
         std::fs::create_dir_all(&trusted)?;
         std::fs::copy(&certificate, trusted.join("ca.crt"))?;
         let dockerd = Dockerd::start_in(scene, &root, &[("HTTPS_PROXY", &proxy)]).await?;
-        let image = pulls_privately(&dockerd, &up, &upstream).await?;
+        let image = check_private_pull(&dockerd, &up, &upstream).await?;
         let blob = &image.blobs[0].digest;
         let url = format!("https://{NAME}/v2/{}/blobs/{blob}", image.repository);
         let mut again = curl(&up, &url, &scene.path("blob"))?;

@@ -17,13 +17,13 @@ use darner_proto::digest::Digest;
 const MIB: u64 = 1 << 20;
 
 /// A cluster of one seed and two mirrors, beside a web server.
-async fn beside(scene: &Scene, web: &Web) -> Result<TestCluster> {
+async fn start_cluster(scene: &Scene, web: &Web) -> Result<TestCluster> {
     let upstream = TestUpstream::start(scene).await?;
     TestCluster::start_beside(scene, &upstream, seeds(1).mirrors(2), web).await
 }
 
 /// Checks that a file was sent once for all clients.
-fn sent_once(web: &Web, path: &str, size: u64) -> Result<()> {
+fn check_sent_once(web: &Web, path: &str, size: u64) -> Result<()> {
     let ratio = web.bytes_of(path)? as f64 / size as f64;
     ensure!(
         (1.0..=1.01).contains(&ratio),
@@ -54,7 +54,7 @@ fn pip_installs_what_the_cluster_read_once() {
         let bytes = std::fs::read(&wheel)?;
         web.write(&format!("open/{name}"), &bytes)?;
         index(&web, name, &Digest::sha256(&bytes))?;
-        let cluster = beside(scene, &web).await?;
+        let cluster = start_cluster(scene, &web).await?;
         let python = scene.path("python");
         let mut make = Command::new(place::required_tool("python3")?);
         make.args(["-m", "venv"]).arg(&python);
@@ -66,7 +66,7 @@ fn pip_installs_what_the_cluster_read_once() {
             pip.args(["install", "--no-cache-dir", "--trusted-host", "localhost"]);
             pip.arg("--index-url").arg(web.url("open/simple/"));
             pip.arg("--target").arg(&target).arg("demo");
-            // As an operator sets it: for programs, not for pip.
+            // Set the proxy in the environment, as an operator would, not by pip's own option.
             pip.env("HTTP_PROXY", node.url("proxy")?);
             pip.env("http_proxy", node.url("proxy")?);
             pip.env_remove("NO_PROXY").env_remove("no_proxy");
@@ -74,7 +74,7 @@ fn pip_installs_what_the_cluster_read_once() {
             run(pip).await?;
             ensure!(target.join("demo/data").metadata()?.len() == 8 * MIB);
         }
-        sent_once(&web, &format!("open/{name}"), bytes.len() as u64)
+        check_sent_once(&web, &format!("open/{name}"), bytes.len() as u64)
     });
 }
 
@@ -90,14 +90,14 @@ with zipfile.ZipFile(sys.argv[1], "w") as wheel:
     wheel.writestr(info + "RECORD", "demo/__init__.py,,\ndemo/data,,\n" + info + "METADATA,,\n" + info + "WHEEL,,\n" + info + "RECORD,,\n")
 "#;
 
-/// A package of eight MiB, and a repository with it alone.
+/// Builds an apt repository with one package of eight MiB, and returns the package's size.
 async fn repository(scene: &Scene, web: &Web) -> Result<u64> {
     let tree = scene.make_directory("package")?;
     std::fs::create_dir_all(tree.join("DEBIAN"))?;
     std::fs::create_dir_all(tree.join("usr/share/demo"))?;
     let control = "Package: demo\nVersion: 1.0\nArchitecture: all\nMaintainer: A <a@test.invalid>\nDescription: data\n";
     std::fs::write(tree.join("DEBIAN/control"), control)?;
-    // What does not become smaller.
+    // Incompressible data.
     web.put("scratch/data", 8 * MIB, (5, 100))?;
     std::fs::copy(web.file("scratch/data"), tree.join("usr/share/demo/data"))?;
     let package = scene.path("demo.deb");
@@ -117,7 +117,7 @@ async fn repository(scene: &Scene, web: &Web) -> Result<u64> {
     Ok(size as u64)
 }
 
-/// apt with nothing of this machine's.
+/// apt, isolated from this machine's configuration and state.
 fn apt(directory: &Path, proxy: &str, arguments: &[&str]) -> Result<Command> {
     let mut apt = Command::new(place::required_tool("apt-get")?);
     for (key, value) in [
@@ -137,7 +137,7 @@ fn apt(directory: &Path, proxy: &str, arguments: &[&str]) -> Result<Command> {
     Ok(apt)
 }
 
-fn installed_nothing(scene: &Scene, web: &Web, node: &Darner) -> Result<PathBuf> {
+fn empty_apt_root(scene: &Scene, web: &Web, node: &Darner) -> Result<PathBuf> {
     let directory = scene.make_directory(format!("apt-{}", node.name()))?;
     for inner in ["etc/apt.conf.d", "etc/preferences.d", "state/lists/partial"] {
         std::fs::create_dir_all(directory.join(inner))?;
@@ -155,9 +155,9 @@ fn apt_downloads_what_the_cluster_read_once() {
     scene::run("proxy_apt", async |scene| {
         let web = Web::start(scene, "0").await?;
         let size = repository(scene, &web).await?;
-        let cluster = beside(scene, &web).await?;
+        let cluster = start_cluster(scene, &web).await?;
         for node in &cluster.mirrors {
-            let directory = installed_nothing(scene, &web, node)?;
+            let directory = empty_apt_root(scene, &web, node)?;
             let proxy = node.url("proxy")?;
             run(apt(&directory, &proxy, &["update"])?).await?;
             run(apt(&directory, &proxy, &["download", "demo"])?).await?;
@@ -167,7 +167,7 @@ fn apt_downloads_what_the_cluster_read_once() {
             let package = package.context("no package")?;
             ensure!(package.metadata()?.len() == size, "{}", package.display());
         }
-        sent_once(&web, "open/apt/demo.deb", size)
+        check_sent_once(&web, "open/apt/demo.deb", size)
     });
 }
 
@@ -185,7 +185,7 @@ fn containerd_pulls_through_it_without_any_mirror_configured() {
         containerd.pull(&reference).await?;
         containerd.check_blobs(&image.blobs)?;
         upstream.read_once(image)?;
-        // Again, from what is held.
+        // The second pull is served from the cache.
         containerd.remove(image, &reference).await?;
         containerd.pull(&reference).await?;
         upstream.read_once(image)?;

@@ -12,8 +12,8 @@ use darner_e2e::{raw, scene};
 use tokio::net::TcpListener;
 
 /// Notations of loopback, private, link-local and special addresses.
-const FORMS: [&str; 53] = [
-    // Loopback, as it is read since 1983.
+const NOTATIONS: [&str; 53] = [
+    // Loopback, including the legacy notations of `inet_aton`.
     "127.0.0.1",
     "127.0.0.1.",
     "127.1",
@@ -59,7 +59,7 @@ const FORMS: [&str; 53] = [
     "[64:ff9b::169.254.169.254]",
     "[fe80::1]",
     "[fd00:ec2::254]",
-    // The own network.
+    // Private networks.
     "10.0.0.1",
     "0x0a.1",
     "172.16.0.1",
@@ -78,7 +78,7 @@ async fn sentinels() -> Result<(u16, Vec<TcpListener>)> {
     let first = TcpListener::bind("0.0.0.0:0").await?;
     let port = first.local_addr()?.port();
     let mut all = vec![first];
-    // Not every machine has this.
+    // IPv6 may be unavailable.
     all.extend(TcpListener::bind(("::1", port)).await);
     Ok((port, all))
 }
@@ -86,19 +86,19 @@ async fn sentinels() -> Result<(u16, Vec<TcpListener>)> {
 /// A request is refused by its target's notation or after name resolution (502). The sentinels prove that no connection
 /// was made.
 async fn refused(proxy: SocketAddr, method: &str, target: &str) -> Result<()> {
-    let answer = raw::request(proxy, method, target, "").await?;
+    let response = raw::request(proxy, method, target, "").await?;
     ensure!(
-        matches!(answer.status, 400 | 403 | 502),
+        matches!(response.status, 400 | 403 | 502),
         "{method} {target}: {}",
-        answer.describe()
+        response.describe()
     );
     Ok(())
 }
 
 async fn all_refused(node: &Darner, port: u16) -> Result<()> {
     let proxy = node.address("proxy")?;
-    for form in FORMS {
-        for target in [format!("{form}:{port}"), format!("{form}:443")] {
+    for notation in NOTATIONS {
+        for target in [format!("{notation}:{port}"), format!("{notation}:443")] {
             refused(proxy, "CONNECT", &target).await?;
             refused(proxy, "GET", &format!("http://{target}/")).await?;
         }
@@ -116,11 +116,11 @@ fn internal_addresses_are_refused_in_every_notation() {
             .set("proxy.listen", "127.0.0.1:0")
             .route(&web.host());
         let closed = Darner::start(scene, "closed", "up", &settings).await?;
-        // Nothing says that they may be asked.
+        // No route allows these addresses.
         all_refused(&closed, port).await?;
         drop(closed);
-        let closed_but = settings.clone();
-        // Any host of the internet may, at these ports: still none of these.
+        let base_settings = settings.clone();
+        // Wildcard routes allow any public host at these ports, but still none of these addresses.
         let any = format!("*:{port}");
         let settings = settings.routed(&any, &[]).routed("*", &[]);
         let open = Darner::start(scene, "open", "up", &settings).await?;
@@ -128,37 +128,45 @@ fn internal_addresses_are_refused_in_every_notation() {
         // An allowed host cannot redirect there either.
         let client = reqwest::Client::builder().no_proxy().build()?;
         let path = format!("{}/file", open.url("registry")?);
-        for form in FORMS {
-            let url = format!("{}?host={form}:{port}", web.url("to"));
-            let asked = client.get(&path).header("darner-url", &url);
-            let answer = asked.send().await?;
-            ensure!(answer.status() == 502, "{form}: {answer:?}");
-            let url = format!("http://{form}:{port}/");
-            let asked = client.get(&path).header("darner-url", &url);
-            let answer = asked.send().await?;
+        for notation in NOTATIONS {
+            let url = format!("{}?host={notation}:{port}", web.url("to"));
+            let request = client.get(&path).header("darner-url", &url);
+            let response = request.send().await?;
+            ensure!(response.status() == 502, "{notation}: {response:?}");
+            let url = format!("http://{notation}:{port}/");
+            let request = client.get(&path).header("darner-url", &url);
+            let response = request.send().await?;
             ensure!(
-                answer.status().is_client_error() || answer.status() == 502,
-                "{form}: {answer:?}"
+                response.status().is_client_error() || response.status() == 502,
+                "{notation}: {response:?}"
             );
         }
         for sentinel in &sentinels {
-            let came = tokio::time::timeout(Duration::ZERO, sentinel.accept()).await;
-            ensure!(came.is_err(), "something was connected to");
+            let accepted = tokio::time::timeout(Duration::ZERO, sentinel.accept()).await;
+            ensure!(
+                accepted.is_err(),
+                "the proxy connected to a forbidden address"
+            );
         }
         drop(open);
         // Control: a configured target is reached, so the sentinel would have seen other connections.
         let target = format!("127.0.0.1:{port}");
-        let open =
-            Darner::start(scene, "configured", "up", &closed_but.routed(&target, &[])).await?;
-        let answer = raw::request(open.address("proxy")?, "CONNECT", &target, "");
-        // The tunnel ends when this end of it does.
-        let came = async {
+        let open = Darner::start(
+            scene,
+            "configured",
+            "up",
+            &base_settings.routed(&target, &[]),
+        )
+        .await?;
+        let response = raw::request(open.address("proxy")?, "CONNECT", &target, "");
+        // Dropping the accepted connection closes the tunnel.
+        let accepted = async {
             let sentinel = sentinels.first().context("no sentinel")?;
             sentinel.accept().await.map(drop).context("accept")
         };
-        let (answer, came) = tokio::join!(answer, came);
-        came?;
-        ensure!(answer?.status == 200);
+        let (response, accepted) = tokio::join!(response, accepted);
+        accepted?;
+        ensure!(response?.status == 200);
         Ok(())
     });
 }

@@ -30,23 +30,23 @@ use darner_e2e::system::System;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 
-/// For all of it.
+/// The timeout of the whole test.
 const LIMIT: Duration = Duration::from_secs(230);
-/// Registries pulled from at once.
-const AT_ONCE: usize = 4;
-/// A client that waited in vain for a slow registry pulls again: the mirror has gone on.
-const TRIES_AT_SLOW: usize = 4;
+/// How many registries are tested concurrently.
+const CONCURRENCY: usize = 4;
+/// A client that times out on a slow registry retries, while the mirror keeps downloading.
+const SLOW_REGISTRY_ATTEMPTS: usize = 4;
 
 /// How clients get to the registries.
 struct QuirkPullRoute {
     name: &'static str,
-    /// The mirror in between.
+    /// The mirror to pull through; `None` for direct pulls.
     mirror: Option<SocketAddr>,
     containerd: Option<Arc<Containerd>>,
 }
 
 impl QuirkPullRoute {
-    /// What a reference begins with for clients without settings.
+    /// The reference prefix for clients that cannot be configured with a mirror.
     fn address(&self, registry: &QuirkyRegistry) -> String {
         match self.mirror {
             None => registry.address().to_string(),
@@ -55,36 +55,36 @@ impl QuirkPullRoute {
     }
 }
 
-/// What pulls from a registry.
+/// A client that pulls from one registry.
 struct Puller {
     name: &'static str,
     runtime: TestRuntime,
-    /// What it calls the registry.
+    /// The registry's name in this client's references.
     registry: String,
 }
 
 struct QuirksFixture<'a> {
     scene: &'a Scene,
     logins: LoginFiles,
-    /// The first is the direct one.
-    ways: Vec<QuirkPullRoute>,
-    /// With `DARNER_EVERY_QUIRK`.
+    /// The first route is the direct one.
+    routes: Vec<QuirkPullRoute>,
+    /// Started only with `DARNER_EVERY_QUIRK`.
     docker: Option<Arc<Dockerd>>,
 }
 
-fn knowing(settings: TestSettings, registries: &[QuirkyRegistry]) -> TestSettings {
+fn with_upstreams(settings: TestSettings, registries: &[QuirkyRegistry]) -> TestSettings {
     registries.iter().fold(settings, |settings, registry| {
         settings.upstream(&registry.name(), &registry.url())
     })
 }
 
-/// A mirror that has a seed, and what else their cluster needs.
-async fn seeded(scene: &Scene, registries: &[QuirkyRegistry]) -> Result<Vec<Darner>> {
+/// Starts a cluster, and returns its seed, mirror, scheduler and manager.
+async fn start_cluster(scene: &Scene, registries: &[QuirkyRegistry]) -> Result<Vec<Darner>> {
     let manager = Darner::start(scene, "manager", "manager", &manager_settings(scene)?).await?;
     let scheduler = add_scheduler(scene, &manager, "scheduler").await?;
     let mut nodes = Vec::new();
     for role in ["seed", "mirror"] {
-        let settings = knowing(unknowing_settings(scene, role)?, registries);
+        let settings = with_upstreams(unknowing_settings(scene, role)?, registries);
         nodes.push(join_with(scene, &manager, settings, (role, role)).await?);
     }
     attended(&scheduler, nodes.len()).await?;
@@ -93,13 +93,13 @@ async fn seeded(scene: &Scene, registries: &[QuirkyRegistry]) -> Result<Vec<Darn
 }
 
 impl QuirksFixture<'_> {
-    async fn way(
+    async fn route(
         &self,
         name: &'static str,
         mirror: Option<SocketAddr>,
         registries: &[QuirkyRegistry],
     ) -> Result<QuirkPullRoute> {
-        let mut way = QuirkPullRoute {
+        let mut route = QuirkPullRoute {
             name,
             mirror,
             containerd: None,
@@ -116,21 +116,21 @@ impl QuirksFixture<'_> {
                     None => daemon.reach(&name, &url)?,
                 }
             }
-            way.containerd = Some(Arc::new(daemon));
+            route.containerd = Some(Arc::new(daemon));
         }
-        Ok(way)
+        Ok(route)
     }
 
     async fn clients(
         &self,
-        way: &QuirkPullRoute,
+        route: &QuirkPullRoute,
         registry: &QuirkyRegistry,
     ) -> Result<Vec<Puller>> {
-        let place = format!("{}-{}", registry.quirk.name, way.name);
-        let conf = self.scene.path(format!("{place}.conf"));
-        std::fs::write(&conf, conf_of(way, registry))?;
+        let label = format!("{}-{}", registry.quirk.name, route.name);
+        let conf = self.scene.path(format!("{label}.conf"));
+        std::fs::write(&conf, registries_conf(route, registry))?;
         let system = System::here();
-        let skopeo = Skopeo::of(&system, self.scene, &format!("skopeo-{place}"), &conf)?;
+        let skopeo = Skopeo::of(&system, self.scene, &format!("skopeo-{label}"), &conf)?;
         let by_name = |name, runtime| Puller {
             name,
             runtime,
@@ -139,15 +139,15 @@ impl QuirksFixture<'_> {
         let by_address = |name, runtime| Puller {
             name,
             runtime,
-            registry: way.address(registry),
+            registry: route.address(registry),
         };
         let mut clients = vec![by_name("skopeo", TestRuntime::Skopeo(skopeo))];
-        if let (Some(containerd), Some(docker)) = (&way.containerd, &self.docker) {
-            let directory = format!("podman-{place}");
+        if let (Some(containerd), Some(docker)) = (&route.containerd, &self.docker) {
+            let directory = format!("podman-{label}");
             let podman = Podman::of((&system, Program::Podman), self.scene, &directory, &conf);
             let containerd = TestRuntime::Containerd(containerd.clone(), ContainerdClient::Cri);
             let copier =
-                |tool, name: &str| Copier::new(tool, self.scene, &format!("{name}-{place}"));
+                |tool, name: &str| Copier::new(tool, self.scene, &format!("{name}-{label}"));
             clients.extend([
                 by_name("podman", TestRuntime::Podman(podman.await?)),
                 by_name("containerd", containerd),
@@ -166,7 +166,11 @@ impl QuirksFixture<'_> {
             by_digest: false,
             who: PullUser::Anonymous,
         };
-        let tries = if quirk.is_slow { TRIES_AT_SLOW } else { 1 };
+        let tries = if quirk.is_slow {
+            SLOW_REGISTRY_ATTEMPTS
+        } else {
+            1
+        };
         let mut pulled = Ok(());
         for _ in 0..tries {
             pulled = client.runtime.pull(&wanted, &self.logins).await;
@@ -179,11 +183,15 @@ impl QuirksFixture<'_> {
         pulled
     }
 
-    /// What works directly and not through a mirror.
+    /// Returns the failures of pulls that work directly but not through a mirror.
     async fn compare(&self, registry: &QuirkyRegistry) -> Result<Vec<String>> {
-        let clients = try_join_all(self.ways.iter().map(|way| self.clients(way, registry)));
+        let clients = try_join_all(
+            self.routes
+                .iter()
+                .map(|route| self.clients(route, registry)),
+        );
         let clients = clients.await?;
-        let mut wrong = Vec::new();
+        let mut failures = Vec::new();
         for image in &registry.images {
             let mut works = Vec::new();
             for client in &clients[0] {
@@ -196,31 +204,31 @@ impl QuirksFixture<'_> {
                 ensure!(pulled.is_ok() || !is_plain, "{} never pulls", client.name);
                 works.push(pulled.is_ok());
             }
-            for (way, clients) in self.ways.iter().zip(&clients).skip(1) {
-                let due = clients.iter().zip(&works).filter(|(_, works)| **works);
-                for (client, _) in due {
+            for (route, clients) in self.routes.iter().zip(&clients).skip(1) {
+                let expected_to_work = clients.iter().zip(&works).filter(|(_, works)| **works);
+                for (client, _) in expected_to_work {
                     let pulled = self.pull(client, &registry.quirk, image).await;
-                    wrong.extend(pulled.err().map(|error| (client.name, way.name, error)));
+                    failures.extend(pulled.err().map(|error| (client.name, route.name, error)));
                 }
-                let said = described(way, registry, image).await;
-                wrong.extend(said.err().map(|error| ("a client", way.name, error)));
+                let checked = check_manifest_headers(route, registry, image).await;
+                failures.extend(checked.err().map(|error| ("a client", route.name, error)));
             }
             registry.later();
         }
-        let wrong = wrong.into_iter();
-        let told = wrong.map(|(client, way, error)| {
-            let told = format!("{}: {client} by way of {way}: {error:#}", registry.name());
-            eprintln!("{told}");
-            told
+        let failures = failures.into_iter();
+        let report = failures.map(|(client, route, error)| {
+            let report = format!("{}: {client} via {route}: {error:#}", registry.name());
+            eprintln!("{report}");
+            report
         });
-        Ok(told.collect())
+        Ok(report.collect())
     }
 }
 
-/// The file of the containers' library. It names no other place than the mirror.
-fn conf_of(way: &QuirkPullRoute, registry: &QuirkyRegistry) -> String {
+/// The `registries.conf` for skopeo and Podman. With a mirror, it leaves no working fallback to the registry.
+fn registries_conf(route: &QuirkPullRoute, registry: &QuirkyRegistry) -> String {
     let (name, address) = (registry.name(), registry.address());
-    match way.mirror {
+    match route.mirror {
         None => format!(
             "[[registry]]\nprefix = \"{name}\"\nlocation = \"{address}\"\ninsecure = true\n"
         ),
@@ -231,24 +239,27 @@ fn conf_of(way: &QuirkPullRoute, registry: &QuirkyRegistry) -> String {
     }
 }
 
-/// Every name of a manifest has the right type and digest, however it is asked for.
-async fn described(
-    way: &QuirkPullRoute,
+/// Checks a manifest's media type and digest for each tag and for its digest, with `HEAD` and `GET`.
+async fn check_manifest_headers(
+    route: &QuirkPullRoute,
     registry: &QuirkyRegistry,
     image: &TestImage,
 ) -> Result<()> {
-    let mirror = way.mirror.context("a mirror")?;
+    let mirror = route.mirror.context("a mirror")?;
     let client = TestClient::at(&format!("http://{mirror}"), &registry.name())?;
     let manifest = image.own_manifest()?;
     let digest = manifest.digest.to_string();
-    let more = FIRST.iter().filter(|_| FIRST.contains(&&*image.tag));
-    for name in more.copied().chain([&*image.tag, &digest]) {
+    let extra_tags = FIRST.iter().filter(|_| FIRST.contains(&&*image.tag));
+    for name in extra_tags.copied().chain([&*image.tag, &digest]) {
         let path = format!("{}/manifests/{name}", image.repository);
-        for answer in [client.head(&path).await?, client.get(&path).await?] {
-            ensure!(answer.status == 200, "{path}: {}", answer.describe());
-            let media_type = answer.header("content-type")?;
+        for response in [client.head(&path).await?, client.get(&path).await?] {
+            ensure!(response.status == 200, "{path}: {}", response.describe());
+            let media_type = response.header("content-type")?;
             ensure!(media_type == manifest.media_type, "{path} is {media_type}");
-            ensure!(answer.header("docker-content-digest")? == digest, "{path}");
+            ensure!(
+                response.header("docker-content-digest")? == digest,
+                "{path}"
+            );
         }
     }
     Ok(())
@@ -256,50 +267,50 @@ async fn described(
 
 #[test]
 fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
-    let has_all = place::setting("DARNER_EVERY_QUIRK").is_some();
-    let limit = if has_all { 8 * LIMIT } else { LIMIT };
+    let full_run = place::setting("DARNER_EVERY_QUIRK").is_some();
+    let limit = if full_run { 8 * LIMIT } else { LIMIT };
     scene::run_for("quirks", limit, async |scene| {
         let list = quirks::LIST
             .iter()
-            .filter(|quirk| has_all || !quirk.is_slow);
+            .filter(|quirk| full_run || !quirk.is_slow);
         let registries = try_join_all(list.map(|quirk| QuirkyRegistry::start(*quirk))).await?;
-        let settings = knowing(up_settings_at(scene, &registries[0].url())?, &registries);
+        let settings = with_upstreams(up_settings_at(scene, &registries[0].url())?, &registries);
         let up = Darner::start(scene, "up", "up", &settings).await?;
-        let mut ground = QuirksFixture {
+        let mut fixture = QuirksFixture {
             scene,
             logins: LoginFiles::write(&scene.path(""), &[])?,
-            ways: Vec::new(),
+            routes: Vec::new(),
             docker: None,
         };
-        if has_all {
+        if full_run {
             let root = scene.make_directory("docker")?;
             for directory in ["etc/docker", "var/lib"] {
                 std::fs::create_dir_all(root.join(directory))?;
             }
-            ground.docker = Some(Arc::new(Dockerd::start(scene, &root).await?));
+            fixture.docker = Some(Arc::new(Dockerd::start(scene, &root).await?));
         }
         let mut mirrors = vec![("direct", None), ("mirror", Some(up.address("registry")?))];
         let mut cluster = Vec::new();
-        if has_all {
-            cluster = seeded(scene, &registries).await?;
+        if full_run {
+            cluster = start_cluster(scene, &registries).await?;
             mirrors.push(("seeded", Some(cluster[1].address("registry")?)));
         }
         for (name, mirror) in mirrors {
-            let way = ground.way(name, mirror, &registries).await?;
-            ground.ways.push(way);
+            let route = fixture.route(name, mirror, &registries).await?;
+            fixture.routes.push(route);
         }
-        let compared = stream::iter(&registries).map(|registry| ground.compare(registry));
-        let compared: Vec<_> = compared.buffered(AT_ONCE).collect().await;
-        let mut wrong = Vec::new();
-        for one in compared {
-            wrong.extend(one?);
+        let compared = stream::iter(&registries).map(|registry| fixture.compare(registry));
+        let compared: Vec<_> = compared.buffered(CONCURRENCY).collect().await;
+        let mut failures = Vec::new();
+        for result in compared {
+            failures.extend(result?);
         }
         drop(cluster);
         ensure!(
-            wrong.is_empty(),
-            "{} are wrong:\n{}",
-            wrong.len(),
-            wrong.join("\n")
+            failures.is_empty(),
+            "{} failures:\n{}",
+            failures.len(),
+            failures.join("\n")
         );
         Ok(())
     });

@@ -1,5 +1,4 @@
-//! Several managers over one PostgreSQL: one dies at once in the middle of many jobs, and the others
-//! finish them.
+//! Several managers share one PostgreSQL. One is killed while many jobs run, and the remaining manager finishes them.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +13,10 @@ use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::Value;
 
-/// Jobs that are under way when a manager dies.
+/// Jobs that are running when a manager dies.
 const JOBS: usize = 20;
-/// Slow enough that none is over before.
-const SLOW: u64 = 2 << 20;
+/// Slow enough that no job finishes before the kill.
+const SLOW_RATE: u64 = 2 << 20;
 
 async fn manager(scene: &Scene, name: &str) -> Result<Darner> {
     let url = scene.path("postgres-url").display().to_string();
@@ -50,25 +49,25 @@ async fn nodes(scene: &Scene, upstream: &TestUpstream, balancer: &Balancer) -> R
     Ok(nodes)
 }
 
-/// From now on the commands ask this manager.
+/// Points later commands at this manager.
 fn log_in_at(scene: &Scene, manager: &Darner) -> Result<()> {
     let path = scene.path("login.json");
-    let mut kept: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
-    kept["manager"] = manager.url("api")?.into();
-    Ok(std::fs::write(&path, kept.to_string())?)
+    let mut login: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
+    login["manager"] = manager.url("api")?.into();
+    Ok(std::fs::write(&path, login.to_string())?)
 }
 
-/// How often each job was begun on a node, by the node's own word.
-fn begun(node: &Darner) -> BTreeMap<String, usize> {
-    let mut begun = BTreeMap::new();
+/// How often each job was started on a node, according to its log.
+fn job_starts(node: &Darner) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
     for message in messages(&node.output()) {
         if field(&message, "message") == Some("preheating")
             && let Some(job) = field(&message, "job")
         {
-            *begun.entry(job.to_owned()).or_default() += 1;
+            *counts.entry(job.to_owned()).or_default() += 1;
         }
     }
-    begun
+    counts
 }
 
 #[test]
@@ -89,18 +88,19 @@ fn jobs_of_a_killed_manager_finish_and_run_once() {
         let settings = member(scene, &balancer, "scheduler", settings);
         let scheduler = Darner::start(scene, "scheduler", "scheduler", &settings).await?;
         let nodes = nodes(scene, &upstream, &balancer).await?;
-        wait::until("every node to attend the scheduler", async || {
+        wait::until("every node to connect to the scheduler", async || {
             let metrics = scheduler.metrics().await.ok()?;
             (metrics.sum("darner_scheduler_hosts", "") == 4.0).then_some(())
         })
         .await?;
-        let all = async || (told(scene, &["nodes"]).ok()?.as_array()?.len() == 5).then_some(());
+        let lists_all_nodes =
+            async || (told(scene, &["nodes"]).ok()?.as_array()?.len() == 5).then_some(());
         for manager in [&one, &other] {
             log_in_at(scene, manager)?;
-            wait::until("every manager to know of every node", all).await?;
+            wait::until("every manager to know of every node", lists_all_nodes).await?;
         }
 
-        upstream.throttle(Some(SLOW));
+        upstream.throttle(Some(SLOW_RATE));
         let images = &upstream.images;
         let mut ids = Vec::new();
         for number in 0..JOBS {
@@ -110,29 +110,29 @@ fn jobs_of_a_killed_manager_finish_and_run_once() {
             let job = told(scene, &["preheat", &image.reference(NAME), "--to", to])?;
             ids.push(job["id"].as_str().context("no id")?.to_owned());
         }
-        let held = async || {
+        let has_progress = async || {
             let job = told(scene, &["job", "show", &ids[0]]).ok()?;
             let items = job["items"].as_array()?.iter();
             let bytes: u64 = items.filter_map(|item| item["bytes"].as_u64()).sum();
             (bytes > 0 && job["phase"] == "running").then_some(())
         };
-        wait::until("progress", held).await?;
+        wait::until("progress", has_progress).await?;
         one.kill()?;
         log_in_at(scene, &other)?;
         upstream.throttle(None);
         for id in &ids {
-            let ended = ask(scene, &["job", "wait", id, "-o", "json"], "")?;
-            let job: Value = serde_json::from_slice(&ended.stdout)?;
+            let finished = ask(scene, &["job", "wait", id, "-o", "json"], "")?;
+            let job: Value = serde_json::from_slice(&finished.stdout)?;
             ensure!(job["phase"] == "done", "{job}");
             for item in job["items"].as_array().context("no items")? {
                 ensure!(item["attempt"] == 1, "{job}");
             }
         }
         for node in &nodes {
-            let begun = begun(node);
-            ensure!(!begun.is_empty(), "{} did nothing", node.name());
-            let twice: Vec<_> = begun.iter().filter(|(_, times)| **times != 1).collect();
-            ensure!(twice.is_empty(), "{}: {twice:?}", node.name());
+            let starts = job_starts(node);
+            ensure!(!starts.is_empty(), "{} did nothing", node.name());
+            let repeated: Vec<_> = starts.iter().filter(|(_, times)| **times != 1).collect();
+            ensure!(repeated.is_empty(), "{}: {repeated:?}", node.name());
         }
         for image in [&images.middle, &images.tiny] {
             upstream.read_once(image)?;

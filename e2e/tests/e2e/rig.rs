@@ -1,5 +1,5 @@
-//! The rig without the product: the registry, the proxy's faults and counts, and the clients, so
-//! that a failure elsewhere is the product's.
+//! Tests the harness without Darner (the registry, the proxy's faults and counters, and the clients), so that failures
+//! in other tests point to Darner.
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::{TestClient, WRONG_BYTES};
@@ -81,7 +81,7 @@ fn runtimes_pull_from_a_registry_named_as_their_mirror() {
             .ctr_pull(&multi.reference(NAME), Platforms::All)
             .await?;
         containerd.check_blobs(&multi.blobs)?;
-        // The registry itself knows no registry in the path: skopeo goes past this mirror and fails.
+        // A plain registry does not accept a registry name in the path, so skopeo skips this mirror and fails.
         let address = upstream.url().replace("http://", "");
         let skopeo = Skopeo::new(scene, "skopeo", NAME, &address)?;
         ensure!(skopeo.copy(multi, &multi.reference(NAME)).await.is_err());
@@ -99,7 +99,10 @@ async fn pull_and_check(upstream: &TestUpstream, containerd: &Containerd) -> Res
     let before = upstream.ledger().blob_bytes(image);
     containerd.remove(image, &reference).await?;
     containerd.pull(&reference).await?;
-    let again = upstream.ledger().blob_bytes(image) - before;
-    ensure!(again == image.bytes(), "the second pull took {again} bytes");
+    let reread_bytes = upstream.ledger().blob_bytes(image) - before;
+    ensure!(
+        reread_bytes == image.bytes(),
+        "the second pull took {reread_bytes} bytes"
+    );
     Ok(())
 }

@@ -28,36 +28,36 @@ async fn start(scene: &Scene) -> Result<(TestUpstream, Darner, SocketAddr)> {
     Ok((upstream, up, address))
 }
 
-/// Bytes of memory that the process holds.
+/// The process's resident memory in bytes.
 async fn memory(up: &Darner) -> Result<f64> {
     let metrics = up.metrics().await?;
     metrics.require("process_resident_memory_bytes")
 }
 
-/// A malformed request, by a name that says what is wrong with it, and the statuses it may have.
+/// A malformed request, with a descriptive name and the allowed statuses.
 struct Malformed {
     name: String,
     target: String,
     allowed: &'static [u16],
 }
 
-/// By the specification's grammar.
+/// Whether `text` is a tag by the specification's grammar.
 fn is_tag(text: &str) -> bool {
     let first = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
-    let fits = |byte: u8| first(&byte) || matches!(byte, b'.' | b'-');
-    text.as_bytes().first().is_some_and(first) && text.len() <= 128 && text.bytes().all(fits)
+    let is_allowed = |byte: u8| first(&byte) || matches!(byte, b'.' | b'-');
+    text.as_bytes().first().is_some_and(first) && text.len() <= 128 && text.bytes().all(is_allowed)
 }
 
-/// None of these can be part of a name, wherever in it they are.
-const WRONG: &str = r#"A %41 _ __a_ . .. - a..b a.-b a-.b a___b a_-b %20 %00 %0d%0a %7f %c3%a9 %ff %
+/// Fragments that are invalid anywhere in a name.
+const INVALID_FRAGMENTS: &str = r#"A %41 _ __a_ . .. - a..b a.-b a-.b a___b a_-b %20 %00 %0d%0a %7f %c3%a9 %ff %
     %2 %zz a:b:c a@b a+b a~b a!b a*b a(b a,b a;b a=b a&b a$b a'b a|b a\b a"b a^b a{b a}b %2f %2F..
     %2e%2e %2e%2e%2f ..%2f %5c a%2f a%3fb a%23b"#;
 
-/// Where in a name.
-const PLACES: [&str; 6] = ["alone", "first", "last", "middle", "deep", "twice"];
+/// Positions of the invalid fragment in a name.
+const POSITIONS: [&str; 6] = ["alone", "first", "last", "middle", "deep", "twice"];
 
-fn placed(place: &str, part: &str) -> String {
-    match place {
+fn name_with(position: &str, part: &str) -> String {
+    match position {
         "first" => format!("{part}/b"),
         "last" => format!("a/{part}"),
         "middle" => format!("a/{part}/b"),
@@ -68,10 +68,10 @@ fn placed(place: &str, part: &str) -> String {
 }
 
 fn malformed() -> Vec<Malformed> {
-    let parts = WRONG.split_whitespace();
-    let names = parts.flat_map(|part| PLACES.map(|place| (place, part)));
-    let cases = names.flat_map(|(place, part)| {
-        let (name, title) = (placed(place, part), format!("{place}/{part}"));
+    let parts = INVALID_FRAGMENTS.split_whitespace();
+    let names = parts.flat_map(|part| POSITIONS.map(|position| (position, part)));
+    let cases = names.flat_map(|(position, part)| {
+        let (name, title) = (name_with(position, part), format!("{position}/{part}"));
         let mut cases = wrong_names(&name, &title);
         cases.extend(wrong_references(&name, &title));
         cases
@@ -133,29 +133,38 @@ fn five_thousand_malformed_requests_have_the_right_status_and_cost_nothing() {
         let all = malformed();
         ensure!(all.len() >= 5000, "{}", all.len());
         let send = async |case: &Malformed| {
-            let answer = raw::request(address, "GET", &case.target, "").await;
-            let answer = answer.with_context(|| case.name.clone())?;
-            let fits = case.allowed.contains(&answer.status);
-            ensure!(fits, "{} {}: {}", case.name, case.target, answer.describe());
+            let response = raw::request(address, "GET", &case.target, "").await;
+            let response = response.with_context(|| case.name.clone())?;
+            let is_allowed = case.allowed.contains(&response.status);
+            ensure!(
+                is_allowed,
+                "{} {}: {}",
+                case.name,
+                case.target,
+                response.describe()
+            );
             Ok::<_, anyhow::Error>(())
         };
-        let mut held = Vec::new();
+        let mut memory_samples = Vec::new();
         for _round in 0..2 {
             let mut sent = stream::iter(&all).map(&send).buffer_unordered(32);
             while let Some(sent) = sent.next().await {
                 sent?;
             }
             drop(sent);
-            held.push(memory(&up).await?);
+            memory_samples.push(memory(&up).await?);
         }
-        let grown = held[1] - held[0];
+        let growth = memory_samples[1] - memory_samples[0];
         println!(
-            "{} requests a round; memory after each: {held:?}",
+            "{} requests a round; memory after each: {memory_samples:?}",
             all.len()
         );
-        ensure!(grown < 8e6, "memory grows by {grown}");
-        let asked = upstream.ledger().describe();
-        ensure!(asked.is_empty(), "upstream was asked:\n{asked}");
+        ensure!(growth < 8e6, "memory grows by {growth}");
+        let requests = upstream.ledger().describe();
+        ensure!(
+            requests.is_empty(),
+            "unexpected upstream requests:\n{requests}"
+        );
         ensure!(!up.output().contains("panicked"));
         ensure!(up.is_running());
         let client = TestClient::new(&up, NAME)?;
@@ -180,10 +189,10 @@ fn malformed_requests_cause_no_outgoing_connection() {
                     .await
                     .with_context(|| case.name.clone())
             };
-            let mut answers = stream::iter(&all).map(send).buffer_unordered(32);
+            let mut responses = stream::iter(&all).map(send).buffer_unordered(32);
             let mut count = 0;
-            while let Some(answer) = answers.next().await {
-                answer?;
+            while let Some(response) = responses.next().await {
+                response?;
                 count += 1;
             }
             Ok(count)
@@ -202,17 +211,17 @@ fn malformed_requests_cause_no_outgoing_connection() {
         // Control: a valid request is forwarded, to a registry that is down.
         let image = &upstream.images.tiny;
         let target = format!("/v2/{}/manifests/{}?ns={NAME}", image.repository, image.tag);
-        let answer = alone::within(process, async || {
+        let response = alone::within(process, async || {
             raw::request(address, "GET", &target, "").await
         })?;
-        ensure!(answer.status == 503, "{}", answer.describe());
-        let begun = alone::begun(process)?.connections - after.connections;
-        ensure!(begun > 1, "{begun} connections");
+        ensure!(response.status == 503, "{}", response.describe());
+        let new_connections = alone::begun(process)?.connections - after.connections;
+        ensure!(new_connections > 1, "{new_connections} connections");
         Ok(())
     });
 }
 
-/// Requests that two parsers may cut differently: by name, and the bytes.
+/// Named requests whose boundaries two parsers may see differently.
 fn smuggled() -> Vec<(String, Vec<u8>)> {
     let head = "GET /v2/ HTTP/1.1\r\nHost: h\r\n";
     let length = HIDDEN.len();
@@ -287,72 +296,74 @@ fn requests_cannot_be_smuggled() {
         let (upstream, up, address) = start(scene).await?;
         let all = smuggled();
         for (name, bytes) in &all {
-            let answer = raw::exchange(address, bytes).await.context(name.clone())?;
-            let answer = String::from_utf8_lossy(&answer);
-            let answers = answer.matches("HTTP/1.1 ").count();
-            ensure!(answers == 1, "{name}: {answers} answers:\n{answer}");
-            ensure!(answer.starts_with("HTTP/1.1 400 "), "{name}:\n{answer}");
+            let response = raw::exchange(address, bytes).await.context(name.clone())?;
+            let response = String::from_utf8_lossy(&response);
+            let responses = response.matches("HTTP/1.1 ").count();
+            ensure!(responses == 1, "{name}: {responses} responses:\n{response}");
+            ensure!(response.starts_with("HTTP/1.1 400 "), "{name}:\n{response}");
         }
-        let asked = upstream.ledger().describe();
-        ensure!(asked.is_empty(), "upstream was asked:\n{asked}");
+        let requests = upstream.ledger().describe();
+        ensure!(
+            requests.is_empty(),
+            "unexpected upstream requests:\n{requests}"
+        );
         println!("{} ways to hide a request", all.len());
-        // Honest requests one after the other in one packet are each answered, in their order.
+        // Valid pipelined requests are all answered, in order.
         let mut bytes = "GET /v2/ HTTP/1.1\r\nHost: h\r\n\r\n".repeat(99);
         bytes += "GET /v2/UPPER/tags/list HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n";
-        let answer = raw::exchange(address, bytes.as_bytes()).await?;
-        let answer = String::from_utf8_lossy(&answer);
-        let statuses: Vec<_> = answer.matches("HTTP/1.1 200").collect();
+        let response = raw::exchange(address, bytes.as_bytes()).await?;
+        let response = String::from_utf8_lossy(&response);
+        let statuses: Vec<_> = response.matches("HTTP/1.1 200").collect();
         ensure!(statuses.len() == 99, "{} pings", statuses.len());
-        let last = answer.rfind("HTTP/1.1 ").context("no answer")?;
+        let last = response.rfind("HTTP/1.1 ").context("no response")?;
         ensure!(
-            answer[last..].starts_with("HTTP/1.1 400"),
+            response[last..].starts_with("HTTP/1.1 400"),
             "{}",
-            &answer[last..]
+            &response[last..]
         );
         ensure!(!up.output().contains("panicked"));
         Ok(())
     });
 }
 
-/// The times that requests for a small manifest take, one after the other, sorted.
-async fn times(client: &TestClient, path: &str, count: usize) -> Result<Vec<Duration>> {
-    let mut times = Vec::new();
+/// Returns the sorted latencies of sequential requests for a small manifest.
+async fn latencies(client: &TestClient, path: &str, count: usize) -> Result<Vec<Duration>> {
+    let mut latencies = Vec::new();
     for _ in 0..count {
-        let began = Instant::now();
-        let answer = client.get(path).await?;
-        ensure!(answer.status == 200, "{}", answer.describe());
-        times.push(began.elapsed());
+        let started = Instant::now();
+        let response = client.get(path).await?;
+        ensure!(response.status == 200, "{}", response.describe());
+        latencies.push(started.elapsed());
     }
-    times.sort();
-    Ok(times)
+    latencies.sort();
+    Ok(latencies)
 }
 
 fn p99(sorted: &[Duration]) -> Duration {
     sorted[sorted.len() * 99 / 100]
 }
 
-/// Connections that say nothing.
+/// The number of idle connections.
 const IDLE: u32 = 8192;
-/// Connections that say little.
-const DAWDLING: usize = 150;
+/// The number of connections that send their request very slowly.
+const SLOW: usize = 150;
 
-/// One that has been served and says nothing more.
+/// Opens a connection that is served once and then stays idle.
 async fn idle(address: SocketAddr) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(address).await?;
     stream
         .write_all(b"GET /v2/ HTTP/1.1\r\nHost: h\r\n\r\n")
         .await?;
-    let mut answer = [0; 512];
-    let read = stream.read(&mut answer).await?;
-    ensure!(answer[..read].starts_with(b"HTTP/1.1 200"));
+    let mut response = [0; 512];
+    let read = stream.read(&mut response).await?;
+    ensure!(response[..read].starts_with(b"HTTP/1.1 200"));
     Ok(stream)
 }
 
-/// One that sends a byte of its request now and then, for as long as it may: at least two seconds
-/// and not for ever.
-async fn loris(address: SocketAddr) -> Result<Duration> {
+/// Sends a request one byte at a time (slowloris), and returns how long the server kept the connection open.
+async fn slowloris(address: SocketAddr) -> Result<Duration> {
     let mut stream = TcpStream::connect(address).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     let (mut reading, mut writing) = stream.split();
     let drip = async {
         for byte in b"GET /v2/ HTTP/1.1\r\nHost: h\r\nX: "
@@ -370,14 +381,14 @@ async fn loris(address: SocketAddr) -> Result<Duration> {
         () = drip => {}
         _ = reading.read_to_end(&mut rest) => {}
     }
-    Ok(began.elapsed())
+    Ok(started.elapsed())
 }
 
 mod timed {
     use super::*;
 
     #[test]
-    fn others_are_served_beside_thousands_of_idle_or_slow_connections() {
+    fn clients_are_served_despite_thousands_of_idle_or_slow_connections() {
         scene::run("rough_idle", async |scene| {
             let limits = rustix::process::Rlimit {
                 current: Some(20_000),
@@ -386,7 +397,7 @@ mod timed {
             rustix::process::setrlimit(rustix::process::Resource::Nofile, limits)?;
             let upstream = TestUpstream::start(scene).await?;
             let settings = up_settings(scene, &upstream)?;
-            // As shells and service managers start it.
+            // Shells and service managers start processes with a soft limit of 1024 files.
             let mut command = std::process::Command::new("sh");
             command.args(["-ec", "ulimit -Sn 1024; exec \"$@\"", "sh"]);
             command.arg(place::darner()?);
@@ -396,8 +407,8 @@ mod timed {
             let client = TestClient::new(&up, NAME)?;
             client.pull(image).await?;
             let path = format!("{}/manifests/{}", image.repository, image.digest);
-            times(&client, &path, 200).await?;
-            let before = times(&client, &path, 1000).await?;
+            latencies(&client, &path, 200).await?;
+            let before = latencies(&client, &path, 1000).await?;
             let memory_before = memory(&up).await?;
             let mut connections: Vec<_> = stream::iter(0..IDLE)
                 .map(|_| idle(address))
@@ -406,16 +417,16 @@ mod timed {
                 .await
                 .into_iter()
                 .collect::<Result<_>>()?;
-            let beside_idle = times(&client, &path, 1000).await?;
-            let mut dawdling = JoinSet::new();
-            for _ in 0..DAWDLING {
-                dawdling.spawn(loris(address));
+            let beside_idle = latencies(&client, &path, 1000).await?;
+            let mut slow_clients = JoinSet::new();
+            for _ in 0..SLOW {
+                slow_clients.spawn(slowloris(address));
             }
-            let during = times(&client, &path, 1000).await?;
-            let each = (memory(&up).await? - memory_before) / f64::from(IDLE);
+            let during = latencies(&client, &path, 1000).await?;
+            let bytes_per_connection = (memory(&up).await? - memory_before) / f64::from(IDLE);
             println!(
-                "p99 {:?} before, {:?} beside {IDLE} idle connections, {:?} with {DAWDLING} dawdling ones too; \
-                 {each:.0} bytes for each",
+                "p99 {:?} before, {:?} beside {IDLE} idle connections, {:?} with {SLOW} dawdling ones too; \
+                 {bytes_per_connection:.0} bytes for each",
                 p99(&before),
                 p99(&beside_idle),
                 p99(&during)
@@ -423,19 +434,25 @@ mod timed {
             // The machine has other load, so only a lasting delay fails the test.
             let bound = (2 * p99(&before)).max(Duration::from_millis(100));
             ensure!(p99(&during) <= bound, "{:?} > {bound:?}", p99(&during));
-            ensure!(each < 40_000.0, "{each} bytes for each idle connection");
-            while let Some(lasted) = dawdling.join_next().await {
+            ensure!(
+                bytes_per_connection < 40_000.0,
+                "{bytes_per_connection} bytes for each idle connection"
+            );
+            while let Some(lasted) = slow_clients.join_next().await {
                 let lasted = lasted??;
-                ensure!(lasted < Duration::from_secs(20), "it may dawdle {lasted:?}");
+                ensure!(
+                    lasted < Duration::from_secs(20),
+                    "a slow connection stayed open for {lasted:?}"
+                );
             }
-            // Those that idle are still there, within their time.
+            // Idle connections stay open until their timeout.
             let alive = connections.last_mut().context("none")?;
             alive
                 .write_all(b"GET /v2/ HTTP/1.1\r\nHost: h\r\n\r\n")
                 .await?;
-            let mut answer = [0; 12];
-            alive.read_exact(&mut answer).await?;
-            ensure!(answer == *b"HTTP/1.1 200");
+            let mut response = [0; 12];
+            alive.read_exact(&mut response).await?;
+            ensure!(response == *b"HTTP/1.1 200");
             Ok(())
         });
     }

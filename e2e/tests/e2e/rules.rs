@@ -52,20 +52,20 @@ impl UnconfiguredCluster {
     }
 
     /// Waits until every mirror answers `path` with `status`.
-    async fn answer(&self, path: &str, status: u16) -> Result<()> {
+    async fn wait_for_status_everywhere(&self, path: &str, status: u16) -> Result<()> {
         for mirror in &self.mirrors {
-            answers(mirror, path, status).await?;
+            wait_for_status(mirror, path, status).await?;
         }
         Ok(())
     }
 }
 
-async fn answers(mirror: &Darner, path: &str, status: u16) -> Result<()> {
+async fn wait_for_status(mirror: &Darner, path: &str, status: u16) -> Result<()> {
     let client = TestClient::new(mirror, NAME)?;
     let what = format!("{} answers {path} with {status}", mirror.name());
     wait::until(&what, async || {
-        let answer = client.get(path).await.ok()?;
-        (answer.status == status).then_some(())
+        let response = client.get(path).await.ok()?;
+        (response.status == status).then_some(())
     })
     .await
 }
@@ -74,9 +74,9 @@ fn manifest(image: &TestImage) -> String {
     format!("{}/manifests/{}", image.repository, image.tag)
 }
 
-fn say(scene: &Scene, arguments: &[&str], input: &str) -> Result<()> {
-    let said = ask(scene, arguments, input)?;
-    ensure!(said.status.success(), "{arguments:?}: {said:?}");
+fn run_ok(scene: &Scene, arguments: &[&str], input: &str) -> Result<()> {
+    let output = ask(scene, arguments, input)?;
+    ensure!(output.status.success(), "{arguments:?}: {output:?}");
     Ok(())
 }
 
@@ -88,51 +88,56 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         let mut cluster = UnconfiguredCluster::start(scene).await?;
         let (image, later) = (&upstream.images.middle, &upstream.images.tiny);
         let stranger = TestClient::new(&cluster.mirrors[0], NAME)?;
-        ensure!(stranger.pull(image).await.is_err(), "nobody knows it yet");
+        ensure!(
+            stranger.pull(image).await.is_err(),
+            "a pull from an unconfigured registry succeeded"
+        );
 
         let url = upstream.url();
         let set = ["cluster", "registry", "default", NAME, "--url", &url];
         let set = [&set[..], &["--username", USER, "--tag-ttl", "30s"]].concat();
-        say(scene, &set, &format!("{PASSWORD}\n"))?;
-        cluster.answer(&manifest(image), 200).await?;
+        run_ok(scene, &set, &format!("{PASSWORD}\n"))?;
+        cluster
+            .wait_for_status_everywhere(&manifest(image), 200)
+            .await?;
         for mirror in &cluster.mirrors {
             let pulled = TestClient::new(mirror, NAME)?.pull(image).await;
             pulled.with_context(|| mirror.name().to_owned())?;
         }
         upstream.read_once(image)?;
 
-        // The seed shows the login where tokens are given, and mirrors have none to show.
+        // The seed sends the login to the token endpoint; mirrors do not have it.
         let requests = upstream.ledger().requests();
         let tokens = requests
             .iter()
             .filter(|request| request.path.starts_with("/token"));
-        let shown: Vec<_> = tokens.map(|token| token.authorization.as_deref()).collect();
-        ensure!(shown.contains(&Some(BASIC)), "{shown:?}");
-        let cluster_told = told(scene, &["cluster", "show", "default"])?;
-        let rule = &cluster_told["rules"]["upstreams"][0];
+        let credentials: Vec<_> = tokens.map(|token| token.authorization.as_deref()).collect();
+        ensure!(credentials.contains(&Some(BASIC)), "{credentials:?}");
+        let cluster_json = told(scene, &["cluster", "show", "default"])?;
+        let rule = &cluster_json["rules"]["upstreams"][0];
         ensure!(
             rule["username"] == USER && rule["tag_ttl_seconds"] == 30,
             "{rule}"
         );
-        ensure!(!cluster_told.to_string().contains(PASSWORD));
+        ensure!(!cluster_json.to_string().contains(PASSWORD));
         // Without flags the command shows the settings and changes nothing.
-        let shown = told(scene, &["cluster", "registry", "default", NAME])?;
-        ensure!(shown[0] == *rule, "{shown}");
-        ensure!(told(scene, &["cluster", "show", "default"])? == cluster_told);
+        let printed = told(scene, &["cluster", "registry", "default", NAME])?;
+        ensure!(printed[0] == *rule, "{printed}");
+        ensure!(told(scene, &["cluster", "show", "default"])? == cluster_json);
         for process in cluster
             .mirrors
             .iter()
             .chain([&cluster.seed, &cluster.manager])
         {
             let output = process.output();
-            let told = output.contains(PASSWORD) || output.contains(&BASIC[6..]);
-            ensure!(!told, "{}", process.name());
+            let leaked = output.contains(PASSWORD) || output.contains(&BASIC[6..]);
+            ensure!(!leaked, "{}", process.name());
         }
         scene.holds_none_of("", &[PASSWORD, &BASIC[6..]])?;
 
         // A restarted seed gets the password again, even though the configuration has not changed.
         let before = upstream.ledger().requests().len();
-        // Killed, so that it is the same member all the while.
+        // Kill the seed, so that it does not deregister and stays the same member.
         cluster.seed.kill()?;
         attended(&cluster.scheduler, 2).await?;
         cluster.seed.restart().await?;
@@ -143,8 +148,8 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         let requests = upstream.ledger().requests();
         let since = requests[before..].iter();
         let tokens = since.filter(|request| request.path.starts_with("/token"));
-        let shown: Vec<_> = tokens.map(|token| token.authorization.as_deref()).collect();
-        ensure!(shown.contains(&Some(BASIC)), "{shown:?}");
+        let credentials: Vec<_> = tokens.map(|token| token.authorization.as_deref()).collect();
+        ensure!(credentials.contains(&Some(BASIC)), "{credentials:?}");
 
         // A node that restarts without the manager still knows the registry.
         cluster.manager.stop().await?;
@@ -163,38 +168,44 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
         let cluster = UnconfiguredCluster::start(scene).await?;
         let image = &upstream.images.tiny;
         let url = upstream.url();
-        say(
+        run_ok(
             scene,
             &["cluster", "registry", "default", NAME, "--url", &url],
             "",
         )?;
         let path = manifest(image);
-        cluster.answer(&path, 200).await?;
+        cluster.wait_for_status_everywhere(&path, 200).await?;
 
-        // By repository, and what a tag means by its digest.
+        // Block by repository, by pattern, and by the digest that the tag points to.
         let repository = format!("{NAME}/{}", image.repository);
         let digest = image.digest.to_string();
-        for what in [repository.as_str(), "registry.*/*", &digest] {
-            say(scene, &["cluster", "block", "default", what], "")?;
-            cluster.answer(&path, 403).await?;
+        for pattern in [repository.as_str(), "registry.*/*", &digest] {
+            run_ok(scene, &["cluster", "block", "default", pattern], "")?;
+            cluster.wait_for_status_everywhere(&path, 403).await?;
             let refused = TestClient::new(&cluster.mirrors[0], NAME)?
                 .get(&path)
                 .await?;
             ensure!(refused.error_code()? == "DENIED", "{}", refused.describe());
-            say(scene, &["cluster", "block", "default", what, "--undo"], "")?;
-            cluster.answer(&path, 200).await?;
+            run_ok(
+                scene,
+                &["cluster", "block", "default", pattern, "--undo"],
+                "",
+            )?;
+            cluster.wait_for_status_everywhere(&path, 200).await?;
         }
         let blob = image.largest()?;
-        say(
+        run_ok(
             scene,
             &["cluster", "block", "default", &blob.digest.to_string()],
             "",
         )?;
-        cluster.answer(&image.blob_path(blob), 404).await?;
+        cluster
+            .wait_for_status_everywhere(&image.blob_path(blob), 404)
+            .await?;
         let wanted = format!("{repository}:{}", image.tag);
         let job = ask(scene, &["preheat", &wanted, "--wait"], "")?;
         ensure!(job.status.code() == Some(1), "{job:?}");
-        say(
+        run_ok(
             scene,
             &[
                 "cluster",
@@ -205,29 +216,31 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
             ],
             "",
         )?;
-        cluster.answer(&image.blob_path(blob), 200).await?;
+        cluster
+            .wait_for_status_everywhere(&image.blob_path(blob), 200)
+            .await?;
 
-        let limited = async |wanted: f64| {
+        let wait_for_limit = async |wanted: f64| {
             wait::until("the seed's limit", async || {
                 let metrics = cluster.seed.metrics().await.ok()?;
-                let of = r#"direction="upload""#;
-                let is = metrics.sum("darner_bandwidth_limit_bytes_per_second", of);
-                (is == wanted).then_some(())
+                let label = r#"direction="upload""#;
+                let actual = metrics.sum("darner_bandwidth_limit_bytes_per_second", label);
+                (actual == wanted).then_some(())
             })
             .await
         };
-        say(
+        run_ok(
             scene,
             &["cluster", "limit", "default", "--upload", "1MiB"],
             "",
         )?;
-        limited(1_048_576.0).await?;
-        say(
+        wait_for_limit(1_048_576.0).await?;
+        run_ok(
             scene,
             &["cluster", "limit", "default", "--upload", "none"],
             "",
         )?;
-        limited(0.0).await?;
+        wait_for_limit(0.0).await?;
 
         // Invalid values are refused and change nothing.
         for bad in [
@@ -239,6 +252,6 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
             let refused = ask(scene, &[&["cluster"][..], &bad].concat(), "")?;
             ensure!(!refused.status.success(), "{bad:?}");
         }
-        cluster.answer(&path, 200).await
+        cluster.wait_for_status_everywhere(&path, 200).await
     });
 }

@@ -1,5 +1,4 @@
-//! Several schedulers: one dies in the middle of a pull, one comes in the middle of a pull. No
-//! download starts again, and nothing is read twice.
+//! A scheduler dies or is added in the middle of a pull. No download restarts, and nothing is read twice.
 
 use anyhow::Result;
 use darner_e2e::cluster::{ClusterShape, TestCluster, add_scheduler, seeds};
@@ -9,16 +8,16 @@ use darner_e2e::{scene, wait};
 
 const SHAPE: ClusterShape = seeds(2).mirrors(3);
 
-async fn attended_by_all(scheduler: &Darner) -> Result<()> {
+async fn wait_for_all_nodes(scheduler: &Darner) -> Result<()> {
     let nodes = (SHAPE.seeds + SHAPE.mirrors) as f64;
-    wait::until("every node attends the scheduler", async || {
+    wait::until("every node to connect to the scheduler", async || {
         let metrics = scheduler.metrics().await.ok()?;
         (metrics.sum("darner_scheduler_hosts", "") >= nodes).then_some(())
     })
     .await
 }
 
-async fn tasks_of(scheduler: &Darner) -> Result<f64> {
+async fn task_count(scheduler: &Darner) -> Result<f64> {
     let metrics = scheduler.metrics().await?;
     metrics.require("darner_scheduler_tasks")
 }
@@ -28,15 +27,15 @@ fn one_of_two_schedulers_is_killed_in_the_middle_of_a_pull() {
     scene::run("schedulers_one_killed", async |scene| {
         let (upstream, cluster) = start(scene, SHAPE).await?;
         let second = add_scheduler(scene, &cluster.manager, "scheduler-2").await?;
-        attended_by_all(&second).await?;
+        wait_for_all_nodes(&second).await?;
         let image = &upstream.images.middle;
         let clients = cluster.clients()?;
         let TestCluster { mut scheduler, .. } = cluster;
         let mut second = second;
         pull_while(&clients, image, async {
             under_way(&upstream, image).await?;
-            // The one with work to lose.
-            if tasks_of(&scheduler).await? > 0.0 {
+            // Kill the scheduler that has tasks.
+            if task_count(&scheduler).await? > 0.0 {
                 scheduler.kill()
             } else {
                 second.kill()
@@ -57,8 +56,8 @@ fn a_scheduler_is_added_in_the_middle_of_a_pull() {
         pull_while(&clients, image, async {
             under_way(&upstream, image).await?;
             let added = add_scheduler(scene, &cluster.manager, "scheduler-2").await?;
-            attended_by_all(&added).await?;
-            // It stays until the pulls are over.
+            wait_for_all_nodes(&added).await?;
+            // Keep it running until the pulls finish.
             second = Some(added);
             Ok(())
         })

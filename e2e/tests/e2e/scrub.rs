@@ -11,8 +11,8 @@ use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{scene, wait};
 use darner_proto::digest::Digest;
 
-/// Turns a bit in the middle of a file, as a disk does.
-fn rot(path: &Path) -> Result<()> {
+/// Flips a bit in the middle of a file, as a failing disk would.
+fn flip_bit(path: &Path) -> Result<()> {
     std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let middle = file.metadata()?.size() / 2;
@@ -22,7 +22,7 @@ fn rot(path: &Path) -> Result<()> {
     Ok(file.sync_all()?)
 }
 
-fn is_right(path: &Path, digest: &Digest) -> bool {
+fn is_intact(path: &Path, digest: &Digest) -> bool {
     std::fs::read(path).is_ok_and(|bytes| digest.matches(&bytes))
 }
 
@@ -41,17 +41,21 @@ fn corrupt_content_is_restored_from_another_node() {
         let blob = image.largest()?;
         let store = scene.path("data-scrubbed/store");
         let path = |digest: &Digest| store.join("blobs/sha256").join(digest.hex());
-        wait::until_true("the blob is kept", || path(&blob.digest).exists()).await?;
+        wait::until_true("the blob to be stored", || path(&blob.digest).exists()).await?;
 
         // A layer, and the manifest itself.
         upstream.off();
         for digest in [&blob.digest, &image.digest] {
             let path = path(digest);
-            rot(&path).with_context(|| path.display().to_string())?;
-            ensure!(!is_right(&path, digest));
-            wait::until_true("it is right again", || is_right(&path, digest)).await?;
-            let aside = store.join(format!("quarantine/sha256-{}", digest.hex()));
-            ensure!(aside.exists(), "{} is not set aside", aside.display());
+            flip_bit(&path).with_context(|| path.display().to_string())?;
+            ensure!(!is_intact(&path, digest));
+            wait::until_true("the blob to be repaired", || is_intact(&path, digest)).await?;
+            let quarantined = store.join(format!("quarantine/sha256-{}", digest.hex()));
+            ensure!(
+                quarantined.exists(),
+                "{} is not quarantined",
+                quarantined.display()
+            );
         }
         let metrics = mirror.metrics().await?;
         let repaired = metrics.sum("darner_store_repairs_total", "outcome=\"repaired\"");
@@ -59,10 +63,10 @@ fn corrupt_content_is_restored_from_another_node() {
         ensure!(metrics.require("darner_store_quarantined_total")? == 2.0);
         ensure!(metrics.require("darner_store_scrubbed_bytes_total")? >= image.bytes() as f64);
         let path = format!("{}/blobs/{}", image.repository, blob.digest);
-        let answer = client.get(&path).await?;
-        let source = answer.headers.get(SOURCE).context("no source")?;
+        let response = client.get(&path).await?;
+        let source = response.headers.get(SOURCE).context("no source")?;
         ensure!(source == "store", "{source:?}");
-        ensure!(blob.digest.matches(&answer.body));
+        ensure!(blob.digest.matches(&response.body));
         Ok(())
     });
 }

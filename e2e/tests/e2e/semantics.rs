@@ -17,7 +17,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const EMPTY: &str = "application/vnd.oci.empty.v1+json";
 
-/// A registry that can be pushed to, a mirror of it, and a client of that.
+/// A writable registry, its mirror, and a client of the mirror.
 struct Rig {
     _registry: DistributionRegistry,
     pusher: Pusher,
@@ -30,7 +30,7 @@ impl Rig {
         let storage = scene.make_directory("storage")?;
         let registry = DistributionRegistry::start(&scene.path(""), &storage, false).await?;
         let url = format!("http://{}", registry.address());
-        // What is pushed under a tag again is to be seen at once.
+        // A tag that is pushed again must be visible at once.
         let settings = up_settings_at(scene, &url)?.of_upstream("tag_ttl", "0s");
         let up = Darner::start(scene, "up", "up", &settings).await?;
         Ok(Self {
@@ -41,13 +41,18 @@ impl Rig {
         })
     }
 
-    /// A request whose target is written out.
+    /// Sends a request with a literal target.
     async fn raw(&self, method: &str, target: &str) -> Result<HttpAnswer> {
         raw::request(self.up.address("registry")?, method, target, "").await
     }
 
-    /// Pushes a manifest of these layers; `more` is merged into it.
-    async fn artifact(&self, reference: &str, layers: &[Value], more: Value) -> Result<Pushed> {
+    /// Pushes a manifest of these layers; `extra_fields` is merged into it.
+    async fn artifact(
+        &self,
+        reference: &str,
+        layers: &[Value],
+        extra_fields: Value,
+    ) -> Result<Pushed> {
         let config = self.pusher.blob("a/b", Bytes::from_static(b"{}")).await?;
         let mut manifest = json!({
             "schemaVersion": 2,
@@ -55,10 +60,12 @@ impl Rig {
             "config": {"mediaType": EMPTY, "digest": config.to_string(), "size": 2},
             "layers": layers,
         });
-        let (Some(manifest), Value::Object(more)) = (manifest.as_object_mut(), more) else {
+        let (Some(manifest), Value::Object(extra_fields)) =
+            (manifest.as_object_mut(), extra_fields)
+        else {
             anyhow::bail!("not an object");
         };
-        manifest.extend(more);
+        manifest.extend(extra_fields);
         let bytes = Bytes::from(serde_json::to_vec(manifest)?);
         let digest = Digest::sha256(&bytes);
         let by_digest = digest.to_string();
@@ -93,8 +100,8 @@ fn sha512(bytes: &[u8]) -> Digest {
     hasher.finish()
 }
 
-fn ok(answer: &HttpAnswer, status: u16) -> Result<()> {
-    ensure!(answer.status == status, "{}", answer.describe());
+fn expect_status(response: &HttpAnswer, status: u16) -> Result<()> {
+    ensure!(response.status == status, "{}", response.describe());
     Ok(())
 }
 
@@ -118,24 +125,25 @@ fn whatever_is_stored_comes_back_byte_for_byte() {
             );
         }
         // Unusual spacing and key order: a manifest must not be serialized again.
-        let more = json!({"annotations": {"z": "  1 ", "a": "\u{e9}"}, "artifactType": "x/y"});
-        let pushed = rig.artifact("v1", &layers, more).await?;
+        let extra_fields =
+            json!({"annotations": {"z": "  1 ", "a": "\u{e9}"}, "artifactType": "x/y"});
+        let pushed = rig.artifact("v1", &layers, extra_fields).await?;
         for reference in ["v1".to_owned(), pushed.digest.to_string()] {
             let path = format!("a/b/manifests/{reference}");
             let (head, get) = (rig.client.head(&path).await?, rig.client.get(&path).await?);
-            for answer in [&head, &get] {
-                ok(answer, 200)?;
-                ensure!(answer.header("content-type")? == MANIFEST);
-                ensure!(answer.header("docker-content-digest")? == pushed.digest.to_string());
-                ensure!(answer.header("content-length")? == pushed.bytes.len().to_string());
-                ensure!(answer.header("oci-namespace")? == NAME);
+            for response in [&head, &get] {
+                expect_status(response, 200)?;
+                ensure!(response.header("content-type")? == MANIFEST);
+                ensure!(response.header("docker-content-digest")? == pushed.digest.to_string());
+                ensure!(response.header("content-length")? == pushed.bytes.len().to_string());
+                ensure!(response.header("oci-namespace")? == NAME);
             }
             ensure!(head.body.is_empty() && get.body == pushed.bytes);
         }
         for (kind, layer) in kinds.iter().zip(&layers) {
             let digest = layer["digest"].as_str().context("no digest")?;
             let blob = rig.client.get(&format!("a/b/blobs/{digest}")).await?;
-            ok(&blob, 200)?;
+            expect_status(&blob, 200)?;
             ensure!(blob.body == format!("content of {kind}"), "{kind}");
             ensure!(blob.header("docker-content-digest")? == digest);
         }
@@ -156,17 +164,17 @@ fn a_manifest_may_have_four_mebibytes_and_a_foreign_layer() {
         });
         let bare = rig.artifact("small", std::slice::from_ref(&foreign), json!({}));
         let bare = bare.await?.bytes.len();
-        // `"annotations":{"a":""},` and no byte more.
-        let filling = (4 << 20) - bare - 24;
-        let more = json!({"annotations": {"a": "x".repeat(filling)}});
-        let pushed = rig.artifact("large", &[foreign], more).await?;
+        // Leave room for `"annotations":{"a":""},`.
+        let padding = (4 << 20) - bare - 24;
+        let extra_fields = json!({"annotations": {"a": "x".repeat(padding)}});
+        let pushed = rig.artifact("large", &[foreign], extra_fields).await?;
         ensure!((4 << 20) - 8 <= pushed.bytes.len() && pushed.bytes.len() <= 4 << 20);
-        let answer = rig.client.get("a/b/manifests/large").await?;
-        ok(&answer, 200)?;
-        ensure!(answer.body == pushed.bytes);
+        let response = rig.client.get("a/b/manifests/large").await?;
+        expect_status(&response, 200)?;
+        ensure!(response.body == pushed.bytes);
         let elsewhere = format!("a/b/blobs/{}", Digest::sha256(b"elsewhere"));
         let missing = rig.client.get(&elsewhere).await?;
-        ok(&missing, 404)?;
+        expect_status(&missing, 404)?;
         ensure!(missing.error_code()? == "BLOB_UNKNOWN");
         Ok(())
     });
@@ -178,24 +186,29 @@ fn empty_blobs_and_sha512() {
         let rig = Rig::start(scene).await?;
         let empty = rig.pusher.blob("a/b", Bytes::new()).await?;
         let content = Bytes::from("some content".repeat(10_000));
-        let long = sha512(&content);
-        rig.pusher.blob_as("a/b", long, content.clone()).await?;
-        for (digest, bytes) in [(empty, Bytes::new()), (long, content.clone())] {
+        let sha512_digest = sha512(&content);
+        rig.pusher
+            .blob_as("a/b", sha512_digest, content.clone())
+            .await?;
+        for (digest, bytes) in [(empty, Bytes::new()), (sha512_digest, content.clone())] {
             let path = format!("a/b/blobs/{digest}");
             // Cold, then from the store.
             for _ in 0..2 {
                 let get = rig.client.get(&path).await?;
-                ok(&get, 200)?;
+                expect_status(&get, 200)?;
                 ensure!(get.body == bytes, "{} bytes", get.body.len());
                 ensure!(get.header("docker-content-digest")? == digest.to_string());
             }
             let head = rig.client.head(&path).await?;
-            ok(&head, 200)?;
+            expect_status(&head, 200)?;
             ensure!(head.header("content-length")? == bytes.len().to_string());
             ensure!(head.body.is_empty());
         }
-        let part = rig.client.range(&format!("a/b/blobs/{long}"), "4-").await?;
-        ok(&part, 206)?;
+        let part = rig
+            .client
+            .range(&format!("a/b/blobs/{sha512_digest}"), "4-")
+            .await?;
+        expect_status(&part, 206)?;
         ensure!(part.body == content.slice(4..));
         Ok(())
     });
@@ -217,17 +230,23 @@ fn ranges_as_the_conformance_suite_asks_for_them() {
             ("500-0", None),
             ("5000-10000", None),
         ] {
-            let answer = rig.client.range(&path, range).await?;
+            let response = rig.client.range(&path, range).await?;
             let Some((first, last)) = expected else {
-                ok(&answer, 416)?;
-                ensure!(answer.header("content-range")? == "bytes */2048", "{range}");
+                expect_status(&response, 416)?;
+                ensure!(
+                    response.header("content-range")? == "bytes */2048",
+                    "{range}"
+                );
                 continue;
             };
-            ok(&answer, 206)?;
-            let told = answer.header("content-range")?;
-            ensure!(told == format!("bytes {first}-{last}/2048"), "{told}");
-            ensure!(answer.header("content-length")? == (last - first + 1).to_string());
-            ensure!(answer.body == content.slice(first..=last), "{range}");
+            expect_status(&response, 206)?;
+            let content_range = response.header("content-range")?;
+            ensure!(
+                content_range == format!("bytes {first}-{last}/2048"),
+                "{content_range}"
+            );
+            ensure!(response.header("content-length")? == (last - first + 1).to_string());
+            ensure!(response.body == content.slice(first..=last), "{range}");
         }
         Ok(())
     });
@@ -241,15 +260,15 @@ fn tags_are_listed_by_pages_that_stay_on_this_mirror() {
         for tag in all {
             rig.artifact(tag, &[], json!({})).await?;
         }
-        let tags = |answer: &HttpAnswer| -> Result<Vec<String>> {
-            let body: Value = serde_json::from_slice(&answer.body)?;
+        let tags = |response: &HttpAnswer| -> Result<Vec<String>> {
+            let body: Value = serde_json::from_slice(&response.body)?;
             ensure!(body["name"] == "a/b", "{body}");
             Ok(serde_json::from_value(body["tags"].clone())?)
         };
         let list = format!("/v2/a/b/tags/list?ns={NAME}");
         let listed = tags(&rig.raw("GET", &list).await?)?;
         ensure!(listed == all, "{listed:?}");
-        // The registry in the path, and in the parameter: both are kept on every page.
+        // Every page link keeps the registry's name, whether it was in the path or in the `ns` parameter.
         for first in [
             format!("/v2/a/b/tags/list?n=2&ns={NAME}"),
             format!("/v2/{NAME}/a/b/tags/list?n=2"),
@@ -257,7 +276,7 @@ fn tags_are_listed_by_pages_that_stay_on_this_mirror() {
             let (mut next, mut seen) = (Some(first), Vec::new());
             while let Some(target) = next.take() {
                 let page = rig.raw("GET", &target).await?;
-                ok(&page, 200)?;
+                expect_status(&page, 200)?;
                 let tags = tags(&page)?;
                 ensure!(tags.len() <= 2, "{tags:?}");
                 seen.extend(tags);
@@ -275,7 +294,7 @@ fn tags_are_listed_by_pages_that_stay_on_this_mirror() {
         ensure!(tags(&after)? == ["v1", "v10", "v2"]);
         let unknown = format!("/v2/no/such/tags/list?ns={NAME}");
         let unknown = rig.raw("GET", &unknown).await?;
-        ok(&unknown, 404)?;
+        expect_status(&unknown, 404)?;
         ensure!(unknown.error_code()? == "NAME_UNKNOWN");
         Ok(())
     });
@@ -291,17 +310,17 @@ fn referrers_of_a_registry_without_the_api_come_from_their_tag() {
             let rig = &rig;
             async move { rig.raw("GET", &target).await }
         };
-        let entries = |answer: &HttpAnswer| -> Result<usize> {
-            ok(answer, 200)?;
-            ensure!(answer.header("content-type")? == INDEX);
-            let body: Value = serde_json::from_slice(&answer.body)?;
+        let entries = |response: &HttpAnswer| -> Result<usize> {
+            expect_status(response, 200)?;
+            ensure!(response.header("content-type")? == INDEX);
+            let body: Value = serde_json::from_slice(&response.body)?;
             ensure!(
                 body["schemaVersion"] == 2 && body["mediaType"] == INDEX,
                 "{body}"
             );
             Ok(body["manifests"].as_array().context("no list")?.len())
         };
-        // Nothing refers to it, and to what does not exist: an empty list, never 404.
+        // A subject without referrers, or an unknown one, gives an empty list, never 404.
         ensure!(entries(&referrers(subject.digest.to_string(), "").await?)? == 0);
         let unknown = Digest::sha256(b"unknown").to_string();
         ensure!(entries(&referrers(unknown, "").await?)? == 0);
@@ -312,9 +331,10 @@ fn referrers_of_a_registry_without_the_api_come_from_their_tag() {
             "application/vnd.example.sbom",
             "application/vnd.example.sig",
         ] {
-            let of = json!({"mediaType": MANIFEST, "digest": subject.digest.to_string(), "size": subject.bytes.len()});
-            let more = json!({"artifactType": kind, "subject": of, "annotations": {"kind": kind}});
-            let pushed = rig.artifact("", &[], more).await?;
+            let descriptor = json!({"mediaType": MANIFEST, "digest": subject.digest.to_string(), "size": subject.bytes.len()});
+            let extra_fields =
+                json!({"artifactType": kind, "subject": descriptor, "annotations": {"kind": kind}});
+            let pushed = rig.artifact("", &[], extra_fields).await?;
             list.push(json!({
                 "mediaType": MANIFEST,
                 "digest": pushed.digest.to_string(),
@@ -329,11 +349,11 @@ fn referrers_of_a_registry_without_the_api_come_from_their_tag() {
         rig.pusher.manifest("a/b", &tag, INDEX, bytes).await?;
         ensure!(entries(&referrers(subject.digest.to_string(), "").await?)? == 2);
         let filter = "&artifactType=application%2Fvnd.example.sig";
-        let some = referrers(subject.digest.to_string(), filter).await?;
-        ensure!(entries(&some)? == 1);
-        ensure!(some.header("oci-filters-applied")? == "artifactType");
+        let filtered = referrers(subject.digest.to_string(), filter).await?;
+        ensure!(entries(&filtered)? == 1);
+        ensure!(filtered.header("oci-filters-applied")? == "artifactType");
         let bad = referrers("sha256:0".to_owned(), "").await?;
-        ok(&bad, 400)
+        expect_status(&bad, 400)
     });
 }
 
@@ -349,10 +369,10 @@ fn writes_are_refused_as_unsupported() {
             ("DELETE", "a/b/manifests/v1".to_owned()),
             ("DELETE", format!("a/b/blobs/{digest}")),
         ] {
-            let answer = rig.raw(method, &format!("/v2/{path}?ns={NAME}")).await?;
-            ok(&answer, 405)?;
-            ensure!(answer.error_code()? == "UNSUPPORTED", "{method} {path}");
-            ensure!(answer.header("allow")? == "GET, HEAD");
+            let response = rig.raw(method, &format!("/v2/{path}?ns={NAME}")).await?;
+            expect_status(&response, 405)?;
+            ensure!(response.error_code()? == "UNSUPPORTED", "{method} {path}");
+            ensure!(response.header("allow")? == "GET, HEAD");
         }
         Ok(())
     });

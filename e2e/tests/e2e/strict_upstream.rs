@@ -23,8 +23,8 @@ use darner_e2e::wait;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// What an environment says of proxies.
-const PROXIES: [&str; 8] = [
+/// The environment variables that configure proxies.
+const PROXY_VARIABLES: [&str; 8] = [
     "HTTP_PROXY",
     "http_proxy",
     "HTTPS_PROXY",
@@ -35,7 +35,7 @@ const PROXIES: [&str; 8] = [
     "no_proxy",
 ];
 
-/// Starts a mirror of it under a name of its own, with these variables in its environment.
+/// Starts a mirror with its own data directory and these environment variables.
 async fn start(
     scene: &Scene,
     name: &str,
@@ -45,7 +45,7 @@ async fn start(
     let data = scene.make_directory(format!("data-{name}"))?;
     let settings = settings.set("data_dir", data.display().to_string());
     let mut command = darner::command()?;
-    for name in PROXIES {
+    for name in PROXY_VARIABLES {
         command.env_remove(name);
     }
     command.envs(environment.iter().copied());
@@ -57,39 +57,47 @@ fn skopeo(scene: &Scene, up: &Darner) -> Result<Skopeo> {
     Skopeo::new(scene, &format!("skopeo-{}", up.name()), NAME, &address)
 }
 
-/// Everything that was asked was asked as the registry wants it, over HTTP/2.
-fn asked_as_it_wants(strict: &StrictRegistry) -> Result<Vec<NginxRequest>> {
-    let asked = strict.asked()?;
-    ensure!(!asked.is_empty(), "the registry was not asked");
-    for one in &asked {
-        let wanted = one.path.starts_with("/team/registry/v2/")
-            && one.protocol == "HTTP/2.0"
-            && one.certificate == "SUCCESS";
-        ensure!(wanted, "{one:?}");
+/// Returns the registry's requests, checking that each used its path prefix, HTTP/2 and the client certificate.
+fn checked_requests(strict: &StrictRegistry) -> Result<Vec<NginxRequest>> {
+    let requests = strict.asked()?;
+    ensure!(!requests.is_empty(), "the registry was not asked");
+    for request in &requests {
+        let is_valid = request.path.starts_with("/team/registry/v2/")
+            && request.protocol == "HTTP/2.0"
+            && request.certificate == "SUCCESS";
+        ensure!(is_valid, "{request:?}");
     }
-    Ok(asked)
+    Ok(requests)
 }
 
-/// The image's blobs were sent once.
-async fn sent_once(asked: impl Fn() -> Result<Vec<NginxRequest>>, image: &TestImage) -> Result<()> {
-    let is_of_it = |asked: &&NginxRequest| {
+/// Checks that the image's blobs were sent once.
+async fn check_sent_once(
+    requests: impl Fn() -> Result<Vec<NginxRequest>>,
+    image: &TestImage,
+) -> Result<()> {
+    let is_image_blob = |requests: &&NginxRequest| {
         let mut blobs = image.blobs.iter();
-        let of_it = blobs.any(|blob| asked.path.ends_with(&format!("/blobs/{}", blob.digest)));
-        of_it && matches!(asked.status, 200 | 206)
+        let in_image =
+            blobs.any(|blob| requests.path.ends_with(&format!("/blobs/{}", blob.digest)));
+        in_image && matches!(requests.status, 200 | 206)
     };
-    let whole = image.bytes();
-    // A line is written after the last byte has gone out.
-    let sent = wait::until("all that was sent is logged", async || {
-        let sent: u64 = asked()
+    let image_bytes = image.bytes();
+    // nginx logs a request only after sending its last byte.
+    let sent = wait::until("all sent bytes to be logged", async || {
+        let sent: u64 = requests()
             .ok()?
             .iter()
-            .filter(is_of_it)
-            .map(|one| one.bytes)
+            .filter(is_image_blob)
+            .map(|request| request.bytes)
             .sum();
-        (sent >= whole).then_some(sent)
+        (sent >= image_bytes).then_some(sent)
     })
     .await?;
-    ensure!(sent == whole, "{sent} bytes of {whole}: {:#?}", asked()?);
+    ensure!(
+        sent == image_bytes,
+        "{sent} bytes of {image_bytes}: {:#?}",
+        requests()?
+    );
     Ok(())
 }
 
@@ -109,9 +117,12 @@ fn a_strict_registry_is_read_once_for_all_clients() {
             containerd.pull(&reference).await?;
         }
         for image in images {
-            sent_once(|| asked_as_it_wants(&strict), image).await?;
+            check_sent_once(|| checked_requests(&strict), image).await?;
         }
-        ensure!(strict.asked_of_other()?.is_empty(), "nothing led there");
+        ensure!(
+            strict.asked_of_other()?.is_empty(),
+            "the second host got a request"
+        );
         Ok(())
     });
 }
@@ -122,22 +133,25 @@ fn the_client_certificate_goes_to_the_registry_and_not_to_its_storage() {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::Storage).await?;
         let settings = strict.let_in(up_settings_at(scene, &strict.url())?);
-        let up = start(scene, "up", settings, &[known_to_system(&strict)?]).await?;
+        let up = start(scene, "up", settings, &[system_roots(&strict)?]).await?;
         let image = &scene.images().multi;
         let skopeo = skopeo(scene, &up)?;
         skopeo.copy(image, &image.reference(NAME)).await?;
-        asked_as_it_wants(&strict)?;
-        sent_once(|| strict.asked_of_other(), image).await?;
-        for one in strict.asked_of_other()? {
-            ensure!(one.certificate == "NONE", "{one:?}");
+        checked_requests(&strict)?;
+        check_sent_once(|| strict.asked_of_other(), image).await?;
+        for request in strict.asked_of_other()? {
+            ensure!(request.certificate == "NONE", "{request:?}");
         }
         Ok(())
     });
 }
 
-/// Has the system's authorities be that of its storage alone.
-fn known_to_system(strict: &StrictRegistry) -> Result<(&'static str, &str)> {
-    let file = strict.system_authority().to_str().context("its path")?;
+/// The environment variable that makes the storage's authority the only system root.
+fn system_roots(strict: &StrictRegistry) -> Result<(&'static str, &str)> {
+    let file = strict
+        .system_authority()
+        .to_str()
+        .context("the path is not UTF-8")?;
     Ok(("SSL_CERT_FILE", file))
 }
 
@@ -151,23 +165,23 @@ fn blobs_may_be_in_a_storage_without_tls() {
         let image = &scene.images().middle;
         let skopeo = skopeo(scene, &up)?;
         skopeo.copy(image, &image.reference(NAME)).await?;
-        sent_once(|| strict.asked_of_other(), image).await
+        check_sent_once(|| strict.asked_of_other(), image).await
     });
 }
 
-/// A host that takes connections and lets go of them; how many there were.
+/// Starts a host that accepts connections and closes them at once. Returns its URL and a connection counter.
 async fn broken_host(tasks: &mut JoinSet<()>) -> Result<(String, Arc<AtomicUsize>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("https://{}/mirror", listener.local_addr()?);
-    let taken = Arc::<AtomicUsize>::default();
-    let count = taken.clone();
+    let connections = Arc::<AtomicUsize>::default();
+    let count = connections.clone();
     tasks.spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             drop(stream);
             count.fetch_add(1, Ordering::Relaxed);
         }
     });
-    Ok((url, taken))
+    Ok((url, connections))
 }
 
 #[test]
@@ -181,7 +195,7 @@ fn upstream_mirrors_are_tried_first_and_a_broken_one_is_skipped() {
             ("next-mirror", vec![strict.other_url()]),
             ("next-self", vec![]),
         ] {
-            let (broken, taken) = broken_host(&mut tasks).await?;
+            let (broken, connections) = broken_host(&mut tasks).await?;
             let mirrors = std::iter::once(broken).chain(others.clone());
             let mirrors = toml::Value::Array(mirrors.map(Into::into).collect());
             let settings = up_settings_at(scene, &strict.url())?.of_upstream("mirrors", mirrors);
@@ -189,34 +203,40 @@ fn upstream_mirrors_are_tried_first_and_a_broken_one_is_skipped() {
             let before = (strict.asked()?.len(), strict.asked_of_other()?.len());
             let skopeo = skopeo(scene, &up)?;
             skopeo.copy(image, &image.reference(NAME)).await?;
-            ensure!(taken.load(Ordering::Relaxed) > 0, "the first was not asked");
-            heard(&up, "a mirror of the registry does not answer").context(name)?;
+            ensure!(
+                connections.load(Ordering::Relaxed) > 0,
+                "the first mirror was not tried"
+            );
+            logged_error(&up, "a mirror of the registry does not answer").context(name)?;
             if others.is_empty() {
-                sent_once(|| asked_as_it_wants(&strict), image).await?;
+                check_sent_once(|| checked_requests(&strict), image).await?;
                 ensure!(strict.asked_of_other()?.len() == before.1);
                 continue;
             }
-            sent_once(|| strict.asked_of_other(), image).await?;
+            check_sent_once(|| strict.asked_of_other(), image).await?;
             ensure!(strict.asked()?.len() == before.0, "{:?}", strict.asked()?);
-            for one in strict.asked_of_other()? {
-                ensure!(one.certificate == "NONE", "its mirror saw: {one:?}");
+            for request in strict.asked_of_other()? {
+                ensure!(
+                    request.certificate == "NONE",
+                    "the client certificate reached the registry's mirror: {request:?}"
+                );
             }
         }
         Ok(())
     });
 }
 
-/// What the log says why upstream could not be asked.
-fn heard(up: &Darner, said: &str) -> Result<String> {
+/// Returns the error of the first log line whose message contains `message`.
+fn logged_error(up: &Darner, message: &str) -> Result<String> {
     let output = up.output();
     let mut lines = messages(&output);
-    let line = lines.find(|line| field(line, "message").is_some_and(|text| text.contains(said)));
-    let line = line.with_context(|| format!("nothing is said of: {said}"))?;
+    let line = lines.find(|line| field(line, "message").is_some_and(|text| text.contains(message)));
+    let line = line.with_context(|| format!("no log line contains: {message}"))?;
     let why = field(&line, "error").or_else(|| field(&line, "fault"));
-    Ok(why.context("nothing is said why")?.to_owned())
+    Ok(why.context("the log line has no error")?.to_owned())
 }
 
-/// A mirror with these settings serves nothing, and the log says `why`.
+/// Checks that a mirror with these settings serves nothing, and logs `why`.
 async fn refused(scene: &Scene, name: &str, settings: TestSettings, why: &str) -> Result<()> {
     let up = start(scene, name, settings, &[]).await?;
     let image = &scene.images().tiny;
@@ -224,23 +244,26 @@ async fn refused(scene: &Scene, name: &str, settings: TestSettings, why: &str) -
     let alice = client.with_credentials(USER, PASSWORD);
     for client in [&client, &alice] {
         let path = format!("{}/manifests/{}", image.repository, image.tag);
-        let answer = client.get(&path).await?;
-        ensure!(answer.status == 503, "{}", answer.describe());
-        ensure!(answer.error_code()? == "MANIFEST_UNKNOWN");
-        let answer = client.get(&image.blob_path(image.largest()?)).await?;
-        ensure!(answer.status == 404, "{}", answer.describe());
-        ensure!(answer.error_code()? == "BLOB_UNKNOWN");
+        let response = client.get(&path).await?;
+        ensure!(response.status == 503, "{}", response.describe());
+        ensure!(response.error_code()? == "MANIFEST_UNKNOWN");
+        let response = client.get(&image.blob_path(image.largest()?)).await?;
+        ensure!(response.status == 404, "{}", response.describe());
+        ensure!(response.error_code()? == "BLOB_UNKNOWN");
     }
-    for said in [
+    for message in [
         "upstream cannot be asked about a repository",
         "whether a client has access",
     ] {
-        let told = heard(&up, said)?;
-        ensure!(told.contains(why), "{told}");
+        let error = logged_error(&up, message)?;
+        ensure!(error.contains(why), "{error}");
     }
     let skopeo = skopeo(scene, &up)?;
     let copied = skopeo.copy(image, &image.reference(NAME)).await;
-    ensure!(copied.is_err() && !skopeo.has_any(), "it was pulled");
+    ensure!(
+        copied.is_err() && !skopeo.has_any(),
+        "the pull succeeded but should have failed"
+    );
     Ok(())
 }
 
@@ -252,11 +275,11 @@ fn incomplete_settings_are_logged_and_nothing_is_served() {
         let stranger = TestAuthority::new(scene, "stranger")?;
         let forged = stranger.certify("forged", &[])?;
         let settings = |url: &str| up_settings_at(scene, url);
-        let here = strict.url();
-        let no_certificate = trusts(settings(&here)?, strict.authority());
+        let url_of_registry = strict.url();
+        let no_certificate = trusts(settings(&url_of_registry)?, strict.authority());
         let forged_one = shows(no_certificate.clone(), &forged);
-        let other_authority = trusts(strict.let_in(settings(&here)?), stranger.file());
-        let no_authority = shows(settings(&here)?, strict.pair());
+        let other_authority = trusts(strict.let_in(settings(&url_of_registry)?), stranger.file());
+        let no_authority = shows(settings(&url_of_registry)?, strict.pair());
         let other_name = strict.let_in(settings(&strict.url_of("localhost"))?);
         let unknown = "invalid peer certificate: UnknownIssuer";
         for (name, settings, why) in [
@@ -268,8 +291,8 @@ fn incomplete_settings_are_logged_and_nothing_is_served() {
         ] {
             refused(scene, name, settings, why).await.context(name)?;
         }
-        for one in strict.asked()? {
-            ensure!(one.status == 400, "{one:?}");
+        for request in strict.asked()? {
+            ensure!(request.status == 400, "{request:?}");
         }
         Ok(())
     });
@@ -285,9 +308,9 @@ fn an_aborted_handshake_is_explained() {
             clients: clients.file().to_owned(),
         };
         let directory = scene.path("");
-        let place = (directory.as_path(), "registry-tls");
+        let location = (directory.as_path(), "registry-tls");
         let storage = &scene.images().storage;
-        let registry = DistributionRegistry::start_as(place, storage, true, &access).await?;
+        let registry = DistributionRegistry::start_as(location, storage, true, &access).await?;
         let url = format!("https://{}", registry.address());
         let settings = trusts(up_settings_at(scene, &url)?, authority.file());
         let why = "wants to be shown a certificate: client_cert_file";
@@ -311,9 +334,9 @@ fn a_pattern_applies_to_unlisted_registries() {
             clients: clients.file().to_owned(),
         };
         let directory = scene.path("");
-        let place = (directory.as_path(), "registry-tls");
+        let location = (directory.as_path(), "registry-tls");
         let storage = &scene.images().storage;
-        let registry = DistributionRegistry::start_as(place, storage, true, &access).await?;
+        let registry = DistributionRegistry::start_as(location, storage, true, &access).await?;
         let tunnel = Tunnel::start(&format!("{HOST}:443"), registry.address()).await?;
         let settings = up_settings_at(scene, "http://127.0.0.1:9")?;
         let settings = settings.registries("*.behind-the-proxy.example");
@@ -324,8 +347,8 @@ fn a_pattern_applies_to_unlisted_registries() {
         TestClient::new(&up, HOST)?.pull(image).await?;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         let stranger = TestClient::new(&up, "behind-the-proxy.example")?;
-        let answer = stranger.get(&path).await?;
-        ensure!(answer.status == 404, "{}", answer.describe());
+        let response = stranger.get(&path).await?;
+        ensure!(response.status == 404, "{}", response.describe());
         Ok(())
     });
 }
@@ -358,7 +381,7 @@ fn the_callers_password_decides_access_despite_the_client_certificate() {
         let refused = stranger.get(&blob).await?;
         ensure!(refused.status == 401, "{}", refused.describe());
         ensure!(refused.header("www-authenticate")?.starts_with("Basic "));
-        sent_once(|| asked_as_it_wants(&strict), image).await
+        check_sent_once(|| checked_requests(&strict), image).await
     });
 }
 
@@ -375,9 +398,9 @@ fn a_proxy_from_the_environment_tunnels_to_the_registry() {
         let reached = async |name: &str, environment: &[(&str, &str)]| -> Result<bool> {
             let up = start(scene, name, settings.clone(), environment).await?;
             let path = format!("{}/manifests/{}", image.repository, image.tag);
-            let answer = TestClient::new(&up, NAME)?.get(&path).await?;
-            if answer.status != 200 {
-                ensure!(answer.status == 503, "{}", answer.describe());
+            let response = TestClient::new(&up, NAME)?.get(&path).await?;
+            if response.status != 200 {
+                ensure!(response.status == 503, "{}", response.describe());
                 return Ok(false);
             }
             skopeo(scene, &up)?
@@ -387,15 +410,18 @@ fn a_proxy_from_the_environment_tunnels_to_the_registry() {
         };
         let proxy = format!("http://alice:canary-5ecre7@{}", tunnel.address());
         ensure!(reached("proxied", &[("HTTPS_PROXY", &proxy)]).await?);
-        sent_once(|| asked_as_it_wants(&strict), image).await?;
-        let asked = tunnel.asked();
-        ensure!(!asked.is_empty());
-        for head in &asked {
+        check_sent_once(|| checked_requests(&strict), image).await?;
+        let requests = tunnel.asked();
+        ensure!(!requests.is_empty());
+        for head in &requests {
             ensure!(head.starts_with(&format!("CONNECT {host} ")), "{head}");
-            let shown = "YWxpY2U6Y2FuYXJ5LTVlY3JlNw==";
-            ensure!(head.contains(shown), "the proxy was not shown: {head}");
+            let credentials = "YWxpY2U6Y2FuYXJ5LTVlY3JlNw==";
+            ensure!(
+                head.contains(credentials),
+                "the proxy got no credentials: {head}"
+            );
         }
-        // Others need not go there, and this one does.
+        // `NO_PROXY` lists only other hosts, so the proxy is still used.
         let proxy = tunnel.url();
         let others = [
             ("https_proxy", proxy.as_str()),

@@ -36,7 +36,7 @@ fn every_role_serves_health_and_metrics_that_promtool_accepts() {
             let metrics = process.metrics().await?;
             ensure!(metrics.require("darner_build_info")? == 1.0, "{name}");
             lint(&metrics.text).await.with_context(|| name.to_owned())?;
-            on_the_page(&metrics.text).with_context(|| name.to_owned())?;
+            check_documented(&metrics.text).with_context(|| name.to_owned())?;
         }
         for mirror in mirrors {
             let metrics = mirror.metrics().await?;
@@ -76,16 +76,16 @@ async fn lint(metrics: &str) -> Result<()> {
         Ok(child.wait_with_output()?)
     })
     .await??;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(
-        output.status.success() && said.is_empty(),
-        "promtool: {said}"
+        output.status.success() && stderr.is_empty(),
+        "promtool: {stderr}"
     );
     Ok(())
 }
 
-/// Every metric is in the reference, with its type.
-fn on_the_page(metrics: &str) -> Result<()> {
+/// Checks that every metric is in the reference, with its type.
+fn check_documented(metrics: &str) -> Result<()> {
     let page = std::fs::read_to_string(place::workspace().join("docs/reference/metrics.md"))?;
     for line in metrics.lines() {
         let Some((name, kind)) = line
@@ -121,22 +121,22 @@ fn all_configuration_errors_are_reported_at_once_with_file_and_line() {
             let mut command = darner::command()?;
             command.arg(role).arg("--config").arg(&file);
             let output = process::finish(command).await?;
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
             ensure!(
                 output.status.code() == Some(2),
-                "{role}: {:?}\n{said}",
+                "{role}: {:?}\n{stderr}",
                 output.status
             );
             for line in [3, 4, 6, 7, 9] {
-                let place = format!("faulty.toml:{line}");
+                let location = format!("faulty.toml:{line}");
                 ensure!(
-                    said.contains(&place),
-                    "{role}: nothing about line {line} in:\n{said}"
+                    stderr.contains(&location),
+                    "{role}: nothing about line {line} in:\n{stderr}"
                 );
             }
             ensure!(
-                said.contains("listne") && said.contains("listen"),
-                "{role}: {said}"
+                stderr.contains("listne") && stderr.contains("listen"),
+                "{role}: {stderr}"
             );
         }
         let mut command = darner::command()?;
@@ -160,9 +160,9 @@ fn variables_and_flags_override_the_file() {
         command.args(["mirror", "--config"]).arg(&file);
         command.env("DARNER_REGISTRY__LISTEN", "nonsense");
         let output = process::finish(command).await?;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(output.status.code() == Some(2), "{:?}", output.status);
-        ensure!(said.contains("DARNER_REGISTRY__LISTEN"), "{said}");
+        ensure!(stderr.contains("DARNER_REGISTRY__LISTEN"), "{stderr}");
         Ok(())
     });
 }
@@ -186,13 +186,13 @@ fn a_disk_format_newer_than_ours_is_refused_untouched() {
         let mut command = darner::command()?;
         command.args(["up", "--config"]).arg(scene.path("up.toml"));
         let output = process::finish(command).await?;
-        ensure!(!output.status.success(), "a newer format was taken");
+        ensure!(!output.status.success(), "a newer format was accepted");
         ensure!(listing(&store)? == before, "the refused store was touched");
         Ok(())
     });
 }
 
-/// The one small file at the top of the store that tells its version.
+/// Finds the file at the top of the store that records its format version.
 fn find_format(store: &std::path::Path) -> Result<std::path::PathBuf> {
     for entry in std::fs::read_dir(store)? {
         let path = entry?.path();
@@ -232,14 +232,14 @@ fn the_access_log_records_client_and_content_when_enabled() {
         let image = &upstream.images.middle;
         TestClient::new(&up, NAME)?.pull(image).await?;
         let blob = image.largest()?;
-        let asked = format!("{NAME}/{}/blobs/{}", image.repository, blob.digest);
+        let requested = format!("{NAME}/{}/blobs/{}", image.repository, blob.digest);
         wait::until_true("a line about the blob", || {
             darner::messages(&up.output()).any(|line| {
-                let is = |name, value: &str| darner::field(&line, name) == Some(value);
-                is("target", "access")
-                    && is("asked", &asked)
-                    && is("client", "127.0.0.1")
-                    && is("from", "upstream")
+                let has_field = |name, value: &str| darner::field(&line, name) == Some(value);
+                has_field("target", "access")
+                    && has_field("asked", &requested)
+                    && has_field("client", "127.0.0.1")
+                    && has_field("from", "upstream")
                     && line["bytes"] == blob.size
                     && line["status"] == 200
             })
@@ -260,17 +260,17 @@ fn a_running_response_is_finished_before_the_process_ends() {
             .get(&format!("{}/manifests/{}", image.repository, image.tag))
             .await?;
         upstream.throttle(Some(8 << 20));
-        let (pulled, ended) = tokio::join!(client.blob(image, blob), async {
+        let (pulled, exit_status) = tokio::join!(client.blob(image, blob), async {
             wait::until_true("half of the blob", || {
                 upstream.ledger().blob_bytes(image) > blob.size / 2
             })
             .await?;
             up.end(Signal::TERM).await
         });
-        let (pulled, ended) = (pulled?, ended?);
+        let (pulled, exit_status) = (pulled?, exit_status?);
         ensure!(
-            pulled.cuts == 0 && ended.code() == Some(0),
-            "{pulled:?} {ended}"
+            pulled.cuts == 0 && exit_status.code() == Some(0),
+            "{pulled:?} {exit_status}"
         );
         Ok(())
     });
@@ -326,15 +326,15 @@ fn an_address_in_use_is_reported_and_the_process_ends() {
         let mut command = darner::command()?;
         command.args(["up", "--config"]).arg(&file);
         let output = process::finish(command).await?;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(
             output.status.code() == Some(1),
-            "{:?}\n{said}",
+            "{:?}\n{stderr}",
             output.status
         );
         ensure!(
-            said.contains(&taken) || said.contains("[registry] listen"),
-            "{said}"
+            stderr.contains(&taken) || stderr.contains("[registry] listen"),
+            "{stderr}"
         );
         Ok(())
     });
@@ -379,21 +379,24 @@ mod timed {
             let client = TestClient::new(&up, NAME)?;
             let image = &upstream.images.multi;
             client.pull(image).await?;
-            let asked = upstream.ledger().count();
+            let request_count = upstream.ledger().count();
 
             let status = up.end(Signal::INT).await?;
             ensure!(status.code() == Some(0), "Ctrl-C: {status}");
             up.restart().await?;
             TestClient::new(&up, NAME)?.pull_by_digest(image).await?;
             ensure!(
-                upstream.ledger().count() == asked,
+                upstream.ledger().count() == request_count,
                 "{}",
                 upstream.ledger().describe()
             );
             let mode = std::os::unix::fs::PermissionsExt::mode(
                 &std::fs::metadata(scene.path("data-up/store"))?.permissions(),
             );
-            ensure!(mode & 0o077 == 0, "the store is open to others: {mode:o}");
+            ensure!(
+                mode & 0o077 == 0,
+                "the store is accessible to other users: {mode:o}"
+            );
             Ok(())
         });
     }

@@ -22,40 +22,40 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// What no log, metric or file may hold.
+/// A secret that must not appear in any log, metric or file.
 const CANARY: &str = "canary-5ecre7";
 
-/// The token server and the guard in front of the registry, in one.
+/// A token server that is also the authenticating proxy in front of the registry.
 #[derive(Clone)]
 struct TenantAuthServer {
     registry: std::net::SocketAddr,
-    me: std::net::SocketAddr,
+    address: std::net::SocketAddr,
     http: reqwest::Client,
-    /// Passwords by user; a user may read what is below its own name.
+    /// Passwords by user. A user may read the repositories under its own name.
     users: Arc<Mutex<HashMap<String, String>>>,
-    bodies: Arc<Mutex<u64>>,
+    blob_bytes: Arc<Mutex<u64>>,
 }
 
 impl TenantAuthServer {
     async fn start(registry: std::net::SocketAddr) -> Result<(Self, JoinSet<()>)> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         let users = ["alice", "bob"].map(|user| (user.to_owned(), password(user)));
-        let door = Self {
+        let auth = Self {
             registry,
-            me: listener.local_addr()?,
+            address: listener.local_addr()?,
             http: reqwest::Client::builder().no_proxy().build()?,
             users: Arc::new(Mutex::new(users.into())),
-            bodies: Arc::default(),
+            blob_bytes: Arc::default(),
         };
         let routes = axum::Router::new()
-            .fallback(answer)
-            .with_state(door.clone());
+            .fallback(handle)
+            .with_state(auth.clone());
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            // It ends with the test.
+            // Runs until the test ends.
             let _ = axum::serve(listener, routes).await;
         });
-        Ok((door, tasks))
+        Ok((auth, tasks))
     }
 
     fn revoke(&self, user: &str) {
@@ -63,20 +63,20 @@ impl TenantAuthServer {
         users.remove(user);
     }
 
-    fn may(&self, user: &str, password: &str) -> bool {
+    fn is_valid_login(&self, user: &str, password: &str) -> bool {
         let users = self.users.lock();
         users.get(user).is_some_and(|known| known == password)
     }
 
     fn blobs_sent(&self) -> u64 {
-        *self.bodies.lock()
+        *self.blob_bytes.lock()
     }
 
     /// A token for a user's own repositories, as a client gets it from the challenge's realm.
     async fn token(&self, user: &str) -> Result<String> {
         let url = format!(
             "http://{}/token?service=door&scope=repository:{user}/app:pull",
-            self.me
+            self.address
         );
         let request = self.http.get(url).basic_auth(user, Some(password(user)));
         let reply = request.send().await?.error_for_status()?.bytes().await?;
@@ -95,22 +95,22 @@ fn plain(status: u16, body: impl Into<Body>) -> Response {
     response
 }
 
-async fn answer(State(door): State<TenantAuthServer>, request: Request) -> Response {
+async fn handle(State(auth): State<TenantAuthServer>, request: Request) -> Response {
     let path = request.uri().path().to_owned();
     if path == "/token" {
-        return token(&door, request.headers());
+        return token(&auth, request.headers());
     }
-    let shown = request.headers().get("authorization");
-    let shown = shown
+    let authorization = request.headers().get("authorization");
+    let authorization = authorization
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    // The token names its user and password: what it opens ends with the user's right.
-    let user = shown
+    // The token contains the user and password, so it stops working when the user is revoked.
+    let user = authorization
         .strip_prefix("Bearer token:")
         .and_then(|rest| rest.split_once(':'));
     let name = path.trim_start_matches("/v2/");
     let admitted = user.is_some_and(|(user, password)| {
-        door.may(user, password) && name.starts_with(&format!("{user}/"))
+        auth.is_valid_login(user, password) && name.starts_with(&format!("{user}/"))
     });
     if !admitted {
         let mut refused = plain(
@@ -120,18 +120,18 @@ async fn answer(State(door): State<TenantAuthServer>, request: Request) -> Respo
         let owner = name.split('/').next().unwrap_or_default();
         let challenge = format!(
             r#"Bearer realm="http://{}/token",service="door",scope="repository:{owner}/app:pull""#,
-            door.me
+            auth.address
         );
         if let Ok(value) = challenge.parse() {
             refused.headers_mut().insert("www-authenticate", value);
         }
         return refused;
     }
-    let passed = pass(&door, request, path.contains("/blobs/")).await;
-    passed.unwrap_or_else(|_| plain(502, ""))
+    let result = forward(&auth, request, path.contains("/blobs/")).await;
+    result.unwrap_or_else(|_| plain(502, ""))
 }
 
-fn token(door: &TenantAuthServer, headers: &HeaderMap) -> Response {
+fn token(auth: &TenantAuthServer, headers: &HeaderMap) -> Response {
     for user in ["alice", "bob"] {
         let password = password(user);
         let basic = reqwest::Client::new()
@@ -143,7 +143,7 @@ fn token(door: &TenantAuthServer, headers: &HeaderMap) -> Response {
             .and_then(|request| request.headers().get("authorization").cloned());
         if basic.is_some()
             && headers.get("authorization") == basic.as_ref()
-            && door.may(user, &password)
+            && auth.is_valid_login(user, &password)
         {
             let reply = json!({"token": format!("token:{user}:{password}"), "expires_in": 300});
             return plain(200, reply.to_string());
@@ -152,22 +152,22 @@ fn token(door: &TenantAuthServer, headers: &HeaderMap) -> Response {
     plain(401, "{}")
 }
 
-async fn pass(door: &TenantAuthServer, request: Request, blob: bool) -> Result<Response> {
+async fn forward(auth: &TenantAuthServer, request: Request, blob: bool) -> Result<Response> {
     let target = request.uri().path_and_query().context("no path")?;
-    let url = format!("http://{}{target}", door.registry);
-    let mut asked = door.http.request(request.method().clone(), url);
+    let url = format!("http://{}{target}", auth.registry);
+    let mut forwarded = auth.http.request(request.method().clone(), url);
     for name in ["accept", "range"] {
         if let Some(value) = request.headers().get(name) {
-            asked = asked.header(name, value.clone());
+            forwarded = forwarded.header(name, value.clone());
         }
     }
-    let answer = asked.send().await?;
-    let mut response = plain(answer.status().as_u16(), "");
-    *response.headers_mut() = answer.headers().clone();
-    let body = answer.bytes().await?;
+    let upstream_response = forwarded.send().await?;
+    let mut response = plain(upstream_response.status().as_u16(), "");
+    *response.headers_mut() = upstream_response.headers().clone();
+    let body = upstream_response.bytes().await?;
     if blob {
-        let mut bodies = door.bodies.lock();
-        *bodies += body.len() as u64;
+        let mut blob_bytes = auth.blob_bytes.lock();
+        *blob_bytes += body.len() as u64;
     }
     if request.method() == http::Method::GET {
         *response.body_mut() = Body::from(body);
@@ -178,7 +178,7 @@ async fn pass(door: &TenantAuthServer, request: Request, blob: bool) -> Result<R
 struct Rig {
     _registry: DistributionRegistry,
     _tasks: JoinSet<()>,
-    door: TenantAuthServer,
+    auth: TenantAuthServer,
     up: Darner,
     layer: Bytes,
 }
@@ -204,14 +204,14 @@ impl Rig {
             let bytes = Bytes::from(manifest.to_string());
             pusher.manifest(&repository, "v1", MANIFEST, bytes).await?;
         }
-        let (door, tasks) = TenantAuthServer::start(registry.address()).await?;
-        let settings = up_settings_at(scene, &format!("http://{}", door.me))?;
+        let (auth, tasks) = TenantAuthServer::start(registry.address()).await?;
+        let settings = up_settings_at(scene, &format!("http://{}", auth.address))?;
         let settings = settings.set("log.filter", "trace");
         let up = Darner::start(scene, "up", "up", &settings).await?;
         Ok(Self {
             _registry: registry,
             _tasks: tasks,
-            door,
+            auth,
             up,
             layer,
         })
@@ -223,11 +223,11 @@ impl Rig {
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }
-        let answer = request.send().await?;
+        let response = request.send().await?;
         Ok(HttpAnswer {
-            status: answer.status().as_u16(),
-            headers: answer.headers().clone(),
-            body: answer.bytes().await?,
+            status: response.status().as_u16(),
+            headers: response.headers().clone(),
+            body: response.bytes().await?,
         })
     }
 
@@ -244,15 +244,18 @@ impl Rig {
 fn tenants_read_only_their_own_images_until_access_is_revoked() {
     scene::run("tenants", async |scene| {
         let rig = Rig::start(scene).await?;
-        let (alice, bob) = (rig.door.token("alice").await?, rig.door.token("bob").await?);
-        // Refused before anything is held, and in the same words after.
+        let (alice, bob) = (rig.auth.token("alice").await?, rig.auth.token("bob").await?);
+        // Refusals must be identical before and after the content is cached.
         let mut before = Vec::new();
         for path in rig.paths("alice") {
             for token in [None, Some(bob.as_str())] {
                 let refused = rig.get(&path, token).await?;
                 ensure!(refused.status == 401, "{}", refused.describe());
                 let challenge = refused.header("www-authenticate")?.to_owned();
-                ensure!(challenge.contains(&rig.door.me.to_string()), "{challenge}");
+                ensure!(
+                    challenge.contains(&rig.auth.address.to_string()),
+                    "{challenge}"
+                );
                 before.push((challenge, refused.body));
             }
         }
@@ -262,8 +265,8 @@ fn tenants_read_only_their_own_images_until_access_is_revoked() {
                 ensure!(served.status == 200, "{path}: {}", served.describe());
             }
         }
-        // The layer came once from upstream for both: the second had to prove its own right to it.
-        let sent = rig.door.blobs_sent();
+        // Upstream sent the layer once for both tenants; the second only had to be authorised.
+        let sent = rig.auth.blobs_sent();
         ensure!(sent == rig.layer.len() as u64, "{sent}");
         let mut after = Vec::new();
         for path in rig.paths("alice") {
@@ -274,15 +277,18 @@ fn tenants_read_only_their_own_images_until_access_is_revoked() {
                 after.push((challenge, refused.body));
             }
         }
-        ensure!(before == after, "a refusal shows what is held");
-        // By digest, under a name that bob may read: not linked there, and upstream says so.
+        ensure!(
+            before == after,
+            "the refusal reveals that the content is cached"
+        );
+        // Alice's manifest by digest through Bob's repository: upstream has no such manifest there.
         let manifest = rig.get("alice/app/manifests/v1", Some(&alice)).await?;
         let digest = manifest.header("docker-content-digest")?.to_owned();
         let guessed = format!("bob/app/manifests/{digest}");
         let guessed = rig.get(&guessed, Some(&bob)).await?;
         ensure!(guessed.status == 404, "{}", guessed.describe());
 
-        rig.door.revoke("alice");
+        rig.auth.revoke("alice");
         let [tag, layer] = rig.paths("alice");
         let refused = rig.get(&tag, Some(&alice)).await?;
         ensure!(refused.status == 401, "{}", refused.describe());
@@ -290,11 +296,11 @@ fn tenants_read_only_their_own_images_until_access_is_revoked() {
         ensure!(refused.status == 401, "{}", refused.describe());
         let served = rig.get(&rig.paths("bob")[1], Some(&bob)).await?;
         ensure!(served.body == rig.layer);
-        no_secret_is_seen(scene, &rig).await
+        check_no_secret_leaked(scene, &rig).await
     });
 }
 
-async fn no_secret_is_seen(scene: &Scene, rig: &Rig) -> Result<()> {
+async fn check_no_secret_leaked(scene: &Scene, rig: &Rig) -> Result<()> {
     let (logs, metrics) = (rig.up.output(), rig.up.metrics().await?.text);
     ensure!(!logs.contains(CANARY), "a secret is in a log");
     ensure!(!metrics.contains(CANARY), "a secret is in the metrics");

@@ -53,12 +53,12 @@ async fn pull_twice(
         image.bytes(),
         upstream.ledger().describe()
     );
-    let asked = upstream.ledger().count();
+    let request_count = upstream.ledger().count();
     containerd.remove(image, reference).await?;
     containerd.pull(reference).await?;
     containerd.check_blobs(&image.blobs)?;
     ensure!(
-        upstream.ledger().count() == asked,
+        upstream.ledger().count() == request_count,
         "the second pull asked upstream:\n{}",
         upstream.ledger().describe()
     );

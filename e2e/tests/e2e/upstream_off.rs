@@ -54,23 +54,23 @@ fn a_tag_resolves_after_the_seed_that_resolved_it_is_down() {
         TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(&image)
             .await?;
-        let asked = cluster.seeds.iter().map(async |seed| {
+        let manifest_requests = cluster.seeds.iter().map(async |seed| {
             let metrics = seed.metrics().await?;
             Ok::<_, anyhow::Error>(metrics.sum("darner_upstream_requests_total", "manifest"))
         });
-        let asked = try_join_all(asked).await?;
-        let owner = usize::from(asked[1] > asked[0]);
-        // The other seed hears of the tag a moment later.
+        let manifest_requests = try_join_all(manifest_requests).await?;
+        let owner = usize::from(manifest_requests[1] > manifest_requests[0]);
+        // The other seed learns the tag a moment later.
         let other = TestClient::new(&cluster.seeds[1 - owner], NAME)?;
         let requests = upstream.ledger().count();
         wait::until("the other seed to know the tag", async || {
-            let known = ask_for_tag(&other, &image).await.ok()?;
+            let known = get_by_tag(&other, &image).await.ok()?;
             (known.header("x-darner-source").ok()? == "store").then_some(())
         })
         .await?;
         ensure!(
             upstream.ledger().count() == requests,
-            "it asked the registry"
+            "the other seed sent a request upstream"
         );
         cluster.seeds[owner].kill()?;
         upstream.off();
@@ -113,8 +113,8 @@ fn a_restarted_mirror_serves_its_cache_without_other_nodes() {
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// `darner up` by a clock that can be set.
-async fn start_by_clock(
+/// Starts `darner up` with an adjustable clock.
+async fn start_with_clock(
     scene: &Scene,
     name: &str,
     settings: &TestSettings,
@@ -125,7 +125,7 @@ async fn start_by_clock(
     Darner::start_by(scene, name, "up", settings, command).await
 }
 
-async fn ask_for_tag(client: &TestClient, image: &TestImage) -> Result<HttpAnswer> {
+async fn get_by_tag(client: &TestClient, image: &TestImage) -> Result<HttpAnswer> {
     let path = format!("{}/manifests/{}", image.repository, image.tag);
     client.get(&path).await
 }
@@ -136,8 +136,8 @@ fn a_registry_that_refuses_all_requests_counts_as_down() {
         let upstream = TestUpstream::start(scene).await?;
         let clock = Clock::new(scene, "up")?;
         let settings = up_settings(scene, &upstream)?.of_upstream("public_registry", true);
-        let up = start_by_clock(scene, "up", &settings, &clock).await?;
-        // Connections do not outlive the clock's steps.
+        let up = start_with_clock(scene, "up", &settings, &clock).await?;
+        // Use a new client each time: connections time out when the clock jumps.
         let client = || TestClient::new(&up, NAME);
         let images = [&upstream.images.multi, &upstream.images.tiny];
         for image in images {
@@ -148,15 +148,15 @@ fn a_registry_that_refuses_all_requests_counts_as_down() {
         upstream.rule(InjectionRule::new("/v2/", InjectedFault::Status(401)));
         for image in images {
             client()?.pull(image).await?;
-            let old = ask_for_tag(&client()?, image).await?;
-            ensure!(old.header("warning")?.starts_with("299 "));
+            let stale = get_by_tag(&client()?, image).await?;
+            ensure!(stale.header("warning")?.starts_with("299 "));
         }
-        // It is in order again, and one of them is private.
+        // The registry recovers, and one of the images is now private.
         upstream.clear_rules();
         clock.set_ahead(22 * MINUTE)?;
         let path = format!("/{}/", images[0].repository);
         upstream.rule(InjectionRule::new(path, InjectedFault::Status(401)));
-        let private = ask_for_tag(&client()?, images[0]).await?;
+        let private = get_by_tag(&client()?, images[0]).await?;
         ensure!(private.status == 401, "{}", private.describe());
         client()?.pull(images[1]).await.map(drop)
     });
@@ -168,19 +168,19 @@ fn an_image_that_upstream_has_lost_is_kept_for_a_time() {
         let upstream = TestUpstream::start(scene).await?;
         let clock = Clock::new(scene, "up")?;
         let settings = up_settings(scene, &upstream)?.of_upstream("keep_removed", "1h");
-        let mut up = start_by_clock(scene, "up", &settings, &clock).await?;
+        let mut up = start_with_clock(scene, "up", &settings, &clock).await?;
         let image = &upstream.images.multi;
         TestClient::new(&up, NAME)?.pull(image).await?;
         up.stop().await?;
         upstream.rule(InjectionRule::new("/v2/", InjectedFault::Status(404)));
         clock.set_ahead(50 * MINUTE)?;
-        let up = start_by_clock(scene, "up-again", &settings, &clock).await?;
+        let up = start_with_clock(scene, "up-again", &settings, &clock).await?;
         let client = || TestClient::new(&up, NAME);
         client()?.pull(image).await?;
-        let kept = ask_for_tag(&client()?, image).await?;
-        ensure!(kept.header("warning")?.contains("has removed this"));
+        let retained = get_by_tag(&client()?, image).await?;
+        ensure!(retained.header("warning")?.contains("has removed this"));
         clock.set_ahead(61 * MINUTE)?;
-        let gone = ask_for_tag(&client()?, image).await?;
+        let gone = get_by_tag(&client()?, image).await?;
         ensure!(gone.status == 404, "{}", gone.describe());
         Ok(())
     });
@@ -205,9 +205,9 @@ mod timed {
             upstream.rule(InjectionRule::new("/v2/", InjectedFault::Silent));
             let client = TestClient::new(&up, NAME)?;
             for limit in [11, 2].map(Duration::from_secs) {
-                let began = Instant::now();
+                let started = Instant::now();
                 client.pull(image).await?;
-                let took = began.elapsed();
+                let took = started.elapsed();
                 ensure!(took < limit, "{took:?}");
             }
             Ok(())
@@ -228,9 +228,9 @@ mod timed {
             cluster.seeds[0].kill()?;
             upstream.rule(InjectionRule::new("/v2/", InjectedFault::Silent));
             for mirror in &cluster.mirrors[1..] {
-                let began = Instant::now();
+                let started = Instant::now();
                 TestClient::new(mirror, NAME)?.pull(image).await?;
-                let took = began.elapsed();
+                let took = started.elapsed();
                 ensure!(took < Duration::from_secs(11), "{took:?}");
             }
             Ok(())

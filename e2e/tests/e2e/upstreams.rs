@@ -1,5 +1,5 @@
-//! Between a mirror and the registries behind it: a proxy on the way, a cache that keeps them apart by
-//! path, a mirror of the registry, and limits that the registry sets.
+//! The path from a mirror to its registries: forward proxies, caches with a path per registry, registry mirrors, and
+//! rate limits.
 
 use std::sync::Arc;
 
@@ -16,23 +16,23 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 /// A host that only the proxy knows.
-const BEHIND: &str = "http://registry.behind-the-proxy.example";
-/// Where a cache has what comes from the registry.
+const PROXIED_URL: &str = "http://registry.behind-the-proxy.example";
+/// The path under which a cache serves the registry's content.
 const PROJECT: &str = "/v2/hubproxy";
 
-/// A server that knows what begins in one way: a forward proxy for one host, or a cache with one project.
+/// Forwards requests with one URL prefix: acts as a forward proxy for one host, or as a cache with one project.
 #[derive(Clone)]
 struct Proxy {
     http: reqwest::Client,
-    known: &'static str,
+    prefix: &'static str,
     target: String,
     seen: Arc<Mutex<Vec<String>>>,
 }
 
 impl Proxy {
-    /// Its address; it ends with `tasks`.
+    /// Returns the proxy and its URL. It runs until `tasks` is dropped.
     async fn start(
-        known: &'static str,
+        prefix: &'static str,
         target: String,
         tasks: &mut JoinSet<std::io::Result<()>>,
     ) -> anyhow::Result<(Self, String)> {
@@ -40,7 +40,7 @@ impl Proxy {
         let address = format!("http://{}", listener.local_addr()?);
         let proxy = Self {
             http: reqwest::Client::builder().no_proxy().build()?,
-            known,
+            prefix,
             target,
             seen: Arc::default(),
         };
@@ -57,28 +57,28 @@ impl Proxy {
 
 async fn proxied(State(proxy): State<Proxy>, request: Request) -> Response {
     let (parts, _) = request.into_parts();
-    let asked = parts.uri.to_string();
-    proxy.seen.lock().push(asked.clone());
-    let answer = async {
-        let rest = asked.strip_prefix(proxy.known)?;
+    let uri = parts.uri.to_string();
+    proxy.seen.lock().push(uri.clone());
+    let result = async {
+        let rest = uri.strip_prefix(proxy.prefix)?;
         let url = format!("{}{rest}", proxy.target);
-        let mut passed = proxy.http.request(parts.method.clone(), url);
+        let mut forwarded = proxy.http.request(parts.method.clone(), url);
         for name in ["accept", "range"] {
             if let Some(value) = parts.headers.get(name) {
-                passed = passed.header(name, value.clone());
+                forwarded = forwarded.header(name, value.clone());
             }
         }
-        let answer = passed.send().await.ok()?;
+        let result = forwarded.send().await.ok()?;
         let mut response = Response::new(Body::empty());
-        *response.status_mut() = answer.status();
-        *response.headers_mut() = answer.headers().clone();
-        let body = answer.bytes().await.ok()?;
+        *response.status_mut() = result.status();
+        *response.headers_mut() = result.headers().clone();
+        let body = result.bytes().await.ok()?;
         if parts.method == http::Method::GET {
             *response.body_mut() = Body::from(body);
         }
         Some(response)
     };
-    answer.await.unwrap_or_else(|| {
+    result.await.unwrap_or_else(|| {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = http::StatusCode::BAD_GATEWAY;
         response
@@ -90,14 +90,14 @@ fn a_proxy_is_used_except_for_excluded_hosts() {
     scene::run("upstreams_proxy", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let mut tasks = JoinSet::new();
-        let (proxy, address) = Proxy::start(BEHIND, upstream.url(), &mut tasks).await?;
-        let settings = up_settings_at(scene, BEHIND)?;
+        let (proxy, address) = Proxy::start(PROXIED_URL, upstream.url(), &mut tasks).await?;
+        let settings = up_settings_at(scene, PROXIED_URL)?;
         let environment = [("HTTP_PROXY", address.as_str()), ("http_proxy", &address)];
         let up = Darner::start_in(scene, "up", "up", &settings, &environment).await?;
         let image = &upstream.images.tiny;
         TestClient::new(&up, NAME)?.pull(image).await?;
         let seen = proxy.seen();
-        ensure!(!seen.is_empty() && seen.iter().all(|url| url.starts_with(BEHIND)));
+        ensure!(!seen.is_empty() && seen.iter().all(|url| url.starts_with(PROXIED_URL)));
         drop(up);
         let (before, name) = (seen.len(), "registry.behind-the-proxy.example");
         let environment = [
@@ -109,8 +109,8 @@ fn a_proxy_is_used_except_for_excluded_hosts() {
         let fresh = settings.set("data_dir", scene.path("data-other").display().to_string());
         let up = Darner::start_in(scene, "other", "up", &fresh, &environment).await?;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
-        let answer = TestClient::new(&up, NAME)?.get(&path).await?;
-        ensure!(answer.status == 503, "{}", answer.describe());
+        let response = TestClient::new(&up, NAME)?.get(&path).await?;
+        ensure!(response.status == 503, "{}", response.describe());
         ensure!(proxy.seen().len() == before, "the proxy was asked");
         Ok(())
     });
@@ -121,8 +121,8 @@ fn a_project_of_a_cache_stands_for_the_registry() {
     scene::run("upstreams_project", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let mut tasks = JoinSet::new();
-        let below = format!("{}/v2", upstream.url());
-        let (cache, address) = Proxy::start(PROJECT, below, &mut tasks).await?;
+        let target = format!("{}/v2", upstream.url());
+        let (cache, address) = Proxy::start(PROJECT, target, &mut tasks).await?;
         let settings = up_settings_at(scene, &format!("{address}{PROJECT}"))?;
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let client = TestClient::new(&up, NAME)?;
@@ -170,14 +170,21 @@ fn all_nodes_back_off_when_a_registry_throttles_one() {
         let image = &upstream.images.tiny;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         for client in cluster.clients()? {
-            let answer = client.get(&path).await?;
-            // Never a 429, which clients would hammer on.
-            ensure!(answer.status == 503, "{}", answer.describe());
+            let response = client.get(&path).await?;
+            // Never 429, which clients would retry aggressively.
+            ensure!(response.status == 503, "{}", response.describe());
         }
         // Some registries limit `HEAD` alone.
-        let asked = upstream.ledger().requests();
-        let asked: Vec<_> = asked.iter().map(|one| one.method.as_str()).collect();
-        ensure!(asked == ["HEAD", "GET"], "{}", upstream.ledger().describe());
+        let requests = upstream.ledger().requests();
+        let requests: Vec<_> = requests
+            .iter()
+            .map(|request| request.method.as_str())
+            .collect();
+        ensure!(
+            requests == ["HEAD", "GET"],
+            "{}",
+            upstream.ledger().describe()
+        );
         let metrics = cluster.seeds[0].metrics().await?;
         let limited = metrics.sum("darner_upstream_rate_limited_total", "");
         let until = metrics.sum("darner_upstream_quiet_until_timestamp_seconds", "");
@@ -195,12 +202,14 @@ fn one_head_request_resolves_a_tag_for_the_whole_cluster() {
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         for client in cluster.clients()? {
             for _ in 0..2 {
-                let answer = client.head(&path).await?;
-                ensure!(answer.status == 200, "{}", answer.describe());
+                let response = client.head(&path).await?;
+                ensure!(response.status == 200, "{}", response.describe());
             }
         }
-        let asked = upstream.ledger().requests();
-        let by_tag = asked.iter().filter(|one| one.path.ends_with(&image.tag));
+        let requests = upstream.ledger().requests();
+        let by_tag = requests
+            .iter()
+            .filter(|request| request.path.ends_with(&image.tag));
         ensure!(by_tag.count() == 1, "{}", upstream.ledger().describe());
         Ok(())
     });
@@ -223,8 +232,8 @@ fn a_stale_tag_is_served_for_a_limited_time() {
         ensure!(stale.status == 200, "{}", stale.describe());
         ensure!(stale.header("warning")?.starts_with("299 "));
         darner_e2e::wait::until("the tag is too old", async || {
-            let answer = client.get(&path).await.ok()?;
-            (answer.status == 503).then_some(())
+            let response = client.get(&path).await.ok()?;
+            (response.status == 503).then_some(())
         })
         .await?;
         // A digest never goes stale.

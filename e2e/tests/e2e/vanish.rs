@@ -16,16 +16,16 @@ use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, NodeMessage, SchedulerMessage};
 use rustix::process::Signal;
 
-/// The longest that a scheduler may go on naming it.
-const BAR: Duration = Duration::from_secs(5);
-/// Answers in which it must then be missing.
-const FURTHER: usize = 20;
+/// How long a scheduler may keep returning a vanished host.
+const REMOVAL_LIMIT: Duration = Duration::from_secs(5);
+/// How many further lookups must not return the host.
+const EXTRA_LOOKUPS: usize = 20;
 
 /// The scheduler's latest replies to a node that looks up and downloads a blob.
 struct SchedulerObserver {
     session: SimulatedNode,
     blob: TestBlob,
-    asked: u64,
+    last_request: u64,
     holders: BTreeSet<String>,
     parents: BTreeSet<String>,
     owners: BTreeSet<String>,
@@ -51,7 +51,7 @@ impl SchedulerObserver {
         Ok(Self {
             session,
             blob: blob.clone(),
-            asked: 0,
+            last_request: 0,
             holders: BTreeSet::new(),
             parents: BTreeSet::new(),
             owners: BTreeSet::new(),
@@ -59,9 +59,9 @@ impl SchedulerObserver {
     }
 
     /// Looks up the blob's holders, and processes messages until the reply arrives.
-    async fn look(&mut self) -> Result<()> {
-        self.asked += 1;
-        let (request, key) = (self.asked, self.blob.digest);
+    async fn look_up(&mut self) -> Result<()> {
+        self.last_request += 1;
+        let (request, key) = (self.last_request, self.blob.digest);
         self.session.say(NodeMessage::Find { request, key }).await?;
         loop {
             match self.session.hear().await? {
@@ -84,11 +84,11 @@ impl SchedulerObserver {
     }
 
     fn names(&self, host: &str) -> bool {
-        let answers = [&self.holders, &self.parents, &self.owners];
-        answers.iter().any(|answer| answer.contains(host))
+        let replies = [&self.holders, &self.parents, &self.owners];
+        replies.iter().any(|reply| reply.contains(host))
     }
 
-    /// Looks until `condition` holds. How long that was after `since`.
+    /// Polls until `condition` holds, and returns the time elapsed since `since`.
     async fn until(
         &mut self,
         since: Instant,
@@ -96,7 +96,7 @@ impl SchedulerObserver {
         condition: impl Fn(&Self) -> bool,
     ) -> Result<Duration> {
         loop {
-            self.look().await?;
+            self.look_up().await?;
             if condition(self) {
                 return Ok(since.elapsed());
             }
@@ -111,16 +111,16 @@ impl SchedulerObserver {
         }
     }
 
-    /// `host` has vanished at `since`: it must be out of every answer in time, and stay so.
-    async fn misses(&mut self, host: &str, since: Instant) -> Result<()> {
+    /// Checks that `host`, which vanished at `since`, disappears from all replies in time and does not return.
+    async fn check_disappears(&mut self, host: &str, since: Instant) -> Result<()> {
         let after = self
-            .until(since, "it is still named", |all| !all.names(host))
+            .until(since, "the host is still listed", |all| !all.names(host))
             .await?;
         println!("{host}: out of every answer after {after:?}");
-        ensure!(after <= BAR, "{host} was named for {after:?}");
-        for _ in 0..FURTHER {
-            self.look().await?;
-            ensure!(!self.names(host), "{host} is named again");
+        ensure!(after <= REMOVAL_LIMIT, "{host} was listed for {after:?}");
+        for _ in 0..EXTRA_LOOKUPS {
+            self.look_up().await?;
+            ensure!(!self.names(host), "{host} is listed again");
         }
         Ok(())
     }
@@ -134,7 +134,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn killed_or_stopped_a_host_is_out_of_every_answer_within_five_seconds() {
+    fn a_killed_or_stopped_host_disappears_from_replies_within_five_seconds() {
         scene::run("vanish", async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             let mut cluster =
@@ -143,30 +143,34 @@ mod timed {
             cluster.pull_everywhere(image).await?;
             let blob = image.blobs.iter().max_by_key(|blob| blob.size);
             let blob = blob.context("an image without blobs")?;
-            let mut onlooker = SchedulerObserver::start(&cluster.scheduler, blob).await?;
+            let mut observer = SchedulerObserver::start(&cluster.scheduler, blob).await?;
             let mirrors = ["mirror-1", "mirror-2", "mirror-3", "mirror-4"];
-            onlooker
-                .until(Instant::now(), "not all are named yet", |all| {
+            observer
+                .until(Instant::now(), "not all hosts are listed yet", |all| {
                     let owners = ["seed-1", "seed-2"]
                         .iter()
-                        .all(|one| all.owners.contains(*one));
-                    let held = mirrors.iter().all(|one| all.holders.contains(*one));
-                    owners && held && mirrors.iter().all(|one| all.parents.contains(*one))
+                        .all(|id| all.owners.contains(*id));
+                    let held = mirrors.iter().all(|id| all.holders.contains(*id));
+                    owners && held && mirrors.iter().all(|id| all.parents.contains(*id))
                 })
                 .await?;
 
-            // Its connections end with it.
+            // A killed process closes its connections.
             cluster.mirrors[0].kill()?;
-            onlooker.misses("mirror-1", Instant::now()).await?;
-            // Its connections stay open, and nothing comes.
+            observer
+                .check_disappears("mirror-1", Instant::now())
+                .await?;
+            // A stopped process keeps its connections open, but sends nothing.
             for stopped in [&cluster.mirrors[1], &cluster.seeds[0]] {
                 stopped.signal(Signal::STOP)?;
-                onlooker.misses(stopped.name(), Instant::now()).await?;
+                observer
+                    .check_disappears(stopped.name(), Instant::now())
+                    .await?;
             }
             // A host that comes back is returned again.
             cluster.mirrors[1].signal(Signal::CONT)?;
-            onlooker
-                .until(Instant::now(), "it is not named again", |all| {
+            observer
+                .until(Instant::now(), "the host is not listed again", |all| {
                     all.holders.contains("mirror-2") && all.parents.contains("mirror-2")
                 })
                 .await?;

@@ -15,9 +15,9 @@ use darner_e2e::upstream::{NAME, TestUpstream};
 use futures_util::future::try_join_all;
 
 /// After this time no lookup may return a killed member.
-const OUT_OF_ANSWERS: Duration = Duration::from_secs(5);
-/// Bytes a second: slow enough that something can happen in the middle of a pull.
-const SLOW: u64 = 8 << 20;
+const REMOVAL_LIMIT: Duration = Duration::from_secs(5);
+/// In bytes per second; slow enough to inject a failure in the middle of a pull.
+const SLOW_RATE: u64 = 8 << 20;
 
 async fn runtimes(scene: &Scene, members: &[Darner]) -> Result<Vec<Containerd>> {
     let start = async |member: &Darner| {
@@ -27,11 +27,11 @@ async fn runtimes(scene: &Scene, members: &[Darner]) -> Result<Vec<Containerd>> 
     try_join_all(members.iter().map(start)).await
 }
 
-/// Members of the test of look-ups, and those of them that hold what is looked up.
-const MANY: usize = 30;
+/// The number of members in the churn test, and how many of them hold the images.
+const MEMBER_COUNT: usize = 30;
 const HOLDERS: usize = 4;
-/// One leaves or dies after this many pulls, and another comes: ten times what a tenth a minute is.
-const PULLS_A_CHANGE: usize = 3;
+/// A member leaves or dies after this many pulls: ten times a churn of 10 % a minute.
+const PULLS_PER_DEPARTURE: usize = 3;
 
 mod timed {
     use super::*;
@@ -42,27 +42,27 @@ mod timed {
             let upstream = TestUpstream::start(scene).await?;
             let mut members = members::start(scene, &upstream, 6).await?;
             let guest = TestMember::by_key(scene, &members::key(scene)?, "guest").await?;
-            // Something that the doomed one is known to hold.
+            // An image that the member to be killed is known to hold.
             let held = &upstream.images.tiny;
             members::pull_everywhere(&members, held).await?;
-            let mut dies = members.remove(5);
-            upstream.throttle(Some(SLOW));
+            let mut victim = members.remove(5);
+            upstream.throttle(Some(SLOW_RATE));
             let image = &upstream.images.middle;
             let reference = image.reference(NAME);
             let runtimes = runtimes(scene, &members).await?;
-            let left: Vec<_> = members.iter().collect();
-            let mut asker = MemberQueries::start(guest, &left).await?;
-            let doomed = TestClient::new(&dies, NAME)?;
+            let survivors: Vec<_> = members.iter().collect();
+            let mut queries = MemberQueries::start(guest, &survivors).await?;
+            let doomed = TestClient::new(&victim, NAME)?;
             let pulls = try_join_all(runtimes.iter().map(|runtime| runtime.pull(&reference)));
             let killed = async {
                 under_way(&upstream, image).await?;
-                dies.kill()?;
+                victim.kill()?;
                 let killed = Instant::now();
                 let key = held.largest()?.digest;
-                let gone = "member-6".parse()?;
-                let last = asker.until_nobody_names(&gone, key).await?;
-                let named_until = last.saturating_duration_since(killed);
-                Ok::<_, anyhow::Error>((named_until, asker.slowest()))
+                let victim_id = "member-6".parse()?;
+                let last = queries.until_nobody_names(&victim_id, key).await?;
+                let listed_for = last.saturating_duration_since(killed);
+                Ok::<_, anyhow::Error>((listed_for, queries.slowest()))
             };
             let (_, pulled, took) = tokio::join!(doomed.pull(image), pulls, killed);
             pulled?;
@@ -70,10 +70,10 @@ mod timed {
             println!("out of all answers after {took:?}; the slowest answer took {slowest:?}");
             // A machine that delays lookups delays the member's own steps as much: detecting the closed port, waiting,
             // and checking again.
-            let limit = OUT_OF_ANSWERS + 3 * slowest;
+            let limit = REMOVAL_LIMIT + 3 * slowest;
             ensure!(
                 took < limit,
-                "it was named for {took:?}, with answers in {slowest:?}"
+                "the dead member was listed for {took:?}; the slowest lookup took {slowest:?}"
             );
             for runtime in &runtimes {
                 runtime.check_blobs(&image.blobs)?;
@@ -122,38 +122,41 @@ mod timed {
     fn lookups_of_held_content_succeed_while_members_leave_and_die() {
         scene::run("members_churn", async |scene| {
             let mut upstream = TestUpstream::start(scene).await?;
-            let mut members = members::start(scene, &upstream, MANY).await?;
+            let mut members = members::start(scene, &upstream, MEMBER_COUNT).await?;
             let held = [upstream.images.tiny.clone(), upstream.images.multi.clone()];
             for image in &held {
                 members::pull_everywhere(&members[..HOLDERS], image).await?;
             }
             upstream.off();
-            let began = Instant::now();
+            let started = Instant::now();
             let mut pulls = 0;
-            let mut changes = 0;
-            // Each of the others looks for what it does not hold; the next of them goes meanwhile.
-            while members.len() > HOLDERS + MANY / 2 {
-                for _ in 0..PULLS_A_CHANGE {
+            let mut departures = 0;
+            // Non-holders pull images from the holders, while members leave one by one.
+            while members.len() > HOLDERS + MEMBER_COUNT / 2 {
+                for _ in 0..PULLS_PER_DEPARTURE {
                     let number = HOLDERS + pulls % (members.len() - HOLDERS - 1);
                     let client = TestClient::new(&members[number], NAME)?;
                     client.pull(&held[pulls % held.len()]).await?;
                     pulls += 1;
                 }
-                let mut goes = members.pop().context("there are many")?;
-                match changes % 2 {
-                    0 => goes.kill()?,
-                    _ => goes.stop().await?,
+                let mut leaving = members.pop().context("no members left")?;
+                match departures % 2 {
+                    0 => leaving.kill()?,
+                    _ => leaving.stop().await?,
                 }
-                changes += 1;
-                if changes % 3 == 0 {
-                    let name = format!("late-{changes}");
+                departures += 1;
+                if departures % 3 == 0 {
+                    let name = format!("late-{departures}");
                     let late = members::join(scene, &upstream, &name, Some(&members[0])).await?;
                     TestClient::new(&late, NAME)?.pull(&held[1]).await?;
                     members.insert(HOLDERS, late);
                     pulls += 1;
                 }
             }
-            println!("{pulls} pulls, {changes} went, in {:?}", began.elapsed());
+            println!(
+                "{pulls} pulls and {departures} departures in {:?}",
+                started.elapsed()
+            );
             Ok(())
         });
     }

@@ -37,7 +37,7 @@ const PARTS: [(&str, &str); 4] = [
     ("manager", "Managers"),
     ("service", "Every process"),
 ];
-/// The library's types.
+/// The metric types of the Prometheus library.
 const KINDS: [&str; 3] = ["Counter", "Gauge", "Histogram"];
 const PREFIX: &str = "darner_";
 
@@ -54,7 +54,7 @@ fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// What a crate's code registers.
+/// The metrics that a crate's code registers.
 fn registered(part: &str) -> Metrics {
     let mut metrics = Metrics::new();
     let mut directories = vec![workspace().join(part).join("src")];
@@ -110,7 +110,7 @@ fn declared(code: &str, field: &str) -> String {
     let declarations = code.lines().filter_map(|line| {
         let (before, rest) = line.split_once(&name)?;
         let whole = !before.ends_with(|last: char| last.is_alphanumeric() || last == '_');
-        // What stands behind the name of a field in an expression is no type.
+        // In a struct literal, the field name is followed by a value, not a type.
         let declared = rest.split(" = ").next()?;
         (whole && !declared.contains("::")).then_some(declared)
     });
@@ -135,31 +135,31 @@ fn labels(code: &str, declared: &str) -> String {
 }
 
 /// Parses the metrics that a process exports.
-fn told(text: &str) -> Metrics {
+fn parse_metrics(text: &str) -> Metrics {
     let mut metrics = Metrics::new();
     for line in text.lines() {
-        let Some((what, rest)) = line
+        let Some((keyword, rest)) = line
             .strip_prefix("# ")
             .and_then(|line| line.split_once(' '))
         else {
             continue;
         };
-        let (name, said) = rest.split_once(' ').unwrap();
+        let (name, value) = rest.split_once(' ').unwrap();
         let metric = metrics.entry(name.to_owned()).or_insert_with(|| Metric {
             kind: String::new(),
             labels: String::new(),
             help: String::new(),
         });
-        match what {
-            "HELP" => said.clone_into(&mut metric.help),
-            "TYPE" => said.clone_into(&mut metric.kind),
+        match keyword {
+            "HELP" => value.clone_into(&mut metric.help),
+            "TYPE" => value.clone_into(&mut metric.kind),
             other => panic!("{other} in {line}"),
         }
     }
     metrics
 }
 
-fn page(told: &Metrics) -> String {
+fn page(exported: &Metrics) -> String {
     let mut page = HEAD.to_owned();
     for (part, title) in PARTS {
         let metrics = registered(part);
@@ -170,7 +170,9 @@ fn page(told: &Metrics) -> String {
             row(&mut page, name, metric);
         }
         if part == "service" {
-            let system = told.iter().filter(|(name, _)| !name.starts_with(PREFIX));
+            let system = exported
+                .iter()
+                .filter(|(name, _)| !name.starts_with(PREFIX));
             for (name, metric) in system {
                 row(&mut page, name, metric);
             }
@@ -185,9 +187,9 @@ fn row(page: &mut String, name: &str, metric: &Metric) {
 }
 
 /// The text of `/metrics` of a fresh `darner up`, which has all roles.
-fn running() -> String {
+fn scrape_up() -> String {
     let data_dir = tempfile::tempdir().unwrap();
-    let mut up = Up::somewhere(data_dir.path(), &[]);
+    let mut up = Up::start_on_free_ports(data_dir.path(), &[]);
     let log = up.log_until("ready");
     get(address(&log, "admin"), "/metrics")
 }
@@ -195,8 +197,8 @@ fn running() -> String {
 #[test]
 fn the_metrics_reference_matches_the_code_and_a_running_process() {
     with_timeout(|| {
-        let told = told(&running());
-        let page = page(&told);
+        let exported = parse_metrics(&scrape_up());
+        let page = page(&exported);
         let path = workspace().join(PAGE);
         if std::env::var_os("DARNER_WRITE_REFERENCE").is_some() {
             fs::write(&path, &page).unwrap();
@@ -206,8 +208,8 @@ fn the_metrics_reference_matches_the_code_and_a_running_process() {
             committed == page,
             "{PAGE} is out of date: see the top of this test's file"
         );
-        assert!(told.len() > 20, "{told:?}");
-        for (name, metric) in &told {
+        assert!(exported.len() > 20, "{exported:?}");
+        for (name, metric) in &exported {
             let named = format!("| `{name}` | {} | ", metric.kind);
             let row = page.lines().find(|line| line.starts_with(&named));
             let row =

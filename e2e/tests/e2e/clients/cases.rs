@@ -1,4 +1,4 @@
-//! What is tried with every client: the rows of the table.
+//! The cases that run with every client: the rows of the table.
 
 use darner_e2e::image::{TestImage, TestImages};
 use darner_e2e::runtime::PullUser;
@@ -11,7 +11,7 @@ pub(super) const TOKEN: &str = "token.test";
 /// A registry whose blobs are at another host.
 pub(super) const ELSEWHERE: &str = "elsewhere.test";
 
-/// What comes of a pull.
+/// The expected outcome of a pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Pulled,
@@ -75,7 +75,7 @@ const fn by_digest(case: Case) -> Case {
 }
 
 /// With the mirror and the registries up.
-pub(super) const USUAL: [Case; 11] = [
+pub(super) const ALL_UP: [Case; 11] = [
     public("public", NAME, false),
     public("public, by digest", NAME, true),
     public("public, blobs elsewhere", ELSEWHERE, false),
@@ -115,7 +115,7 @@ pub(super) const USUAL: [Case; 11] = [
 ];
 /// With the registries down, the mirror serves public content. It asks for a password itself, and serves private
 /// content to clients whose password the registry accepted earlier.
-pub(super) const UPSTREAM_AWAY: [Case; 6] = [
+pub(super) const UPSTREAM_DOWN: [Case; 6] = [
     public("upstream away: public", NAME, false),
     public("upstream away: public, by digest", NAME, true),
     public("upstream away: public, by token", TOKEN, false),
@@ -140,8 +140,8 @@ pub(super) const UPSTREAM_AWAY: [Case; 6] = [
 ];
 /// With the mirror stopped for some seconds.
 pub(super) const HANGING: Case = public("mirror hangs for a while", TOKEN, false);
-/// With the mirror gone: as without it.
-pub(super) const MIRROR_AWAY: [Case; 4] = [
+/// With the mirror down, clients behave as if none were configured.
+pub(super) const MIRROR_DOWN: [Case; 4] = [
     public("mirror away: public", TOKEN, false),
     public("mirror away: public, by digest", TOKEN, true),
     private(

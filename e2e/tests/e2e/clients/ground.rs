@@ -29,9 +29,9 @@ impl ClientsFixture {
     pub(super) async fn new(scene: &Scene) -> Result<Self> {
         let images = scene.images();
         let registry = async |name: &str, access: RegistryAccess| {
-            let place = (scene.path(""), name.to_owned());
-            let place = (place.0.as_path(), place.1.as_str());
-            DistributionRegistry::start_as(place, &images.storage, true, &access).await
+            let location = (scene.path(""), name.to_owned());
+            let location = (location.0.as_path(), location.1.as_str());
+            DistributionRegistry::start_as(location, &images.storage, true, &access).await
         };
         let open = TestUpstream::start(scene).await?;
         let users = scene.path("htpasswd");
@@ -92,7 +92,7 @@ impl ClientsFixture {
         Ok(())
     }
 
-    /// A file that tells the containers' library of all registries and of the mirror.
+    /// Writes a `registries.conf` with all registries and the mirror, for Podman, Buildah and skopeo.
     pub(super) fn registries_conf(&self, scene: &Scene) -> Result<std::path::PathBuf> {
         let mirror = self.mirror.address("registry")?;
         let mut text = String::new();
@@ -109,7 +109,7 @@ impl ClientsFixture {
         Ok(path)
     }
 
-    /// Logins by the registries' own addresses, where the containers' library looks them up.
+    /// Writes logins under the registries' own addresses, where Podman, Buildah and skopeo look them up.
     pub(super) fn logins(&self, scene: &Scene) -> Result<LoginFiles> {
         let urls = self.registries().map(|(_, url)| url);
         let hosts = urls.iter().map(|url| url.trim_start_matches("http://"));

@@ -20,7 +20,7 @@ pub(super) struct Client {
     pub(super) name: String,
     pub(super) runtime: TestRuntime,
     /// Whether the client sends credentials to the mirror. If not, it bypasses the mirror for private content.
-    pub(super) shows_credentials: bool,
+    pub(super) sends_credentials: bool,
     /// How the client recovers when the mirror is killed during a pull.
     pub(super) recovers: Recovers,
 }
@@ -36,37 +36,37 @@ pub(super) enum Recovers {
     AtTheNextPull,
 }
 
-/// Clients that share a daemon, one after the other.
+/// Clients that share a daemon, and so must run one after the other.
 pub(super) type Station = Vec<Client>;
 
 /// All clients of a release.
 pub(super) async fn clients_of(
     release: Release,
     scene: &Scene,
-    ground: &ClientsFixture,
+    fixture: &ClientsFixture,
 ) -> Result<Vec<Station>> {
-    let system = System::of(release, ground.hub.hosts());
-    let mirror = ground.mirror.url("registry")?;
-    let mut stations = vec![containerds(&system, release, scene, ground).await?];
+    let system = System::of(release, fixture.hub.hosts());
+    let mirror = fixture.mirror.url("registry")?;
+    let mut stations = vec![containerds(&system, release, scene, fixture).await?];
     let version = system.version("dockerd").await?;
     let stores: &[ImageStore] = match release {
         Release::Bookworm | Release::Trixie => &[ImageStore::Layers],
         Release::Forky => &[ImageStore::Layers, ImageStore::Containerd],
     };
     for store in stores {
-        let told = DockerdOptions {
+        let options = DockerdOptions {
             store: *store,
             mirror: &mirror,
-            authorities: ground.hub.authority(),
+            authorities: fixture.hub.authority(),
         };
         let name = format!("docker {version} ({store:?})");
         let directory = format!("docker-{release:?}-{store:?}");
         let layers = *store == ImageStore::Layers;
-        let daemon = Dockerd::start_of(&system, scene, &directory, told).await?;
+        let daemon = Dockerd::start_of(&system, scene, &directory, options).await?;
         stations.push(vec![Client {
             name,
             runtime: TestRuntime::Docker(Arc::new(daemon)),
-            shows_credentials: layers,
+            sends_credentials: layers,
             recovers: if layers {
                 Recovers::Late
             } else {
@@ -74,7 +74,7 @@ pub(super) async fn clients_of(
             },
         }]);
     }
-    let conf = ground.registries_conf(scene)?;
+    let conf = fixture.registries_conf(scene)?;
     for program in [Program::Podman, Program::Buildah] {
         let directory = format!("{}-{release:?}", program.name());
         let podman = Podman::of((&system, program), scene, &directory, &conf).await?;
@@ -83,20 +83,20 @@ pub(super) async fn clients_of(
             program.name(),
             system.version(program.name()).await?
         );
-        stations.push(vec![past_the_mirror(name, TestRuntime::Podman(podman))]);
+        stations.push(vec![bypassing_client(name, TestRuntime::Podman(podman))]);
     }
     let skopeo = Skopeo::of(&system, scene, &format!("skopeo-{release:?}"), &conf)?;
     let name = format!("skopeo {}", system.version("skopeo").await?);
-    stations.push(vec![past_the_mirror(name, TestRuntime::Skopeo(skopeo))]);
+    stations.push(vec![bypassing_client(name, TestRuntime::Skopeo(skopeo))]);
     Ok(stations)
 }
 
-/// The containers' library: it shows a mirror no credentials that were not meant for the mirror.
-fn past_the_mirror(name: String, runtime: TestRuntime) -> Client {
+/// Podman, Buildah and skopeo do not send a registry's credentials to its mirror.
+fn bypassing_client(name: String, runtime: TestRuntime) -> Client {
     Client {
         name,
         runtime,
-        shows_credentials: false,
+        sends_credentials: false,
         recovers: Recovers::AtTheNextPull,
     }
 }
@@ -105,35 +105,36 @@ async fn containerds(
     system: &System,
     release: Release,
     scene: &Scene,
-    ground: &ClientsFixture,
+    fixture: &ClientsFixture,
 ) -> Result<Station> {
-    let mirror = ground.mirror.url("registry")?;
+    let mirror = fixture.mirror.url("registry")?;
     let name = format!("containerd-{release:?}");
     let daemon = Containerd::start_of(system.clone(), scene, &name, &mirror).await?;
-    for (registry, url) in ground.registries() {
+    for (registry, url) in fixture.registries() {
         daemon.fall_back(registry, &mirror, &url)?;
     }
     let (daemon, version) = (Arc::new(daemon), system.version("containerd").await?);
-    let faces = [
+    let interfaces = [
         ContainerdClient::Cri,
         ContainerdClient::Crictl,
         ContainerdClient::Ctr,
     ];
-    let client = |face| Client {
-        name: format!("containerd {version} ({face:?})"),
-        runtime: TestRuntime::Containerd(daemon.clone(), face),
-        shows_credentials: true,
+    let client = |interface| Client {
+        name: format!("containerd {version} ({interface:?})"),
+        runtime: TestRuntime::Containerd(daemon.clone(), interface),
+        sends_credentials: true,
         recovers: Recovers::AtOnce,
     };
-    let faces = faces.into_iter();
-    let there =
-        faces.filter(|face| *face != ContainerdClient::Crictl || place::tool("crictl").is_some());
-    Ok(there.map(client).collect())
+    let interfaces = interfaces.into_iter();
+    let available = interfaces.filter(|interface| {
+        *interface != ContainerdClient::Crictl || place::tool("crictl").is_some()
+    });
+    Ok(available.map(client).collect())
 }
 
 impl Client {
     /// A Docker daemon asks the mirror for Docker Hub's content only, which needs a token.
-    pub(super) fn concerns(&self, case: &Case) -> bool {
+    pub(super) fn supports(&self, case: &Case) -> bool {
         case.registry == TOKEN || !matches!(self.runtime, TestRuntime::Docker(_))
     }
 }

@@ -12,46 +12,46 @@ use super::stations::{Client, Station};
 
 /// A client that has not given up by now never will.
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
-/// Clients that work at once: a few more than there are processors, since most of them wait.
-const AT_ONCE: usize = 6;
+/// A few more than there are processors, since clients mostly wait.
+const CONCURRENCY: usize = 6;
 
 /// The pulls that ran, and the unexpected outcomes.
 #[derive(Default)]
 pub(super) struct Report {
     lines: Vec<String>,
-    wrong: Vec<String>,
+    failures: Vec<String>,
 }
 
 impl Report {
-    pub(super) fn add(&mut self, client: &Client, case: &str, took: Duration, done: Result<()>) {
+    pub(super) fn add(&mut self, client: &Client, case: &str, took: Duration, result: Result<()>) {
         let (name, took) = (&client.name, took.as_secs_f64());
-        match done {
+        match result {
             Ok(()) => self.lines.push(format!("{name}: {case}: {took:.1} s")),
-            Err(error) => self.wrong.push(format!("{name}: {case}: {error:#}")),
+            Err(error) => self.failures.push(format!("{name}: {case}: {error:#}")),
         }
     }
 
     fn merge(&mut self, other: Self) {
         self.lines.extend(other.lines);
-        self.wrong.extend(other.wrong);
+        self.failures.extend(other.failures);
     }
 
-    pub(super) fn close(self, what: &str, began: Instant) -> Result<()> {
+    pub(super) fn close(self, scenario: &str, started: Instant) -> Result<()> {
         for line in &self.lines {
             println!("{line}");
         }
         println!(
-            "{what}: {} as they should, in {:.0} s",
+            "{scenario}: {} passed in {:.0} s",
             self.lines.len(),
-            began.elapsed().as_secs_f64()
+            started.elapsed().as_secs_f64()
         );
-        let wrong = self.wrong.join("\n");
-        ensure!(wrong.is_empty(), "{what}:\n{wrong}");
+        let failures = self.failures.join("\n");
+        ensure!(failures.is_empty(), "{scenario}:\n{failures}");
         Ok(())
     }
 }
 
-/// What a test needs beside clients.
+/// The images and logins that the cases use.
 pub(super) struct Table<'a> {
     pub(super) images: &'a TestImages,
     pub(super) logins: &'a LoginFiles,
@@ -70,42 +70,47 @@ impl Table<'_> {
     pub(super) async fn pull(&self, client: &Client, wanted: &ImagePull<'_>) -> Result<()> {
         let pull = client.runtime.pull(wanted, self.logins);
         let pulled = tokio::time::timeout(WAIT_LIMIT, pull).await;
-        pulled.context("no end to the pull")?
+        pulled.context("the pull timed out")?
     }
 
     pub(super) async fn try_case(&self, client: &Client, case: &Case) -> Result<()> {
         let wanted = self.wanted(case);
-        let pulls = match case.outcome {
+        let should_succeed = match case.outcome {
             Outcome::Pulled => true,
-            Outcome::PulledFromMirror => client.shows_credentials,
+            Outcome::PulledFromMirror => client.sends_credentials,
             Outcome::Refused => false,
         };
-        match (self.pull(client, &wanted).await, pulls) {
+        match (self.pull(client, &wanted).await, should_succeed) {
             (Ok(()), true) => {
                 client.runtime.check(&wanted).await?;
                 client.runtime.remove(&wanted).await
             }
-            (Ok(()), false) => anyhow::bail!("it was pulled"),
+            (Ok(()), false) => anyhow::bail!("the pull succeeded but should have been refused"),
             (Err(error), true) => Err(error),
             (Err(_), false) => {
                 let has = client.runtime.has(&wanted).await?;
-                ensure!(!has, "it failed, and the image is there");
+                ensure!(!has, "the pull failed but left the image");
                 Ok(())
             }
         }
     }
 
-    /// Every client with every case that concerns it.
-    pub(super) async fn run(&self, stations: &[Station], cases: &[Case], what: &str) -> Result<()> {
-        let began = Instant::now();
+    /// Runs every client with every case that it supports.
+    pub(super) async fn run(
+        &self,
+        stations: &[Station],
+        cases: &[Case],
+        scenario: &str,
+    ) -> Result<()> {
+        let started = Instant::now();
         let station = async |clients: &Station| {
             let mut report = Report::default();
             for client in clients {
-                let cases = cases.iter().filter(|case| client.concerns(case));
+                let cases = cases.iter().filter(|case| client.supports(case));
                 for case in cases {
-                    let began = Instant::now();
-                    let done = self.try_case(client, case).await;
-                    report.add(client, case.name, began.elapsed(), done);
+                    let started = Instant::now();
+                    let result = self.try_case(client, case).await;
+                    report.add(client, case.name, started.elapsed(), result);
                 }
             }
             report
@@ -113,10 +118,10 @@ impl Table<'_> {
         let mut report = Report::default();
         let mut running = stream::iter(stations)
             .map(station)
-            .buffer_unordered(AT_ONCE);
-        while let Some(one) = running.next().await {
-            report.merge(one);
+            .buffer_unordered(CONCURRENCY);
+        while let Some(station_report) = running.next().await {
+            report.merge(station_report);
         }
-        report.close(what, began)
+        report.close(scenario, started)
     }
 }
