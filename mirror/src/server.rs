@@ -314,8 +314,9 @@ fn runtime(
 ) -> Option<(RuntimeContent, RuntimeImageList)> {
     let folder = settings.store.runtime_content.as_ref()?;
     let private = private.map(|private| private.store().clone());
-    let images = RuntimeImageList::new(&settings.data_dir, folder, resolver);
-    Some((RuntimeContent::new(folder, store.clone(), private), images))
+    let content = RuntimeContent::new(&settings.data_dir, folder, store.clone(), private);
+    let images = RuntimeImageList::new(&content, resolver);
+    Some((content, images))
 }
 
 /// Removes content from both stores on the manager's orders.

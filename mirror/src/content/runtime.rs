@@ -2,30 +2,38 @@
 //! second copy of it.
 //!
 //! containerd hashes a blob before it moves it to a name that is its digest, and changes it no more. So names are
-//! trusted, and a file is hashed only if a peer reports it as corrupt: receivers verify everything. Content that the
-//! stores do not hold is offered only if it is part of a public repository.
+//! trusted: receivers verify everything. A file is hashed only before it replaces a store's verified copy. Content that
+//! the stores do not hold is offered only if it is known to be public: see [`origins`].
 
 pub(crate) mod images;
+mod origins;
+#[cfg(test)]
+mod tests;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirEntryExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
 use darner_service::shutdown::ProcessShutdown;
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
+use tokio::sync::Notify;
 
 use crate::content::names::{STRETCHED_FOR, now_ms};
-use crate::content::store::ContentStore;
+use crate::content::store::{ContentStore, RuntimeFileOutcome};
+use origins::RuntimeBlobOrigins;
 
 const BLOBS: &str = "blobs/sha256";
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// By this time, a runtime with `discard_unpacked_layers` has removed the layers that it unpacked.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// By this time, a runtime with `discard_unpacked_layers` has usually removed the layers that it unpacked.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
+/// One scan starts to hash files only for this long, so that it leaves the disk time for other work.
+const HASHING_TIME: Duration = Duration::from_secs(2);
 /// The runtime's files may take at most 1/N of the process's file descriptors.
 const SHARE_OF_FILES: u64 = 4;
 
@@ -36,125 +44,162 @@ pub(crate) struct RuntimeContent {
     public: ContentStore,
     private: Option<ContentStore>,
     files: HashMap<Digest, RuntimeFile>,
-    most: usize,
+    origins: RuntimeBlobOrigins,
+    /// Starts a scan early, because a registry has confirmed that an image is public.
+    confirmed: Arc<Notify>,
+    max_open: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RuntimeFile {
+    /// Changes if the runtime removes the blob and pulls it again between two scans.
+    inode: u64,
+    first_seen: Instant,
+    state: RuntimeFileState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RuntimeFile {
-    /// A store may have a copy of its own.
-    SeenAt(Instant),
-    /// A store reads it. If the store no longer has the content, it was removed on purpose and is not offered again.
-    Read,
+enum RuntimeFileState {
+    Unused,
+    /// A store has taken it. If no store has the content any more, it was removed on purpose and is not offered again.
+    Taken,
+    Corrupt,
 }
 
 impl RuntimeContent {
-    /// `folder` is `io.containerd.content.v1.content`, or one like it.
-    pub(crate) fn new(folder: &Path, public: ContentStore, private: Option<ContentStore>) -> Self {
-        let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARE_OF_FILES;
+    /// `folder` is `io.containerd.content.v1.content`, or one like it. Blocks.
+    pub(crate) fn new(
+        data_dir: &Path,
+        folder: &Path,
+        public: ContentStore,
+        private: Option<ContentStore>,
+    ) -> Self {
+        let max_open = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARE_OF_FILES;
         Self {
             folder: folder.join(BLOBS),
             public,
             private,
             files: HashMap::new(),
-            most: usize::try_from(most).unwrap_or(usize::MAX),
+            origins: RuntimeBlobOrigins::load(data_dir),
+            confirmed: Arc::default(),
+            max_open: usize::try_from(max_open).unwrap_or(usize::MAX),
         }
     }
 
     /// Lists the folder every few seconds until the process drains.
     pub(crate) async fn follow(mut self, shutdown: ProcessShutdown) {
-        let mut trouble = None;
+        let mut last_error = None;
         loop {
-            let looked = tokio::task::spawn_blocking(move || {
-                let looked = self.look(Instant::now());
-                (self, looked)
+            let scan = tokio::task::spawn_blocking(move || {
+                let outcome = self.scan(Instant::now());
+                (self, outcome)
             });
-            let Ok((content, looked)) = looked.await else {
+            let Ok((content, outcome)) = scan.await else {
                 return;
             };
             self = content;
-            let now = looked.err().map(|error| error.to_string());
-            if let Some(error) = now.as_ref().filter(|_| now != trouble) {
+            let error = outcome.err().map(|error| error.to_string());
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 let folder = self.folder.display();
                 tracing::warn!(%folder, error, "the container runtime's content cannot be shared; check [store] runtime_content");
             }
-            trouble = now;
+            last_error = error;
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(SCAN_INTERVAL) => {}
+                () = self.confirmed.notified() => {}
                 () = shutdown.draining() => return,
             }
         }
     }
 
-    /// Compares the folder with the stores. Blocks.
-    fn look(&mut self, now: Instant) -> io::Result<()> {
+    /// Compares the folder with the stores. A file that cannot be read does not hold up the others. Blocks.
+    fn scan(&mut self, now: Instant) -> io::Result<()> {
         let listed = list(&self.folder)?;
-        let removed = self.files.keys().filter(|digest| !listed.contains(digest));
-        for digest in removed.copied().collect::<Vec<_>>() {
-            self.files.remove(&digest);
+        self.update_files(&listed, now);
+        let mut outcome = self.origins.update(&listed, &self.public);
+        let since = now_ms().saturating_sub(u64::try_from(STRETCHED_FOR.as_millis()).unwrap_or(0));
+        let is_origin = |source: &_, digest: &_| self.origins.accepts(source, digest);
+        let public = self.public.public_contents(since, is_origin);
+
+        let (mut new, mut duplicates, mut open) = (Vec::new(), Vec::new(), 0);
+        for (digest, file) in &self.files {
+            let is_settled = now.duration_since(file.first_seen) >= SETTLED_AFTER;
+            match (self.holder(digest), file.state) {
+                (_, RuntimeFileState::Corrupt) => {}
+                (Some(store), _) if store.is_of_runtime(digest) => open += 1,
+                (Some(_), _) if is_settled => duplicates.push(*digest),
+                (None, RuntimeFileState::Unused) if public.contains(digest) => new.push(*digest),
+                _ => {}
+            }
+        }
+        let deadline = Instant::now() + HASHING_TIME;
+        let duplicates = duplicates.iter().take_while(|_| Instant::now() < deadline);
+        let room = self.max_open.saturating_sub(open);
+        for digest in new.iter().chain(duplicates).take(room) {
+            outcome = outcome.and(self.take(digest, public.contains(digest)));
+        }
+        outcome
+    }
+
+    fn update_files(&mut self, listed: &HashMap<Digest, u64>, now: Instant) {
+        let is_removed =
+            |digest: &Digest, file: &mut RuntimeFile| listed.get(digest) != Some(&file.inode);
+        let removed: Vec<_> = self.files.extract_if(is_removed).collect();
+        for (digest, _) in removed {
             for store in self.stores() {
                 store.runtime_removed(&digest);
             }
         }
-        for digest in &listed {
-            let seen = RuntimeFile::SeenAt(now);
-            self.files.entry(*digest).or_insert(seen);
+        for (digest, inode) in listed {
+            self.files.entry(*digest).or_insert(RuntimeFile {
+                inode: *inode,
+                first_seen: now,
+                state: RuntimeFileState::Unused,
+            });
         }
-        let since = now_ms().saturating_sub(u64::try_from(STRETCHED_FOR.as_millis()).unwrap_or(0));
-        let offered = self.public.public_contents(since);
-        let mut read = self
-            .files
-            .values()
-            .filter(|file| **file == RuntimeFile::Read)
-            .count();
-        for digest in listed {
-            if read >= self.most {
-                break;
-            }
-            if self.is_due(&digest, now, &offered) && self.read(&digest)? {
-                self.files.insert(digest, RuntimeFile::Read);
-                read += 1;
-            }
-        }
-        Ok(())
     }
 
     fn stores(&self) -> impl Iterator<Item = &ContentStore> {
         std::iter::once(&self.public).chain(&self.private)
     }
 
-    fn is_due(&self, digest: &Digest, now: Instant, offered: &HashSet<Digest>) -> bool {
-        let Some(RuntimeFile::SeenAt(then)) = self.files.get(digest) else {
-            return false;
-        };
-        match self.holder(digest) {
-            Some(_) => now.duration_since(*then) >= SETTLED_AFTER,
-            None => offered.contains(digest),
-        }
-    }
-
-    /// The store that has a copy.
+    /// The store that has the content.
     fn holder(&self, digest: &Digest) -> Option<&ContentStore> {
         self.stores().find(|store| store.size_of(digest).is_some())
     }
 
-    fn read(&self, digest: &Digest) -> io::Result<bool> {
-        let store = self.holder(digest).unwrap_or(&self.public);
-        match open(&self.folder.join(digest.hex())) {
-            Ok(file) => store.take_from_runtime(digest, file),
+    fn take(&mut self, digest: &Digest, is_public: bool) -> io::Result<()> {
+        let file = match open(&self.folder.join(digest.hex())) {
             // It has just been removed.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(error),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            file => file?,
+        };
+        let store = match self.holder(digest) {
+            Some(store) => store,
+            None if is_public => &self.public,
+            // It has just been evicted.
+            None => return Ok(()),
+        };
+        let state = match store.take_from_runtime(digest, file)? {
+            RuntimeFileOutcome::Taken => RuntimeFileState::Taken,
+            RuntimeFileOutcome::Corrupt => RuntimeFileState::Corrupt,
+            RuntimeFileOutcome::Busy => return Ok(()),
+        };
+        if let Some(file) = self.files.get_mut(digest) {
+            file.state = state;
         }
+        Ok(())
     }
 }
 
-fn list(folder: &Path) -> io::Result<HashSet<Digest>> {
-    let mut listed = HashSet::new();
+/// The blobs with their inodes.
+fn list(folder: &Path) -> io::Result<HashMap<Digest, u64>> {
     let entries = match std::fs::read_dir(folder) {
         // The node may have another runtime.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(listed),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(HashMap::new()),
         entries => entries?,
     };
+    let mut listed = HashMap::new();
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
@@ -162,7 +207,7 @@ fn list(folder: &Path) -> io::Result<HashSet<Digest>> {
             .to_str()
             .and_then(|name| Digest::from_hex("sha256", name).ok());
         if entry.file_type()?.is_file() {
-            listed.extend(digest);
+            listed.extend(digest.map(|digest| (digest, entry.ino())));
         }
     }
     Ok(listed)
@@ -172,131 +217,4 @@ fn open(path: &Path) -> io::Result<File> {
     // The flag is a small positive number on every platform.
     let flags = i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or(0);
     OpenOptions::new().read(true).custom_flags(flags).open(path)
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use darner_proto::name::Source;
-    use darner_service::metrics::MetricsRegistry;
-
-    use super::*;
-    use crate::content::store::{LinkRecord, StoreOptions};
-
-    struct Fixture {
-        content: RuntimeContent,
-        folder: PathBuf,
-        _directory: tempfile::TempDir,
-    }
-
-    fn fixture() -> Fixture {
-        let directory = tempfile::tempdir().unwrap();
-        let folder = directory.path().join("content");
-        std::fs::create_dir_all(folder.join("blobs/sha256")).unwrap();
-        let store = |name| {
-            let options = StoreOptions::new(directory.path().join(name), Some(1 << 20));
-            ContentStore::open(options, &MetricsRegistry::default()).unwrap()
-        };
-        let content = RuntimeContent::new(&folder, store("public"), Some(store("private")));
-        Fixture {
-            content,
-            folder: folder.join("blobs/sha256"),
-            _directory: directory,
-        }
-    }
-
-    impl Fixture {
-        fn put(&self, bytes: &[u8]) -> Digest {
-            let digest = Digest::sha256(bytes);
-            std::fs::write(self.folder.join(digest.hex()), bytes).unwrap();
-            digest
-        }
-
-        fn remove(&self, digest: &Digest) {
-            std::fs::remove_file(self.folder.join(digest.hex())).unwrap();
-        }
-
-        fn look(&mut self, after: Duration) {
-            self.content.look(Instant::now() + after).unwrap();
-        }
-    }
-
-    fn publish(store: &ContentStore, digest: &Digest) {
-        let source: Source = Source {
-            registry: "r.example".parse().unwrap(),
-            repository: "team/app".parse().unwrap(),
-        };
-        let link = LinkRecord {
-            manifest: false,
-            media_type: String::new(),
-            size: 3,
-        };
-        store.add_links(&source, &[(*digest, link)]).unwrap();
-        store.set_public(&source, now_ms()).unwrap();
-    }
-
-    #[tokio::test]
-    async fn runtime_content_is_offered_once_known_to_be_public() {
-        let mut fixture = fixture();
-        let (public, other) = (fixture.put(b"one"), fixture.put(b"two"));
-        fixture.look(Duration::ZERO);
-        let store = fixture.content.public.clone();
-        assert_eq!(store.keys(), []);
-        publish(&store, &public);
-        fixture.look(Duration::ZERO);
-        assert_eq!(store.keys(), [public]);
-        let content = store.get(&public).unwrap();
-        assert_eq!(content.read(0..3).await.unwrap(), "one");
-        assert!(store.get(&other).is_none());
-        // Content that was read here is kept; unread content is removed with the runtime's file.
-        let third = fixture.put(b"sea");
-        publish(&store, &third);
-        fixture.look(Duration::ZERO);
-        fixture.remove(&public);
-        fixture.remove(&third);
-        fixture.look(Duration::ZERO);
-        assert_eq!(store.keys(), [public]);
-        assert!(!store.is_of_runtime(&public));
-        assert_eq!(store.get(&public).unwrap().read(0..3).await.unwrap(), "one");
-    }
-
-    #[tokio::test]
-    async fn content_in_store_and_runtime_is_deduplicated() {
-        let mut fixture = fixture();
-        let digest = fixture.put(b"one");
-        for store in [
-            fixture.content.private.clone().unwrap(),
-            fixture.content.public.clone(),
-        ] {
-            store
-                .put(&digest, Bytes::from_static(b"one"))
-                .await
-                .unwrap();
-            fixture.look(Duration::ZERO);
-            assert!(!store.is_of_runtime(&digest));
-            fixture.look(SETTLED_AFTER);
-            assert!(store.is_of_runtime(&digest));
-            assert_eq!(store.get(&digest).unwrap().read(0..3).await.unwrap(), "one");
-            fixture.remove(&digest);
-            fixture.look(SETTLED_AFTER);
-            assert!(store.size_of(&digest).is_some() && !store.is_of_runtime(&digest));
-            store.remove(&[digest]);
-            fixture.put(b"one");
-        }
-    }
-
-    #[tokio::test]
-    async fn removed_content_is_not_offered_again() {
-        let mut fixture = fixture();
-        let digest = fixture.put(b"one");
-        let store = fixture.content.public.clone();
-        publish(&store, &digest);
-        fixture.look(Duration::ZERO);
-        // Such as a file that a peer has found corrupt.
-        std::fs::write(fixture.folder.join(digest.hex()), b"eno").unwrap();
-        store.check(&digest).await;
-        assert_eq!(store.keys(), []);
-        fixture.look(SETTLED_AFTER);
-        assert_eq!(store.keys(), []);
-    }
 }

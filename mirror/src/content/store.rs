@@ -59,6 +59,7 @@ use index::{IndexChange, IndexTable};
 use inner::StoreInner;
 pub use partial::{PartialContent, WrittenPieces};
 pub use removal::RecordsToRemove;
+pub(crate) use runtime::RuntimeFileOutcome;
 pub use scrub::ScrubSchedule;
 pub use span::{FileSpan, MAX_SPAN};
 pub use terms::RetentionTerm;

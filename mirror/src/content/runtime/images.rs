@@ -1,22 +1,27 @@
 //! Images that the runtime had before it pulled through this node: `darner setup runtime-images` lists their
 //! repositories. The registry is asked about each, so a wrong entry costs a request and makes nothing public.
 
-use std::io::Read as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
 use darner_service::shutdown::ProcessShutdown;
+use serde::Deserialize;
+use tokio::sync::Notify;
 
-use super::{BLOBS, open};
+use super::{RuntimeContent, open};
 use crate::content::names::{LearnImageOutcome, MAX_MANIFEST, Resolver};
 
-/// The list's name in the data directory.
-const LIST: &str = "runtime-images";
-/// More than any node has.
-const MAX_ENTRIES: usize = 100_000;
+/// Only these configurations name the content of every layer. That of an artifact is often empty, and the same in
+/// public and private repositories.
+const IMAGE_CONFIGS: [&str; 2] = [
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+];
 /// Between requests, since all nodes of a new cluster start at the same time.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum and maximum backoff for requests that got no response.
@@ -24,17 +29,29 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::
 
 #[derive(Debug)]
 pub(crate) struct RuntimeImageList {
-    list: PathBuf,
+    labels: Vec<(Digest, Source)>,
     folder: PathBuf,
+    confirmed: Arc<Notify>,
     resolver: Resolver,
 }
 
+#[derive(Deserialize)]
+struct RuntimeManifestJson {
+    config: RuntimeConfigJson,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RuntimeConfigJson {
+    media_type: String,
+}
+
 impl RuntimeImageList {
-    /// `folder` is that of the runtime's content.
-    pub(crate) fn new(data_dir: &Path, folder: &Path, resolver: Resolver) -> Self {
+    pub(crate) fn new(content: &RuntimeContent, resolver: Resolver) -> Self {
         Self {
-            list: data_dir.join(LIST),
-            folder: folder.join(BLOBS),
+            labels: content.origins.labels(),
+            folder: content.folder.clone(),
+            confirmed: content.confirmed.clone(),
             resolver,
         }
     }
@@ -47,11 +64,8 @@ impl RuntimeImageList {
         }
     }
 
-    async fn ask_about_all(&self) {
-        let Ok(list) = tokio::fs::read_to_string(&self.list).await else {
-            return;
-        };
-        let mut pending: Vec<_> = list.lines().filter_map(entry).take(MAX_ENTRIES).collect();
+    async fn ask_about_all(self) {
+        let mut pending = self.labels;
         let mut pause = RETRY_BACKOFF.0;
         loop {
             let mut unanswered = Vec::new();
@@ -61,7 +75,10 @@ impl RuntimeImageList {
                 };
                 match self.resolver.learn_image(&source, &digest, &manifest).await {
                     LearnImageOutcome::Unanswered => unanswered.push((digest, source)),
-                    LearnImageOutcome::Answered => tokio::time::sleep(PAUSE).await,
+                    LearnImageOutcome::Answered => {
+                        self.confirmed.notify_one();
+                        tokio::time::sleep(PAUSE).await;
+                    }
                     LearnImageOutcome::Known => {}
                 }
             }
@@ -75,28 +92,22 @@ impl RuntimeImageList {
     }
 }
 
-fn entry(line: &str) -> Option<(Digest, Source)> {
-    let (digest, source) = line.split_once(' ')?;
-    let (registry, repository) = source.split_once('/')?;
-    let source = Source {
-        registry: registry.parse().ok()?,
-        repository: repository.parse().ok()?,
-    };
-    Some((digest.parse().ok()?, source))
-}
-
-/// Reads the runtime's file if it could be a manifest.
+/// Reads the runtime's file if it is the manifest of an image. Of a layer it reads one byte.
 async fn manifest(folder: &Path, digest: Digest) -> Option<Bytes> {
     let path = folder.join(digest.hex());
     let read = tokio::task::spawn_blocking(move || {
         let file = open(&path).ok()?;
         let size = file.metadata().ok()?.len();
-        if size > MAX_MANIFEST {
+        let mut first = [0];
+        file.read_exact_at(&mut first, 0).ok()?;
+        if size > MAX_MANIFEST || first != *b"{" {
             return None;
         }
-        let mut bytes = Vec::new();
-        file.take(size).read_to_end(&mut bytes).ok()?;
-        digest.matches(&bytes).then(|| Bytes::from(bytes))
+        let mut bytes = vec![0; usize::try_from(size).ok()?];
+        file.read_exact_at(&mut bytes, 0).ok()?;
+        let parsed: RuntimeManifestJson = serde_json::from_slice(&bytes).ok()?;
+        let is_image = IMAGE_CONFIGS.contains(&parsed.config.media_type.as_str());
+        (is_image && digest.matches(&bytes)).then(|| Bytes::from(bytes))
     });
     read.await.ok()?
 }
@@ -105,22 +116,21 @@ async fn manifest(folder: &Path, digest: Digest) -> Option<Bytes> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn invalid_entries_are_skipped() {
-        let digest = Digest::sha256(b"");
-        let (found, source) = entry(&format!("{digest} r.example:5000/team/app")).unwrap();
-        assert_eq!(
-            (found, source.to_string()),
-            (digest, "r.example:5000/team/app".to_owned())
-        );
-        for wrong in [
-            "",
-            "x",
-            "x y/z",
-            &digest.to_string(),
-            &format!("{digest} app"),
+    #[tokio::test]
+    async fn only_manifests_of_images_are_asked_about() {
+        let folder = tempfile::tempdir().unwrap();
+        let with = |config| format!(r#"{{"config":{{"mediaType":"{config}"}},"layers":[]}}"#);
+        for (text, is_image) in [
+            (with(IMAGE_CONFIGS[0]), true),
+            (with(IMAGE_CONFIGS[1]), true),
+            (with("application/vnd.oci.empty.v1+json"), false),
+            ("{}".to_owned(), false),
+            (String::new(), false),
         ] {
-            assert!(entry(wrong).is_none(), "{wrong}");
+            let digest = Digest::sha256(text.as_bytes());
+            std::fs::write(folder.path().join(digest.hex()), &text).unwrap();
+            let found = manifest(folder.path(), digest).await;
+            assert_eq!(found.is_some(), is_image, "{text}");
         }
     }
 }

@@ -221,8 +221,7 @@ impl StoreInner {
         // There may be no listener.
         let _ = self.events.send(StoreEvent::Withdrawn(*digest));
         if is_of_runtime {
-            self.metrics.quarantined();
-            tracing::error!(%digest, "the container runtime's file of this content is corrupt; remove its images there and pull them again");
+            self.report_corrupt_runtime_file(digest);
         } else {
             self.move_to_quarantine(digest);
         }

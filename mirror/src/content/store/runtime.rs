@@ -9,24 +9,45 @@ use std::path::Path;
 use std::sync::Arc;
 
 use darner_proto::digest::Digest;
+use darner_proto::name::Source;
 
 use super::index::{IndexChange, IndexTable};
 use super::inner::StoreInner;
-use super::ledger::RuntimeBlob;
+use super::ledger::{Ledger, RuntimeBlob};
 use super::{ContentStore, StoreError, StoreEvent, disk, layout, recover};
 
+/// What became of a file of the runtime that a store was to read from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RuntimeFileOutcome {
+    Taken,
+    /// The content is pinned or being downloaded; a later attempt may succeed.
+    Busy,
+    /// The file differs from the store's copy, which stays.
+    Corrupt,
+}
+
 impl ContentStore {
-    /// Reads the content from the runtime's `file` from now on, in place of the store's own. Returns `false` and changes
-    /// nothing if the content is pinned, being downloaded, or of another size. Blocks.
-    pub(crate) fn take_from_runtime(&self, digest: &Digest, file: File) -> io::Result<bool> {
+    /// Reads the content from the runtime's `file` from now on. If the store has a copy, it hashes the file first, and
+    /// then removes the copy. Blocks.
+    pub(crate) fn take_from_runtime(
+        &self,
+        digest: &Digest,
+        file: File,
+    ) -> io::Result<RuntimeFileOutcome> {
         let (inner, size) = (&self.inner, file.metadata()?.len());
-        let mut ledger = inner.ledger.lock();
-        let held = ledger.size_of(digest);
-        let is_other = held.is_some_and(|held| held != size);
-        let is_busy = ledger.partial(digest).is_some() || ledger.unverified(digest).is_some();
-        if is_other || is_busy || ledger.is_pinned(digest) || ledger.runtime_blob(digest).is_some()
+        let held = self.size_of(digest);
+        if is_busy(&mut inner.ledger.lock(), digest) {
+            return Ok(RuntimeFileOutcome::Busy);
+        }
+        if let Some(held) = held
+            && disk::has_digest(&file, held, digest, || false)? != Some(true)
         {
-            return Ok(false);
+            inner.report_corrupt_runtime_file(digest);
+            return Ok(RuntimeFileOutcome::Corrupt);
+        }
+        let mut ledger = inner.ledger.lock();
+        if is_busy(&mut ledger, digest) || ledger.size_of(digest) != held {
+            return Ok(RuntimeFileOutcome::Busy);
         }
         ledger.take_from_runtime(*digest, size, Arc::new(file));
         inner.metrics.totals(ledger.totals());
@@ -43,7 +64,7 @@ impl ContentStore {
             let unknown = IndexChange::remove(IndexTable::Blobs, digest.to_wire());
             inner.remove_files(vec![unknown], vec![own]);
         }
-        Ok(true)
+        Ok(RuntimeFileOutcome::Taken)
     }
 
     /// The runtime has removed its file. Blocks.
@@ -74,21 +95,42 @@ impl ContentStore {
     }
 
     /// Whether the content is read from a file of the runtime.
-    #[cfg(test)]
     pub(crate) fn is_of_runtime(&self, digest: &Digest) -> bool {
         self.inner.ledger.lock().runtime_blob(digest).is_some()
     }
 
-    /// The contents of repositories that were public at `since_ms` or later, in Unix milliseconds.
-    pub(crate) fn public_contents(&self, since_ms: u64) -> HashSet<Digest> {
+    /// The contents of repositories that were public at `since_ms` or later, in Unix milliseconds. Only the links that
+    /// `accepts` count.
+    pub(crate) fn public_contents(
+        &self,
+        since_ms: u64,
+        accepts: impl Fn(&Source, &Digest) -> bool,
+    ) -> HashSet<Digest> {
         let records = self.inner.records.lock();
-        let repositories = records.repositories.values();
-        let public = repositories.filter(|one| one.public_ms.is_some_and(|ms| ms >= since_ms));
-        public.flat_map(|one| one.links.keys().copied()).collect()
+        let mut contents = HashSet::new();
+        for (source, repository) in &records.repositories {
+            if repository.public_ms.is_some_and(|ms| ms >= since_ms) {
+                let links = repository.links.keys();
+                contents.extend(links.filter(|digest| accepts(source, digest)));
+            }
+        }
+        contents
     }
 }
 
+fn is_busy(ledger: &mut Ledger, digest: &Digest) -> bool {
+    ledger.partial(digest).is_some()
+        || ledger.unverified(digest).is_some()
+        || ledger.is_pinned(digest)
+        || ledger.runtime_blob(digest).is_some()
+}
+
 impl StoreInner {
+    pub(super) fn report_corrupt_runtime_file(&self, digest: &Digest) {
+        self.metrics.quarantined();
+        tracing::error!(%digest, "the container runtime's file of this content is corrupt; remove its images there and pull them again");
+    }
+
     fn copy_from_runtime(&self, digest: &Digest, blob: &RuntimeBlob) -> Result<(), StoreError> {
         self.make_room_within_capacity(blob.size)?;
         let path = self.layout.new_file();

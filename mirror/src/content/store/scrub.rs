@@ -207,7 +207,8 @@ impl Scrub {
             }
         }
         // The content may have been evicted and downloaded again meanwhile, as another file.
-        if disk::is_at(file, &store.layout.blob(digest)) {
+        let is_current = |current: Arc<File>| disk::is_same(file, &current);
+        if store.blob_file(digest).is_ok_and(is_current) {
             store.quarantine(digest);
         }
         Ok(())
@@ -269,6 +270,16 @@ struct ScrubFile {
 
 impl ScrubFile {
     fn open(store: &StoreInner, digest: &Digest) -> io::Result<Self> {
+        let of_runtime = store.ledger.lock().runtime_blob(digest);
+        if let Some(blob) = of_runtime {
+            return Ok(match disk::reopen_direct(&blob.file) {
+                Ok(file) => Self { file, direct: true },
+                Err(_) => Self {
+                    file: blob.file.try_clone()?,
+                    direct: false,
+                },
+            });
+        }
         let path = store.layout.blob(digest);
         match disk::open_direct(&path) {
             Ok(file) => Ok(Self { file, direct: true }),

@@ -164,3 +164,16 @@ async fn scrubbing_pauses_during_downloads() {
     drop(partial);
     assert_eq!(until_damaged(&mut events).await.0, digest);
 }
+
+#[tokio::test]
+async fn a_corrupt_file_of_the_runtime_is_found() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = scrubbed(&directory.path().join("store"), SOON);
+    let (content, path) = (bytes(MIB + 1, 1), directory.path().join("blob"));
+    let (digest, mut events) = (Digest::sha256(&content), store.events());
+    std::fs::write(&path, content).unwrap();
+    let file = std::fs::File::open(&path).unwrap();
+    store.take_from_runtime(&digest, file).unwrap();
+    rot(&path, MIB);
+    assert_eq!(until_damaged(&mut events).await, (digest, MIB + 1));
+}

@@ -1,0 +1,112 @@
+//! Where the runtime's blobs are from. That a public manifest lists a blob proves nothing, because anyone can write a
+//! manifest with the digest of a private layer. So a public repository's link counts only if the runtime has pulled the
+//! blob from that repository, or if the public store has held the blob.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use darner_proto::digest::Digest;
+use darner_proto::name::Source;
+
+use crate::content::store::ContentStore;
+
+/// In the data directory: what `darner setup runtime-images` has found in the runtime's labels.
+const LABELS: &str = "runtime-images";
+/// In the data directory: the runtime's blobs that the public store has held. A digest on each line.
+const HELD: &str = "runtime-public";
+/// More than any node has.
+const MAX_ENTRIES: usize = 100_000;
+
+#[derive(Debug)]
+pub(super) struct RuntimeBlobOrigins {
+    labels: HashMap<Digest, Vec<Source>>,
+    held: HashSet<Digest>,
+    held_file: PathBuf,
+}
+
+impl RuntimeBlobOrigins {
+    /// Missing files and invalid lines only make the node offer less. Blocks.
+    pub(super) fn load(data_dir: &Path) -> Self {
+        let read = |name| std::fs::read_to_string(data_dir.join(name)).unwrap_or_default();
+        let mut labels: HashMap<_, Vec<_>> = HashMap::new();
+        for (digest, source) in read(LABELS).lines().filter_map(label).take(MAX_ENTRIES) {
+            labels.entry(digest).or_default().push(source);
+        }
+        let held = read(HELD);
+        let held = held.lines().filter_map(|line| line.parse().ok());
+        Self {
+            labels,
+            held: held.take(MAX_ENTRIES).collect(),
+            held_file: data_dir.join(HELD),
+        }
+    }
+
+    /// Each blob with each repository that the runtime has pulled it from.
+    pub(super) fn labels(&self) -> Vec<(Digest, Source)> {
+        let labels = self.labels.iter();
+        labels
+            .flat_map(|(digest, sources)| sources.iter().map(|source| (*digest, source.clone())))
+            .collect()
+    }
+
+    /// Whether a link from the public repository `source` makes the runtime's blob public.
+    pub(super) fn accepts(&self, source: &Source, digest: &Digest) -> bool {
+        let sources = self.labels.get(digest);
+        self.held.contains(digest) || sources.is_some_and(|sources| sources.contains(source))
+    }
+
+    /// Records which of the runtime's blobs the public store holds, and forgets those that the runtime has removed.
+    /// Blocks.
+    pub(super) fn update(
+        &mut self,
+        listed: &HashMap<Digest, u64>,
+        public: &ContentStore,
+    ) -> io::Result<()> {
+        let is_held =
+            |digest: &&Digest| self.held.contains(digest) || public.size_of(digest).is_some();
+        let held: HashSet<_> = listed.keys().filter(is_held).copied().collect();
+        if held == self.held {
+            return Ok(());
+        }
+        self.held = held;
+        let lines: String = self.held.iter().map(|one| format!("{one}\n")).collect();
+        let new = self.held_file.with_extension("new");
+        std::fs::write(&new, lines)?;
+        std::fs::rename(new, &self.held_file)
+    }
+}
+
+fn label(line: &str) -> Option<(Digest, Source)> {
+    let (digest, source) = line.split_once(' ')?;
+    let (registry, repository) = source.split_once('/')?;
+    let source = Source {
+        registry: registry.parse().ok()?,
+        repository: repository.parse().ok()?,
+    };
+    Some((digest.parse().ok()?, source))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_labels_are_skipped() {
+        let digest = Digest::sha256(b"");
+        let (found, source) = label(&format!("{digest} r.example:5000/team/app")).unwrap();
+        assert_eq!(
+            (found, source.to_string()),
+            (digest, "r.example:5000/team/app".to_owned())
+        );
+        for wrong in [
+            "",
+            "x",
+            "x y/z",
+            &digest.to_string(),
+            &format!("{digest} app"),
+        ] {
+            assert!(label(wrong).is_none(), "{wrong}");
+        }
+    }
+}

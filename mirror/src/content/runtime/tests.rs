@@ -1,0 +1,204 @@
+use bytes::Bytes;
+use darner_proto::name::Source;
+use darner_service::metrics::MetricsRegistry;
+
+use super::*;
+use crate::content::store::{LinkRecord, StoreOptions};
+
+const REPOSITORY: &str = "r.example/team/app";
+
+struct RuntimeContentFixture {
+    content: RuntimeContent,
+    directory: tempfile::TempDir,
+}
+
+/// The runtime has pulled `labelled` from [`REPOSITORY`].
+fn fixture(labelled: &[&[u8]]) -> RuntimeContentFixture {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir_all(directory.path().join("content/blobs/sha256")).unwrap();
+    let line = |bytes: &&[u8]| format!("{} {REPOSITORY}\n", Digest::sha256(bytes));
+    let labels: String = labelled.iter().map(line).collect();
+    std::fs::write(directory.path().join("runtime-images"), labels).unwrap();
+    let content = start(directory.path());
+    RuntimeContentFixture { content, directory }
+}
+
+fn start(directory: &Path) -> RuntimeContent {
+    let store = |name| {
+        let options = StoreOptions::new(directory.join(name), Some(1 << 20));
+        ContentStore::open(options, &MetricsRegistry::default()).unwrap()
+    };
+    let folder = directory.join("content");
+    RuntimeContent::new(directory, &folder, store("public"), Some(store("private")))
+}
+
+impl RuntimeContentFixture {
+    fn path(&self, digest: &Digest) -> PathBuf {
+        self.content.folder.join(digest.hex())
+    }
+
+    /// As containerd does: in a new file.
+    fn put(&self, bytes: &[u8]) -> Digest {
+        let (digest, new) = (Digest::sha256(bytes), self.directory.path().join("ingest"));
+        std::fs::write(&new, bytes).unwrap();
+        std::fs::rename(new, self.path(&digest)).unwrap();
+        digest
+    }
+
+    fn remove(&self, digest: &Digest) {
+        std::fs::remove_file(self.path(digest)).unwrap();
+    }
+
+    fn scan(&mut self, after: Duration) {
+        self.content.scan(Instant::now() + after).unwrap();
+    }
+
+    fn restart(self) -> Self {
+        let Self { content, directory } = self;
+        drop(content);
+        let content = start(directory.path());
+        Self { content, directory }
+    }
+}
+
+/// A manifest of a public repository lists the blob.
+fn publish(store: &ContentStore, repository: &str, digest: &Digest) {
+    let (registry, repository) = repository.split_once('/').unwrap();
+    let source = Source {
+        registry: registry.parse().unwrap(),
+        repository: repository.parse().unwrap(),
+    };
+    let link = LinkRecord {
+        manifest: false,
+        media_type: String::new(),
+        size: 3,
+    };
+    store.add_links(&source, &[(*digest, link)]).unwrap();
+    store.set_public(&source, now_ms()).unwrap();
+}
+
+async fn download(store: &ContentStore, bytes: &'static [u8]) {
+    let digest = Digest::sha256(bytes);
+    store.put(&digest, Bytes::from_static(bytes)).await.unwrap();
+}
+
+async fn read(store: &ContentStore, digest: &Digest) -> Bytes {
+    store.get(digest).unwrap().read(0..3).await.unwrap()
+}
+
+#[tokio::test]
+async fn runtime_content_is_offered_once_known_to_be_public() {
+    let mut fixture = fixture(&[b"one", b"two", b"sea"]);
+    let (public, other) = (fixture.put(b"one"), fixture.put(b"two"));
+    fixture.scan(Duration::ZERO);
+    let store = fixture.content.public.clone();
+    assert_eq!(store.keys(), []);
+    publish(&store, REPOSITORY, &public);
+    fixture.scan(Duration::ZERO);
+    assert_eq!(store.keys(), [public]);
+    assert_eq!(read(&store, &public).await, "one");
+    assert!(store.get(&other).is_none());
+    // Content that was read here is kept; unread content is removed with the runtime's file.
+    let third = fixture.put(b"sea");
+    publish(&store, REPOSITORY, &third);
+    fixture.scan(Duration::ZERO);
+    assert!(store.is_of_runtime(&third));
+    fixture.remove(&public);
+    fixture.remove(&third);
+    fixture.scan(Duration::ZERO);
+    assert_eq!(store.keys(), [public]);
+    assert!(!store.is_of_runtime(&public));
+    assert_eq!(read(&store, &public).await, "one");
+}
+
+#[test]
+fn a_public_manifest_does_not_open_a_blob_from_elsewhere() {
+    let mut fixture = fixture(&[b"one"]);
+    let store = fixture.content.public.clone();
+    for digest in [fixture.put(b"one"), fixture.put(b"two")] {
+        publish(&store, "r.example/other/app", &digest);
+    }
+    fixture.scan(Duration::ZERO);
+    fixture.scan(SETTLED_AFTER);
+    assert_eq!(store.keys(), []);
+}
+
+#[tokio::test]
+async fn content_that_came_through_the_mirror_is_offered_after_a_restart() {
+    let mut fixture = fixture(&[]);
+    let digest = fixture.put(b"one");
+    publish(&fixture.content.public, REPOSITORY, &digest);
+    download(&fixture.content.public, b"one").await;
+    fixture.scan(Duration::ZERO);
+    fixture.scan(SETTLED_AFTER);
+    let mut fixture = fixture.restart();
+    assert_eq!(fixture.content.public.keys(), []);
+    fixture.scan(Duration::ZERO);
+    assert!(fixture.content.public.is_of_runtime(&digest));
+}
+
+#[tokio::test]
+async fn content_in_store_and_runtime_is_deduplicated() {
+    let mut fixture = fixture(&[]);
+    let digest = fixture.put(b"one");
+    for store in [
+        fixture.content.private.clone().unwrap(),
+        fixture.content.public.clone(),
+    ] {
+        download(&store, b"one").await;
+        fixture.scan(Duration::ZERO);
+        assert!(!store.is_of_runtime(&digest));
+        fixture.scan(SETTLED_AFTER);
+        assert!(store.is_of_runtime(&digest));
+        assert_eq!(read(&store, &digest).await, "one");
+        fixture.remove(&digest);
+        fixture.scan(SETTLED_AFTER);
+        assert!(store.size_of(&digest).is_some() && !store.is_of_runtime(&digest));
+        store.remove(&[digest]);
+        fixture.put(b"one");
+    }
+}
+
+#[tokio::test]
+async fn a_corrupt_file_is_not_used_until_the_runtime_has_pulled_it_again() {
+    let mut fixture = fixture(&[b"one"]);
+    let digest = fixture.put(b"one");
+    let store = fixture.content.public.clone();
+    publish(&store, REPOSITORY, &digest);
+    fixture.scan(Duration::ZERO);
+    std::fs::write(fixture.path(&digest), b"eno").unwrap();
+    store.check(&digest).await;
+    assert_eq!(store.keys(), []);
+    fixture.scan(SETTLED_AFTER);
+    assert_eq!(store.keys(), []);
+    // The repaired copy stays, also after a restart.
+    download(&store, b"one").await;
+    drop(store);
+    let mut fixture = fixture.restart();
+    let store = fixture.content.public.clone();
+    download(&store, b"one").await;
+    fixture.scan(Duration::ZERO);
+    fixture.scan(SETTLED_AFTER);
+    assert_eq!(read(&store, &digest).await, "one");
+
+    fixture.put(b"one");
+    fixture.scan(Duration::ZERO);
+    fixture.scan(SETTLED_AFTER);
+    assert!(store.is_of_runtime(&digest));
+}
+
+#[test]
+fn a_full_folder_is_offered_in_one_scan_without_hashing() {
+    let blobs: Vec<_> = (0..200_u32).map(u32::to_be_bytes).collect();
+    let blobs: Vec<_> = blobs.iter().map(|bytes| &bytes[..]).collect();
+    let mut fixture = fixture(&blobs);
+    let store = fixture.content.public.clone();
+    for bytes in &blobs {
+        let digest = Digest::sha256(bytes);
+        // Hashing would refuse it.
+        std::fs::write(fixture.path(&digest), b"any").unwrap();
+        publish(&store, REPOSITORY, &digest);
+    }
+    fixture.scan(Duration::ZERO);
+    assert_eq!(store.keys().len(), blobs.len());
+}
