@@ -173,6 +173,10 @@ mirror:
     # Also adds the mirror to existing hosts.toml files, and removes it when the mirror stops. Without this, registries
     # with their own directory in certsDir bypass the mirror.
     adopt: false
-    # Where containerd keeps its data; k3s and RKE2: /var/lib/rancher/k3s/agent/containerd. Mirrors give other nodes the
-    # images in there, and keep no second copy of them. "" for another runtime.
+    # Where containerd keeps its data; k3s: /var/lib/rancher/k3s/agent/containerd, RKE2 the same with rke2. Mirrors give
+    # other nodes the images in there, and keep no second copy of them. "" for another runtime.
     root: /var/lib/containerd
+    # true or false: writes this value for discard_unpacked_layers to /etc/containerd on each node. It takes effect when
+    # containerd restarts, and stays after `helm uninstall`. With true, only the mirror keeps a copy of each layer, and
+    # images cannot be exported from containerd. null changes nothing.
+    discardUnpackedLayers: null

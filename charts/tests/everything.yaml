@@ -112,6 +112,7 @@ mirror:
   containerd:
     configure: true
     adopt: true
+    discardUnpackedLayers: true
     certsDir: /var/lib/rancher/k3s/agent/etc/containerd/certs.d
 identity:
   tokensSecret: cluster-tokens

@@ -9,6 +9,7 @@
 //! ```text
 //! setup --> session     one run: recover, plan, apply, probe, then commit or roll back
 //!            |--> runtimes   finds runtimes and decides which files each needs
+//!            |--> service    lets the mirror's service read the runtime's layers
 //!            |--> plan       compares these files with the host: which have to change
 //!            |     '--> edit      changes the text of one file
 //!            |--> apply      makes the changes under a journal, with which they can be undone
@@ -32,6 +33,7 @@ use darner_service::telemetry::with_causes;
 mod apply;
 mod authority;
 mod bolt;
+mod discard;
 mod edit;
 mod error;
 mod file_kind;
@@ -44,6 +46,7 @@ pub(crate) mod prove;
 mod reload;
 mod report;
 mod runtimes;
+mod service;
 mod session;
 mod step;
 #[cfg(test)]
@@ -105,6 +108,13 @@ pub(crate) struct SetupArgs {
     /// it again
     #[arg(long)]
     adopt: bool,
+    /// Make containerd remove each layer once it is unpacked, so that only the mirror keeps a copy.
+    /// Images can then no longer be exported from containerd
+    #[arg(long)]
+    discard_unpacked_layers: bool,
+    /// Do not make the mirror's systemd service read the layers that the runtime keeps
+    #[arg(long)]
+    no_runtime_content: bool,
     /// The image to pull through the mirror as a test [default: hello-world of Docker Hub, if that
     /// registry is set up]
     #[arg(long, value_name = "IMAGE", conflicts_with = "no_proof")]
@@ -174,6 +184,8 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         registries: args.registry,
         only: args.only,
         adopt: args.adopt,
+        discard_unpacked_layers: args.discard_unpacked_layers,
+        runtime_content: !args.no_runtime_content,
     };
     let probe = match (args.probe, args.no_proof) {
         (_, true) => None,

@@ -1,4 +1,5 @@
 {{- $name := include "darner.name" . }}
+{{- $setsDiscard := kindIs "bool" .Values.mirror.containerd.discardUnpackedLayers }}
 {{- if .Values.withoutServers.enabled }}
 # Where nodes find each other: the addresses of all of them.
 apiVersion: v1
@@ -71,6 +72,13 @@ spec:
             - { name: data, mountPath: /var/lib/darner }
             - { name: containerd-metadata, mountPath: /host/containerd/metadata, readOnly: true }
         {{- end }}
+        {{- if $setsDiscard }}
+        - name: discard-layers
+          {{- include "darner.hostContainer" (list .) | nindent 10 }}
+          args: ["setup", "discard-layers", "{{ .Values.mirror.containerd.discardUnpackedLayers }}", "--root=/host"]
+          volumeMounts:
+            - { name: containerd, mountPath: /host/etc/containerd }
+        {{- end }}
       containers:
         - {{- include "darner.container" (list . "mirror") | nindent 10 }}
           env:
@@ -129,7 +137,7 @@ spec:
         - name: containerd-metadata
           hostPath: { path: {{ . }}/io.containerd.metadata.v1.bolt }
         {{- end }}
-        {{- if include "darner.watchesContainerd" . }}
+        {{- if or $setsDiscard (include "darner.watchesContainerd" .) }}
         - name: containerd
           hostPath: { path: /etc/containerd, type: DirectoryOrCreate }
         {{- end }}

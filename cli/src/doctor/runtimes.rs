@@ -80,6 +80,8 @@ fn one(view: HostView<'_>, runtime: RuntimeFamily, mirror: &str) -> Vec<Finding>
         registries: Vec::new(),
         only: false,
         adopt: false,
+        discard_unpacked_layers: false,
+        runtime_content: false,
         ca: None,
     };
     let had: Vec<_> = of(view.journal, runtime).collect();

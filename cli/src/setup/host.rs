@@ -212,6 +212,13 @@ impl HostRoot {
         }))
     }
 
+    /// The text of [`HostRoot::read`].
+    pub(crate) fn read_text(&self, path: &Path) -> Result<Option<String>, HostError> {
+        let text = self.read(path)?.map(|file| String::from_utf8(file.bytes));
+        text.transpose()
+            .map_err(|_| HostError::NotText(path.to_owned()))
+    }
+
     /// Reads a file that is only inspected; `None` if it cannot be read.
     pub(crate) fn text(&self, path: impl AsRef<Path>) -> Option<String> {
         let place = self.place(path.as_ref());

@@ -4,9 +4,9 @@
 //!
 //! Hosts outside Kubernetes are set up by the rest of `darner setup`.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::fs;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,11 +16,12 @@ use darner_proto::invalid::Invalid;
 use darner_service::telemetry::with_causes;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::discard::DiscardLayersArgs;
 use super::edit::hosts::{adopt, names, strip, table};
 use super::edit::{EditError, form};
 use super::host::FileState;
 use super::images::RuntimeImagesArgs;
-use super::plan::OURS;
+use super::plan::{OURS, PlanError};
 use super::step::FileStep;
 use crate::run::{say, show};
 
@@ -38,6 +39,7 @@ pub(crate) enum NodeCommand {
     HostsFile(HostsFile),
     DataDir(DataDir),
     RuntimeImages(RuntimeImagesArgs),
+    DiscardLayers(DiscardLayersArgs),
 }
 
 /// Write containerd's host file for every registry into a directory, and nothing else
@@ -110,6 +112,8 @@ pub(crate) enum NodeError {
     },
     #[error("containerd's images are not known")]
     Images(#[source] io::Error),
+    #[error(transparent)]
+    Config(#[from] PlanError),
     #[error("{path} cannot be written")]
     File {
         path: PathBuf,
@@ -125,26 +129,26 @@ impl NodeCommand {
     /// Runs the command and returns its output. A failure leaves no partly written file.
     pub(crate) async fn run(&self) -> Result<String, NodeError> {
         match self {
-            Self::HostsFile(file) if file.keep => self.go_on().await,
+            Self::HostsFile(file) if file.keep => self.repeat().await,
             _ => self.run_once(),
         }
     }
 
     /// Repeats the command until SIGTERM, and prints the output whenever it changes.
-    async fn go_on(&self) -> Result<String, NodeError> {
+    async fn repeat(&self) -> Result<String, NodeError> {
         let mut terminate = signal(SignalKind::terminate()).map_err(NodeError::Signals)?;
         let mut before = String::new();
         loop {
-            let (told, failed) = match self.run_once() {
-                Ok(told) => (told, false),
+            let (output, failed) = match self.run_once() {
+                Ok(output) => (output, false),
                 Err(error) => (with_causes(&error), true),
             };
-            match told == before {
+            match output == before {
                 true => {}
-                false if failed => say(format_args!("error: {told}")),
-                false => drop(show(format_args!("{told}\n"))),
+                false if failed => say(format_args!("error: {output}")),
+                false => drop(show(format_args!("{output}\n"))),
             }
-            before = told;
+            before = output;
             tokio::select! {
                 _ = terminate.recv() => return self.end(),
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
@@ -167,6 +171,7 @@ impl NodeCommand {
             Self::HostsFile(file) if file.remove => (file.path(), file.revert()?, None),
             Self::HostsFile(file) => (file.path(), file.run()?, file.missed()),
             Self::DataDir(data_dir) => (data_dir.directory.clone(), data_dir.run()?, None),
+            Self::DiscardLayers(discard) => return discard.run(),
             Self::RuntimeImages(images) => {
                 let list = images.read().map_err(NodeError::Images)?;
                 let written = write(&images.list, &list).map_err(|source| NodeError::File {
@@ -322,17 +327,14 @@ fn state(path: &Path, wanted: &str) -> io::Result<HostsFileState> {
     })
 }
 
-/// Replaces the file atomically, since containerd may read it at any moment.
+/// Replaces the file atomically, since containerd may read it at any moment. Follows no link in its directory, which may
+/// belong to the mirror while this runs as root.
 fn write(path: &Path, text: &str) -> io::Result<HostsFileOutcome> {
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(directory)?;
-    let partial = path.with_extension("toml.darner-new");
-    let mut file = File::create(&partial)?;
-    file.set_permissions(fs::Permissions::from_mode(0o644))?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&partial, path)?;
-    File::open(directory)?.sync_all()?;
+    for step in FileStep::replace(path.to_owned(), FileState::new(text)) {
+        step.perform()?;
+    }
     Ok(HostsFileOutcome::Written)
 }
 

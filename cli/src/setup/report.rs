@@ -33,6 +33,7 @@ pub(crate) struct SetupReport {
     reloaded: Vec<&'static str>,
     restarts: Vec<&'static str>,
     proof: ProbeReport,
+    warnings: Vec<String>,
 }
 
 /// A runtime that was not set up, and whose files were left as they were.
@@ -61,7 +62,7 @@ struct JsonReport<'a> {
     reloaded: &'a [&'static str],
     restart_needed: &'a [&'static str],
     proof: &'a [String],
-    warnings: &'a [String],
+    warnings: Vec<&'a String>,
 }
 
 #[derive(Serialize)]
@@ -120,6 +121,14 @@ impl SetupReport {
         self.changes.extend(plan.changes.iter().map(FileChange::of));
     }
 
+    pub(super) fn warn(&mut self, warning: String) {
+        self.warnings.push(warning);
+    }
+
+    fn warnings(&self) -> impl Iterator<Item = &String> {
+        self.warnings.iter().chain(&self.proof.doubts)
+    }
+
     pub(super) fn proved(&mut self, proof: ProbeReport) {
         self.proof = proof;
     }
@@ -168,7 +177,7 @@ impl SetupReport {
             reloaded: &self.reloaded,
             restart_needed: &self.restarts,
             proof: &self.proof.shown,
-            warnings: &self.proof.doubts,
+            warnings: self.warnings().collect(),
         };
         serde_json::to_string_pretty(&json).unwrap_or_default()
     }
@@ -269,7 +278,7 @@ impl fmt::Display for SetupReport {
         for line in &self.proof.shown {
             writeln!(f, "proved: {line}")?;
         }
-        for line in &self.proof.doubts {
+        for line in self.warnings() {
             writeln!(f, "warning: {line}")?;
         }
         for how in &self.restarts {

@@ -49,6 +49,10 @@ pub(crate) struct SetupOptions {
     pub(crate) only: bool,
     /// Whether the mirror may be added to host files that darner did not create.
     pub(crate) adopt: bool,
+    /// Whether containerd is to remove layers once they are unpacked.
+    pub(crate) discard_unpacked_layers: bool,
+    /// Whether the mirror's service is to read the runtime's layers.
+    pub(crate) runtime_content: bool,
 }
 
 /// A runtime on the host, and how it can be set up.
@@ -203,9 +207,14 @@ impl FoundRuntime {
     }
 
     /// Lets the runtime itself check the plan, where it can.
-    pub(super) fn check(&self, view: HostView<'_>, plan: &FilePlan) -> Result<(), PlanError> {
+    pub(super) fn check(
+        &self,
+        view: HostView<'_>,
+        plan: &FilePlan,
+        options: &SetupOptions,
+    ) -> Result<(), PlanError> {
         match self.runtime {
-            RuntimeFamily::Containerd => containerd::check(view, self, plan),
+            RuntimeFamily::Containerd => containerd::check(view, self, plan, options),
             RuntimeFamily::Docker | RuntimeFamily::Containers | RuntimeFamily::K3s => Ok(()),
         }
     }
@@ -243,6 +252,8 @@ impl ReloadMethod {
             Self::Restart("systemctl restart rke2-server, or rke2-agent on an agent")
         } else if path.starts_with("/etc/rancher") {
             Self::Restart("systemctl restart k3s, or k3s-agent on an agent")
+        } else if path.ends_with(super::service::DROP_IN) {
+            Self::Restart("systemctl daemon-reload && systemctl try-restart 'darner@*'")
         } else if path.ends_with(containerd::HOSTS_FILE) {
             Self::AtOnce
         } else {

@@ -15,6 +15,7 @@ use super::prove::{self, MirrorProbeError, Probe};
 use super::reload;
 use super::report::{RunStatus, SetupReport};
 use super::runtimes::{RuntimeFamily, SetupOptions};
+use super::service;
 
 /// The directory of the journal.
 pub(crate) const JOURNAL: &str = "/var/lib/darner-setup";
@@ -171,7 +172,7 @@ pub(super) fn plan_setup(
             }
         };
         let planned = view.plan(runtime.name(), &found.targets, &options.mirror);
-        let checked = planned.and_then(|plan| match found.check(view, &plan) {
+        let checked = planned.and_then(|plan| match found.check(view, &plan, options) {
             Ok(()) => Ok(plan),
             Err(fault) => Err(vec![fault]),
         });
@@ -186,6 +187,13 @@ pub(super) fn plan_setup(
     if report.has_none() {
         return Err(absent(runtimes));
     }
+    let drop_ins = service::drop_ins(view.host);
+    let drop_ins = if options.runtime_content {
+        &drop_ins[..]
+    } else {
+        &[]
+    };
+    plan.extend(service::plan(view, drop_ins, report));
     Ok(plan)
 }
 
@@ -212,6 +220,9 @@ pub(super) fn plan_teardown(
             Ok(planned) => plan.extend(planned),
             Err(faults) => report.refused(*runtime, &faults),
         }
+    }
+    if runtimes == RuntimeFamily::ALL {
+        plan.extend(service::plan(view, &[], report));
     }
     plan
 }

@@ -18,6 +18,7 @@ use super::session::{JOURNAL, SetupRun, plan_setup, plan_teardown};
 
 mod containerd;
 mod cut_off;
+mod disk;
 mod fixtures;
 mod forms;
 mod registries;
@@ -107,6 +108,8 @@ fn options(registries: &[&str]) -> SetupOptions {
             .collect(),
         only: !registries.is_empty(),
         adopt: false,
+        discard_unpacked_layers: false,
+        runtime_content: true,
         ca: None,
     }
 }

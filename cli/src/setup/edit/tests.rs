@@ -171,7 +171,7 @@ proptest! {
     #[test]
     fn config_toml(text in config()) {
         let table = registry_of(&text);
-        let edited = toml::set(&text, &[&table], "/a").unwrap();
+        let edited = toml::set(&text, &[&table], toml::CONFIG_PATH, &"/a".into()).unwrap();
         let parsed: ::toml::Table = edited.parse().unwrap();
         prop_assert_eq!(parsed["plugins"][table[1]]["registry"]["config_path"].as_str(), Some("/a"));
         let rest: String = text.lines().filter(|line| !line.contains("config_path")).map(|line| format!("{line}\n")).collect();
@@ -216,7 +216,8 @@ fn mutated_files_are_refused_or_can_be_restored() {
             assert!(hosts::names(&adopted, MIRROR).unwrap());
             assert!(hosts::strip(&adopted).is_ok(), "{adopted}");
         }
-        if let Ok(edited) = toml::set(text, &[&registry_of(text)], "/a") {
+        if let Ok(edited) = toml::set(text, &[&registry_of(text)], toml::CONFIG_PATH, &"/a".into())
+        {
             assert!(toml::unset(&edited).is_ok(), "{edited}");
         }
         if let Ok(added) = json::add(Some(text), MIRROR) {

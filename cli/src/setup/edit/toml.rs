@@ -1,25 +1,30 @@
-//! containerd's configuration: sets the key for the directory of host files. The text is edited in
+//! containerd's configuration: sets a key, such as the directory of host files. The text is edited in
 //! place, so that all other bytes stay, then parsed and compared with what is expected.
 
 use toml::{Table, Value};
 
-use super::{EditError, WAS, block, insert_line, without_blocks};
+use super::{BEGIN, END, EditError, WAS, block, insert_line, without_blocks};
 
-const KEY: &str = "config_path";
+pub(crate) const CONFIG_PATH: &str = "config_path";
 /// The value that earlier versions of darner wrote without marks around it.
 const UNMARKED: &str = "/etc/containerd/certs.d";
 
 /// The names of nested tables.
 pub(crate) type Path = [&'static str];
 
-/// Sets the key to `directory` in each of `tables`.
-pub(crate) fn set(text: &str, tables: &[&Path], directory: &str) -> Result<String, EditError> {
+/// Sets `key` to `value` in each of `tables`.
+pub(crate) fn set(
+    text: &str,
+    tables: &[&Path],
+    key: &str,
+    value: &Value,
+) -> Result<String, EditError> {
     let mut expected = parse(text)?;
     let mut edited = text.to_owned();
     for path in tables {
-        with_key(&mut expected, path, directory)
+        with_key(&mut expected, path, key, value)
             .ok_or_else(|| EditError::shape(format!("its `{}` is not a table", path.join("."))))?;
-        edited = edit(&edited, path, directory);
+        edited = edit(&edited, path, key, value);
     }
     if parse(&edited).is_ok_and(|found| found == expected) {
         Ok(edited)
@@ -32,18 +37,18 @@ pub(crate) fn set(text: &str, tables: &[&Path], directory: &str) -> Result<Strin
 
 /// Sets the key, and creates the tables that lead to it. `None` if one of the names is taken by
 /// something else.
-pub(crate) fn with_key(whole: &mut Table, path: &[&str], directory: &str) -> Option<()> {
+pub(crate) fn with_key(whole: &mut Table, path: &[&str], key: &str, value: &Value) -> Option<()> {
     let mut table = whole;
     for name in path {
         let next = table.entry(*name);
         table = next.or_insert_with(|| Table::new().into()).as_table_mut()?;
     }
-    table.insert(KEY.to_owned(), directory.into());
+    table.insert(key.to_owned(), value.clone());
     Some(())
 }
 
-fn edit(text: &str, path: &Path, directory: &str) -> String {
-    let key = format!("{KEY} = {}", Value::from(directory));
+fn edit(text: &str, path: &Path, name: &str, value: &Value) -> String {
+    let key = format!("{name} = {value}");
     let lines: Vec<_> = text.split_inclusive('\n').collect();
     let header = lines
         .iter()
@@ -58,12 +63,17 @@ fn edit(text: &str, path: &Path, directory: &str) -> String {
     let indent = &line[..line.len() - line.trim_start().len()];
     let body = lines[header + 1..].iter();
     let mut body = body.take_while(|line| !line.trim_start().starts_with('['));
-    let Some(at) = body.position(|line| value(line).is_some()) else {
+    let Some(at) = body.position(|line| value_of(name, line).is_some()) else {
         return insert_line(text, header + 1, &block(&format!("{indent}  "), &key));
     };
     let at = header + 1 + at;
     let was = lines[at].trim_end_matches('\n');
-    let block = block(&format!("{indent}  "), &format!("{WAS}{was}\n{key}"));
+    let mut marks = lines[..at].iter().rev().map(|line| line.trim());
+    let block = match marks.find(|line| [BEGIN, END].contains(line)) {
+        // The line is darner's own, and blocks do not nest.
+        Some(BEGIN) => format!("{}{key}\n", &was[..was.len() - was.trim_start().len()]),
+        _ => block(&format!("{indent}  "), &format!("{WAS}{was}\n{key}")),
+    };
     [&lines[..at], &[block.as_str()], &lines[at + 1..]]
         .concat()
         .concat()
@@ -86,7 +96,8 @@ fn without_unmarked(text: &str) -> String {
             is_registry = path.first().is_some_and(|name| name == "plugins")
                 && path.last().is_some_and(|name| name == "registry");
         }
-        !(is_registry && value(line).is_some_and(|value| value.as_str() == Some(UNMARKED)))
+        !(is_registry
+            && value_of(CONFIG_PATH, line).is_some_and(|value| value.as_str() == Some(UNMARKED)))
     });
     lines.collect()
 }
@@ -109,9 +120,9 @@ fn header(line: &str) -> Option<Vec<String>> {
     Some(path)
 }
 
-/// The value of the key in a line that sets it.
-fn value(line: &str) -> Option<Value> {
-    line.parse::<Table>().ok()?.remove(KEY)
+/// The value of `key` in a line that sets it.
+fn value_of(key: &str, line: &str) -> Option<Value> {
+    line.parse::<Table>().ok()?.remove(key)
 }
 
 fn quoted(name: &str) -> String {
@@ -133,6 +144,24 @@ mod tests {
     const CRI: &Path = &["plugins", "io.containerd.grpc.v1.cri", "registry"];
     const V1: &Path = &["plugins", "cri", "registry"];
     const PLACE: &str = "/etc/containerd/certs.d";
+
+    fn set(text: &str, tables: &[&Path], directory: &str) -> Result<String, EditError> {
+        super::set(text, tables, CONFIG_PATH, &directory.into())
+    }
+
+    #[test]
+    fn a_key_that_is_set_twice_is_removed_in_full() {
+        let header = "[plugins.cri.registry]\n";
+        for text in [
+            String::new(),
+            header.to_owned(),
+            format!("{header}config_path = '/o'\n"),
+        ] {
+            let twice = set(&set(&text, &[V1], "/a").unwrap(), &[V1], "/b").unwrap();
+            assert_eq!(twice, set(&text, &[V1], "/b").unwrap());
+            assert_eq!(unset(&twice).unwrap(), text);
+        }
+    }
 
     #[test]
     fn the_key_is_added_and_every_line_stays() {

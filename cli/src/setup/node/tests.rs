@@ -1,3 +1,5 @@
+use std::os::unix::fs::PermissionsExt as _;
+
 use super::*;
 
 fn containerd(certs_dir: &Path, mirror: &str) -> HostsFile {
@@ -188,4 +190,18 @@ fn adopt_adds_the_mirror_first_and_remove_reverts_it() {
     setup.run().unwrap();
     assert_eq!(setup.revert().unwrap(), HostsFileOutcome::Removed);
     assert!(!dir.path().join(EVERY_REGISTRY).exists());
+}
+
+#[test]
+fn a_link_at_the_temporary_name_is_not_followed() {
+    let directory = tempfile::tempdir().unwrap();
+    let (list, other) = (
+        directory.path().join("list"),
+        directory.path().join("other"),
+    );
+    fs::write(&other, "other").unwrap();
+    std::os::unix::fs::symlink(&other, crate::setup::step::partial(&list)).unwrap();
+    super::write(&list, "list").unwrap();
+    assert_eq!(fs::read_to_string(other).unwrap(), "other");
+    assert_eq!(fs::read_to_string(list).unwrap(), "list");
 }

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use darner_service::telemetry::with_causes;
 
 use super::{FoundRuntime, RuntimePlan, SetupOptions};
-use crate::setup::edit::{EditError, hosts};
+use crate::setup::edit::{EditError, form, hosts};
 use crate::setup::file_kind::FileKind;
 use crate::setup::host::{HostRoot, ProgramVersion};
 use crate::setup::plan::{Edit, FilePlan, HostView, OURS, PlanError, TargetFile};
-use settings::{CONFIG, ContainerdSettings, refused};
+use settings::{CONFIG, ContainerdKey, ContainerdSettings, refused};
 
 mod dump;
 mod settings;
@@ -55,6 +55,10 @@ pub(super) fn targets(
             "its CRI plugin is disabled in {CONFIG}, as in Docker's package: only nerdctl uses the mirror, and \
              `ctr` with --hosts-dir"
         ));
+        if options.discard_unpacked_layers {
+            let note = "--discard-unpacked-layers has no effect without the CRI plugin";
+            targets.notes.push(note.to_owned());
+        }
         let directories = or_default(settings.directories()?);
         if let Some(directory) = directories[1..]
             .iter()
@@ -72,7 +76,7 @@ pub(super) fn targets(
             "`ctr` does not read this configuration: use `ctr images pull --hosts-dir`".to_owned(),
         );
         let place = place(view, &settings, version)?;
-        targets.files.extend(key(&settings, &place)?);
+        targets.files.extend(keys(&settings, &place, options)?);
         place
     };
     let (directories, hidden) = directories(view, options, &place);
@@ -163,20 +167,53 @@ fn now(
     ContainerdSettings::read(view.host, version, |path| Ok(view.host.text(path)))
 }
 
-/// The change that makes containerd read host files in `place`, if it does not already.
-fn key(settings: &ContainerdSettings, place: &Path) -> Result<Option<TargetFile>, PlanError> {
+/// The changes that make containerd read host files in `place`, and discard layers if `options` ask for that.
+fn keys(
+    settings: &ContainerdSettings,
+    place: &Path,
+    options: &SetupOptions,
+) -> Result<Vec<TargetFile>, PlanError> {
     if let Some(name) = settings.excluding()? {
         return Err(refused(format!(
             "it has `{name}`, and with `config_path` beside it the CRI plugin does not load; write each as a \
              hosts.toml under {PLACE}, remove it, and run this again"
         )));
     }
-    if settings.directories()? == [place] {
-        return Ok(None);
+    let mut wanted = settings.clone();
+    if settings.directories()? != [place] {
+        wanted = wanted.with(ContainerdKey::ConfigPath(&place.display().to_string()))?;
     }
-    let (path, text) = settings.with_directory(&place.display().to_string())?;
-    let edit = Edit::ContainerdConfig(text);
-    Ok(Some(TargetFile { path, edit }))
+    if options.discard_unpacked_layers {
+        wanted = wanted.with(ContainerdKey::DiscardUnpackedLayers(true))?;
+    }
+    let files = wanted.changed_files(settings).into_iter();
+    let targets = files.map(|(path, text)| TargetFile {
+        path,
+        edit: Edit::ContainerdConfig(text),
+    });
+    Ok(targets.collect())
+}
+
+/// The files to change, with their new text, so that `discard_unpacked_layers` has this value for every version of
+/// containerd.
+pub(crate) fn with_discard(
+    host: &HostRoot,
+    discard: bool,
+) -> Result<Vec<(PathBuf, String)>, PlanError> {
+    let settings = read_settings(host)?;
+    let wanted = settings.with(ContainerdKey::DiscardUnpackedLayers(discard))?;
+    Ok(wanted.changed_files(&settings))
+}
+
+/// The directory with containerd's data, if its configuration names one.
+pub(crate) fn configured_root(host: &HostRoot) -> Option<PathBuf> {
+    read_settings(host).ok()?.root().map(PathBuf::from)
+}
+
+fn read_settings(host: &HostRoot) -> Result<ContainerdSettings, PlanError> {
+    ContainerdSettings::read(host, None, |path| {
+        Ok(host.read_text(path)?.map(|text| form::plain(&text)))
+    })
 }
 
 /// The directories that need a host file with the mirror, and the registries that bypass the
@@ -318,6 +355,7 @@ pub(super) fn check(
     view: HostView<'_>,
     found: &FoundRuntime,
     plan: &FilePlan,
+    options: &SetupOptions,
 ) -> Result<(), PlanError> {
     let mut targets = found.targets.iter();
     let file = targets.find(|target| target.path.ends_with(HOSTS_FILE));
@@ -328,7 +366,7 @@ pub(super) fn check(
     if plan.is_empty() || now(view, version)?.is_cri_disabled() {
         return Ok(());
     }
-    dump::check(view, version, plan, place)
+    dump::check(view, version, plan, place, options.discard_unpacked_layers)
 }
 
 /// The directory in which containerd looks for host files at present.

@@ -133,6 +133,8 @@ async fn setup_files_are_restored_until_teardown() {
         registries: Vec::new(),
         only: false,
         adopt: false,
+        discard_unpacked_layers: false,
+        runtime_content: true,
     };
     let runtimes = [RuntimeFamily::Containerd];
     let mut named = BTreeSet::new();

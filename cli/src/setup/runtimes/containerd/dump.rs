@@ -7,20 +7,21 @@ use std::process::{Command, Stdio};
 
 use toml::{Table, Value};
 
-use super::settings::{ContainerdSettings, refused};
+use super::settings::{ContainerdSettings, DISCARD, refused};
 use crate::setup::host::ProgramVersion;
 use crate::setup::plan::{FilePlan, HostView, PlanError};
 
 /// The plugins with `registry` settings, in containerd 1.x and 2.x.
 const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
 
-/// Checks that with `plan` containerd reads host files in `directory`, and that no other setting
-/// changes.
+/// Checks that with `plan` containerd reads host files in `directory`, that it discards unpacked
+/// layers if it is to, and that no other setting changes.
 pub(super) fn check(
     view: HostView<'_>,
     version: Option<&ProgramVersion>,
     plan: &FilePlan,
     directory: &Path,
+    discard: bool,
 ) -> Result<(), PlanError> {
     let program = view.host.program("containerd");
     let Some(program) = program.filter(|_| view.host.is_running()) else {
@@ -45,6 +46,12 @@ pub(super) fn check(
             directory.display()
         )));
     }
+    take_discard(&mut before, version);
+    if !take_discard(&mut after, version) && discard {
+        return Err(refused(format!(
+            "`containerd config dump` shows that `{DISCARD}` would not be in effect; set it by hand, and run this again"
+        )));
+    }
     // The copies differ in their imports.
     for dump in [&mut before, &mut after] {
         dump.remove("imports");
@@ -57,6 +64,20 @@ pub(super) fn check(
              run this again",
         ))
     }
+}
+
+/// Removes `discard_unpacked_layers` from a dump, and returns whether it was in effect.
+fn take_discard(dump: &mut Table, version: Option<&ProgramVersion>) -> bool {
+    let Some(Value::Table(plugins)) = dump.get_mut("plugins") else {
+        return false;
+    };
+    let take = |table: Option<&mut Value>| table?.as_table_mut()?.remove(DISCARD);
+    let cri = plugins.get_mut(PLUGINS[0]);
+    let early = take(cri.and_then(|cri| cri.get_mut("containerd")));
+    let late = take(plugins.get_mut(PLUGINS[1]));
+    plugins.retain(|_, plugin| !plugin.as_table().is_some_and(Table::is_empty));
+    let is_late = version.is_some_and(|version| version.major >= 2);
+    (if is_late { late } else { early }) == Some(true.into())
 }
 
 /// The configuration that containerd prints without the directory of host files, and that

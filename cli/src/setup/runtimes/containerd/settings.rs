@@ -21,6 +21,60 @@ const IMAGES: &str = "io.containerd.cri.v1.images";
 const OF_BARE: &edit::Path = &["plugins", BARE, "registry"];
 const OF_CRI: &edit::Path = &["plugins", CRI, "registry"];
 const OF_IMAGES: &edit::Path = &["plugins", IMAGES, "registry"];
+/// Makes containerd remove a layer from its content store once it is unpacked.
+pub(super) const DISCARD: &str = "discard_unpacked_layers";
+const DISCARD_OF_BARE: &edit::Path = &["plugins", BARE, "containerd"];
+const DISCARD_OF_CRI: &edit::Path = &["plugins", CRI, "containerd"];
+const DISCARD_OF_IMAGES: &edit::Path = &["plugins", IMAGES];
+
+/// A setting that darner changes, with its new value.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ContainerdKey<'a> {
+    /// The directory of host files.
+    ConfigPath(&'a str),
+    DiscardUnpackedLayers(bool),
+}
+
+impl ContainerdKey<'_> {
+    fn name(self) -> &'static str {
+        match self {
+            Self::ConfigPath(_) => edit::CONFIG_PATH,
+            Self::DiscardUnpackedLayers(_) => DISCARD,
+        }
+    }
+
+    fn value(self) -> Value {
+        match self {
+            Self::ConfigPath(directory) => directory.into(),
+            Self::DiscardUnpackedLayers(discard) => discard.into(),
+        }
+    }
+
+    /// Its table within the section of the plugin that pulls images.
+    fn table(self, rules: MergeRules) -> &'static [&'static str] {
+        match (self, rules) {
+            (Self::ConfigPath(_), _) => &["registry"],
+            (Self::DiscardUnpackedLayers(_), MergeRules::Replace) => &["containerd"],
+            (Self::DiscardUnpackedLayers(_), _) => &[],
+        }
+    }
+
+    /// The tables that can contain it in a file of this version, the best choice first. If the
+    /// version is missing, containerd 1.x reads one table and 2.x the other. In version 2, 2.x
+    /// converts `discard_unpacked_layers` only beside a table `runtimes`.
+    fn tables(self, version: Option<i64>) -> &'static [&'static [&'static edit::Path]] {
+        match (self, version) {
+            (Self::ConfigPath(_), None | Some(1)) => {
+                &[&[OF_BARE, OF_IMAGES], &[OF_BARE], &[OF_IMAGES]]
+            }
+            (Self::ConfigPath(_), Some(2)) => &[&[OF_CRI]],
+            (Self::ConfigPath(_), Some(_)) => &[&[OF_IMAGES]],
+            (_, None | Some(1)) => &[&[DISCARD_OF_BARE, DISCARD_OF_IMAGES]],
+            (_, Some(2)) => &[&[DISCARD_OF_CRI, DISCARD_OF_IMAGES]],
+            (_, Some(_)) => &[&[DISCARD_OF_IMAGES]],
+        }
+    }
+}
 
 /// How a release of containerd merges its configuration files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +95,7 @@ struct ConfigFile {
 }
 
 /// All configuration files in the order in which containerd reads them.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct ContainerdSettings {
     files: Vec<ConfigFile>,
     /// One for each release that may read the files.
@@ -110,8 +164,8 @@ impl ConfigFile {
         }
     }
 
-    fn with_key(&self, tables: &[&edit::Path], directory: &str) -> Result<Self, PlanError> {
-        let text = edit::set(&self.text, tables, directory);
+    fn with_key(&self, tables: &[&edit::Path], key: ContainerdKey<'_>) -> Result<Self, PlanError> {
+        let text = edit::set(&self.text, tables, key.name(), &key.value());
         let text = text.map_err(|why| PlanError::Edit {
             path: self.path.clone(),
             why,
@@ -140,16 +194,6 @@ impl ConfigFile {
         plugins
     }
 
-    /// The tables that can contain the key in this version of the file, the best choice first. If
-    /// the version is missing, containerd 1.x reads one table and 2.x the other.
-    fn tables(&self) -> &'static [&'static [&'static edit::Path]] {
-        match self.version() {
-            None | Some(1) => &[&[OF_BARE, OF_IMAGES], &[OF_BARE], &[OF_IMAGES]],
-            Some(2) => &[&[OF_CRI]],
-            Some(_) => &[&[OF_IMAGES]],
-        }
-    }
-
     fn list(&self, key: &str) -> impl Iterator<Item = &str> {
         let items = self.table.get(key).and_then(Value::as_array);
         items.into_iter().flatten().filter_map(Value::as_str)
@@ -167,12 +211,13 @@ fn is_empty(value: &Value) -> bool {
 
 /// Migrates a section of version 2 as containerd does: `registry` is replaced as a whole.
 fn convert(plugins: &mut Table) {
-    let registry = section(plugins, CRI).remove("registry");
-    if let Some(registry) = registry {
-        let mut images = section(plugins, IMAGES);
-        images.insert("registry".to_owned(), registry);
-        plugins.insert(IMAGES.to_owned(), images.into());
+    let (mut cri, mut images) = (section(plugins, CRI), section(plugins, IMAGES));
+    images.extend(cri.remove_entry("registry"));
+    let mut containerd = section(&cri, "containerd");
+    if containerd.contains_key("runtimes") {
+        images.extend(containerd.remove_entry(DISCARD));
     }
+    plugins.insert(IMAGES.to_owned(), images.into());
 }
 
 /// Merges key by key; the later value wins, even if it is empty.
@@ -276,40 +321,60 @@ impl ContainerdSettings {
         })
     }
 
-    /// The file to change, and its new text, so that containerd reads host files in `directory` and
-    /// all other settings stay.
-    pub(super) fn with_directory(&self, directory: &str) -> Result<(PathBuf, String), PlanError> {
-        let wanted = self.rules.iter().map(|rules| {
-            let mut section = rules.section(&self.files);
-            edit::with_key(&mut section, &["registry"], directory);
-            section
+    /// The directory with containerd's data, if it is configured.
+    pub(super) fn root(&self) -> Option<&str> {
+        let roots = self
+            .tables()
+            .filter_map(|table| table.get("root")?.as_str());
+        roots.filter(|root| !root.is_empty()).last()
+    }
+
+    /// The configuration with `key` set in one of its files, and all other settings as before.
+    pub(super) fn with(&self, key: ContainerdKey<'_>) -> Result<Self, PlanError> {
+        let sections = |files: &[ConfigFile]| -> Vec<_> {
+            let rules = self.rules.iter();
+            rules.map(|rules| rules.section(files)).collect()
+        };
+        let before = sections(&self.files);
+        let mut wanted = before.clone();
+        for (section, rules) in wanted.iter_mut().zip(&self.rules) {
+            edit::with_key(section, key.table(*rules), key.name(), &key.value());
+        }
+        if wanted == before {
+            return Ok(self.clone());
+        }
+        let places = self.files.iter().enumerate().flat_map(|(number, file)| {
+            let tables = key.tables(file.version()).iter();
+            tables.map(move |tables| (number, *tables))
         });
-        let wanted: Vec<_> = wanted.collect();
-        let places = self.files.iter().enumerate();
-        let places = places
-            .flat_map(|(number, file)| file.tables().iter().map(move |tables| (number, *tables)));
         let mut fault = None;
         for (number, tables) in places {
-            let mut files = self.files.clone();
-            match files[number].with_key(tables, directory) {
-                Ok(file) => files[number] = file,
+            let mut changed = self.clone();
+            match self.files[number].with_key(tables, key) {
+                Ok(file) => changed.files[number] = file,
                 Err(error) => {
                     fault.get_or_insert(error);
                     continue;
                 }
             }
-            let found = self.rules.iter().map(|rules| rules.section(&files));
-            if found.eq(wanted.iter().cloned()) {
-                let file = files.swap_remove(number);
-                return Ok((file.path, file.text));
+            if sections(&changed.files) == wanted {
+                return Ok(changed);
             }
         }
         Err(fault.unwrap_or_else(|| {
-            refused(
-                "`config_path` cannot be added to it or to the files that it imports without changing other \
+            refused(format!(
+                "`{}` cannot be added to it or to the files that it imports without changing other \
                  settings; set it by hand, and run this again",
-            )
+                key.name()
+            ))
         }))
+    }
+
+    /// The files that differ from those of `before`, with their new text.
+    pub(super) fn changed_files(self, before: &Self) -> Vec<(PathBuf, String)> {
+        let files = self.files.into_iter().zip(&before.files);
+        let changed = files.filter(|(new, old)| new.text != old.text);
+        changed.map(|(new, _)| (new.path, new.text)).collect()
     }
 }
 

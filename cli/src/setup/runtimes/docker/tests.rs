@@ -31,6 +31,8 @@ fn options(registries: &[&str]) -> SetupOptions {
             .collect(),
         only: false,
         adopt: false,
+        discard_unpacked_layers: false,
+        runtime_content: true,
     }
 }
 

@@ -16,6 +16,31 @@ fn settings(version: &str, files: &[(&str, &str)]) -> ContainerdSettings {
     ContainerdSettings::read(&host, ProgramVersion::find(version).as_ref(), read).unwrap()
 }
 
+impl ContainerdSettings {
+    fn with_directory(&self, directory: &str) -> Result<(PathBuf, String), PlanError> {
+        let changed = self.with(ContainerdKey::ConfigPath(directory))?;
+        Ok(changed.changed_files(self).remove(0))
+    }
+}
+
+#[test]
+fn layers_are_discarded_by_the_file_that_has_the_last_word() {
+    let keeps =
+        format!("{NVIDIA}[plugins.\"io.containerd.grpc.v1.cri\".containerd]\n{DISCARD} = false\n");
+    let main = main("");
+    let key = ContainerdKey::DiscardUnpackedLayers(true);
+    for version in ["", "1.7.24", "2.1.9", "2.3.0"] {
+        let before = settings(version, &[(CONFIG, &main), (DROP_IN, &keeps)]);
+        let after = before.with(key).unwrap();
+        assert_eq!(after.with(key).unwrap().changed_files(&after), []);
+        let [(path, text)] = &after.changed_files(&before)[..] else {
+            panic!("{version}");
+        };
+        assert_eq!(path, Path::new(DROP_IN), "{version}");
+        assert_eq!(edit::unset(text).unwrap(), keeps);
+    }
+}
+
 /// A main file of version 2 that imports [`DROP_IN`], with more settings in `registry` of the CRI
 /// plugin.
 fn main(registry: &str) -> String {

@@ -1,0 +1,76 @@
+//! One copy of each layer: the drop-in of the mirror's service.
+
+use super::fixtures::WITH_HOSTS;
+use super::*;
+
+const CONFIG: &str = "/etc/containerd/config.toml";
+const UNIT: &str = "/usr/lib/systemd/system/darner@.service";
+const DROP_IN: &str = "/etc/systemd/system/darner@mirror.service.d/50-runtime-content.conf";
+const EXAMPLE: &str = include_str!("../../../package/examples/mirror.toml");
+
+fn host(settings: &str, root: &str) -> Sandbox {
+    Sandbox::new(&[
+        (CONFIG, WITH_HOSTS),
+        (UNIT, ""),
+        ("/etc/darner/mirror.toml", settings),
+        (
+            "/var/lib/containerd/io.containerd.content.v1.content/ingest/a",
+            "",
+        ),
+        (
+            &format!("{root}/io.containerd.content.v1.content/blobs/sha256/a"),
+            "",
+        ),
+    ])
+}
+
+#[tokio::test]
+async fn the_service_reads_the_store_that_has_the_images() {
+    let docker = (
+        "/etc/docker/daemon.json",
+        r#"{"data-root": "/srv/d"}"#.to_owned(),
+    );
+    let containerd = (CONFIG, format!("root = \"/srv/c\"\n{WITH_HOSTS}"));
+    for (settings, root, file) in [
+        ("", "/var/lib/containerd", None),
+        (EXAMPLE, "/var/lib/rancher/k3s/agent/containerd", None),
+        (EXAMPLE, "/var/lib/rancher/rke2/agent/containerd", None),
+        (EXAMPLE, "/var/lib/docker/containerd/daemon", None),
+        (EXAMPLE, "/srv/d/containerd/daemon", Some(docker)),
+        (EXAMPLE, "/srv/c", Some(containerd)),
+    ] {
+        let sandbox = host(settings, root);
+        if let Some((path, text)) = file {
+            sandbox.write(path, &text);
+        }
+        let before = sandbox.snapshot();
+        let report = sandbox.set_up(&options(&[])).await.unwrap().to_string();
+        assert!(report.contains("try-restart 'darner@*'"), "{report}");
+        let text = sandbox.read(DROP_IN);
+        assert!(
+            text.contains(&format!("BindReadOnlyPaths=-{root}/io.")),
+            "{text}"
+        );
+        sandbox.tear_down().unwrap();
+        assert_eq!(sandbox.snapshot(), before);
+    }
+}
+
+#[tokio::test]
+async fn no_drop_in_is_written_where_none_is_needed_or_wanted() {
+    let k3s = "/var/lib/rancher/k3s/agent/containerd";
+    for (settings, root, runtime_content) in [
+        (EXAMPLE, "/var/lib/containerd", true),
+        ("[store]\nruntime_content = \"/srv/content\"\n", k3s, true),
+        ("data_dir = \"/srv/100%\"\n", k3s, true),
+        ("", k3s, false),
+    ] {
+        let sandbox = host(settings, root);
+        let options = SetupOptions {
+            runtime_content,
+            ..options(&[])
+        };
+        sandbox.set_up(&options).await.unwrap();
+        assert!(!sandbox.path(DROP_IN).exists(), "{settings}");
+    }
+}
