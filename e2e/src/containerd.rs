@@ -364,17 +364,17 @@ impl Containerd {
         Ok(())
     }
 
+    /// Its data directory.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     /// The folder of its blobs.
     pub fn content(&self) -> PathBuf {
         self.root.join("io.containerd.content.v1.content")
     }
 
-    /// The file in which it notes what its blobs are.
-    pub fn metadata(&self) -> PathBuf {
-        self.root.join("io.containerd.metadata.v1.bolt/meta.db")
-    }
-
-    fn blob_file(&self, blob: &TestBlob) -> PathBuf {
+    pub fn blob_file(&self, blob: &TestBlob) -> PathBuf {
         self.content().join("blobs/sha256").join(blob.digest.hex())
     }
 

@@ -1,127 +1,489 @@
-//! A node stores one copy of a layer, and serves its containerd's content to peers.
+//! A node stores one copy of a layer, and serves its containerd's content to peers. Its mirror runs as in the chart: as
+//! an unprivileged user, with a read-only mount of the content folder.
 
-use std::path::Path;
-use std::time::Duration;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{
-    TestCluster, join_mirror, join_with, mirror_settings, seeds, up_settings,
-};
-use darner_e2e::containerd::Containerd;
-use darner_e2e::darner::{self, Darner};
-use darner_e2e::image::TestImage;
-use darner_e2e::process::run;
-use darner_e2e::scene;
+use bytes::Bytes;
+use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::cluster::{TestCluster, join_mirror, mirror_settings, seeds};
+use darner_e2e::containerd::{Containerd, ContainerdHost};
+use darner_e2e::darner::Darner;
+use darner_e2e::docker::{Dockerd, DockerdOptions, ImageStore};
+use darner_e2e::image::{TestBlob, TestImage};
+use darner_e2e::scene::{self, Scene};
+use darner_e2e::system::{Release, System};
+use darner_e2e::test_member::{Port, TestMember};
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::wait;
+use darner_e2e::{operator, place, preheating, process, tree, wait};
+use darner_proto::id::Role;
+use http::{Method, Request};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 /// A mirror replaces its own copy once the runtime's file is half a minute old.
 const SETTLED: Duration = Duration::from_secs(90);
+/// The chart's init container and mirror. Arguments: the program, the data directory, containerd's data directory, a
+/// join token, and `mirror --config FILE`.
+const POD: &str = r#"
+    mount -t tmpfs -o mode=755 tmpfs /run
+    cd /run
+    mkdir data content metadata
+    touch darner
+    mount --bind "$1" darner
+    mount --bind "$2" data
+    mount --bind -o ro "$3/io.containerd.content.v1.content" content
+    mount --bind -o ro "$3/io.containerd.metadata.v1.bolt" metadata
+    install -m 0600 -o 65532 "$4" token
+    install -m 0644 "$7" settings.toml
+    chown 65532:65532 data
+    user="setpriv --reuid=65532 --regid=65532 --clear-groups --bounding-set=-all --no-new-privs"
+    $user /run/darner setup runtime-images --metadata metadata/meta.db --list data/runtime-images
+    umount metadata
+    exec $user /run/darner mirror --config /run/settings.toml
+"#;
+
+/// A registry and a cluster without mirrors.
+struct RuntimeContentCluster<'a> {
+    scene: &'a Scene,
+    upstream: TestUpstream,
+    cluster: TestCluster,
+}
+
+impl<'a> RuntimeContentCluster<'a> {
+    async fn start(scene: &'a Scene) -> Result<Self> {
+        Self::with_seeds(scene, 1).await
+    }
+
+    async fn with_seeds(scene: &'a Scene, count: usize) -> Result<Self> {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(count)).await?;
+        Ok(Self {
+            scene,
+            upstream,
+            cluster,
+        })
+    }
+
+    /// A containerd in the directory `node` that has pulled `images` from the registry.
+    async fn containerd(&self, release: Release, images: &[&TestImage]) -> Result<Containerd> {
+        let (system, url) = (
+            System::of(release, Path::new("/etc/hosts")),
+            self.upstream.url(),
+        );
+        let containerd = Containerd::start_of(system, self.scene, "node/containerd", &url).await?;
+        for image in images {
+            containerd.pull(&image.reference(NAME)).await?;
+        }
+        Ok(containerd)
+    }
+
+    /// Starts the mirror `warm` beside the containerd whose data directory is `root`. Its data is in `node/data`.
+    async fn warm_mirror(&self, root: &Path) -> Result<Darner> {
+        let manager = &self.cluster.manager;
+        let settings = mirror_settings(self.scene, &self.upstream, "warm")?
+            .upstream("docker.io", &self.upstream.url())
+            .set("data_dir", "/run/data")
+            .set("store.runtime_content", "/run/content")
+            .set("identity.token_file", "/run/token")
+            .set(
+                "manager.address",
+                format!("https://{}", manager.address("manager")?),
+            );
+        let mut command = Command::new(place::required_tool("unshare")?);
+        command.args([
+            "--mount",
+            "--propagation",
+            "private",
+            "sh",
+            "-ec",
+            POD,
+            "sh",
+        ]);
+        command
+            .arg(place::darner()?)
+            .arg(self.scene.make_directory("node/data")?);
+        command.arg(root).arg(manager.join_token("mirror")?);
+        Darner::start_by(self.scene, "warm", "mirror", &settings, command).await
+    }
+
+    async fn empty_mirror(&self, name: &str) -> Result<Darner> {
+        join_mirror(self.scene, &self.upstream, &self.cluster.manager, name).await
+    }
+
+    /// Pulls through `mirror`, with no byte of a blob from the registry.
+    async fn pull_from_cluster(&self, mirror: &Darner, image: &TestImage) -> Result<()> {
+        let ledger = self.upstream.ledger();
+        let sent = ledger.blob_bytes(image);
+        TestClient::new(mirror, NAME)?.pull(image).await?;
+        ensure!(ledger.blob_bytes(image) == sent, "{}", ledger.describe());
+        Ok(())
+    }
+}
 
 fn size(image: &TestImage) -> f64 {
     image.bytes() as f64
 }
 
-/// Bytes that the node's store takes, and bytes that it reads from the runtime's files.
-async fn held(node: &Darner) -> Option<(f64, f64)> {
-    let metrics = node.metrics().await.ok()?;
-    let sum = |name| metrics.sum(name, "");
-    Some((sum("darner_store_bytes"), sum("darner_store_shared_bytes")))
+async fn metric(node: &Darner, name: &str) -> Option<f64> {
+    Some(node.metrics().await.ok()?.sum(name, ""))
 }
 
+/// Waits for the bytes that the node's store takes, and the bytes that it reads from the runtime's files.
 async fn until_held(node: &Darner, what: &str, is_so: impl Fn(f64, f64) -> bool) -> Result<()> {
     wait::until_within(SETTLED, what, async || {
-        let (own, shared) = held(node).await?;
-        is_so(own, shared).then_some(())
+        let metrics = node.metrics().await.ok()?;
+        let sum = |name| metrics.sum(name, "");
+        is_so(sum("darner_store_bytes"), sum("darner_store_shared_bytes")).then_some(())
     })
     .await
 }
 
-async fn list_images(containerd: &Containerd, data: &Path) -> Result<()> {
-    let mut command = darner::command()?;
-    command.args(["setup", "runtime-images", "--metadata"]);
-    command.arg(containerd.metadata());
-    command.arg("--list").arg(data.join("runtime-images"));
-    run(command).await.map(drop)
+async fn until_offered(node: &Darner, bytes: f64) -> Result<()> {
+    until_held(node, "the runtime's images are offered", |_, shared| {
+        shared >= bytes
+    })
+    .await
 }
 
 #[test]
 fn containerds_content_is_shared_and_stored_once() {
     scene::run("runtime_content", async |scene| {
-        let upstream = TestUpstream::start(scene).await?;
-        let (before, after) = (&upstream.images.middle, &upstream.images.big);
-        let containerd = Containerd::start(scene, "containerd", &upstream.url()).await?;
-        containerd.pull(&before.reference(NAME)).await?;
+        let rig = RuntimeContentCluster::start(scene).await?;
+        let (before, after) = (&rig.upstream.images.middle, &rig.upstream.images.big);
+        let containerd = rig.containerd(Release::Forky, &[before]).await?;
+        let warm = rig.warm_mirror(containerd.root()).await?;
+        let ready = Instant::now();
+        until_offered(&warm, size(before)).await?;
+        eprintln!("offered {:?} after the mirror was ready", ready.elapsed());
 
-        let cluster = TestCluster::start(scene, &upstream, seeds(1)).await?;
-        let settings = mirror_settings(scene, &upstream, "old")?;
-        let content = containerd.content().display().to_string();
-        let settings = settings.set("store.runtime_content", content);
-        list_images(&containerd, &scene.path("data-old")).await?;
-        let old = join_with(scene, &cluster.manager, settings, ("mirror", "old")).await?;
-        until_held(&old, "what was pulled before is offered", |_, shared| {
-            shared >= size(before)
+        operator::set_up(scene, &rig.cluster.manager)?;
+        wait::until("`images` and `status` to know the image", async || {
+            let digest = before.digest.to_string();
+            let nodes = operator::told(scene, &["images", "nodes", &digest]).ok()?;
+            let mut nodes = nodes.as_array()?.iter();
+            nodes.find(|node| node["node"] == "warm" && node["complete"] == true)?;
+            let status = operator::told(scene, &["status"]).ok()?;
+            (status["shared_bytes"].as_u64()? >= before.bytes()).then_some(())
         })
         .await?;
-        let sent = upstream.ledger().blob_bytes(before);
-        let new = join_mirror(scene, &upstream, &cluster.manager, "new").await?;
-        TestClient::new(&new, NAME)?.pull(before).await?;
-        let read = upstream.ledger().blob_bytes(before) - sent;
-        ensure!(read == 0, "{}", upstream.ledger().describe());
+        let sent = rig.upstream.ledger().blob_bytes(before);
+        let new = rig.empty_mirror("new").await?;
+        rig.pull_from_cluster(&new, before).await?;
+        let job = preheating::begin(scene, &preheating::name(before))?;
+        let job =
+            preheating::until(scene, &job, "the job to end", |job| job["phase"] == "done").await?;
+        ensure!(
+            preheating::sum(&job, "bytes") >= 2 * before.bytes(),
+            "{job}"
+        );
+        ensure!(rig.upstream.ledger().blob_bytes(before) == sent);
+        until_held(&warm, "preheating makes no copy", |own, _| own < 1e5).await?;
 
-        let mirror = old.url("registry")?;
-        containerd.fall_back(NAME, &mirror, &upstream.url())?;
+        containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
         containerd.pull(&after.reference(NAME)).await?;
-        let (own, _) = held(&old).await.context("metrics")?;
-        ensure!(own >= size(after), "it came through the mirror");
+        let own = metric(&warm, "darner_store_bytes").await;
+        ensure!(own >= Some(size(after)), "it came through the mirror");
         let both = size(before) + size(after);
-        until_held(&old, "there is one copy", |own, shared| {
-            own < size(after) / 10.0 && shared >= both
+        until_held(&warm, "there is one copy", |own, shared| {
+            own < 1e5 && shared >= both
         })
         .await?;
+
+        // More than the sockets' buffers hold.
+        let layer = after.largest()?;
+        let request = TestClient::new(&warm, NAME)?.request(Method::GET, &after.blob_path(layer));
+        let reading = request.send().await?;
         containerd.remove(after, &after.reference(NAME)).await?;
-        until_held(&old, "what containerd drops is kept", |own, _| {
+        until_held(&warm, "what containerd drops is kept", |own, _| {
             own >= size(after)
         })
         .await?;
-        let sent = upstream.ledger().blob_bytes(after);
-        TestClient::new(&old, NAME)?.pull(after).await?;
-        ensure!(upstream.ledger().blob_bytes(after) == sent);
-        Ok(())
+        ensure!(layer.digest.matches(&reading.bytes().await?));
+        rig.pull_from_cluster(&warm, after).await
+    });
+}
+
+#[test]
+fn dockers_containerd_store_is_shared() {
+    scene::run("runtime_content_docker", async |scene| {
+        // Only the warm mirror knows the test registry as Docker Hub, so no seed may own its repositories.
+        let rig = RuntimeContentCluster::with_seeds(scene, 0).await?;
+        let image = &rig.upstream.images.tiny;
+        let options = DockerdOptions {
+            store: ImageStore::Containerd,
+            mirror: &rig.upstream.url(),
+            authorities: Path::new("/dev/null"),
+        };
+        let system = System::of(Release::Forky, Path::new("/etc/hosts"));
+        let dockerd = Dockerd::start_of(&system, scene, "docker", options).await?;
+        dockerd
+            .pull_image(&image.repository, &image.tag, None)
+            .await?;
+        let warm = rig
+            .warm_mirror(&scene.path("docker/data/containerd/daemon"))
+            .await?;
+        until_offered(&warm, size(image)).await?;
+        rig.pull_from_cluster(&rig.empty_mirror("new").await?, image)
+            .await
     });
 }
 
 #[test]
 fn private_content_is_not_announced() {
     scene::run("runtime_content_private", async |scene| {
-        let upstream = TestUpstream::start(scene).await?;
+        let rig = RuntimeContentCluster::start(scene).await?;
+        let (public, private) = (&rig.upstream.images.tiny, &rig.upstream.images.middle);
+        let containerd = rig.containerd(Release::Bookworm, &[]).await?;
         let (user, password) = ("pat", "open sesame");
-        let shown = STANDARD.encode(format!("{user}:{password}"));
-        upstream.guard(TestUpstreamAuth::Basic(format!("Basic {shown}")));
-        let image = &upstream.images.tiny;
-        let containerd = Containerd::start(scene, "containerd", &upstream.url()).await?;
-        let login = Some((user, password));
-        containerd.pull_as(&image.reference(NAME), login).await?;
-
-        let content = containerd.content().display().to_string();
-        let settings = up_settings(scene, &upstream)?.set("store.runtime_content", content);
-        list_images(&containerd, &scene.path("data-up")).await?;
-        let asked = upstream.ledger().count();
-        let up = Darner::start(scene, "up", "up", &settings).await?;
-        wait::until_true("the mirror asks whether anybody may read it", || {
-            let requests = upstream.ledger().requests();
-            requests[asked..]
-                .iter()
-                .any(|one| one.path.contains("/blobs/") && one.status == 401)
+        let login = STANDARD.encode(format!("{user}:{password}"));
+        rig.upstream
+            .guard(TestUpstreamAuth::Basic(format!("Basic {login}")));
+        containerd
+            .pull_as(&private.reference(NAME), Some((user, password)))
+            .await?;
+        let asked = rig.upstream.ledger().count();
+        let warm = rig.warm_mirror(containerd.root()).await?;
+        wait::until_true("the registry refuses an anonymous request", || {
+            let requests = rig.upstream.ledger().requests();
+            let mut requests = requests[asked..].iter();
+            requests.any(|one| one.path.contains("/blobs/") && one.status == 401)
         })
         .await?;
-        // It looks again every five seconds.
-        tokio::time::sleep(Duration::from_secs(6)).await;
-        let (own, shared) = held(&up).await.context("metrics")?;
-        ensure!(own == 0.0 && shared == 0.0, "{own}, {shared}");
+
+        // Once this image is offered, the mirror has scanned the folder after the refusal.
+        rig.upstream.guard(TestUpstreamAuth::Open);
+        containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
+        containerd.pull(&public.reference(NAME)).await?;
+        until_offered(&warm, size(public)).await?;
+        until_held(&warm, "nothing else is held", |own, shared| {
+            own + shared < 1e5
+        })
+        .await?;
+        let member = TestMember::join(scene, &rig.cluster.manager, Role::Mirror, "member").await?;
+        for (image, expected) in [(public, 200), (private, 404)] {
+            let path = format!("/v1/tasks/{}/pieces?want=0-0", image.largest()?.digest);
+            let request = Request::get(path)
+                .header("host", "warm")
+                .body(Bytes::new())?;
+            let (status, _) = member.ask(&Port::of(&warm, "pieces")?, request).await?;
+            ensure!(status == expected, "{}: {status}", image.repository);
+        }
+        Ok(())
+    });
+}
+
+fn corrupt(containerd: &Containerd, blob: &TestBlob) -> Result<()> {
+    let file = File::options()
+        .write(true)
+        .open(containerd.blob_file(blob))?;
+    Ok(file.write_all_at(b"corrupt", blob.size / 2)?)
+}
+
+#[test]
+fn a_corrupt_file_reaches_no_client_and_is_reported() {
+    scene::run("runtime_content_corrupt", async |scene| {
+        let rig = RuntimeContentCluster::start(scene).await?;
+        let image = &rig.upstream.images.middle;
+        let containerd = rig.containerd(Release::Trixie, &[image]).await?;
+        let warm = rig.warm_mirror(containerd.root()).await?;
+        until_offered(&warm, size(image)).await?;
+        let layers = image.own_layers()?;
+        // The holder notices the first when it computes the piece hashes. It has those of the second, so the receiver does.
+        let (unhashed, hashed) = (layers[1], layers[2]);
+        let mut first = rig.empty_mirror("first").await?;
+        TestClient::new(&first, NAME)?.blob(image, hashed).await?;
+        first.stop().await?;
+        corrupt(&containerd, unhashed)?;
+        corrupt(&containerd, hashed)?;
+
+        let second = rig.empty_mirror("second").await?;
+        TestClient::new(&second, NAME)?.pull(image).await?;
+        let reported = [unhashed];
+        let withdrawn: u64 = reported.iter().map(|blob| blob.size).sum();
+        let intact = size(image) - withdrawn as f64;
+        until_held(&warm, "it is withdrawn and fetched again", |own, shared| {
+            shared < intact + 1e5 && own + shared >= size(image)
+        })
+        .await?;
+        ensure!(metric(&warm, "darner_store_quarantined_total").await >= Some(1.0));
+        for blob in reported {
+            let (log, digest) = (warm.output(), blob.digest.to_string());
+            let is_report = |line: &str| line.contains("runtime's file") && line.contains(&digest);
+            ensure!(log.lines().any(is_report), "{digest} is not reported");
+            TestClient::new(&warm, NAME)?.blob(image, blob).await?;
+        }
+        Ok(())
+    });
+}
+
+/// A file system in a sparse file. Unmounted when dropped.
+struct LoopDisk(PathBuf);
+
+impl LoopDisk {
+    /// Mounts it as the scene's directory `node`.
+    async fn mount(scene: &Scene, kind: &str) -> Result<Self> {
+        let (file, path) = (scene.path("disk"), scene.make_directory("node")?);
+        File::create(&file)?.set_len(1 << 30)?;
+        let mut mkfs = Command::new(place::required_tool(&format!("mkfs.{kind}"))?);
+        mkfs.arg("-q").arg(&file);
+        process::run(mkfs).await?;
+        let mut mount = Command::new("mount");
+        mount.args(["-o", "loop"]).arg(&file).arg(&path);
+        process::run(mount).await?;
+        Ok(Self(path))
+    }
+
+    /// Leaves 16 MiB free.
+    fn fill(&self) -> Result<()> {
+        let file = File::create(self.0.join("filler"))?;
+        rustix::fs::syncfs(&file)?;
+        let space = statvfs(&self.0)?;
+        let length = space.f_bavail * space.f_frsize - (16 << 20);
+        Ok(fallocate(&file, FallocateFlags::empty(), 0, length)?)
+    }
+}
+
+impl Drop for LoopDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// Whether every extent of the file also belongs to another file.
+async fn shares_blocks(file: &Path) -> Result<bool> {
+    let mut filefrag = Command::new(place::required_tool("filefrag")?);
+    filefrag.arg("-sv").arg(file);
+    let output = String::from_utf8(process::run(filefrag).await?.stdout)?;
+    let extents: Vec<_> = output.lines().filter(|line| line.contains("..")).collect();
+    ensure!(!extents.is_empty(), "{output}");
+    Ok(extents.iter().all(|extent| extent.contains("shared")))
+}
+
+fn keeps_dropped_layers_while_there_is_room(kind: &str, clones: bool) {
+    scene::run(&format!("runtime_content_{kind}"), async |scene| {
+        let rig = RuntimeContentCluster::start(scene).await?;
+        let (large, small) = (&rig.upstream.images.middle, &rig.upstream.images.tiny);
+        let disk = LoopDisk::mount(scene, kind).await?;
+        let containerd = rig.containerd(Release::Bookworm, &[large, small]).await?;
+        let warm = rig.warm_mirror(containerd.root()).await?;
+        until_offered(&warm, size(large) + size(small)).await?;
+        rig.pull_from_cluster(&warm, large).await?;
+        rig.pull_from_cluster(&warm, small).await?;
+
+        let layer = large.largest()?;
+        let original = File::open(containerd.blob_file(layer))?;
+        containerd.remove(large, &large.reference(NAME)).await?;
+        until_held(&warm, "what containerd drops is kept", |own, _| {
+            own >= size(large)
+        })
+        .await?;
+        rig.pull_from_cluster(&rig.empty_mirror("new").await?, large)
+            .await?;
+        let copy = scene
+            .path("node/data/store/blobs/sha256")
+            .join(layer.digest.hex());
+        ensure!(shares_blocks(&copy).await? == clones);
+        drop(original);
+
+        disk.fill()?;
+        until_held(
+            &warm,
+            "only the store's own files are evicted",
+            |own, shared| own == 0.0 && shared >= size(small),
+        )
+        .await?;
+        let path = small.blob_path(small.largest()?);
+        let answer = TestClient::new(&warm, NAME)?.get(&path).await?;
+        ensure!(answer.header(SOURCE)? == "store", "{}", answer.describe());
+        containerd.remove(small, &small.reference(NAME)).await?;
+        until_held(&warm, "the runtime's files are closed", |_, shared| {
+            shared == 0.0
+        })
+        .await?;
+        let (log, digest) = (warm.output(), small.largest()?.digest.to_string());
+        let is_refusal = |line: &str| line.contains("is not kept") && line.contains(&digest);
+        ensure!(log.lines().any(is_refusal), "it was copied to a full disk");
+        Ok(())
+    });
+}
+
+#[test]
+fn dropped_layers_are_copied_on_ext4() {
+    keeps_dropped_layers_while_there_is_room("ext4", false);
+}
+
+#[test]
+fn dropped_layers_are_cloned_on_xfs() {
+    keeps_dropped_layers_while_there_is_room("xfs", true);
+}
+
+#[test]
+fn dropped_layers_are_cloned_on_btrfs() {
+    keeps_dropped_layers_while_there_is_room("btrfs", true);
+}
+
+/// With `darner` and these arguments, only the mirror keeps the layers that the release's containerd pulls.
+async fn discards(
+    rig: &RuntimeContentCluster<'_>,
+    release: Release,
+    node: &Darner,
+    arguments: &[&str],
+) -> Result<()> {
+    let system = System::of(release, Path::new("/etc/hosts"));
+    let name = format!("{release:?}-{}", arguments[0]);
+    let host = ContainerdHost::of(&system, rig.scene, &name).await?;
+    let darner = async |arguments: &[&str]| {
+        let mut command = host.command(&place::darner()?.display().to_string())?;
+        command.args(arguments);
+        process::run(command).await
+    };
+    let (before, mirror) = (tree::read(&host.etc())?, node.url("registry")?);
+    let setup = ["setup", "containerd", "--no-proof", "--mirror", &mirror];
+    match arguments[0].starts_with("--") {
+        true => darner(&[&setup, arguments].concat()).await?,
+        false => {
+            darner(&setup).await?;
+            darner(&[&["setup"], arguments].concat()).await?
+        }
+    };
+    let containerd = host.start().await?;
+    let (image, other) = (&rig.upstream.images.tiny, &rig.upstream.images.multi);
+    containerd.pull(&image.reference(NAME)).await?;
+    // A removal starts containerd's garbage collection.
+    containerd.pull(&other.reference(NAME)).await?;
+    containerd.remove(other, &other.reference(NAME)).await?;
+    let layer = containerd.blob_file(image.largest()?);
+    wait::until_true("containerd discards the layer", || !layer.exists()).await?;
+    ensure!(containerd.has(&image.reference(NAME)).await?);
+    rig.pull_from_cluster(node, image).await?;
+    darner(&["teardown", "containerd"]).await?;
+    ensure!(
+        tree::read(&host.etc())? == before,
+        "files are not as they were"
+    );
+    Ok(())
+}
+
+#[test]
+fn setup_and_the_chart_can_make_containerd_discard_unpacked_layers() {
+    scene::run("runtime_content_discard", async |scene| {
+        let rig = RuntimeContentCluster::start(scene).await?;
+        let mirror = rig.empty_mirror("mirror").await?;
+        for release in Release::ALL {
+            for arguments in [
+                &["--discard-unpacked-layers"][..],
+                &["discard-layers", "true"],
+            ] {
+                let outcome = discards(&rig, release, &mirror, arguments).await;
+                outcome.with_context(|| format!("{release:?}, {arguments:?}"))?;
+            }
+        }
         Ok(())
     });
 }
