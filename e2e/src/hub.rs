@@ -10,10 +10,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -24,7 +25,6 @@ use futures_util::StreamExt as _;
 use http::{HeaderMap, Method, StatusCode, header};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use sha2::Digest as _;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
@@ -44,13 +44,18 @@ pub const DATASET: &str = "team/data";
 pub const TOKEN: &str = "hf_canary5ecre7";
 /// The largest file of each repository.
 pub const WEIGHTS: &str = "model.safetensors";
+/// A small file of several pieces, which has only a git hash.
+pub const VOCABULARY: &str = "vocab.bin";
+/// The commit of the branch `main`.
+pub const COMMIT: &str = "1110a243fdf4706b3f48f1d95db1a4f5529b4d41";
+/// A second branch and its commit, with the same files.
+pub const BRANCH: (&str, &str) = ("v2", "2220a243fdf4706b3f48f1d95db1a4f5529b4d42");
 /// The path of models on a node.
 pub const PATH: &str = "/hf";
 /// The versions of `huggingface_hub` that `e2e/install` installs: a current one, and one that is
 /// two years old.
 pub const CLIENTS: [&str; 2] = ["2.8.0", "0.27.0"];
 
-const COMMIT: &str = "1110a243fdf4706b3f48f1d95db1a4f5529b4d41";
 const CHALLENGE: (&str, &str) = (
     "www-authenticate",
     "Bearer realm=\"Authentication required\", charset=\"UTF-8\"",
@@ -79,6 +84,10 @@ struct HubState {
     rate: AtomicU64,
     /// The number of requests to answer before the others get 429.
     allowed: Mutex<Option<u64>>,
+    /// Whether requests get no response.
+    hangs: AtomicBool,
+    /// Whether the last byte of each response with a file is wrong.
+    corrupts: AtomicBool,
     seen: Mutex<Vec<HubRequest>>,
     sent: Mutex<BTreeMap<&'static str, u64>>,
 }
@@ -115,6 +124,7 @@ impl ModelHub {
             ("empty.txt", Bytes::new()),
             ("onnx/model.onnx", noise(2 << 20, 5)),
             ("tokenizer/words in use.txt", Bytes::from_static(b"a\nb\n")),
+            (VOCABULARY, noise(700 << 10, 3)),
             (WEIGHTS, noise(24 << 20, 7)),
         ]);
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -165,6 +175,25 @@ impl ModelHub {
     /// Answers this many more requests, and later ones with 429.
     pub fn allow(&self, requests: u64) {
         *self.state.allowed.lock() = Some(requests);
+    }
+
+    /// Stops responding to requests.
+    pub fn hang(&self) {
+        self.state.hangs.store(true, Ordering::Relaxed);
+    }
+
+    /// Sets whether files are sent with a wrong byte.
+    pub fn corrupt(&self, corrupts: bool) {
+        self.state.corrupts.store(corrupts, Ordering::Relaxed);
+    }
+
+    /// The key by which nodes know a file.
+    pub fn key(&self, path: &str) -> Result<Digest> {
+        let content = self.content(path)?;
+        Ok(match content.len() >= LARGE {
+            true => Digest::sha256(&content),
+            false => Digest::git_blob(&git_hash(&content), content.len() as u64)?,
+        })
     }
 
     /// The content of a file.
@@ -238,9 +267,10 @@ impl ModelHub {
         Ok(cluster)
     }
 
-    /// Adds this hub to the settings.
+    /// Adds this hub to the settings. Branches are soon stale, so that tests meet the hub's failures.
     pub fn known_to(&self, settings: TestSettings) -> TestSettings {
-        settings.upstream(darner_proto::hub::REGISTRY, &self.url())
+        let settings = settings.upstream(darner_proto::hub::REGISTRY, &self.url());
+        settings.of_upstream("tag_ttl", "1s")
     }
 }
 
@@ -289,17 +319,16 @@ fn listener() -> Result<std::net::TcpListener> {
     Ok(listener)
 }
 
-/// The hash that git uses for a file. The tests do not depend on its value.
+/// The hash that git uses for a file.
 fn git_hash(content: &[u8]) -> String {
-    let mut hasher = sha2::Sha256::new();
-    hasher.update(format!("blob {}\0", content.len()));
-    hasher.update(content);
-    let hex: Vec<_> = hasher
-        .finalize()
+    let object = [format!("blob {}\0", content.len()).as_bytes(), content].concat();
+    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, &object);
+    let hex: Vec<_> = hash
+        .as_ref()
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    hex.concat()[..40].to_owned()
+    hex.concat()
 }
 
 fn answer(status: u16, headers: &[(&str, &str)], body: impl Into<Body>) -> Response {
@@ -323,6 +352,9 @@ fn json_answer(headers: &[(&str, &str)], value: &Value) -> Response {
 async fn of_hub(State(state): State<Arc<HubState>>, request: Request) -> Response {
     if let Some(refusal) = state.note(&request) {
         return refusal;
+    }
+    if state.hangs.load(Ordering::Relaxed) {
+        return std::future::pending().await;
     }
     let path = percent_encoding::percent_decode_str(request.uri().path());
     let path = path.decode_utf8_lossy().into_owned();
@@ -358,8 +390,8 @@ async fn of_storage(State(state): State<Arc<HubState>>, request: Request) -> Res
     let hash = request.uri().path().trim_start_matches('/');
     let mut files = state.files.iter();
     let file = files.find(|(path, _)| state.hashes[*path] == hash);
-    let shows = request.headers().contains_key(header::AUTHORIZATION);
-    let may_read = is_signed && !shows && *request.method() == Method::GET;
+    let has_token = request.headers().contains_key(header::AUTHORIZATION);
+    let may_read = is_signed && !has_token && *request.method() == Method::GET;
     match file.filter(|_| may_read) {
         Some((file, content)) => {
             let asked = (request.method(), request.headers());
@@ -371,8 +403,9 @@ async fn of_storage(State(state): State<Arc<HubState>>, request: Request) -> Res
 
 /// The answer to clients without access to a model.
 fn refused(name: &str, request: &Request) -> Option<Response> {
-    let shown = request.headers().get(header::AUTHORIZATION);
-    let is_known = shown.is_some_and(|shown| *shown == format!("Bearer {TOKEN}"));
+    let authorization = request.headers().get(header::AUTHORIZATION);
+    let is_known =
+        authorization.is_some_and(|authorization| *authorization == format!("Bearer {TOKEN}"));
     let headers = [("x-error-code", "GatedRepo"), CHALLENGE];
     let refusal = || answer(401, &headers, "Access to the model is restricted.");
     (name == GATED && !is_known).then(refusal)
@@ -409,9 +442,11 @@ impl HubState {
         let query = request.uri().query().unwrap_or_default();
         let asked = rest.trim_start_matches('/');
         let revision = asked.strip_prefix("revision/").unwrap_or(asked);
+        let is_second = [BRANCH.0, BRANCH.1].contains(&revision);
         match revision {
             _ if asked.starts_with("tree/") => self.tree(host(request), (path, query)),
-            "" | "main" | COMMIT => {
+            _ if is_second || ["", "main", COMMIT].contains(&revision) => {
+                let commit = if is_second { BRANCH.1 } else { COMMIT };
                 let files = self.files.keys();
                 let files: Vec<_> = files.map(|path| json!({"rfilename": path})).collect();
                 let gated = match name {
@@ -421,7 +456,7 @@ impl HubState {
                 // A different number each time, as on the real hub.
                 let downloads = self.signed.fetch_add(1, Ordering::Relaxed);
                 let about = json!({
-                    "id": name, "modelId": name, "sha": COMMIT, "private": false, "gated": gated,
+                    "id": name, "modelId": name, "sha": commit, "private": false, "gated": gated,
                     "disabled": false, "tags": [], "downloads": downloads, "likes": 1,
                     "siblings": files,
                 });
@@ -538,7 +573,12 @@ impl HubState {
             let last = last.parse().unwrap_or(size - 1).min(size - 1);
             first..last + 1
         });
-        let bytes = content.slice(part.clone().unwrap_or(0..size));
+        let mut bytes = content.slice(part.clone().unwrap_or(0..size));
+        if self.corrupts.load(Ordering::Relaxed)
+            && let Some((last, rest)) = bytes.split_last()
+        {
+            bytes = [rest, &[!last]].concat().into();
+        }
         let length = bytes.len();
         let state = self.clone();
         let chunks = futures_util::stream::unfold(bytes, move |mut left| {
@@ -562,12 +602,12 @@ impl HubState {
             false => Body::from_stream(chunks.boxed()),
         };
         let mut response = answer(if part.is_some() { 206 } else { 200 }, headers, body);
-        let told = response.headers_mut();
-        told.insert(header::CONTENT_LENGTH, length.into());
+        let response_headers = response.headers_mut();
+        response_headers.insert(header::CONTENT_LENGTH, length.into());
         if let Some(part) = part {
             let range = format!("bytes {}-{}/{size}", part.start, part.end - 1);
             if let Ok(range) = range.parse() {
-                told.insert(header::CONTENT_RANGE, range);
+                response_headers.insert(header::CONTENT_RANGE, range);
             }
         }
         response

@@ -1,15 +1,18 @@
-//! The keys of content: a digest as the OCI image specification writes it or, for a file whose
-//! digest is unknown until all of it was read, a hash of its URL and version (see [`crate::file`]).
+//! The keys of content: a digest as the OCI image specification writes it, or the key of a file
+//! that has none. That key holds the file's git blob hash if it is known ([`Digest::git_blob`]),
+//! and else a hash of its URL and version (see [`crate::file`]).
 
 use std::fmt;
 use std::str::FromStr;
 
-use aws_lc_rs::digest::{Context, SHA256, SHA512};
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA512};
 use sha2::Digest as _;
 
 use crate::invalid::Invalid;
 
 const HEX: &[u8; 16] = b"0123456789abcdef";
+/// Starts the key of a git blob. Its size follows in four bytes, then its SHA-1.
+const GIT_BLOB: [u8; 8] = *b"git blob";
 
 /// The key of a content. The OCI image specification registers no digest weaker than sha256.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -18,9 +21,10 @@ pub enum Digest {
     Sha256([u8; 32]),
     /// `sha512:` and 128 lower-case hex digits.
     Sha512([u8; 64]),
-    /// One version of the file at a URL, written `file:` and 64 hex digits. It says nothing about
-    /// the bytes, which are checked by signed piece hashes. No client, manifest or registry can
-    /// name content this way.
+    /// A file without such a digest, written `file:` and 64 hex digits: a
+    /// [git blob](Digest::git_blob), or one version of the file at a URL. The latter says nothing
+    /// about the bytes, which are checked by signed piece hashes. No client, manifest or registry
+    /// can name it.
     File([u8; 32]),
 }
 
@@ -34,7 +38,11 @@ pub enum Digest {
 /// That needs our own sha256 in `unsafe` code, and saves a tenth on nodes that always receive two
 /// blobs at once.
 #[derive(Clone)]
-pub struct Hasher(Context);
+pub struct Hasher {
+    context: Context,
+    /// The expected size of a git blob, which git hashes before the bytes.
+    git_size: Option<u32>,
+}
 
 /// Bytes that are loaded into the cache before they are hashed. A hash waits for one cache line
 /// after the other; a plain read loads many at once. For bytes outside the caches, sha256 takes
@@ -47,6 +55,31 @@ impl Digest {
         Self::Sha256(sha2::Sha256::digest(bytes).into())
     }
 
+    /// The key of `size` bytes with this git object ID. It is verified like a digest. It has the
+    /// form of a file's key, which all versions of the protocol and the store accept.
+    pub fn git_blob(hex: &str, size: u64) -> Result<Self, Invalid> {
+        let size =
+            u32::try_from(size).map_err(|_| Invalid::new("git blob", "has 4 GiB or more"))?;
+        Ok(Self::of_git_hash(&parse_hex::<20>(hex)?, size))
+    }
+
+    fn of_git_hash(sha1: &[u8], size: u32) -> Self {
+        let mut key = [0; 32];
+        key[..8].copy_from_slice(&GIT_BLOB);
+        key[8..12].copy_from_slice(&size.to_be_bytes());
+        key[12..].copy_from_slice(sha1);
+        Self::File(key)
+    }
+
+    /// The size in the key of a git blob; `None` for all other keys.
+    fn git_size(&self) -> Option<u32> {
+        let Self::File(key) = self else {
+            return None;
+        };
+        let size = key.strip_prefix(&GIT_BLOB)?.first_chunk()?;
+        Some(u32::from_be_bytes(*size))
+    }
+
     pub fn algorithm(&self) -> &'static str {
         match self {
             Self::Sha256(_) => "sha256",
@@ -55,18 +88,18 @@ impl Digest {
         }
     }
 
-    /// False for the key of a file.
+    /// False for the key of a URL.
     pub fn is_of_content(&self) -> bool {
-        !matches!(self, Self::File(_))
+        !matches!(self, Self::File(_)) || self.git_size().is_some()
     }
 
-    /// Whether content with the digest `found` can be stored under this key. The key of a file
+    /// Whether content with the digest `found` can be stored under this key. The key of a URL
     /// admits any digest, since only its pieces can be checked.
     pub fn admits(&self, found: &Self) -> bool {
         !self.is_of_content() || self == found
     }
 
-    /// Parses a digest or the key of a file. Input from outside the cluster uses [`str::parse`],
+    /// Parses a digest or the key of a URL. Input from outside the cluster uses [`str::parse`],
     /// which refuses the latter.
     pub fn parse_key(text: &str) -> Result<Self, Invalid> {
         let (algorithm, hex) = text
@@ -107,15 +140,18 @@ impl Digest {
         }
     }
 
-    /// A hasher of this digest's algorithm; for a file, of sha256.
+    /// A hasher of this digest's algorithm; for the key of a URL, of sha256.
     pub fn hasher(&self) -> Hasher {
-        match self {
-            Self::Sha256(_) | Self::File(_) => Hasher(Context::new(&SHA256)),
-            Self::Sha512(_) => Hasher(Context::new(&SHA512)),
-        }
+        let git_size = self.git_size();
+        let algorithm = match self {
+            Self::File(_) if git_size.is_some() => &SHA1_FOR_LEGACY_USE_ONLY,
+            Self::Sha256(_) | Self::File(_) => &SHA256,
+            Self::Sha512(_) => &SHA512,
+        };
+        Hasher::new(Context::new(algorithm), git_size)
     }
 
-    /// Always false for the key of a file.
+    /// Always false for the key of a URL.
     pub fn matches(&self, bytes: &[u8]) -> bool {
         let mut hasher = self.hasher();
         hasher.update(bytes);
@@ -148,16 +184,26 @@ impl Digest {
 }
 
 impl Hasher {
+    fn new(mut context: Context, git_size: Option<u32>) -> Self {
+        if let Some(size) = git_size {
+            context.update(format!("blob {size}\0").as_bytes());
+        }
+        Self { context, git_size }
+    }
+
     pub fn update(&mut self, bytes: &[u8]) {
         for part in bytes.chunks(PREFETCH) {
             let lines = part.iter().step_by(CACHE_LINE);
             std::hint::black_box(lines.fold(0, |all, byte| all ^ byte));
-            self.0.update(part);
+            self.context.update(part);
         }
     }
 
     pub fn finish(self) -> Digest {
-        let hash = self.0.finish();
+        let hash = self.context.finish();
+        if let Some(size) = self.git_size {
+            return Digest::of_git_hash(hash.as_ref(), size);
+        }
         match <[u8; 32]>::try_from(hash.as_ref()) {
             Ok(hash) => Digest::Sha256(hash),
             Err(_) => {
@@ -170,13 +216,13 @@ impl Hasher {
 
     /// A new hasher of the same algorithm.
     pub fn anew(&self) -> Self {
-        Self(Context::new(self.0.algorithm()))
+        Self::new(Context::new(self.context.algorithm()), self.git_size)
     }
 }
 
 impl fmt::Debug for Hasher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Hasher({:?})", self.0.algorithm())
+        write!(f, "Hasher({:?})", self.context.algorithm())
     }
 }
 

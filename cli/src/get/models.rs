@@ -57,8 +57,12 @@ fn file(commit: &Revision, entry: &Value) -> Result<ListedTreeFile, GetError> {
     if !is_plain {
         return Err(GetError::Name);
     }
-    let hash = entry["lfs"]["oid"].as_str();
-    let digest = hash.and_then(|hash| Digest::from_hex("sha256", hash).ok());
+    let digest = match (&entry["lfs"], entry["oid"].as_str(), entry["size"].as_u64()) {
+        (Value::Null, Some(hash), Some(size)) => Digest::git_blob(hash, size).ok(),
+        (large, ..) => large["oid"]
+            .as_str()
+            .and_then(|hash| Digest::from_hex("sha256", hash).ok()),
+    };
     Ok(ListedTreeFile {
         url: url(&commit.file(path))?,
         path: path.into(),
@@ -114,12 +118,12 @@ fn token() -> Option<HeaderValue> {
         let home = set("HF_HOME").map(PathBuf::from);
         home.or_else(|| Some(cache?.join("huggingface")))
     };
-    let kept = || {
+    let stored = || {
         let path = set("HF_TOKEN_PATH").map(PathBuf::from);
         let path = path.or_else(|| Some(home()?.join("token")))?;
         std::fs::read_to_string(path).ok().map(OsString::from)
     };
-    let token = named().or_else(kept)?.into_string().ok()?;
+    let token = named().or_else(stored)?.into_string().ok()?;
     let mut header = HeaderValue::try_from(format!("Bearer {}", token.trim())).ok()?;
     header.set_sensitive(true);
     (!token.trim().is_empty()).then_some(header)

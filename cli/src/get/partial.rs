@@ -345,19 +345,7 @@ impl PartialGetFile {
     /// Leaves the existing output unchanged, and returns its digest.
     pub(super) async fn leave(mut self) -> Result<Digest, GetError> {
         self.forget();
-        blocking(move || {
-            let mut hasher = self.hasher;
-            let failed = || GetError::file(&self.output, "read");
-            let mut file = File::open(&self.output).map_err(failed())?;
-            let mut buffer = vec![0; 1 << 20];
-            loop {
-                match file.read(&mut buffer).map_err(failed())? {
-                    0 => return Ok(hasher.finish()),
-                    read => hasher.update(&buffer[..read]),
-                }
-            }
-        })
-        .await
+        blocking(move || digest_of(&self.output, self.hasher)).await
     }
 
     fn finish_now(
@@ -398,6 +386,19 @@ impl PartialGetFile {
         // Best effort: some file systems cannot sync a directory, and do not need to.
         let _ = File::open(directory_of(&self.output)).and_then(|directory| directory.sync_all());
         Ok(found)
+    }
+}
+
+/// Hashes a file. Blocks.
+pub(super) fn digest_of(path: &Path, mut hasher: Hasher) -> Result<Digest, GetError> {
+    let failed = || GetError::file(path, "read");
+    let mut file = File::open(path).map_err(failed())?;
+    let mut buffer = vec![0; 1 << 20];
+    loop {
+        match file.read(&mut buffer).map_err(failed())? {
+            0 => return Ok(hasher.finish()),
+            read => hasher.update(&buffer[..read]),
+        }
     }
 }
 

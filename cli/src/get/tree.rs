@@ -14,6 +14,7 @@ use reqwest::Url;
 
 use super::listing::{ListingEntry, entries};
 use super::objects::SCHEMES;
+use super::partial::digest_of;
 use super::progress::FileProgress;
 use super::source::{GetClient, GetConditions, GetSource};
 use super::{GetArgs, GetError, GetRequest, GetTarget, blocking, file};
@@ -273,7 +274,12 @@ async fn one(
         dated: true,
         may_be_page: is_object || is_page || found.maybe_page,
     };
-    let digest = file(client, &wanted, progress).await?;
+    let mut digest = file(client, &wanted, progress).await?;
+    // It was verified by its git hash, but the output lists the SHA-256 of all files.
+    if matches!(digest, Digest::File(_)) {
+        let (path, sha256) = (output.clone(), Digest::sha256(b"").hasher());
+        digest = blocking(move || digest_of(&path, sha256)).await?;
+    }
     progress.one_done();
     Ok(digest)
 }

@@ -2,13 +2,17 @@
 
 use std::path::PathBuf;
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds, up_settings};
 use darner_e2e::darner::Darner;
 use darner_e2e::getting;
 use darner_e2e::hostile::{MaliciousPeer, PeerFault};
-use darner_e2e::hub::{self, CLIENTS, DATASET, GATED, MODEL, ModelHub, PATH, TOKEN, WEIGHTS};
+use darner_e2e::hub::{
+    self, BRANCH, CLIENTS, COMMIT, DATASET, GATED, MODEL, ModelHub, PATH, TOKEN, VOCABULARY,
+    WEIGHTS,
+};
 use darner_e2e::image::TestBlob;
 use darner_e2e::operator::{ask, told};
 use darner_e2e::preheating::{operated, sum};
@@ -21,8 +25,7 @@ use futures_util::future::try_join_all;
 use reqwest::Method;
 
 const SNAPSHOT: &str = "import sys, huggingface_hub as hub\n\
-    kind = (sys.argv[2:] + ['model'])[0]\n\
-    print(hub.snapshot_download(sys.argv[1], repo_type=kind))";
+    print(hub.snapshot_download(sys.argv[1], **dict(pair.split('=') for pair in sys.argv[2:])))";
 
 /// A download of all files of `repository` through a node.
 fn snapshot(scene: &Scene, node: &Darner, version: &str, repository: &str) -> Result<Command> {
@@ -67,13 +70,93 @@ fn a_model_is_read_from_the_hub_once_and_served_while_the_hub_is_down() {
         everywhere(scene, &hub, &cluster).await?;
         hub.read_once()?;
         hub.kill();
-        // A client without anything of it, by its branch.
+        // Clients with an empty cache, by the branch and by the commit.
         let node = &cluster.mirrors[0];
-        for version in CLIENTS {
+        for (version, revision) in CLIENTS.into_iter().zip(["main", COMMIT]) {
             let mut download = snapshot(scene, node, version, MODEL)?;
             download.env("HF_HOME", scene.make_directory(format!("later-{version}"))?);
+            download.arg(format!("revision={revision}"));
             complete(&hub, download).await?;
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn files_that_revisions_and_repositories_share_are_read_and_stored_once() {
+    scene::run("models_shared", async |scene| {
+        let hub = ModelHub::start()?;
+        let cluster = hub.cluster(scene, seeds(0).mirrors(2)).await?;
+        let [first, second] = &cluster.mirrors[..] else {
+            anyhow::bail!("not two mirrors");
+        };
+        complete(&hub, snapshot(scene, first, CLIENTS[0], MODEL)?).await?;
+        let mut branch = snapshot(scene, second, CLIENTS[0], MODEL)?;
+        branch.arg(format!("revision={}", BRANCH.0));
+        let directory = complete(&hub, branch).await?;
+        ensure!(directory.ends_with(BRANCH.1), "{directory:?}");
+        let mut dataset = snapshot(scene, second, CLIENTS[1], DATASET)?;
+        dataset.arg("repo_type=dataset");
+        complete(&hub, dataset).await?;
+        hub.read_once()?;
+        let stored = second.metrics().await?.sum("darner_store_bytes", "");
+        let twice = hub.size() + hub.content(VOCABULARY)?.len() as u64;
+        ensure!(stored > 0.0 && stored < twice as f64, "{stored} bytes");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_model_is_served_while_the_hub_hangs() {
+    scene::run("models_hanging", async |scene| {
+        let hub = ModelHub::start()?;
+        let cluster = hub.cluster(scene, seeds(1).mirrors(2)).await?;
+        let first = snapshot(scene, &cluster.mirrors[0], CLIENTS[0], MODEL)?;
+        complete(&hub, first).await?;
+        hub.hang();
+        let before = hub.seen().len();
+        let url = format!(
+            "{}{PATH}/api/models/{MODEL}",
+            cluster.seeds[0].url("registry")?
+        );
+        // Once the branch is stale, the seed waits for the hub.
+        let client = reqwest::Client::builder().no_proxy().build()?;
+        while hub.seen().len() == before {
+            client.get(&url).send().await?.error_for_status()?;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let second = snapshot(scene, &cluster.mirrors[1], CLIENTS[1], MODEL)?;
+        complete(&hub, second).await.map(drop)
+    });
+}
+
+#[test]
+fn wrong_bytes_of_the_hub_reach_no_client() {
+    scene::run("models_corrupt", async |scene| {
+        let hub = ModelHub::start()?;
+        let node = one(scene, &hub).await?;
+        let client = reqwest::Client::builder().no_proxy().build()?;
+        let base = format!("{}{PATH}/{MODEL}/resolve/main", node.url("registry")?);
+        let read = async |path: &str| {
+            let response = client.get(format!("{base}/{path}")).send().await?;
+            response.error_for_status()?.bytes().await
+        };
+        let paths = ["config.json", VOCABULARY, "onnx/model.onnx"];
+        hub.corrupt(true);
+        for path in paths {
+            ensure!(read(path).await.is_err(), "{path} was served");
+            ensure!(hub.sent(path) > 0, "{path} was not read");
+        }
+        hub.corrupt(false);
+        for path in paths {
+            ensure!(read(path).await? == hub.content(path)?, "{path} differs");
+        }
+        // A file that the cluster lacks gets the hub's own refusal.
+        hub.allow(0);
+        let limited = client.get(format!("{base}/README.md")).send().await?;
+        ensure!(limited.status() == 429, "{limited:?}");
+        ensure!(limited.headers()["retry-after"] == "30", "{limited:?}");
+        limited.bytes().await?;
         Ok(())
     });
 }
@@ -92,9 +175,9 @@ fn downloads_continue_when_the_hub_goes_down_or_refuses() {
         let home = scene.make_directory("last")?;
         last.env("HF_HOME", &home);
         let name = MODEL.replace('/', "--");
-        let begun = home.join(format!("hub/models--{name}/refs/main"));
+        let reference = home.join(format!("hub/models--{name}/refs/main"));
         let goes = async {
-            wait::until_true("the last download to begin", || begun.exists()).await?;
+            wait::until_true("the last download to begin", || reference.exists()).await?;
             hub.kill();
             Ok(())
         };
@@ -122,15 +205,26 @@ fn a_gated_model_is_served_only_to_authorised_clients() {
                 );
                 refused.envs(token.map(|token| ("HF_TOKEN", token)));
                 let output = finish(refused).await?;
-                let said = String::from_utf8_lossy(&output.stderr).into_owned();
+                let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
                 ensure!(
-                    !output.status.success() && said.contains("GatedRepoError"),
-                    "{said}"
+                    !output.status.success() && stderr.contains("GatedRepoError"),
+                    "{stderr}"
                 );
             }
         }
-        let size = hub.content(WEIGHTS)?.len() as u64;
-        ensure!(hub.sent(WEIGHTS) == size, "{} bytes", hub.sent(WEIGHTS));
+        // The hub itself gives the other small files to clients without a token.
+        for path in [WEIGHTS, VOCABULARY, "config.json"] {
+            let size = hub.content(path)?.len() as u64;
+            ensure!(hub.sent(path) == size, "{path}: {} bytes", hub.sent(path));
+            // Its hash opens it neither in the gated repository nor as a file.
+            let (node, key) = (cluster.mirrors[0].url("registry")?, hub.key(path)?);
+            let name = format!("huggingface.co/models/team--1/gated--1/{COMMIT}");
+            let client = reqwest::Client::builder().no_proxy().build()?;
+            for (rest, status) in [(format!("v2/{name}/blobs"), 401), ("file".to_owned(), 404)] {
+                let refused = client.get(format!("{node}/{rest}/{key}")).send().await?;
+                ensure!(refused.status() == status, "{path}: {refused:?}");
+            }
+        }
         scene.holds_none_of("", &[TOKEN])
     });
 }
@@ -144,14 +238,16 @@ fn wrong_bytes_of_a_peer_reach_no_client() {
         complete(&hub, first).await?;
         let honest = cluster.seeds[0].address("pieces")?;
         let scheduler = cluster.scheduler.url("scheduler")?;
-        let content = hub.content(WEIGHTS)?;
-        let weights = TestBlob {
-            digest: Digest::sha256(&content),
-            size: content.len() as u64,
-            media_type: String::new(),
-        };
-        let liar =
-            MaliciousPeer::start(PeerFault::WrongBytes, &scheduler, honest, &[weights]).await?;
+        let mut blobs = Vec::new();
+        for path in [WEIGHTS, VOCABULARY] {
+            let blob = TestBlob {
+                digest: hub.key(path)?,
+                size: hub.content(path)?.len() as u64,
+                media_type: String::new(),
+            };
+            blobs.push(blob);
+        }
+        let liar = MaliciousPeer::start(PeerFault::WrongBytes, &scheduler, honest, &blobs).await?;
         let second = snapshot(scene, &cluster.mirrors[1], CLIENTS[0], MODEL)?;
         complete(&hub, second).await?;
         ensure!(liar.asked() > 0, "the liar was never asked");
@@ -167,7 +263,7 @@ fn datasets_ranges_and_other_hub_requests_work() {
         let base = format!("{}{PATH}", node.url("registry")?);
         for version in CLIENTS {
             let mut download = snapshot(scene, &node, version, DATASET)?;
-            download.arg("dataset");
+            download.arg("repo_type=dataset");
             complete(&hub, download).await?;
             // As the library of datasets reads.
             let mut files = hub::python(scene, version, &node)?;
@@ -202,6 +298,12 @@ fn datasets_ranges_and_other_hub_requests_work() {
                 ensure!(part.bytes().await? == content[5..10], "another part");
             }
         }
+        let small = client.get(format!("{base}/{MODEL}/resolve/main/{VOCABULARY}"));
+        let rest = small.header("range", "bytes=300000-").send().await?;
+        ensure!(
+            rest.bytes().await? == hub.content(VOCABULARY)?[300_000..],
+            "another part"
+        );
         // Pods use a listener that serves nothing else.
         let for_pods = node.url("models")?;
         let file = format!("{for_pods}{PATH}/{MODEL}/resolve/main/{WEIGHTS}");
@@ -253,12 +355,23 @@ fn all_files_of_a_model_come_without_the_hubs_own_tools() {
     scene::run("models_get", async |scene| {
         let hub = ModelHub::start()?;
         let node = one(scene, &hub).await?;
-        for (model, token) in [(MODEL, ""), (GATED, TOKEN)] {
-            let directory = scene.path(model);
+        // As `hf auth login` stores it.
+        std::fs::write(scene.make_directory("login")?.join("token"), TOKEN)?;
+        for (model, token, home) in [
+            (MODEL, "", "none"),
+            (GATED, TOKEN, "none"),
+            (GATED, "", "login"),
+        ] {
+            let directory = scene.path(format!("{model}-{home}"));
             let mut get = getting::get(&node, &format!("hf://{model}@main"), &directory)?;
             get.arg("--only-mirror").env("HF_TOKEN", token);
-            get.env("HF_HOME", scene.path("none"));
-            run(get).await?;
+            get.env("HF_HOME", scene.path(home));
+            let listed = getting::printed(&run(get).await?);
+            let line = format!(
+                "{}  {VOCABULARY}",
+                Digest::sha256(&hub.content(VOCABULARY)?)
+            );
+            ensure!(listed.contains(&line), "{listed}");
             hub.is_in(&directory)?;
         }
         let mut refused = getting::get(&node, &format!("hf://{GATED}"), &scene.path("refused"))?;
@@ -272,6 +385,7 @@ fn all_files_of_a_model_come_without_the_hubs_own_tools() {
 
 /// A small model of the Hub itself, where this machine reaches it.
 #[test]
+#[ignore = "needs a network; ./test runs it in a step of its own"]
 fn a_model_of_the_real_hub() {
     const REAL: &str = "sentence-transformers/all-MiniLM-L6-v2";
     const LOAD: &str = "import sys, huggingface_hub as hub\n\

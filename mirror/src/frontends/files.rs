@@ -126,17 +126,6 @@ impl FileFront {
         answered.unwrap_or_else(|refusal| self.refused(request, refusal))
     }
 
-    /// Answers with a version that is known, without a request to the host.
-    pub(crate) async fn known(
-        &self,
-        request: &FileRequest<'_>,
-        version: FileVersion,
-        outlet: &BodyOutlet,
-    ) -> Response<Body> {
-        let shared = self.shared(request, (version, &self.tasks), outlet).await;
-        shared.unwrap_or_else(|refusal| self.refused(request, refusal))
-    }
-
     pub(crate) async fn forward(
         &self,
         request: &FileRequest<'_>,

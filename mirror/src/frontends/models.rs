@@ -8,8 +8,7 @@
 //!                  |
 //!             its manifest: public, or read with the client's token --(none)--> passed on
 //!                  |--> lists of files and metadata: answered from the manifest
-//!                  |--> a file with a SHA-256: served as a blob of the repository
-//!                  '--> any other file: by its URL, see [`crate::frontends::files`]
+//!                  '--> a file: served as a blob of the repository
 //! ```
 //!
 //! So whatever cannot be shared gets the hub's own response, including refusals.
@@ -43,13 +42,12 @@ use crate::cache::{LazyCache, expiring_cache, lazy_cache};
 use crate::content::access::grants::AccessStep;
 use crate::content::access::proof;
 use crate::content::names::LookupAnswer;
-use crate::frontends::files::version::FileVersion;
 use crate::frontends::files::{FileRefusal, FileRequest, is_known};
 use crate::frontends::registry::{RegistryFrontHandle, RegistryListener};
 use crate::http_server::{self, BodyOutlet, ListenMetrics};
 use crate::sources::upstream::Upstream;
-use crate::sources::upstream::files::{FILE_HEADERS_TIMEOUT, Files};
-use crate::sources::upstream::hub::listing::{File, HubListing};
+use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
+use crate::sources::upstream::hub::listing::{HubFile, HubListing};
 use request::{ModelObject, ModelRequest};
 
 const PATH: &str = "/hf";
@@ -78,7 +76,7 @@ pub(crate) struct ModelsFront {
 struct KnownRevision {
     source: Source,
     commit: Arc<str>,
-    files: Arc<HashMap<String, File>>,
+    files: Arc<HashMap<String, HubFile>>,
     manifest: Bytes,
     is_public: bool,
 }
@@ -87,6 +85,8 @@ struct ModelCall<'a> {
     models: &'a ModelsFront,
     images: &'a RegistryFrontHandle,
     hub: &'a Upstream,
+    /// The request's URL at the hub.
+    url: &'a Url,
     head: &'a Parts,
     outlet: &'a BodyOutlet,
     deadline: Instant,
@@ -196,16 +196,17 @@ impl ModelsFront {
             models: self,
             images,
             hub,
+            url: &url,
             head: &head,
             outlet,
             deadline: Instant::now() + images.first_byte_timeout(),
         };
         let has_body = !http_body::Body::is_end_stream(&body);
         let mut body = has_body.then(|| Body::new(body));
-        let question = request::parse(&head.method, path, query);
-        if let Some(question) = &question {
+        let parsed = request::parse(&head.method, path, query);
+        if let Some(parsed) = &parsed {
             let mut named = Vec::new();
-            if question.object == ModelObject::Paths {
+            if parsed.object == ModelObject::Paths {
                 let form = body.take().unwrap_or_default();
                 let Ok(form) = axum::body::to_bytes(form, MAX_PATHS).await else {
                     let message = "the list of paths was not received, or is larger than 1 MiB";
@@ -214,13 +215,13 @@ impl ModelsFront {
                 named = request::paths(&form);
                 body = Some(Body::from(form));
             }
-            match call.held(question, &named).await {
+            match call.held(parsed, &named).await {
                 Ok(Some(answer)) => return answer,
                 Ok(None) => {}
                 Err(refusal) => return refusal.into_response(),
             }
         }
-        call.pass(&url, body).await
+        call.pass(body).await
     }
 }
 
@@ -228,10 +229,10 @@ impl ModelCall<'_> {
     /// The response, if it can be given from cached or shared content.
     async fn held(
         &self,
-        question: &ModelRequest,
+        parsed: &ModelRequest,
         named: &[String],
     ) -> Result<Option<Response<Body>>, FileRefusal> {
-        let ModelRequest { revision, object } = question;
+        let ModelRequest { revision, object } = parsed;
         let Some(mut known) = self.known(revision).await? else {
             return Ok(None);
         };
@@ -243,9 +244,8 @@ impl ModelCall<'_> {
             }
         }
         if let ModelObject::File(path) = object {
-            let commit = revision.at(&known.commit);
             return match known.files.get(path) {
-                Some(file) => self.file(&known, (&commit, path), file).await,
+                Some(file) => self.file(&known, file).await,
                 None => Ok(Some(answers::no_entry(&known.commit))),
             };
         }
@@ -280,29 +280,29 @@ impl ModelCall<'_> {
             return Err(blocked());
         }
         let ModelsFront { known, not_public } = self.models;
-        let shown = self.shown();
-        for shown in [None, shown.cloned()] {
-            if let Some(known) = known.get(&(source.clone(), shown)).await {
+        let authorization = self.authorization();
+        for authorization in [None, authorization.cloned()] {
+            if let Some(known) = known.get(&(source.clone(), authorization)).await {
                 return Ok(Some(known));
             }
         }
         let mut found = None;
-        if shown.is_none() || !not_public.contains_key(&source) {
+        if authorization.is_none() || !not_public.contains_key(&source) {
             found = self.public(&source).await;
         }
         let is_public = found.is_some();
-        if let (None, Some(shown)) = (&found, shown) {
-            found = self.own(&source, shown).await;
+        if let (None, Some(authorization)) = (&found, authorization) {
+            found = self.own(&source, authorization).await;
         }
         let read = found.and_then(|manifest| KnownRevision::read(&source, manifest, is_public));
         if let Some(read) = read.as_ref().filter(|_| revision.is_commit()) {
-            let shown = shown.filter(|_| !is_public).cloned();
-            known.insert((source, shown), read.clone()).await;
+            let authorization = authorization.filter(|_| !is_public).cloned();
+            known.insert((source, authorization), read.clone()).await;
         }
         Ok(read)
     }
 
-    fn shown(&self) -> Option<&HeaderValue> {
+    fn authorization(&self) -> Option<&HeaderValue> {
         self.head.headers.get(header::AUTHORIZATION)
     }
 
@@ -310,7 +310,7 @@ impl ModelCall<'_> {
     async fn public(&self, source: &Source) -> Option<Bytes> {
         let target = ResolveTarget::Manifest(TAG.parse().ok()?);
         let left = self.deadline.saturating_duration_since(Instant::now());
-        let until = match self.shown() {
+        let until = match self.authorization() {
             // Leaves time to ask again with the client's token.
             Some(_) => self.deadline - left / 4,
             None => self.deadline,
@@ -330,10 +330,10 @@ impl ModelCall<'_> {
     }
 
     /// The manifest of a revision that the hub lets this client read.
-    async fn own(&self, source: &Source, shown: &HeaderValue) -> Option<Bytes> {
+    async fn own(&self, source: &Source, authorization: &HeaderValue) -> Option<Bytes> {
         let private = self.images.private()?;
         let target = ResolveTarget::Manifest(TAG.parse::<Reference>().ok()?);
-        let headers = HeaderMap::from_iter([(header::AUTHORIZATION, shown.clone())]);
+        let headers = HeaderMap::from_iter([(header::AUTHORIZATION, authorization.clone())]);
         let asked = proof::AccessRequest {
             source,
             target: &target,
@@ -357,50 +357,61 @@ impl ModelCall<'_> {
     async fn file(
         &self,
         known: &KnownRevision,
-        (commit, path): (&Revision, &str),
-        file: &File,
+        file: &HubFile,
     ) -> Result<Option<Response<Body>>, FileRefusal> {
-        let told = answers::of_file(&known.commit, file);
-        if is_known(&self.head.headers, &told) {
+        let file_headers = answers::of_file(&known.commit, file);
+        if is_known(&self.head.headers, &file_headers) {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NOT_MODIFIED;
-            *response.headers_mut() = told;
+            *response.headers_mut() = file_headers;
             return Ok(Some(response));
         }
         if file.size == 0 {
-            return Ok(Some(answers::empty(told)));
+            return Ok(Some(answers::empty(file_headers)));
         }
-        if let Some(digest) = &file.digest {
-            if self.images.blocked().digest(digest) {
-                return Err(blocked());
-            }
-            return Ok(self.blob(known, digest, told).await);
-        }
-        let Some(url) = self.hub.at_hub(&commit.file(path)) else {
+        let Some(digest) = &file.digest else {
             return Ok(None);
         };
-        let asked = self.asked(&url);
-        let files = self.images.files();
-        let answer = match known.is_public {
-            true => {
-                let version = FileVersion::tagged(files.hosts(), &url, (file.size, told));
-                let answer = async { files.known(&asked, version, self.outlet).await };
-                self.images.hold(answer, self.outlet).await
+        if self.images.blocked().digest(digest) {
+            return Err(blocked());
+        }
+        let deadline = Instant::now() + FILE_HEADERS_TIMEOUT;
+        loop {
+            let timeout = Instant::now() + self.images.first_byte_timeout();
+            if let Some(response) = self.blob(known, digest, &file_headers).await {
+                return Ok(Some(response));
             }
-            false => {
-                let answer = files.answer(&asked, RouteTo::Swarm, None, self.outlet);
-                self.images.hold(answer, self.outlet).await
+            // A container runtime would now try the registry. These clients have no other source,
+            // so they keep waiting for a slow one.
+            if !(timeout..deadline).contains(&Instant::now()) {
+                return self.explain_failure().await.map(Some);
             }
-        };
-        Ok(Some(answer.map_or_else(busy, |answer| self.moved(answer))))
+        }
     }
 
-    /// Serves a large file like a layer of an image; `None` if that fails.
+    /// The hub's own refusal of a file, if it has one. The file's bytes are never passed on, since
+    /// they would not be verified.
+    async fn explain_failure(&self) -> Result<Response<Body>, FileRefusal> {
+        let head = FileRequest {
+            method: &Method::HEAD,
+            ..self.file_request()
+        };
+        let mut response = self.images.files().forward(&head, None).await;
+        if response.status().is_client_error() || response.status().is_server_error() {
+            response.headers_mut().remove(header::CONTENT_LENGTH);
+            return Ok(self.moved(response));
+        }
+        let message = "no source delivered this file with the hash that the hub lists for it; \
+            see the mirror's log";
+        Err(FileRefusal::new(StatusCode::BAD_GATEWAY, message))
+    }
+
+    /// Serves a file like a layer of an image; `None` if that fails.
     async fn blob(
         &self,
         known: &KnownRevision,
         digest: &Digest,
-        told: HeaderMap,
+        file_headers: &HeaderMap,
     ) -> Option<Response<Body>> {
         let uri = format!("/v2/{}/blobs/{digest}", known.source);
         let request = Request::builder().method(&self.head.method).uri(uri);
@@ -408,12 +419,13 @@ impl ModelCall<'_> {
         let headers = &self.head.headers;
         let is_same = headers
             .get(header::IF_RANGE)
-            .is_none_or(|tag| told.get(header::ETAG) == Some(tag));
+            .is_none_or(|tag| file_headers.get(header::ETAG) == Some(tag));
         if let Some(range) = headers.get(header::RANGE).filter(|_| is_same) {
             head.headers.insert(header::RANGE, range.clone());
         }
-        if let Some(shown) = self.shown().filter(|_| !known.is_public) {
-            head.headers.insert(header::AUTHORIZATION, shown.clone());
+        if let Some(authorization) = self.authorization().filter(|_| !known.is_public) {
+            head.headers
+                .insert(header::AUTHORIZATION, authorization.clone());
         }
         let mut answer = self.images.answer(head, self.outlet).await;
         let fits = [
@@ -424,16 +436,16 @@ impl ModelCall<'_> {
         if !fits.contains(&answer.status()) {
             return None;
         }
-        answers::describe(answer.headers_mut(), told);
+        answers::describe(answer.headers_mut(), file_headers.clone());
         Some(answer)
     }
 
     /// Passes the request on to the hub.
-    async fn pass(&self, url: &Url, body: Option<Body>) -> Response<Body> {
-        let asked = self.asked(url);
+    async fn pass(&self, body: Option<Body>) -> Response<Body> {
+        let asked = self.file_request();
         let files = self.images.files();
-        // The target of a redirect to a small file, or a file of a revision without a manifest.
-        let is_file = self.head.method == Method::GET && url.path().contains("/resolve");
+        // A file of a revision without a manifest, or the target of a redirect to one.
+        let is_file = self.head.method == Method::GET && self.url.path().contains("/resolve");
         let answer = match is_file && body.is_none() {
             true => {
                 let answer = files.answer(&asked, RouteTo::Swarm, None, self.outlet);
@@ -447,10 +459,10 @@ impl ModelCall<'_> {
         answer.map_or_else(busy, |answer| self.moved(answer))
     }
 
-    fn asked<'a>(&'a self, url: &'a Url) -> FileRequest<'a> {
+    fn file_request(&self) -> FileRequest<'_> {
         FileRequest {
             method: &self.head.method,
-            url,
+            url: self.url,
             headers: &self.head.headers,
             digest: None,
             follows: false,
@@ -482,27 +494,6 @@ impl KnownRevision {
             is_public,
         })
     }
-}
-
-/// The files of a commit that are not layers of its manifest, with their URLs. Empty files need no
-/// transfer.
-pub(crate) fn small_files(
-    hosts: &Files,
-    hub: &Upstream,
-    commit: &Revision,
-    manifest: &[u8],
-) -> Vec<FileVersion> {
-    let Ok(listing) = serde_json::from_slice::<HubListing>(manifest) else {
-        return Vec::new();
-    };
-    let files = listing.files().into_iter();
-    let files = files.filter(|(_, file)| file.digest.is_none() && file.size > 0);
-    let found = files.filter_map(|(path, file)| {
-        let url = hub.at_hub(&commit.file(&path))?;
-        let told = answers::of_file(&commit.revision, &file);
-        Some(FileVersion::tagged(hosts, &url, (file.size, told)))
-    });
-    found.collect()
 }
 
 fn blocked() -> FileRefusal {

@@ -44,6 +44,28 @@ fn the_key_of_a_file_is_no_digest() {
     assert!(key != bare && key.to_wire() != bare.to_wire());
 }
 
+#[test]
+fn a_git_blob_is_verified_like_a_digest() {
+    // From `echo hello | git hash-object --stdin`.
+    let id = "ce013625030ba8dba906f756967f9e9ca394464a";
+    let key = Digest::git_blob(id, 6).expect("valid");
+    assert!(key.matches(b"hello\n") && key.is_of_content());
+    for other in [&b"hallo\n"[..], b"hello", b"hello\n\n", b""] {
+        let mut hasher = key.hasher();
+        hasher.update(other);
+        let mut restarted = hasher.anew();
+        assert!(!key.admits(&hasher.finish()));
+        restarted.update(b"hello\n");
+        assert_eq!(restarted.finish(), key);
+    }
+    assert!(!Digest::git_blob(id, 7).expect("valid").matches(b"hello\n"));
+    // Stores and other nodes rely on this form.
+    let text = format!("file:67697420626c6f6200000006{id}");
+    assert_eq!(key.to_string(), text);
+    assert_eq!(text.parse(), Ok(key));
+    assert!(Digest::git_blob(id, 1 << 32).is_err() && Digest::git_blob("ce01", 6).is_err());
+}
+
 proptest! {
     #[test]
     fn incremental_and_one_shot_digests_agree(

@@ -1,7 +1,7 @@
 //! Resolves an order: finds the blobs of an image, or the current version of a file.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -22,15 +22,13 @@ use crate::content::downloads::{Downloads, OpenedContent, TaskError};
 use crate::content::names::links;
 use crate::content::store::ContentStore;
 use crate::frontends::files::version::FileVersion;
-use crate::frontends::models::{TAG, small_files};
+use crate::frontends::models::TAG;
 use crate::sources::bandwidth::BandwidthLimit;
 use crate::sources::upstream::hub::listing::HubListing;
 
 #[derive(Debug)]
 pub(super) struct PreheatContent {
     pub(super) sources: Vec<ContentOrigin>,
-    /// Sources for single blobs, where these differ from `sources`.
-    pub(super) elsewhere: HashMap<Digest, Vec<ContentOrigin>>,
     pub(super) manifests: Vec<Digest>,
     pub(super) blobs: BTreeMap<Digest, u64>,
     pub(super) tasks: Downloads,
@@ -55,7 +53,6 @@ impl Preheater {
         let registry = &image.source.registry;
         let upstream = self.upstreams.get(registry);
         let upstream = upstream.ok_or_else(|| PreheatError::Unknown(registry.to_string()))?;
-        let hub = upstream.clone();
         if self.blocked.repository(&image.source) {
             return Err(PreheatError::Blocked);
         }
@@ -71,8 +68,7 @@ impl Preheater {
             found = self.manifest(source, &image.reference, Some(own)).await;
         }
         let mut found = found?;
-        let revision = revision(source);
-        if let Some(commit) = revision.as_ref().and_then(|of| commit(of, &found.content)) {
+        if let Some(commit) = revision(source).and_then(|of| commit(&of, &found.content)) {
             // A branch on the hub consists of the files of its latest commit.
             let commit = Image {
                 source: Source {
@@ -94,14 +90,7 @@ impl Preheater {
         }
         let links = links(&found.content).into_iter();
         let blobs = links.filter(|(_, link)| !link.manifest);
-        let mut blobs: BTreeMap<_, _> = blobs.map(|(digest, link)| (digest, link.size)).collect();
-        let mut elsewhere = HashMap::new();
-        if let Some(revision) = revision.filter(|_| operator.is_none()) {
-            for file in small_files(self.upstreams.files(), &hub, &revision, &found.content) {
-                blobs.insert(file.key, file.size);
-                elsewhere.insert(file.key, file.sources);
-            }
-        }
+        let blobs: BTreeMap<_, _> = blobs.map(|(digest, link)| (digest, link.size)).collect();
         if blobs.is_empty() {
             return Err(PreheatError::Manifest);
         }
@@ -113,7 +102,6 @@ impl Preheater {
             .map_or(&self.tasks, PrivatePreheatReader::tasks);
         Ok(PreheatContent {
             sources: vec![source.clone().into()],
-            elsewhere,
             manifests,
             blobs,
             tasks: tasks.clone(),
@@ -149,7 +137,6 @@ impl Preheater {
         };
         Ok(PreheatContent {
             sources,
-            elsewhere: HashMap::new(),
             manifests: Vec::new(),
             blobs,
             tasks: self.tasks.clone(),
@@ -213,8 +200,7 @@ impl PreheatContent {
             let (begun, found) = operator.blob(digest).await?;
             (opening, size) = (Some(begun), found);
         }
-        let sources = self.elsewhere.get(digest).unwrap_or(&self.sources);
-        let (tasks, sources) = (&self.tasks, sources.clone());
+        let (tasks, sources) = (&self.tasks, self.sources.clone());
         let opened = match limit {
             Some(limit) => tasks.open_slowly(digest, size, sources, limit).await,
             None => tasks.open_from(digest, size, sources).await,

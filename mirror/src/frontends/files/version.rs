@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use axum::http::header::ETAG;
 use axum::http::{HeaderMap, StatusCode};
 use darner_proto::digest::Digest;
 use darner_proto::file::{ContentOrigin, FileLocation, Validator};
@@ -56,27 +55,6 @@ impl FileVersion {
             sources: vec![ContentOrigin::File(Arc::new(located))],
             headers: head.headers,
         })
-    }
-}
-
-impl FileVersion {
-    /// A file of this size for which its host sent the headers in `told`, including a strong entity
-    /// tag.
-    pub(crate) fn tagged(hosts: &Files, url: &Url, (size, told): (u64, HeaderMap)) -> Self {
-        let tag = told.get(ETAG).and_then(|tag| tag.to_str().ok());
-        let tag = tag.unwrap_or_default().to_owned();
-        let validator = Validator::Tag(tag.clone());
-        let located = FileLocation {
-            url: url.as_str().to_owned(),
-            validator: Some(validator.clone()),
-        };
-        Self {
-            key: validator.key(hosts.canonical(url).as_str(), size),
-            size,
-            tag,
-            sources: vec![ContentOrigin::File(Arc::new(located))],
-            headers: told,
-        }
     }
 }
 

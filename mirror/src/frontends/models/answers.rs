@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, heade
 use serde_json::Value;
 use url::Url;
 
-use crate::sources::upstream::hub::listing::File;
+use crate::sources::upstream::hub::listing::HubFile;
 
 const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
 const LINKED_TAG: HeaderName = HeaderName::from_static("x-linked-etag");
@@ -37,21 +37,21 @@ pub(super) fn no_entry(commit: &str) -> Response<Body> {
     response
 }
 
-pub(super) fn empty(told: HeaderMap) -> Response<Body> {
+pub(super) fn empty(file_headers: HeaderMap) -> Response<Body> {
     let mut response = Response::new(Body::empty());
-    *response.headers_mut() = told;
+    *response.headers_mut() = file_headers;
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_LENGTH, HeaderValue::from(0));
     response
 }
 
 /// The headers that clients of the hub need for a file.
-pub(super) fn of_file(commit: &str, file: &File) -> HeaderMap {
+pub(super) fn of_file(commit: &str, file: &HubFile) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let tag = format!("\"{}\"", file.tag);
     insert(&mut headers, header::ETAG, &tag);
     insert(&mut headers, COMMIT, commit);
-    if file.digest.is_some() {
+    if file.is_large {
         insert(&mut headers, LINKED_TAG, &tag);
         headers.insert("x-linked-size", HeaderValue::from(file.size));
     }
@@ -59,11 +59,11 @@ pub(super) fn of_file(commit: &str, file: &File) -> HeaderMap {
 }
 
 /// Replaces the headers of a blob by those of a file.
-pub(super) fn describe(headers: &mut HeaderMap, told: HeaderMap) {
+pub(super) fn describe(headers: &mut HeaderMap, file_headers: HeaderMap) {
     for name in REGISTRY_HEADERS {
         headers.remove(name);
     }
-    for (name, value) in told {
+    for (name, value) in file_headers {
         if let Some(name) = name {
             headers.insert(name, value);
         }

@@ -7,10 +7,10 @@
 //! ```text
 //! /v2/                                  --> /api/whoami-v2
 //! /v2/<repository>/manifests/<any>      --> /api/models/team/model/revision/main, and of a commit also .../tree/...
-//! /v2/<repository>/blobs/sha256:<hash>  --> /team/model/resolve/<commit>/<path>, redirects included
+//! /v2/<repository>/blobs/<digest>       --> /team/model/resolve/<commit>/<path>, redirects included
 //! ```
-//! Which repository stands for which revision is told in [`darner_proto::hub`]. A manifest is made of the hub's own
-//! answers, see [`listing`]. Files without a SHA-256 are no blobs: they are read by their URL ([`super::files`]).
+//! Which repository stands for which revision is defined in [`darner_proto::hub`]. A manifest is made of the hub's own
+//! responses, see [`listing`].
 
 pub(crate) mod listing;
 
@@ -93,7 +93,7 @@ impl From<Response> for HubFailure {
 /// Sends requests with one client's credentials.
 struct HubCaller<'a> {
     client: &'a Client,
-    shown: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
 }
 
 impl Upstream {
@@ -124,13 +124,13 @@ impl Hub {
         mut request: Request,
     ) -> Result<Response, reqwest::Error> {
         // The operator's credentials are a name and a password; the hub takes the password for a token.
-        let shown = request.headers().get(AUTHORIZATION);
-        if let Some(token) = shown.and_then(token) {
+        let authorization = request.headers().get(AUTHORIZATION);
+        if let Some(token) = authorization.and_then(token) {
             request.headers_mut().insert(AUTHORIZATION, token);
         }
         let caller = HubCaller {
             client,
-            shown: request.headers().get(AUTHORIZATION).cloned(),
+            authorization: request.headers().get(AUTHORIZATION).cloned(),
         };
         let path = request.url().path().strip_prefix(self.base.path());
         let Some(asked) = path.and_then(|path| path.strip_prefix("v2/")) else {
@@ -181,7 +181,7 @@ impl Hub {
         }
     }
 
-    /// A file by its SHA-256. Where the hub redirects to its storage, the caller follows.
+    /// A file by its digest. Where the hub redirects to its storage, the caller follows.
     async fn blob(
         &self,
         caller: &HubCaller<'_>,
@@ -189,7 +189,12 @@ impl Hub {
         request: &Request,
     ) -> Result<Response, HubFailure> {
         let revision = Revision::of_name(name).ok_or_else(missing)?;
-        let known = self.known(caller, name, KEPT_FOR).await?;
+        // A successful `HEAD` grants access to the whole repository, but some files of a gated one are public.
+        let limit = match *request.method() {
+            Method::HEAD => FRESH,
+            _ => KEPT_FOR,
+        };
+        let known = self.known(caller, name, limit).await?;
         let digest: Digest = digest.parse().map_err(|_| missing())?;
         let path = known.paths.get(&digest).ok_or_else(missing)?;
         let mut asked = caller.request(request.method(), self.file(&revision, path));
@@ -217,7 +222,7 @@ impl Hub {
         name: &str,
         limit: Duration,
     ) -> Result<HubManifest, HubFailure> {
-        let key = (name.to_owned(), caller.shown.clone());
+        let key = (name.to_owned(), caller.authorization.clone());
         let place = self.known.get_with(key, async { Arc::default() }).await;
         let mut place = place.lock().await;
         let known = place.as_ref();
@@ -266,20 +271,29 @@ impl Hub {
         Ok(listing)
     }
 
-    /// Checks access by requesting one file. The file list of a gated model is public, but a registry serves a manifest
-    /// only to clients that may read its content.
+    /// Checks access by requesting a large file, or else with the hub's API for that. The file list of a gated model is
+    /// public, but a registry serves a manifest only to clients that may read its content.
     async fn check(
         &self,
         caller: &HubCaller<'_>,
         revision: &Revision,
         listing: &HubListing,
     ) -> Result<(), HubFailure> {
-        let Some(path) = listing.guarded() else {
+        if let Some(path) = listing.guarded() {
+            let request = caller.request(&Method::HEAD, self.file(revision, path));
+            let answer = caller.client.execute(request).await?;
+            return match answer.status().is_success() || answer.status().is_redirection() {
+                true => Ok(()),
+                false => Err(answer.into()),
+            };
+        }
+        if !listing.is_gated() {
             return Ok(());
-        };
-        let request = caller.request(&Method::HEAD, self.file(revision, path));
-        let answer = caller.client.execute(request).await?;
-        match answer.status().is_success() || answer.status().is_redirection() {
+        }
+        let (kind, repository) = (revision.kind.plural(), &revision.repository);
+        let url = self.at(&format!("api/{kind}/{repository}/auth-check"));
+        let answer = caller.get(url).await?;
+        match answer.status().is_success() {
             true => Ok(()),
             false => Err(answer.into()),
         }
@@ -335,8 +349,8 @@ impl HubCaller<'_> {
         let mut request = Request::new(method.clone(), url);
         let headers = request.headers_mut();
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        if let Some(shown) = &self.shown {
-            headers.insert(AUTHORIZATION, shown.clone());
+        if let Some(authorization) = &self.authorization {
+            headers.insert(AUTHORIZATION, authorization.clone());
         }
         request
     }
@@ -363,8 +377,8 @@ fn with_basic_challenge(mut answer: Response) -> Response {
 }
 
 /// Converts Basic credentials into a bearer token: the password is the token.
-fn token(shown: &HeaderValue) -> Option<HeaderValue> {
-    let account = RegistryAccount::of_basic(shown)?;
+fn token(authorization: &HeaderValue) -> Option<HeaderValue> {
+    let account = RegistryAccount::of_basic(authorization)?;
     let token = format!("Bearer {}", account.password().reveal());
     let mut token = HeaderValue::try_from(token).ok()?;
     token.set_sensitive(true);

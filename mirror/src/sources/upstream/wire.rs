@@ -123,7 +123,7 @@ impl RegistryTransport {
     /// The routes for direct requests to the registry's host and to its token service.
     pub(super) fn routes(&self) -> Vec<(settings::RouteSettings, Authorities)> {
         let own = self.origin.route_host();
-        // Small files of the hub are no blobs: they are shared by their URL.
+        // Files of the hub's revisions that have no manifest are shared by their URL.
         let to = match self.hub {
             Some(_) => settings::RouteTo::Swarm,
             None => settings::RouteTo::Straight,

@@ -1,7 +1,7 @@
 //! Represents a revision of the hub and its files as an image manifest. Pure.
 //!
-//! The layers are the large files, for which the hub provides a SHA-256. Volatile fields such as download counts are
-//! left out, so that every node generates the same manifest.
+//! Every file that is not empty is a layer: a large one by its SHA-256, a small one by its git blob hash. Volatile fields
+//! such as download counts are left out, so that every node generates the same manifest.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,8 +21,6 @@ const LEFT_OUT: [&str; 5] = [
     "inference",
     "inferenceProviderMapping",
 ];
-/// These files are public even in gated repositories.
-const OPEN: [&str; 2] = [".gitattributes", "README.md"];
 
 /// A revision and its files.
 #[derive(Debug, Serialize, Deserialize)]
@@ -47,12 +45,14 @@ struct Layer {
 
 /// A file of a revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct File {
+pub(crate) struct HubFile {
     pub(crate) size: u64,
     /// The ID that the hub's clients use: its SHA-256, or its git hash.
     pub(crate) tag: String,
-    /// Its SHA-256 as a digest, where the hub tells it.
+    /// The same as a key of content. `None` if it is malformed: the hub masks it for callers without access.
     pub(crate) digest: Option<Digest>,
+    /// Whether it is in the hub's large file storage, and not in git.
+    pub(crate) is_large: bool,
 }
 
 impl HubListing {
@@ -69,7 +69,9 @@ impl HubListing {
         let mut seen = HashSet::new();
         let files = tree.iter().filter_map(file);
         let layers = files.filter_map(|(_, file)| {
-            let digest = file.digest.filter(|digest| seen.insert(*digest))?;
+            let digest = file
+                .digest
+                .filter(|digest| file.size > 0 && seen.insert(*digest))?;
             Some(Layer {
                 media_type: FILE.to_owned(),
                 digest: digest.to_string(),
@@ -91,7 +93,7 @@ impl HubListing {
     }
 
     /// Every file by its path.
-    pub(crate) fn files(&self) -> HashMap<String, File> {
+    pub(crate) fn files(&self) -> HashMap<String, HubFile> {
         let files = self.tree.iter().filter_map(file);
         files.map(|(path, file)| (path.to_owned(), file)).collect()
     }
@@ -103,27 +105,43 @@ impl HubListing {
         files.collect()
     }
 
-    /// A file that can be read only with access to the whole repository.
+    /// Whether the hub lists the files for all callers, but serves them only to some.
+    pub(super) fn is_gated(&self) -> bool {
+        let gated = self.info.get("gated");
+        gated.is_some_and(|gated| !gated.is_null() && *gated != false)
+    }
+
+    /// A file that can be read only with access to the whole repository. Small files prove nothing: a gated model's
+    /// card and licence are public.
     pub(super) fn guarded(&self) -> Option<&str> {
-        let files = || self.tree.iter().filter_map(file);
-        let large = files().find(|(_, file)| file.digest.is_some());
-        let found = large.or_else(|| files().find(|(path, _)| !OPEN.contains(path)));
-        found.map(|(path, _)| path)
+        let files = self.tree.iter().filter_map(file);
+        let large = files.filter(|(_, file)| file.is_large);
+        large
+            .max_by_key(|(_, file)| file.size)
+            .map(|(path, _)| path)
     }
 }
 
-fn file(entry: &Value) -> Option<(&str, File)> {
-    let text = |entry: &Value, name: &str| Some(entry.get(name)?.as_str()?.to_owned());
+fn file(entry: &Value) -> Option<(&str, HubFile)> {
     if entry.get("type")?.as_str()? != "file" {
         return None;
     }
     let path = entry.get("path")?.as_str()?;
     let size = entry.get("size")?.as_u64()?;
-    let hash = entry.get("lfs").and_then(|lfs| text(lfs, "oid"));
-    let digest = hash.as_deref();
-    let digest = digest.and_then(|hash| Digest::from_hex("sha256", hash).ok());
-    let tag = hash.or_else(|| text(entry, "oid"))?;
-    Some((path, File { size, tag, digest }))
+    // The git hash of a large file is that of its pointer.
+    let large = entry.get("lfs").filter(|lfs| !lfs.is_null());
+    let tag = large.unwrap_or(entry).get("oid")?.as_str()?;
+    let digest = match large {
+        Some(_) => Digest::from_hex("sha256", tag),
+        None => Digest::git_blob(tag, size),
+    };
+    let file = HubFile {
+        size,
+        tag: tag.to_owned(),
+        digest: digest.ok(),
+        is_large: large.is_some(),
+    };
+    Some((path, file))
 }
 
 #[cfg(test)]
@@ -136,20 +154,25 @@ mod tests {
     }
 
     #[test]
-    fn large_files_are_layers_and_each_is_one_once() {
+    fn files_are_layers_and_each_is_one_once() {
         let hash = "1".repeat(64);
         let tree = vec![
             json!({"type": "directory", "path": "onnx", "size": 0, "oid": "b"}),
             json!({"type": "file", "path": "README.md", "size": 3, "oid": "c".repeat(40)}),
-            large("model.safetensors", &hash, 7),
+            json!({"type": "file", "path": "empty", "size": 0, "oid": "e".repeat(40)}),
             large("onnx/copy.bin", &hash, 7),
+            large("model.safetensors", &hash, 7),
             json!({"type": "file", "path": "strange", "size": -1, "oid": "d"}),
         ];
         let listing = HubListing::new(json!({"sha": "1", "likes": 5, "spaces": []}), tree);
+        let small = Digest::git_blob(&"c".repeat(40), 3).unwrap();
         let written = serde_json::to_value(&listing).unwrap();
         assert_eq!(
             written["layers"],
-            json!([{"mediaType": FILE, "digest": format!("sha256:{hash}"), "size": 7}])
+            json!([
+                {"mediaType": FILE, "digest": small.to_string(), "size": 3},
+                {"mediaType": FILE, "digest": format!("sha256:{hash}"), "size": 7},
+            ])
         );
         assert_eq!(
             written["info"],
@@ -157,10 +180,10 @@ mod tests {
         );
         assert_eq!(listing.guarded(), Some("model.safetensors"));
         let files = listing.files();
-        assert_eq!(files.len(), 3);
+        assert_eq!(files.len(), 4);
         assert_eq!(files["model.safetensors"].tag, hash);
         assert_eq!(files["README.md"].tag, "c".repeat(40));
-        assert!(files["README.md"].digest.is_none());
+        assert_eq!(files["README.md"].digest, Some(small));
         assert!(!written.to_string().contains("xetHash"));
     }
 
@@ -168,8 +191,14 @@ mod tests {
     fn public_files_do_not_prove_access() {
         let small = |path: &str| json!({"type": "file", "path": path, "size": 1, "oid": "e"});
         let listing = |tree| HubListing::new(json!({}), tree);
-        assert_eq!(listing(vec![small("README.md")]).guarded(), None);
-        let both = listing(vec![small("README.md"), small("config.json")]);
-        assert_eq!(both.guarded(), Some("config.json"));
+        assert_eq!(listing(vec![small("LICENSE")]).guarded(), None);
+        let masked = large("weights", &"*".repeat(64), 9);
+        let all = listing(vec![
+            small("LICENSE"),
+            masked,
+            large("logo.png", &"1".repeat(64), 2),
+        ]);
+        assert_eq!(all.guarded(), Some("weights"));
+        assert_eq!(all.files()["weights"].digest, None);
     }
 }

@@ -85,6 +85,33 @@ async fn a_commit_is_an_image_and_its_large_files_are_layers() {
 }
 
 #[tokio::test]
+async fn a_public_licence_gives_no_access_to_a_gated_model() {
+    let registry = ScriptedRegistry::start(|seen: &ScriptedRequest, _| {
+        let path = seen.path.as_str();
+        let file = |path| json!({"type": "file", "path": path, "size": 1, "oid": "1".repeat(40)});
+        let may_read = seen.header("authorization") == "Bearer canary-5ecre7";
+        let body = match path {
+            _ if path.contains("/revision/") => json!({"sha": COMMIT, "gated": "auto"}),
+            _ if path.contains("/tree/") => json!([file("LICENSE"), file("rows.csv")]),
+            _ if path.ends_with("/LICENSE") || may_read => json!(1),
+            _ => return answer(401, &[("www-authenticate", CHALLENGE)], ""),
+        };
+        answer(200, &[], body.to_string())
+    })
+    .await;
+    let (commit, latest) = (at(COMMIT), tag());
+    let settings = settings::UpstreamSettings {
+        credentials: credentials(),
+        ..settings::UpstreamSettings::new(REGISTRY.parse().unwrap(), registry.url(), 4)
+    };
+    let hub = client(settings).upstream;
+    let denied = hub.manifest(&commit, &latest, Access::Anonymous).await;
+    assert_eq!(denied.unwrap_err().kind(), UpstreamErrorKind::Denied);
+    let manifest = hub.manifest(&commit, &latest, Access::Configured).await;
+    assert!(!manifest.unwrap().bytes.is_empty());
+}
+
+#[tokio::test]
 async fn a_public_file_list_gives_no_access_to_a_gated_model() {
     let registry = ScriptedRegistry::start(script(Some("Bearer canary-5ecre7"))).await;
     let (commit, latest) = (at(COMMIT), tag());
