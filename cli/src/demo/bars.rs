@@ -89,13 +89,14 @@ fn sources(fetched: Fetched) -> String {
         ("seed", fetched.seed),
         ("peers", fetched.peers),
     ];
-    let said = named.iter().filter(|(_, bytes)| *bytes > 0);
-    let said = said.map(|(name, bytes)| format!("{name} {}", BinaryBytes(*bytes)));
-    said.collect::<Vec<_>>().join(", ")
+    let parts = named.iter().filter(|(_, bytes)| *bytes > 0);
+    let parts = parts.map(|(name, bytes)| format!("{name} {}", BinaryBytes(*bytes)));
+    parts.collect::<Vec<_>>().join(", ")
 }
 
 fn style() -> ProgressStyle {
-    let template = "{prefix:8} [{bar:30}] {binary_bytes:>10} {binary_bytes_per_sec:>12}  {msg}";
+    let template =
+        "{prefix:8} [{bar:15}] {binary_bytes:>10} {binary_bytes_per_sec:>12}  {wide_msg}";
     let style = ProgressStyle::with_template(template);
     style
         .unwrap_or_else(|_| ProgressStyle::default_bar())

@@ -73,7 +73,7 @@ pub(super) struct PullBars {
     all: MultiProgress,
     image: ProgressBar,
     blobs: Mutex<BlobBars>,
-    began: Instant,
+    started: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -87,13 +87,13 @@ struct BlobBars {
 #[derive(Debug)]
 pub(super) struct Lines {
     transfers: Mutex<HashMap<Digest, BlobLineProgress>>,
-    began: Instant,
+    started: Instant,
 }
 
 /// A blob on its way.
 #[derive(Debug)]
 struct BlobLineProgress {
-    began: Instant,
+    started: Instant,
     /// When the last line was printed.
     last: Instant,
     at: u64,
@@ -114,7 +114,7 @@ impl PullBars {
             all,
             image,
             blobs: Mutex::default(),
-            began: Instant::now(),
+            started: Instant::now(),
         }
     }
 
@@ -143,8 +143,9 @@ impl PullBars {
         let mut blobs = self.blobs.lock();
         let bar = blobs.running.entry(blob.digest).or_insert_with(|| {
             self.image.inc(at);
-            let bar = ProgressBar::new(blob.size).with_style(style());
-            bar.set_prefix(short(&blob.digest));
+            // Hidden until it is inserted: a bar that draws by itself leaves a row that is never cleared.
+            let bar = ProgressBar::with_draw_target(Some(blob.size), ProgressDrawTarget::hidden());
+            let bar = bar.with_style(style()).with_prefix(short(&blob.digest));
             self.all.insert_before(&self.image, bar)
         });
         bar.reset_elapsed();
@@ -198,12 +199,12 @@ impl PullObserver for PullBars {
                 self.with(blob, |bar| bar.inc(bytes));
             }
             PullEvent::Cut { blob, at, .. } => self.with(blob, |bar| {
-                bar.set_message(format!("cut at {}, asking again", BinaryBytes(at)));
+                bar.set_message(format!("retry at {}", BinaryBytes(at)));
             }),
             PullEvent::Finished { blob } => self.finished(blob),
             PullEvent::Done { pulled } => {
                 self.clear();
-                self.say(format_args!("{}", done(pulled, self.began)));
+                self.say(format_args!("{}", done(pulled, self.started)));
             }
         }
     }
@@ -213,7 +214,7 @@ impl Lines {
     pub(super) fn new() -> Self {
         Self {
             transfers: Mutex::default(),
-            began: Instant::now(),
+            started: Instant::now(),
         }
     }
 
@@ -222,7 +223,7 @@ impl Lines {
         let mut transfers = self.transfers.lock();
         // The first attempt's time and source are the blob's.
         transfers.entry(blob.digest).or_insert(BlobLineProgress {
-            began: now,
+            started: now,
             last: now,
             at,
             came: 0,
@@ -262,7 +263,7 @@ impl BlobLineProgress {
     fn line(&self, blob: &PullBlob) -> String {
         let name = short(&blob.digest);
         let (there, size) = (BinaryBytes(self.at + self.came), BinaryBytes(blob.size));
-        let seconds = self.began.elapsed().as_secs_f64();
+        let seconds = self.started.elapsed().as_secs_f64();
         // Sums far below 2^53.
         let rate = BinaryBytes((self.came as f64 / seconds.max(0.001)) as u64);
         let source = self.source.as_deref();
@@ -292,13 +293,13 @@ impl PullObserver for Lines {
                 BinaryBytes(at)
             )),
             PullEvent::Finished { blob } => self.finished(blob),
-            PullEvent::Done { pulled } => say(format_args!("{}", done(pulled, self.began))),
+            PullEvent::Done { pulled } => say(format_args!("{}", done(pulled, self.started))),
         }
     }
 }
 
 fn style() -> ProgressStyle {
-    let template = "{prefix:12} [{bar:30}] {binary_bytes:>10} / {binary_total_bytes:<10} {binary_bytes_per_sec:>12}  {msg}";
+    let template = "{prefix:12} [{bar:10}] {binary_bytes:>10} / {binary_total_bytes:<10} {binary_bytes_per_sec:>12}  {wide_msg}";
     let style = ProgressStyle::with_template(template);
     style
         .unwrap_or_else(|_| ProgressStyle::default_bar())
@@ -316,8 +317,8 @@ fn left_out(blob: &PullBlob) -> String {
     format!("{name}  {FOREIGN}")
 }
 
-fn done(pulled: &Pulled, began: Instant) -> String {
-    let seconds = began.elapsed().as_secs_f64();
+fn done(pulled: &Pulled, started: Instant) -> String {
+    let seconds = started.elapsed().as_secs_f64();
     let (fetched, bytes) = (BinaryBytes(pulled.fetched), BinaryBytes(pulled.bytes));
     format!("{fetched} of {bytes} fetched in {seconds:.1} s; every digest is right")
 }
