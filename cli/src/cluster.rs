@@ -1,104 +1,125 @@
 //! Commands that use the manager's API: log in, show and change the cluster.
 //!
-//! Data goes to standard output, as a table or (`-o json`) as the API sends it; everything else to
-//! standard error. Exit status: 0 done, 1 refused, 2 wrong usage, 3 the cluster is not well, 4 the
-//! manager or its database cannot be reached, 5 not logged in or not allowed to.
+//! Each kind of item is an [`ApiCollection`](collection::ApiCollection): a path and a table. Listing, creating,
+//! changing and removing are the same for all of them, and so are `-o json`, `-q` and the completion of ids.
+//!
+//! Data goes to standard output, everything else to standard error. Exit status: 0 done, 1 refused, 2 wrong usage, 3
+//! the cluster is unhealthy, 4 the manager or its database cannot be reached, 5 not logged in or not authorised.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 
+mod cells;
 mod client;
 mod clusters;
+mod collection;
 mod images;
 mod jobs;
+pub(crate) mod live_names;
 mod login;
-mod people;
+mod nodes;
+mod output;
 mod rules;
-mod show;
+mod status;
 mod table;
 mod tasks;
 mod terminal;
+mod tokens;
 mod triggers;
+mod users;
 mod waiting;
 
 pub(crate) use login::LoginArgs;
+pub(crate) use output::OutputFlags;
+pub(crate) use tokens::LOCAL_JOIN_TOKENS;
 
 use client::{ClientError, ManagerApiClient};
+use collection::ApiSession;
 
-/// The output format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Output {
-    Table,
-    Json,
-}
+// The structs here have no doc comments, because clap would show them as the help of each command.
 
-/// Flags of every such command.
 #[derive(Debug, Args)]
-struct ClusterFlags {
-    /// Output format; json is the API's, with all pages of a list in one
-    #[arg(long, short, value_enum, default_value = "table")]
-    output: Output,
-    /// Print only ids, one per line
-    #[arg(long, short, conflicts_with = "output")]
-    quiet: bool,
-    /// The file that `darner login` has written [default: ~/.config/darner/login.json]
-    #[arg(long, value_name = "FILE")]
-    login_file: Option<std::path::PathBuf>,
+pub(crate) struct ClusterFlags {
+    #[command(flatten)]
+    output: OutputFlags,
+    /// The file that `darner login` wrote [default: ~/.config/darner/login.json]
+    #[arg(long, global = true, display_order = 102, value_name = "FILE")]
+    login_file: Option<PathBuf>,
 }
 
-/// The commands that need a login.
+#[derive(Debug, Args)]
+pub(crate) struct ApiCommand<T: Args> {
+    #[command(flatten)]
+    command: T,
+    #[command(flatten)]
+    flags: ClusterFlags,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ApiCommandGroup<T: Subcommand> {
+    #[command(subcommand)]
+    command: T,
+    #[command(flatten)]
+    flags: ClusterFlags,
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show whether the cluster is well, and what to do if not
-    Status(show::Status),
+    /// Show the health of the cluster, and how to fix each problem
+    Status(ClusterFlags),
     /// List the mirrors, seeds and schedulers
-    Nodes(show::Nodes),
+    Nodes(ApiCommand<nodes::NodesArgs>),
     /// List the images on nodes, and remove them
-    Images(images::ImagesCommand),
+    Images(ApiCommand<images::ImagesCommand>),
     /// List the running downloads
-    Tasks(tasks::TasksCommand),
+    Tasks(ApiCommand<tasks::TasksCommand>),
     /// Show the running downloads, and keep updating
-    Top(tasks::TopArgs),
+    Top(ApiCommand<tasks::TopArgs>),
     /// Load images and files onto nodes before clients pull them
-    Preheat(jobs::PreheatArgs),
+    Preheat(ApiCommand<jobs::PreheatArgs>),
     /// Show, cancel and retry preheat jobs
     #[command(visible_alias = "jobs")]
-    Job(jobs::JobsCommand),
-    /// Start preheat jobs at times of the day
-    Schedule(triggers::ScheduleCommand),
-    /// Start preheat jobs when a registry notifies of a push
-    Webhook(triggers::Webhook),
+    Job(ApiCommandGroup<jobs::JobSubcommand>),
+    /// Start preheat jobs on a cron schedule
+    Schedule(ApiCommandGroup<triggers::ScheduleSubcommand>),
+    /// Start preheat jobs when a registry reports a push
+    Webhook(ApiCommandGroup<triggers::WebhookSubcommand>),
     /// Divide nodes into clusters, and set rules for them
-    Cluster(clusters::ClustersCommand),
-    /// Manage tokens for programs, and tokens for joining the cluster
-    Token(people::TokenCommand),
+    Cluster(ApiCommandGroup<clusters::ClusterSubcommand>),
+    /// Manage API tokens and join tokens
+    Token(ApiCommandGroup<tokens::TokenSubcommand>),
     /// Manage accounts
-    User(people::User),
+    User(ApiCommandGroup<users::UserSubcommand>),
 }
 
 impl ClusterCommand {
     pub(crate) async fn run(self) -> ExitCode {
-        let ended = match self {
-            Self::Status(status) => status.run().await,
-            Self::Nodes(nodes) => nodes.run().await,
-            Self::Images(images) => images.run().await,
-            Self::Tasks(tasks) => tasks.run().await,
-            Self::Top(top) => top.run().await,
-            Self::Preheat(preheat) => preheat.run().await,
-            Self::Job(job) => job.run().await,
-            Self::Schedule(schedule) => schedule.run().await,
-            Self::Webhook(webhook) => webhook.run().await,
-            Self::Cluster(cluster) => cluster.run().await,
-            Self::Token(token) => token.run().await,
-            Self::User(user) => user.run().await,
-        };
-        exit_code(ended)
+        exit_code(self.dispatch().await)
+    }
+
+    async fn dispatch(self) -> Result<ExitCode, ClientError> {
+        match self {
+            Self::Status(flags) => return status::run(&flags.session()?).await,
+            Self::Preheat(it) => return it.command.run(&it.flags.session()?).await,
+            Self::Job(it) => return it.command.run(&it.flags.session()?).await,
+            Self::Nodes(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Images(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Tasks(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Top(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Schedule(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Webhook(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Cluster(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Token(it) => it.command.run(&it.flags.session()?).await?,
+            Self::User(it) => it.command.run(&it.flags.session()?).await?,
+        }
+        Ok(ExitCode::SUCCESS)
     }
 }
 
-fn exit_code(ended: Result<ExitCode, ClientError>) -> ExitCode {
-    ended.unwrap_or_else(|error| {
+fn exit_code(result: Result<ExitCode, ClientError>) -> ExitCode {
+    result.unwrap_or_else(|error| {
         let status = error.exit_status();
         crate::run::say(format_args!("error: {:#}", anyhow::Error::from(error)));
         ExitCode::from(status)
@@ -106,7 +127,10 @@ fn exit_code(ended: Result<ExitCode, ClientError>) -> ExitCode {
 }
 
 impl ClusterFlags {
-    fn client(&self) -> Result<ManagerApiClient, ClientError> {
-        ManagerApiClient::logged_in(self.login_file.as_deref())
+    fn session(self) -> Result<ApiSession, ClientError> {
+        Ok(ApiSession {
+            client: ManagerApiClient::logged_in(self.login_file.as_deref())?,
+            output: self.output,
+        })
     }
 }

@@ -117,7 +117,7 @@ fn make_directory() -> anyhow::Result<TempDir> {
 }
 
 async fn play(args: &DemoArgs, dir: &Path, cluster: &mut DemoCluster) -> anyhow::Result<ExitCode> {
-    let began = Instant::now();
+    let start_time = Instant::now();
     let size = args.size;
     let image = tokio::task::spawn_blocking(move || DemoImage::generate(size)).await?;
     let shutdown = cluster.add().shutdown;
@@ -133,7 +133,7 @@ async fn play(args: &DemoArgs, dir: &Path, cluster: &mut DemoCluster) -> anyhow:
     say(format_args!(
         "A registry, a manager, a scheduler, a seed and {} mirrors, up after {:.1} s. All mirrors pull an image of {} in {} layers at once.",
         args.nodes,
-        began.elapsed().as_secs_f64(),
+        start_time.elapsed().as_secs_f64(),
         report::bytes(image.size()),
         image.layers(),
     ));
@@ -172,14 +172,14 @@ impl DemoContext<'_> {
         let (sent_before, seed_before) = (self.upstream.sent(), seed.fetched()?);
         let clients = self.dir.join(format!("clients-{name}"));
         let bars = DemoBars::new(nodes, self.image.size(), self.bars)?;
-        let began = Instant::now();
+        let start_time = Instant::now();
         let pulls = nodes.iter().zip(bars.of_nodes());
         let pulls = pulls.map(|(node, bar)| self.pull(node, &clients, bar));
         let rows = tokio::select! {
             rows = try_join_all(pulls) => rows?,
             failed = bars.follow(nodes) => match failed? {},
         };
-        let took = began.elapsed();
+        let took = start_time.elapsed();
         bars.clear();
         let checked = rows.iter().map(|row| self.check(clients.join(&row.name)));
         try_join_all(checked).await?;
@@ -201,7 +201,7 @@ impl DemoContext<'_> {
         let output = clients.join(&node.name);
         std::fs::create_dir_all(&output)?;
         let before = node.fetched()?;
-        let began = Instant::now();
+        let start_time = Instant::now();
         let request = pull::ImagePullRequest {
             image: &image::NAME.parse()?,
             via: &format!("http://{}", node.address).parse()?,
@@ -211,7 +211,7 @@ impl DemoContext<'_> {
         };
         let pulled = pull::pull(&request, bar).await;
         let pulled = pulled.with_context(|| format!("the pull on {} failed", node.name))?;
-        let took = began.elapsed();
+        let took = start_time.elapsed();
         if pulled.digest != self.image.digest() {
             bail!(
                 "{} pulled {}, which is another image",

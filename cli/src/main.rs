@@ -1,7 +1,7 @@
 //! `darner`: one program for every part of the cluster. Each subcommand has a file of its own; what
 //! the roles do is in their crates, and only put together here.
 //!
-//! Exit status: 0 done, 1 failed, 2 wrong usage or settings, 3 the cluster is not well, 4 not
+//! Exit status: 0 done, 1 failed, 2 wrong usage or settings, 3 the cluster is unhealthy, 4 not
 //! reachable, 5 denied, 6 something would change, 130 interrupted (a role: a second time).
 
 use std::pin::Pin;
@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 mod cluster;
+mod completion;
 mod config;
 mod demo;
 mod doctor;
@@ -39,7 +40,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
     version,
     arg_required_else_help = true,
     subcommand_required = true,
-    after_help = "Exit status: 0 done, 1 failed, 2 wrong usage or settings, 3 the cluster is not well, \
+    after_help = "To start: `darner up` runs a mirror, and `sudo darner setup` makes container runtimes use it.\n\
+                  For the options of a command: `darner help COMMAND`.\n\n\
+                  Exit status: 0 done, 1 failed, 2 wrong usage or settings, 3 the cluster is unhealthy, \
                   4 not reachable, 5 denied, 6 something would change, 130 interrupted."
 )]
 struct Cli {
@@ -71,20 +74,23 @@ enum DarnerCommand {
     Verify(verify::VerifyArgs),
     /// Simulate how fast a cluster of any size pulls an image
     Simulate(simulate::SimulateArgs),
-    /// Let the container runtimes of this host pull through its mirror
+    /// Configure this host's container runtimes to use its mirror
     Setup(Box<setup::SetupArgs>),
     /// Undo `darner setup`
     Teardown(setup::TeardownArgs),
-    /// Check everything that pulls through the mirror of this host need
+    /// Find out why pulls on this host fail or bypass the mirror
     Doctor(Box<doctor::Doctor>),
     /// Log in to the manager
     Login(cluster::LoginArgs),
     #[command(flatten)]
-    Ask(cluster::ClusterCommand),
+    Api(cluster::ClusterCommand),
     /// Check settings without starting anything
     Config(config::ConfigCommand),
-    /// Print the completions of a shell
-    Completion(manual::Completion),
+    /// Print the tab completion script for a shell
+    Completion(completion::CompletionArgs),
+    /// Print the completions of a command line, for those scripts
+    #[command(hide = true)]
+    Complete(completion::CompleteArgs),
     /// Write a manual page for each command
     #[command(hide = true)]
     Manual(manual::Manual),
@@ -136,10 +142,10 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let ended = runtime.block_on(run(command));
+    let status = runtime.block_on(run(command));
     // Graceful shutdown is done. Do not wait for threads that hang in a system call.
     runtime.shutdown_background();
-    ended
+    status
 }
 
 /// Runs a command. The future is boxed, because the runtime would otherwise have a copy of each command's code for
@@ -157,9 +163,10 @@ fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
             DarnerCommand::Put(args) => put::run(args).await,
             DarnerCommand::Verify(args) => verify::run(args).await,
             DarnerCommand::Login(login) => login.run().await,
-            DarnerCommand::Ask(ask) => ask.run().await,
+            DarnerCommand::Api(command) => command.run().await,
             DarnerCommand::Config(config) => config.run(),
             DarnerCommand::Completion(completion) => completion.run(),
+            DarnerCommand::Complete(complete) => complete.run(),
             DarnerCommand::Manual(manual) => manual.run(),
             DarnerCommand::Simulate(args) => simulate::run(&args),
             DarnerCommand::Doctor(args) => doctor::run(*args).await,

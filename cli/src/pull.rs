@@ -48,11 +48,12 @@ const BLOBS_AT_ONCE: usize = 3;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Prints the digest of what index.json of the layout names. Exit status: 0 done, 1 failed, \
+    after_help = "Prints the digest of the image's manifest or index. Exit status: 0 done, 1 failed, \
                   2 wrong usage, 4 the mirror cannot be reached, 5 access denied."
 )]
 pub(crate) struct PullArgs {
     /// The image, such as debian:12, ghcr.io/owner/name or name@sha256:…
+    #[arg(add = crate::cluster::live_names::images())]
     image: PullImageName,
     /// The mirror to pull through
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = client::parse_mirror)]

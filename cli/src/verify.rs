@@ -21,14 +21,17 @@ use crate::run::{result, say, temporary_directory};
 /// A scheduler answers within a second, but gets several requests at once.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const BLOBS_AT_ONCE: usize = 8;
+/// The source of a blob whose response does not name one. It is a value of `-o json`.
+const NO_SOURCE: &str = "not told";
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Exit status: 0 every byte is right, 1 failed, 2 wrong usage, 4 the mirror cannot be \
+    after_help = "Exit status: 0 all digests match, 1 failed, 2 wrong usage, 4 the mirror cannot be \
                   reached, 5 access denied."
 )]
 pub(crate) struct VerifyArgs {
     /// An image, such as debian:12, ghcr.io/owner/name or name@sha256:…
+    #[arg(add = crate::cluster::live_names::images())]
     image: PullImageName,
     /// The mirror to read through
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = client::parse_mirror)]
@@ -36,16 +39,17 @@ pub(crate) struct VerifyArgs {
     /// Platform of the image, as OS/ARCH[/VARIANT] [default: this machine's]
     #[arg(long, value_name = "PLATFORM", conflicts_with = "all_platforms")]
     platform: Option<PullPlatform>,
-    /// All platforms of the image
+    /// Verify the images of all platforms
     #[arg(long)]
     all_platforms: bool,
-    /// Form of the result
-    #[arg(long, short = 'o', value_name = "FORM", default_value = "text")]
-    output: Output,
+    /// Output format
+    #[arg(long, short = 'o', value_name = "FORMAT", default_value = "text")]
+    output: VerifyOutputFormat,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Output {
+enum VerifyOutputFormat {
+    #[value(alias = "table")]
     Text,
     Json,
 }
@@ -71,15 +75,15 @@ pub(crate) async fn run(args: VerifyArgs) -> ExitCode {
             None => PlatformChoice::Host,
         },
     };
-    let seen = VerifyObserver::default();
-    let began = Instant::now();
-    match pull::check(&request, &seen).await {
+    let observer = VerifyObserver::default();
+    let started = Instant::now();
+    match pull::check(&request, &observer).await {
         Ok(pulled) => {
-            let mut told = seen.told(&args.image, &pulled, began.elapsed());
-            told.ask_for_holders(&args.via).await;
+            let mut report = observer.into_report(&args.image, &pulled, started.elapsed());
+            report.ask_for_holders(&args.via).await;
             match args.output {
-                Output::Text => result(format_args!("{told}")),
-                Output::Json => result(format_args!("{}\n", told.json())),
+                VerifyOutputFormat::Text => result(format_args!("{report}")),
+                VerifyOutputFormat::Json => result(format_args!("{}\n", report.json())),
             }
         }
         Err(error) => {
@@ -102,7 +106,7 @@ struct VerifyTransfer {
     size: u64,
     /// Where the mirror said it had the first byte of each answer.
     sources: Vec<String>,
-    began: Instant,
+    started: Instant,
     took: Duration,
     cuts: u32,
 }
@@ -124,7 +128,7 @@ impl PullObserver for VerifyObserver {
                     digest: blob.digest,
                     size: blob.size,
                     sources: Vec::new(),
-                    began: Instant::now(),
+                    started: Instant::now(),
                     took: Duration::ZERO,
                     cuts: 0,
                 });
@@ -132,16 +136,16 @@ impl PullObserver for VerifyObserver {
             }
             PullEvent::Opened { blob, at, source } => with(&blob.digest, &|transfer| {
                 if at == 0 {
-                    transfer.began = Instant::now();
+                    transfer.started = Instant::now();
                 }
-                let source = source.unwrap_or("not told").to_owned();
+                let source = source.unwrap_or(NO_SOURCE).to_owned();
                 if !transfer.sources.contains(&source) {
                     transfer.sources.push(source);
                 }
             }),
             PullEvent::Cut { blob, .. } => with(&blob.digest, &|transfer| transfer.cuts += 1),
             PullEvent::Finished { blob } => with(&blob.digest, &|transfer| {
-                transfer.took = transfer.began.elapsed();
+                transfer.took = transfer.started.elapsed();
             }),
             _ => {}
         }
@@ -186,7 +190,7 @@ struct VerifiedBlobHolders {
 }
 
 impl VerifyObserver {
-    fn told(self, image: &PullImageName, pulled: &Pulled, took: Duration) -> VerifyReport {
+    fn into_report(self, image: &PullImageName, pulled: &Pulled, took: Duration) -> VerifyReport {
         let blobs = self.blobs.into_inner();
         let blobs = blobs.into_iter().map(|transfer| VerifyBlobReport {
             digest: transfer.digest.to_string(),
@@ -236,7 +240,7 @@ impl VerifyReport {
     fn by_source(&self) -> Vec<(&str, u64)> {
         let mut sums: Vec<(&str, u64)> = Vec::new();
         for blob in &self.blobs {
-            let source = blob.sources.first().map_or("not told", String::as_str);
+            let source = blob.sources.first().map_or(NO_SOURCE, String::as_str);
             match sums.iter_mut().find(|(name, _)| *name == source) {
                 Some((_, bytes)) => *bytes += blob.bytes,
                 None => sums.push((source, blob.bytes)),
@@ -295,7 +299,7 @@ impl fmt::Display for VerifiedBlobHolders {
         let own = self.here.then(|| "this node".to_owned());
         let all: Vec<_> = own.into_iter().chain(self.nodes.iter().cloned()).collect();
         match all.len() {
-            0 => f.write_str("held by nobody"),
+            0 => f.write_str("held by no node"),
             count => write!(f, "held by {count}: {}", all.join(", ")),
         }
     }
@@ -331,7 +335,7 @@ mod tests {
                 nodes: vec!["node-2".to_owned()],
             }),
         };
-        let mut told = VerifyReport {
+        let mut report = VerifyReport {
             image: "docker.io/library/a:1".to_owned(),
             digest: "sha256:ff".to_owned(),
             bytes: 6000,
@@ -343,15 +347,15 @@ mod tests {
             ],
             left_out: BTreeSet::new(),
         };
-        assert_eq!(told.by_source(), [("peer", 4000), ("store", 2000)]);
-        let text = told.to_string();
+        assert_eq!(report.by_source(), [("peer", 4000), ("store", 2000)]);
+        let text = report.to_string();
         assert!(
             text.contains("from peer, then upstream, cut 1 times"),
             "{text}"
         );
         assert!(text.contains("in all"), "{text}");
         assert!(text.contains("held by 2: this node, node-2"), "{text}");
-        let json: serde_json::Value = serde_json::from_str(&told.json()).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&report.json()).unwrap();
         assert_eq!(json["blobs"][0]["held_here"], true);
         assert_eq!(json["blobs"][0]["nodes"][0], "node-2");
         assert!(
@@ -359,29 +363,30 @@ mod tests {
             "{text}"
         );
 
-        told.left_out
+        report
+            .left_out
             .insert("sha256:0123456789abcdef0123".to_owned());
-        let text = told.to_string();
+        let text = report.to_string();
         assert!(text.contains("sha256:0123456789ab  left out"), "{text}");
         assert!(text.ends_with("layers left out: 1\n"), "{text}");
     }
 
     #[test]
     fn a_foreign_layer_is_reported() {
-        let seen = VerifyObserver::default();
+        let observer = VerifyObserver::default();
         let blob = pull::PullBlob {
             digest: Digest::sha256(b"a layer of Windows"),
             size: 7,
         };
-        seen.see(PullEvent::Foreign { blob: &blob });
-        seen.see(PullEvent::Planned { blobs: &[] });
+        observer.see(PullEvent::Foreign { blob: &blob });
+        observer.see(PullEvent::Planned { blobs: &[] });
         let pulled = Pulled {
             digest: blob.digest,
             bytes: 0,
             fetched: 0,
         };
         let image = "a:1".parse().unwrap();
-        let told = seen.told(&image, &pulled, Duration::ZERO);
-        assert_eq!(told.left_out, BTreeSet::from([blob.digest.to_string()]));
+        let report = observer.into_report(&image, &pulled, Duration::ZERO);
+        assert_eq!(report.left_out, BTreeSet::from([blob.digest.to_string()]));
     }
 }

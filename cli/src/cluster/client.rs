@@ -1,12 +1,12 @@
 //! A client of the manager's API, with the token of `darner login`.
 
+use std::error::Error;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use darner_service::config::Sources;
 use darner_service::telemetry::with_causes;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,9 @@ const DENIED: u8 = 5;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of pages of a list: ten million items.
 const MAX_PAGES: usize = 10_000;
+
+/// The filter of a list that has all items.
+pub(super) const NO_FILTER: &Value = &Value::Null;
 
 /// What `darner login` stores.
 #[derive(Serialize, Deserialize)]
@@ -45,30 +48,25 @@ pub(crate) enum ClientError {
     #[error("the HTTP client cannot be created")]
     Http(#[source] reqwest::Error),
     /// The manager does not respond.
-    #[error("the manager at {manager} {}", why_unreachable(source))]
+    #[error("the manager at {manager} {}", why_unreachable(cause))]
     Unreachable {
         manager: String,
-        #[source]
-        source: reqwest::Error,
+        cause: reqwest::Error,
     },
-    /// There is no login file.
-    #[error("{path} cannot be read; log in first: darner login URL --user NAME")]
-    NotLoggedIn {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    /// There is not a login file.
+    #[error("{path} cannot be read: {cause}; log in first: darner login [URL] --user NAME")]
+    NotLoggedIn { path: PathBuf, cause: io::Error },
     /// Other users can read the login file.
     #[error(
         "{path} can be read by other users (mode {mode:o}): revoke its token, remove it, and log in again"
     )]
     Exposed { path: PathBuf, mode: u32 },
     /// The login file is invalid.
-    #[error("{path} is no login file: {why}; remove it, and log in again")]
+    #[error("{path} is not a login file: {why}; remove it, and log in again")]
     BadLogin { path: PathBuf, why: String },
     /// The login file cannot be written.
     #[error("{path} cannot be written")]
-    Keep {
+    Unwritable {
         path: PathBuf,
         #[source]
         source: io::Error,
@@ -93,12 +91,14 @@ pub(crate) enum ClientError {
     Usage(String),
 }
 
-fn why_unreachable(error: &reqwest::Error) -> &'static str {
+fn why_unreachable(error: &reqwest::Error) -> String {
+    let causes = std::iter::successors(Some(error as &dyn Error), |&error| error.source());
+    let cause = causes.last().unwrap_or(error);
     match with_causes(error).contains("certificate") {
-        true => {
-            "has a certificate that is not trusted here; if it is right, name the file of its authority in SSL_CERT_FILE"
-        }
-        false => "cannot be reached; is it running, and is that its API?",
+        true => format!(
+            "has a certificate that is not trusted here: {cause}; if it is right, name the file of its authority in SSL_CERT_FILE"
+        ),
+        false => format!("cannot be reached: {cause}; is it running, and is that its API?"),
     }
 }
 
@@ -106,6 +106,10 @@ impl ClientError {
     /// Whether a retry may succeed.
     pub(super) fn is_transient(&self) -> bool {
         self.exit_status() == UNREACHABLE
+    }
+
+    pub(super) fn is_not_found(&self) -> bool {
+        matches!(self, Self::Refused { status, .. } if *status == StatusCode::NOT_FOUND)
     }
 
     pub(super) fn exit_status(&self) -> u8 {
@@ -143,9 +147,9 @@ impl ManagerApiClient {
 
     /// A client with the token of the login file.
     pub(super) fn logged_in(file: Option<&Path>) -> Result<Self, ClientError> {
-        let kept = LoginFile::read(&login_file(file)?)?;
-        let mut client = Self::anonymous(&kept.manager)?;
-        client.token = Some(kept.token);
+        let login = LoginFile::read(&login_file(file)?)?;
+        let mut client = Self::anonymous(&login.manager)?;
+        client.token = Some(login.token);
         Ok(client)
     }
 
@@ -159,18 +163,15 @@ impl ManagerApiClient {
 
     /// The response, if it is a success.
     pub(super) async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
-        let unreachable = |source: reqwest::Error| ClientError::Unreachable {
-            manager: self.manager.clone(),
-            source: source.without_url(),
-        };
-        let response = request.send().await.map_err(unreachable)?;
+        let response = request.send().await;
+        let response = response.map_err(|error| self.unreachable(error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        let told = response.json::<Value>().await.ok();
-        let detail = told.as_ref().and_then(|told| told["detail"].as_str());
-        let detail = detail.unwrap_or("the manager refuses").to_owned();
+        let problem = response.json::<Value>().await.unwrap_or_default();
+        let detail = problem["detail"].as_str().unwrap_or("the manager refuses");
+        let detail = detail.to_owned();
         Err(ClientError::Refused { status, detail })
     }
 
@@ -181,32 +182,31 @@ impl ManagerApiClient {
 
     /// The JSON of a response.
     pub(super) async fn read(&self, response: Response) -> Result<Value, ClientError> {
-        let read = response.json().await;
-        read.map_err(|source| ClientError::Unreachable {
+        let json = response.json().await;
+        json.map_err(|error| self.unreachable(error))
+    }
+
+    fn unreachable(&self, error: reqwest::Error) -> ClientError {
+        ClientError::Unreachable {
             manager: self.manager.clone(),
-            source: source.without_url(),
-        })
+            cause: error.without_url(),
+        }
     }
 
     pub(super) async fn get(&self, path: &str) -> Result<Value, ClientError> {
         self.json(self.request(Method::GET, path)).await
     }
 
-    /// Every item of a list, page by page.
-    pub(super) async fn list(&self, path: &str) -> Result<Vec<Value>, ClientError> {
-        self.list_of(path, &[]).await
-    }
-
-    /// The items of a list that match the query `wanted`.
-    pub(super) async fn list_of(
-        &self,
-        path: &str,
-        wanted: &[(&str, &str)],
-    ) -> Result<Vec<Value>, ClientError> {
+    /// Every item of a list, page by page. The fields of `filter` that are not null are query parameters.
+    pub(super) async fn list(&self, path: &str, filter: &Value) -> Result<Vec<Value>, ClientError> {
+        let filter = filter.as_object().into_iter().flatten();
+        let filter: Vec<_> = filter
+            .filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)))
+            .collect();
         let mut items = Vec::new();
         let mut after: Option<String> = None;
         for _ in 0..MAX_PAGES {
-            let mut query = wanted.to_vec();
+            let mut query = filter.clone();
             query.extend(after.iter().map(|after| ("after", after.as_str())));
             let request = self.request(Method::GET, path).query(&query);
             let mut page = self.json(request).await?;
@@ -224,9 +224,9 @@ impl ManagerApiClient {
 
 impl LoginFile {
     fn read(path: &Path) -> Result<Self, ClientError> {
-        let absent = |source| ClientError::NotLoggedIn {
+        let absent = |cause| ClientError::NotLoggedIn {
             path: path.to_owned(),
-            source,
+            cause,
         };
         let mode = fs::metadata(path).map_err(absent)?.mode() & 0o777;
         if mode & 0o077 != 0 {
@@ -261,11 +261,17 @@ impl LoginFile {
             file.sync_all()?;
             fs::rename(&new, path)
         };
-        write().map_err(|source| ClientError::Keep {
+        write().map_err(|source| ClientError::Unwritable {
             path: path.to_owned(),
             source,
         })
     }
+}
+
+/// The directory in an environment variable. Relative paths are ignored, as the XDG specification demands.
+pub(super) fn variable(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os(name).map(PathBuf::from);
+    path.filter(|path| path.is_absolute())
 }
 
 /// The given path, or else `darner/login.json` in the user's configuration directory.
@@ -273,13 +279,6 @@ pub(super) fn login_file(given: Option<&Path>) -> Result<PathBuf, ClientError> {
     if let Some(path) = given {
         return Ok(path.to_owned());
     }
-    let environment = Sources::of_process(None, Vec::new()).environment;
-    let variable = |wanted: &str| {
-        let found = environment.iter().find(|(name, _)| name == wanted);
-        found
-            .map(|(_, value)| PathBuf::from(value))
-            .filter(|path| path.is_absolute())
-    };
     let home = || Some(variable("HOME")?.join(".config"));
     let directory = variable("XDG_CONFIG_HOME").or_else(home);
     let directory = directory.ok_or_else(|| {

@@ -2,200 +2,161 @@
 //! [`super::rules`].
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use reqwest::header::HeaderValue;
-use reqwest::{Method, StatusCode, header};
+use clap_complete::ArgValueCompleter;
+use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::client::{ClientError, ManagerApiClient};
-use super::people::{print, segment};
-use super::rules;
-use super::table::{self, string};
-use super::triggers::remove;
-use super::{ClusterFlags, Output};
+use super::cells::{self, elements, printable, text};
+use super::client::{ClientError, NO_FILTER};
+use super::collection::{ApiCollection, ApiSession};
+use super::status::OVERVIEW;
+use super::table::ColumnFit::Shorten;
+use super::table::{CliTable, column, formatted};
+use super::{live_names, rules};
+use crate::run::say;
 
-const CLUSTERS: &str = "/api/v1/clusters";
-
-/// Clusters of one manager.
-#[derive(Debug, Args)]
-pub(crate) struct ClustersCommand {
-    #[command(subcommand)]
-    what: ClusterSubcommand,
-}
+pub(super) const CLUSTERS: ApiCollection = ApiCollection {
+    path: "/api/v1/clusters",
+    table: CliTable {
+        id: "name",
+        columns: &[
+            column("NAME", "/name"),
+            column("POSITION", "/position"),
+            formatted("NETWORKS", "/members/networks", cells::with_spaces).or(Shorten),
+            formatted("HOSTS", "/members/hosts", cells::with_spaces).or(Shorten),
+            formatted("LABELS", "/members/labels", cells::labels).or(Shorten),
+        ],
+    },
+};
 
 #[derive(Debug, Subcommand)]
-enum ClusterSubcommand {
+pub(crate) enum ClusterSubcommand {
     /// List all clusters; hosts that match no other are in `default`
-    List {
-        #[command(flatten)]
-        common: ClusterFlags,
-    },
+    #[command(alias = "ls")]
+    List,
     /// Create a cluster, or replace the rule for its hosts
     ///
     /// A host must match every kind of option that is given: one of the networks, one of the ids, and all of the
     /// labels. `*` matches anything.
-    Set {
-        #[command(flatten)]
-        common: ClusterFlags,
-        /// Name of the cluster
+    Set(ClusterSetArgs),
+    /// Show the settings for the nodes of a cluster
+    Show {
+        /// The cluster; `default` has the hosts that match no other
+        #[arg(add = cluster_names())]
         name: String,
-        /// Hosts with an address in this network, such as 10.1.0.0/16
-        #[arg(long = "network", value_name = "NETWORK")]
-        networks: Vec<String>,
-        /// The host with this id
-        #[arg(long = "host", value_name = "ID")]
-        hosts: Vec<String>,
-        /// Hosts with this label
-        #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
-        labels: Vec<(String, String)>,
-        /// A host that matches several clusters is in the one with the lowest position
-        #[arg(long, default_value_t = 0)]
-        position: u32,
     },
-    Show(rules::Show),
+    /// Limit the bytes per second of each node, such as 50MiB; a limit that is not given stays as it is
     Limit(rules::ClusterLimitArgs),
-    Block(rules::Block),
-    Registry(rules::ClusterRegistryArgs),
+    /// Block images and layers, so that no node serves them
+    Block(rules::ClusterBlockArgs),
+    /// Show the settings of a registry; with options, replace all of them
+    Registry(Box<rules::ClusterRegistryArgs>),
     /// Remove a cluster; its hosts move to the next one that they match. `default` stays, without settings
+    #[command(alias = "rm")]
     Remove {
-        #[command(flatten)]
-        common: ClusterFlags,
+        /// The cluster
+        #[arg(add = cluster_names())]
         name: String,
     },
 }
 
-impl ClustersCommand {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
-        match self.what {
-            ClusterSubcommand::List { common } => {
-                let client = common.client()?;
-                let clusters = client.list(CLUSTERS).await?;
-                print(&common, COLUMNS, clusters);
-                let overview = client.get("/api/v1/overview").await?;
-                let unscheduled = overview["unscheduled"].as_array().into_iter().flatten();
-                for name in unscheduled.filter_map(Value::as_str) {
-                    crate::run::say(format_args!(
-                        "{name} has nodes and no scheduler of its own: they go on with those they knew"
-                    ));
-                }
-            }
-            ClusterSubcommand::Set {
-                common,
-                name,
-                networks,
-                hosts,
-                labels,
-                position,
-            } => {
-                let labels: BTreeMap<_, _> = labels.into_iter().collect();
-                let members = json!({ "networks": networks, "hosts": hosts, "labels": labels });
-                let client = common.client()?;
-                let set = set(&client, &name, |cluster| {
-                    cluster["position"] = json!(position);
-                    cluster["members"] = members;
-                });
-                let set = set.await?;
-                match common.output {
-                    Output::Json => table::print_json(&set),
-                    Output::Table => table::print(COLUMNS, &[set]),
-                }
-            }
-            ClusterSubcommand::Show(show) => return show.run().await,
-            ClusterSubcommand::Limit(limit) => return limit.run().await,
-            ClusterSubcommand::Block(block) => return block.run().await,
-            ClusterSubcommand::Registry(registry) => return registry.run().await,
-            ClusterSubcommand::Remove { common, name } => remove(&common, CLUSTERS, &name).await?,
-        }
-        Ok(ExitCode::SUCCESS)
-    }
+#[derive(Debug, Args)]
+pub(crate) struct ClusterSetArgs {
+    /// Name of the cluster
+    #[arg(add = cluster_names())]
+    name: String,
+    /// Hosts with an address in this network, such as 10.1.0.0/16
+    #[arg(long = "network", value_name = "NETWORK")]
+    networks: Vec<String>,
+    /// The host with this id
+    #[arg(long = "host", value_name = "ID", add = live_names::members())]
+    hosts: Vec<String>,
+    /// Hosts with this label
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label, add = live_names::labels())]
+    labels: Vec<(String, String)>,
+    /// A host that matches several clusters is in the one with the lowest position
+    #[arg(long, default_value_t = 0)]
+    position: u32,
 }
 
-const COLUMNS: &[table::CliTableColumn] = &[
-    ("NAME", |item| string(item, "name")),
-    ("POSITION", |item| item["position"].to_string()),
-    ("NETWORKS", |item| {
-        table::words(&item["members"]["networks"])
-    }),
-    ("HOSTS", |item| table::words(&item["members"]["hosts"])),
-    ("LABELS", |item| table::labels(&item["members"])),
-];
-
-pub(super) fn path(name: &str) -> Result<String, ClientError> {
-    Ok(format!("{CLUSTERS}/{}", segment(name)?))
-}
-
-/// Creates the cluster, or changes it as [`edit`] does.
-async fn set(
-    client: &ManagerApiClient,
-    name: &str,
-    change: impl FnOnce(&mut Value),
-) -> Result<Value, ClientError> {
-    match found(client, name).await? {
-        Some(found) => put(client, name, found, change).await,
-        None => {
-            let mut cluster = json!({ "name": name });
-            change(&mut cluster);
-            let request = client.request(Method::POST, CLUSTERS).json(&cluster);
-            client.json(request).await
+impl ClusterSubcommand {
+    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+        match self {
+            Self::List => list(api).await,
+            Self::Set(set) => set.run(api).await,
+            Self::Show { name } => {
+                rules::print(api, &api.get(&CLUSTERS, &name).await?);
+                Ok(())
+            }
+            Self::Limit(limit) => limit.run(api).await,
+            Self::Block(block) => block.run(api).await,
+            Self::Registry(registry) => registry.run(api).await,
+            Self::Remove { name } => api.remove(&CLUSTERS, &name).await,
         }
     }
 }
 
-/// Reads, changes and writes back a cluster. Fails if it was modified in between.
+async fn list(api: &ApiSession) -> Result<(), ClientError> {
+    api.print_list(&CLUSTERS, NO_FILTER).await?;
+    let overview = api.client.get(OVERVIEW).await?;
+    for name in elements(&overview["unscheduled"]) {
+        say(format_args!(
+            "{} has nodes and no scheduler of its own: they keep using the schedulers that they last had",
+            printable(&text(name))
+        ));
+    }
+    Ok(())
+}
+
+impl ClusterSetArgs {
+    async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+        let labels: BTreeMap<_, _> = self.labels.into_iter().collect();
+        let members = json!({ "networks": self.networks, "hosts": self.hosts, "labels": labels });
+        let change = |cluster: &mut Value| {
+            cluster["position"] = json!(self.position);
+            cluster["members"] = members.clone();
+        };
+        let cluster = match edit(api, &self.name, change).await {
+            Err(error) if error.is_not_found() => {
+                let mut cluster = json!({ "name": self.name });
+                change(&mut cluster);
+                api.create(&CLUSTERS, &cluster).await?
+            }
+            edited => edited?,
+        };
+        api.output.item(&CLUSTERS.table, &cluster);
+        Ok(())
+    }
+}
+
+/// Changes the writable parts of a cluster.
 pub(super) async fn edit(
-    client: &ManagerApiClient,
+    api: &ApiSession,
     name: &str,
     change: impl FnOnce(&mut Value),
 ) -> Result<Value, ClientError> {
-    match found(client, name).await? {
-        Some(found) => put(client, name, found, change).await,
-        None => Err(ClientError::Refused {
-            status: StatusCode::NOT_FOUND,
-            detail: format!("there is no cluster {name}; make it with darner cluster set"),
-        }),
-    }
-}
-
-/// A cluster as the API returns it, and its `ETag`.
-type VersionedClusterJson = (Value, Option<HeaderValue>);
-
-async fn found(
-    client: &ManagerApiClient,
-    name: &str,
-) -> Result<Option<VersionedClusterJson>, ClientError> {
-    let request = client.request(Method::GET, &path(name)?);
-    let shown = match client.send(request).await {
-        Ok(shown) => shown,
-        Err(ClientError::Refused { status, .. }) if status == StatusCode::NOT_FOUND => {
-            return Ok(None);
-        }
-        Err(error) => return Err(error),
+    let body = |mut stored: Value| {
+        let parts = ["position", "members", "rules"].into_iter();
+        let mut cluster = parts.map(|part| (part, stored[part].take())).collect();
+        change(&mut cluster);
+        cluster
     };
-    let version = shown.headers().get(header::ETAG).cloned();
-    let cluster = client.read(shown).await?;
-    Ok(Some((cluster, version)))
-}
-
-async fn put(
-    client: &ManagerApiClient,
-    name: &str,
-    (found, version): VersionedClusterJson,
-    change: impl FnOnce(&mut Value),
-) -> Result<Value, ClientError> {
-    let parts = ["position", "members", "rules"];
-    let parts = parts.map(|part| (part.to_owned(), found[part].clone()));
-    let mut cluster = Value::Object(parts.into_iter().collect());
-    change(&mut cluster);
-    let mut request = client.request(Method::PUT, &path(name)?).json(&cluster);
-    if let Some(version) = version {
-        request = request.header(header::IF_MATCH, version);
+    match api.update(&CLUSTERS, name, Method::PUT, body).await {
+        Err(error) if error.is_not_found() => Err(ClientError::Refused {
+            status: StatusCode::NOT_FOUND,
+            detail: format!("there is no cluster {name}; create it with darner cluster set"),
+        }),
+        edited => edited,
     }
-    client.json(request).await
 }
 
-pub(super) fn label(text: &str) -> Result<(String, String), String> {
+pub(super) fn cluster_names() -> ArgValueCompleter {
+    live_names::ids(&CLUSTERS, "/members/networks/0")
+}
+
+pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err("is not KEY=VALUE".to_owned()),

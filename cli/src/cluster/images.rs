@@ -1,278 +1,248 @@
 //! `darner images`: which nodes hold which images.
 
-use std::collections::BTreeSet;
-use std::process::ExitCode;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use reqwest::{Method, StatusCode};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::client::{ClientError, ManagerApiClient};
-use super::people::print;
-use super::table::{self, CliTableColumn, string};
-use super::{ClusterFlags, Output};
+use super::cells::{self, elements, fraction, printable, short_digest, text};
+use super::client::{ClientError, NO_FILTER};
+use super::collection::{ApiCollection, ApiSession};
+use super::live_names;
+use super::table::ColumnFit::{Below, Omit, Shorten};
+use super::table::{CliTable, column, formatted};
 
-/// List the images on nodes, and remove them
+/// Minimum number of digits of a full digest.
+const FULL_DIGEST: usize = 64;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) const IMAGES: ApiCollection = ApiCollection {
+    path: "/api/v1/images",
+    table: CliTable {
+        id: "digest",
+        columns: &[
+            formatted("IMAGE", "", name_cell).or(Shorten),
+            column("PLATFORM", "/platform").or(Omit),
+            formatted("SIZE", "/size_bytes", cells::bytes),
+            formatted("COMPLETE", "", |it| fraction(it, "complete_nodes", "nodes")),
+            column("DIGEST", "/digest"),
+        ],
+    },
+};
+
+const REMOVALS: ApiCollection = ApiCollection {
+    path: "/api/v1/removals",
+    table: CliTable {
+        id: "number",
+        columns: &[
+            column("REMOVAL", "/number"),
+            formatted("DONE", "", |it| fraction(it, "done", "nodes")),
+            column("BY", "/by").or(Shorten),
+            column("IMAGE", "/name").or(Shorten),
+            column("DIGEST", "/digest"),
+            formatted("NOT YET", "/waiting", cells::with_commas).or(Below),
+        ],
+    },
+};
+
+const HOLDERS: CliTable = CliTable {
+    id: "node",
+    columns: &[
+        column("NODE", "/node"),
+        column("SEED", "/seed").or(Omit),
+        column("COMPLETE", "/complete"),
+        formatted("HELD", "/held_bytes", cells::bytes),
+        formatted("BLOBS", "/blobs", |blobs| {
+            let held = elements(blobs).iter().filter(|held| **held == true);
+            format!("{}/{}", held.count(), elements(blobs).len())
+        }),
+    ],
+};
+
+const BLOBS: CliTable = CliTable {
+    id: "digest",
+    columns: &[
+        column("DIGEST", "/digest"),
+        formatted("SIZE", "/size_bytes", cells::bytes),
+        column("NODES", "/nodes"),
+        column("CONFIG", "/config"),
+    ],
+};
+
+fn name_cell(image: &Value) -> String {
+    let repository = text(&image["repository"]);
+    let name = match cells::with_commas(&image["tags"]) {
+        tags if tags.is_empty() => repository,
+        tags => format!("{repository}:{tags}"),
+    };
+    match image["private"] == true {
+        true => format!("{name} (private)"),
+        false => name,
+    }
+}
+
+/// `registry/repository:tag` for each tag of an image; without tags, `registry/repository@digest`.
+pub(super) fn tagged_names(image: &Value) -> Vec<String> {
+    let repository = text(&image["repository"]);
+    let with_tag = |tag| format!("{repository}:{}", text(tag));
+    match elements(&image["tags"]) {
+        [] => vec![format!("{repository}@{}", text(&image["digest"]))],
+        tags => tags.iter().map(with_tag).collect(),
+    }
+}
+
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct ImagesCommand {
     #[command(subcommand)]
-    what: Option<ImagesSubcommand>,
-    #[command(flatten)]
-    common: ClusterFlags,
+    command: Option<ImagesSubcommand>,
     /// Only images whose registry/repository:tag contains this; or a name with a digest, NAME@DIGEST
-    #[arg(value_name = "NAME")]
+    #[arg(value_name = "NAME", add = live_names::images())]
     name: Option<String>,
     /// Only images with a manifest, an index or a layer of this digest
     #[arg(long)]
     digest: Option<String>,
     /// Only images on this node
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", add = live_names::nodes())]
     node: Option<String>,
+}
+
+#[derive(Debug, Args)]
+struct ImageDigestArg {
+    /// The digest of a manifest (the first digits are enough) or of an index, or registry/repository:tag
+    #[arg(add = live_names::images())]
+    digest: String,
 }
 
 #[derive(Debug, Subcommand)]
 enum ImagesSubcommand {
     /// List the layers of an image, each with the number of nodes that hold it
-    Show {
-        #[command(flatten)]
-        common: ClusterFlags,
-        /// Digest of the manifest or index; its first digits are enough for a manifest
-        digest: String,
-    },
+    Show(ImageDigestArg),
     /// Remove an image from every node
     ///
-    /// Each node removes the manifest and the layers that no other image needs, at once or when it returns.
+    /// Each node removes the manifest and the layers that no other image needs, at once or when it is up again. The
+    /// digest of an index removes the images of all its platforms.
     Rm {
         #[command(flatten)]
-        common: ClusterFlags,
-        /// Digest of the manifest, or of an index for the images of all its platforms
-        digest: String,
+        image: ImageDigestArg,
         /// Wait until all nodes of the cluster have removed it
         #[arg(long)]
         wait: bool,
     },
     /// List the removals of the last week, with the nodes that are not done
-    Removals {
-        #[command(flatten)]
-        common: ClusterFlags,
-    },
+    Removals,
     /// List the nodes that hold an image or a part of it
-    Nodes {
-        #[command(flatten)]
-        common: ClusterFlags,
-        /// Digest of the manifest or index; its first digits are enough for a manifest
-        digest: String,
-    },
+    Nodes(ImageDigestArg),
 }
 
 impl ImagesCommand {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
-        match self.what {
-            Some(ImagesSubcommand::Show { common, digest }) => show(&common, &digest).await?,
-            Some(ImagesSubcommand::Rm {
-                common,
-                digest,
-                wait,
-            }) => {
-                let client = common.client()?;
-                let path = image(&client, &digest).await?;
-                remove(&common, &path, wait).await?;
-            }
-            Some(ImagesSubcommand::Removals { common }) => {
-                let removals = common.client()?.list("/api/v1/removals").await?;
-                print(&common, REMOVALS, removals);
-            }
-            Some(ImagesSubcommand::Nodes { common, digest }) => {
-                let client = common.client()?;
-                let path = format!("{}/nodes", image(&client, &digest).await?);
-                let nodes = client.list(&path).await?;
-                print(&common, NODES, nodes);
-            }
+    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+        match self.command {
             None => {
-                let wanted = [
-                    ("name", &self.name),
-                    ("digest", &self.digest),
-                    ("node", &self.node),
-                ];
-                let wanted = wanted
-                    .into_iter()
-                    .filter_map(|(key, value)| Some((key, value.as_deref()?)));
-                let wanted: Vec<_> = wanted.collect();
-                let client = self.common.client()?;
-                let images = client.list_of(IMAGES_PATH, &wanted).await?;
-                print(&self.common, IMAGES, images);
+                let filter = json!({ "name": self.name, "digest": self.digest, "node": self.node });
+                api.print_list(&IMAGES, &filter).await?;
+            }
+            Some(ImagesSubcommand::Show(image)) => {
+                let image = api.client.get(&image.path(api).await?).await?;
+                api.output.rows(&BLOBS, &image, elements(&image["blobs"]));
+            }
+            Some(ImagesSubcommand::Rm { image, wait }) => {
+                remove_everywhere(api, &image.path(api).await?, wait).await?;
+            }
+            Some(ImagesSubcommand::Removals) => api.print_list(&REMOVALS, NO_FILTER).await?,
+            Some(ImagesSubcommand::Nodes(image)) => {
+                let path = format!("{}/nodes", image.path(api).await?);
+                let holders = api.client.list(&path, NO_FILTER).await?;
+                api.output.list(&HOLDERS, holders);
             }
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }
 
-const IMAGES: &[CliTableColumn] = &[
-    ("IMAGE", |image| {
-        let repository = string(image, "repository");
-        let name = match joined(&image["tags"]) {
-            tags if tags.is_empty() => repository,
-            tags => format!("{repository}:{tags}"),
-        };
-        match image["private"] == true {
-            true => format!("{name} (private)"),
-            false => name,
+impl ImageDigestArg {
+    async fn path(&self, api: &ApiSession) -> Result<String, ClientError> {
+        let given = &self.digest;
+        let digest = given.split_once('@').map_or(&**given, |(_, digest)| digest);
+        if !digest.contains('/') {
+            return path_by_digest(api, &IMAGES, digest).await;
         }
-    }),
-    ("PLATFORM", |image| string(image, "platform")),
-    ("SIZE", |image| bytes(&image["size_bytes"])),
-    ("COMPLETE", |image| {
-        format!("{}/{}", image["complete_nodes"], image["nodes"])
-    }),
-    ("DIGEST", |image| string(image, "digest")),
-];
+        let filter = json!({ "name": given });
+        let mut images = api.client.list(IMAGES.path, &filter).await?;
+        images.retain(|image| tagged_names(image).contains(given));
+        only_match(&IMAGES, given, &images)
+    }
+}
 
-const NODES: &[CliTableColumn] = &[
-    ("NODE", |node| string(node, "node")),
-    ("SEED", |node| string(node, "seed")),
-    ("COMPLETE", |node| string(node, "complete")),
-    ("HELD", |node| bytes(&node["held_bytes"])),
-    ("BLOBS", |node| {
-        let blobs = node["blobs"].as_array().map_or(&[][..], Vec::as_slice);
-        let held = blobs.iter().filter(|held| **held == true).count();
-        format!("{held}/{}", blobs.len())
-    }),
-];
-
-const BLOBS: &[CliTableColumn] = &[
-    ("DIGEST", |blob| string(blob, "digest")),
-    ("SIZE", |blob| bytes(&blob["size_bytes"])),
-    ("NODES", |blob| string(blob, "nodes")),
-    ("CONFIG", |blob| string(blob, "config")),
-];
-
-const REMOVALS: &[CliTableColumn] = &[
-    ("REMOVAL", |removal| string(removal, "number")),
-    ("DONE", |removal| {
-        format!("{}/{}", removal["done"], removal["nodes"])
-    }),
-    ("BY", |removal| string(removal, "by")),
-    ("IMAGE", |removal| string(removal, "name")),
-    ("DIGEST", |removal| string(removal, "digest")),
-    ("NOT YET", |removal| joined(&removal["waiting"])),
-];
-
-const IMAGES_PATH: &str = "/api/v1/images";
-/// Minimum number of digits of a full digest.
-const WHOLE: usize = 64;
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Removes what is at `path` of the API from every node.
-pub(super) async fn remove(
-    common: &ClusterFlags,
+/// Removes the image or download at `path` from every node.
+pub(super) async fn remove_everywhere(
+    api: &ApiSession,
     path: &str,
     wait: bool,
 ) -> Result<(), ClientError> {
-    let client = common.client()?;
-    let mut removal = client.json(client.request(Method::DELETE, path)).await?;
-    let path = format!("/api/v1/removals/{}", removal["number"]);
+    let request = api.client.request(Method::DELETE, path);
+    let mut removal = api.client.json(request).await?;
+    let number = text(&removal["number"]);
     while wait && removal["done"] != removal["nodes"] {
         tokio::time::sleep(POLL_INTERVAL).await;
-        removal = client.get(&path).await?;
+        removal = api.get(&REMOVALS, &number).await?;
     }
-    match common.output {
-        Output::Json => table::print_json(&removal),
-        Output::Table => table::print(REMOVALS, &[removal]),
-    }
+    api.output.item(&REMOVALS.table, &removal);
     Ok(())
 }
 
-async fn show(common: &ClusterFlags, digest: &str) -> Result<(), ClientError> {
-    let client = common.client()?;
-    let path = image(&client, digest).await?;
-    let image = client.json(client.request(Method::GET, &path)).await?;
-    match common.output {
-        Output::Json => table::print_json(&image),
-        Output::Table => {
-            let blobs = image["blobs"].as_array().cloned();
-            table::print(BLOBS, &blobs.unwrap_or_default());
-        }
-    }
-    Ok(())
-}
-
-/// The API path of an image, by its digest or by the prefix that tables show.
-async fn image(client: &ManagerApiClient, digest: &str) -> Result<String, ClientError> {
-    whole(client, IMAGES_PATH, "digest", digest).await
-}
-
-/// The path of the item of the list at `path` whose `key` is a digest that begins with `given`.
-pub(super) async fn whole(
-    client: &ManagerApiClient,
-    path: &str,
-    key: &str,
+/// The path of the item whose id is the digest `given`, or begins with it, with or without the algorithm.
+pub(super) async fn path_by_digest(
+    api: &ApiSession,
+    collection: &ApiCollection,
     given: &str,
 ) -> Result<String, ClientError> {
-    let given = segment(given)?;
-    let hex = given.split_once(':').map_or(given, |(_, hex)| hex);
-    if hex.len() >= WHOLE {
-        return Ok(format!("{path}/{given}"));
+    let path = collection.item(given)?;
+    let is_digest = |byte: u8| byte.is_ascii_alphanumeric() || byte == b':';
+    if !given.bytes().all(is_digest) {
+        return Err(ClientError::Usage(format!("{given:?} is not a digest")));
     }
-    let items = client.list(path).await?;
-    let digests = items.iter().filter_map(|item| item[key].as_str());
-    match only(digests, given) {
-        Ok(digest) => Ok(format!("{path}/{digest}")),
-        Err(0) => Err(ClientError::Refused {
+    if given.contains(':') && hex_digits(given).len() >= FULL_DIGEST {
+        return Ok(path);
+    }
+    let mut items = api.client.list(collection.path, NO_FILTER).await?;
+    items.retain(|item| {
+        let digest = text(&item[collection.table.id]);
+        digest.starts_with(given) || hex_digits(&digest).starts_with(given)
+    });
+    only_match(collection, given, &items)
+}
+
+fn hex_digits(digest: &str) -> &str {
+    digest.split_once(':').map_or(digest, |(_, hex)| hex)
+}
+
+/// The path of the one digest that all `matches` have. An image is listed once for each repository.
+fn only_match(
+    collection: &ApiCollection,
+    given: &str,
+    matches: &[Value],
+) -> Result<String, ClientError> {
+    /// Matches that the error lists.
+    const MAX_LISTED: usize = 10;
+    let described = |item: &Value| (text(&item[collection.table.id]), text(&item["platform"]));
+    let digests: BTreeMap<_, _> = matches.iter().map(described).collect();
+    match (digests.first_key_value(), digests.len()) {
+        (Some((digest, _)), 1) => collection.item(digest),
+        (None, _) => Err(ClientError::Refused {
             status: StatusCode::NOT_FOUND,
             detail: format!("there is no {given}"),
         }),
-        Err(count) => Err(ClientError::Usage(format!(
-            "{given} is the beginning of {count} digests here: give more of it"
-        ))),
-    }
-}
-
-/// The one digest that begins with `given`, with or without its algorithm; else how many there are.
-fn only<'a>(digests: impl Iterator<Item = &'a str>, given: &str) -> Result<&'a str, usize> {
-    let begins = |digest: &&str| {
-        let hex = digest.split_once(':').map_or(*digest, |(_, hex)| hex);
-        digest.starts_with(given) || hex.starts_with(given)
-    };
-    let found: BTreeSet<_> = digests.filter(begins).collect();
-    match found.len() {
-        1 => found.into_iter().next().ok_or(0),
-        count => Err(count),
-    }
-}
-
-/// A digest as a part of a path.
-pub(super) fn segment(digest: &str) -> Result<&str, ClientError> {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || byte == b':';
-    match !digest.is_empty() && digest.bytes().all(fits) {
-        true => Ok(digest),
-        false => Err(ClientError::Usage(format!("{digest:?} is no digest"))),
-    }
-}
-
-fn joined(tags: &Value) -> String {
-    let tags = tags.as_array().into_iter().flatten();
-    tags.filter_map(Value::as_str).collect::<Vec<_>>().join(",")
-}
-
-fn bytes(value: &Value) -> String {
-    let known = value.as_u64();
-    known.map_or(String::new(), |count| ByteSize::b(count).to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_beginning_of_a_digest_names_it_if_no_other_begins_so() {
-        let all = ["sha256:abc1", "sha256:abd2", "sha256:abc1", "sha256:e3"];
-        let find = |given| only(all.into_iter(), given);
-        assert_eq!(find("sha256:abc"), Ok("sha256:abc1"));
-        assert_eq!(find("e"), Ok("sha256:e3"));
-        assert_eq!(find("ab"), Err(2));
-        assert_eq!(find("f"), Err(0));
+        (_, count) => {
+            let choices = digests.iter().take(MAX_LISTED).map(|(digest, platform)| {
+                printable(format!("{} {platform}", short_digest(digest)).trim_end())
+            });
+            let choices = choices.collect::<Vec<_>>().join(", ");
+            Err(ClientError::Usage(format!(
+                "{given} matches {count} digests; give one of them: {choices}"
+            )))
+        }
     }
 }

@@ -5,30 +5,61 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand, ValueEnum};
 use darner_proto::hub::{REGISTRY, Revision};
 use reqwest::Method;
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::client::{ClientError, ManagerApiClient};
-use super::people::{print, segment};
-use super::table::{self, string};
-use super::triggers;
+use super::cells::{elements, fraction, printable, short_digest, text};
+use super::client::ClientError;
+use super::collection::{ApiCollection, ApiSession};
+use super::live_names;
+use super::table::ColumnFit::{Below, Omit, Shorten};
+use super::table::{CliTable, column, formatted};
+use super::triggers::create_schedule;
+use super::users::USERS;
 use super::waiting::wait;
-use super::{ClusterFlags, Output};
+use crate::run::say;
 
-/// Load images and files onto nodes before clients pull them
+pub(super) const JOBS: ApiCollection = ApiCollection {
+    path: "/api/v1/jobs",
+    table: CliTable {
+        id: "id",
+        columns: &[
+            column("JOB", "/id"),
+            column("STATE", "/phase"),
+            column("TO", "/to").or(Omit),
+            formatted("DONE", "", |job| fraction(job, "done", "items")),
+            formatted("IMAGES AND FILES", "", content_cell).or(Shorten),
+        ],
+    },
+};
+
+/// One row for each image or file on each node.
+const JOB_ITEMS: CliTable = CliTable {
+    id: "node",
+    columns: &[
+        column("NODE", "/node").or(Shorten),
+        column("STATE", "/state"),
+        formatted("BYTES", "", |it| fraction(it, "bytes", "total_bytes")),
+        formatted("BLOBS", "", |it| fraction(it, "blobs", "total_blobs")).or(Omit),
+        formatted("ON THEIR WAY", "/coming", running_layers).or(Below),
+        column("IMAGE OR FILE", "/name").or(Shorten),
+        column("DIGEST", "/digest").or(Omit),
+        column("WHY", "/why").or(Below),
+    ],
+};
+
 #[derive(Debug, Args)]
 pub(crate) struct PreheatArgs {
-    #[command(flatten)]
-    common: ClusterFlags,
     /// Images by their full names such as docker.io/library/debian:12, files by URLs such as
     /// https://files.example.com/model.bin, and models such as hf://team/model@revision
-    #[arg(required = true, value_name = "IMAGE|URL")]
+    #[arg(required = true, value_name = "IMAGE|URL", add = live_names::images())]
     names: Vec<String>,
     #[command(flatten)]
-    how: JobTargetArgs,
+    target: JobTargetArgs,
     /// Wait until the job has ended; exit status 1 unless all of it is done
     #[arg(long)]
     wait: bool,
-    /// A name for this request: a second request with this name returns the same job
+    /// Idempotency key: a second request with this key returns the same job
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     /// Create a schedule instead: minute, hour, day of the month, month and day of the week, in UTC
@@ -39,13 +70,13 @@ pub(crate) struct PreheatArgs {
     name: Option<String>,
 }
 
-/// The target nodes and the limits of a job.
+// The target nodes and the limits of a job.
 #[derive(Debug, Args)]
-pub(super) struct JobTargetArgs {
-    /// One platform of the images, os/architecture[/variant] [default: each node's own]
+pub(crate) struct JobTargetArgs {
+    /// One platform of the images, as OS/ARCH[/VARIANT] [default: each node's own]
     #[arg(long)]
     platform: Option<String>,
-    /// Target nodes: seeds, nodes (seeds and mirrors), or the mirrors with a label, label=KEY=VALUE
+    /// Target nodes: seeds, nodes (seeds and mirrors), or label=KEY=VALUE (seeds, and mirrors with this label)
     #[arg(long, default_value = "nodes")]
     to: String,
     /// How many mirrors download at the same time [default: 64]
@@ -59,13 +90,12 @@ pub(super) struct JobTargetArgs {
 impl JobTargetArgs {
     /// The request body for a job that preheats these images and files.
     pub(super) fn job_body(&self, names: &[String]) -> Value {
-        let names = names.iter().map(|name| image_of(name));
+        let names = names.iter().map(|name| model_url_to_image(name));
         let (files, images): (Vec<_>, Vec<_>) = names.partition(|name| name.contains("://"));
-        self.body(json!({ "images": images, "files": files }))
+        self.added_to(json!({ "images": images, "files": files }))
     }
 
-    /// Adds these options to a request body.
-    pub(super) fn body(&self, mut body: Value) -> Value {
+    pub(super) fn added_to(&self, mut body: Value) -> Value {
         body["to"] = json!(self.to);
         if let Some(platform) = &self.platform {
             body["platform"] = json!(platform);
@@ -80,208 +110,140 @@ impl JobTargetArgs {
     }
 }
 
-/// Translates a model's URL to the image name that nodes use. Other names are unchanged.
-fn image_of(name: &str) -> String {
-    let revision = name.parse::<Revision>().ok();
-    let repository = revision.and_then(|revision| revision.name());
-    repository.map_or_else(|| name.to_owned(), |name| format!("{REGISTRY}/{name}"))
-}
-
-/// Show, cancel and retry preheat jobs
-#[derive(Debug, Args)]
-pub(crate) struct JobsCommand {
-    #[command(subcommand)]
-    what: JobSubcommand,
-}
-
-/// The state of a job.
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum JobPhaseArg {
-    /// Not ended
+#[derive(Debug, Clone, Copy, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum JobPhaseArg {
     Running,
-    /// All images are on all nodes
     Done,
-    /// An image or node has failed
     Failed,
-    /// Cancelled
     Cancelled,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct JobIdArg {
+    /// The job, as `darner job list` shows it
+    #[arg(add = live_names::jobs())]
+    id: String,
+}
+
 #[derive(Debug, Subcommand)]
-enum JobSubcommand {
+pub(crate) enum JobSubcommand {
     /// List the jobs, latest first
+    #[command(alias = "ls")]
     List {
-        #[command(flatten)]
-        common: ClusterFlags,
         /// Only jobs in this state
-        #[arg(long, value_enum)]
+        #[arg(long)]
         phase: Option<JobPhaseArg>,
         /// Only jobs of this account, also those created with its tokens
-        #[arg(long, value_name = "NAME")]
+        #[arg(long, value_name = "NAME", add = live_names::ids(&USERS, "/role"))]
         by: Option<String>,
     },
     /// Show the progress of a job on each node
-    Show {
-        #[command(flatten)]
-        common: ClusterFlags,
-        id: String,
-    },
+    Show(JobIdArg),
     /// Wait until a job has ended; exit status 1 unless all of it is done
-    Wait {
-        #[command(flatten)]
-        common: ClusterFlags,
-        id: String,
-    },
+    Wait(JobIdArg),
     /// Cancel a job; nodes keep what they have
-    Cancel {
-        #[command(flatten)]
-        common: ClusterFlags,
-        id: String,
-    },
+    Cancel(JobIdArg),
     /// Retry what failed or was cancelled
-    Retry {
-        #[command(flatten)]
-        common: ClusterFlags,
-        id: String,
-    },
-}
-
-impl JobPhaseArg {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Done => "done",
-            Self::Failed => "failed",
-            Self::Cancelled => "cancelled",
-        }
-    }
+    Retry(JobIdArg),
 }
 
 impl PreheatArgs {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
-        let client = self.common.client()?;
-        let body = self.how.job_body(&self.names);
+    pub(super) async fn run(self, api: &ApiSession) -> Result<ExitCode, ClientError> {
+        let body = self.target.job_body(&self.names);
         if let (Some(cron), Some(name)) = (&self.cron, &self.name) {
-            triggers::create(&self.common, name, cron, body).await?;
+            create_schedule(api, name, cron, body).await?;
             return Ok(ExitCode::SUCCESS);
         }
-        let mut request = client.request(Method::POST, "/api/v1/jobs").json(&body);
+        let mut request = api.client.request(Method::POST, JOBS.path).json(&body);
         if let Some(key) = &self.key {
             request = request.header("idempotency-key", key);
         }
-        let job = client.json(request).await?;
-        let id = string(&job, "id");
-        match self.wait {
-            true => wait(&self.common, &client, &id).await,
-            false => {
-                match self.common.output {
-                    Output::Json => table::print_json(&job),
-                    // Nothing but the id, for scripts.
-                    Output::Table => table::print_line(&id),
-                }
-                Ok(ExitCode::SUCCESS)
-            }
+        let job = api.client.json(request).await?;
+        if self.wait {
+            return wait(api, &text(&job["id"])).await;
         }
+        api.output.bare(&job, "id");
+        Ok(ExitCode::SUCCESS)
     }
 }
 
-impl JobsCommand {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
-        match self.what {
-            JobSubcommand::List { common, phase, by } => {
-                let phase = phase.map(|phase| ("phase", phase.as_str()));
-                let by = by.as_deref().map(|by| ("by", by));
-                let wanted: Vec<_> = phase.into_iter().chain(by).collect();
-                let client = common.client()?;
-                let jobs = client.list_of("/api/v1/jobs", &wanted).await?;
-                let columns: &[table::CliTableColumn] = &[
-                    ("JOB", |job| string(job, "id")),
-                    ("STATE", |job| string(job, "phase")),
-                    ("TO", |job| string(job, "to")),
-                    ("DONE", |job| format!("{}/{}", job["done"], job["items"])),
-                    ("IMAGES AND FILES", |job| names(job).join(" ")),
-                ];
-                print(&common, columns, jobs);
+impl JobSubcommand {
+    pub(super) async fn run(self, api: &ApiSession) -> Result<ExitCode, ClientError> {
+        match self {
+            Self::List { phase, by } => {
+                let filter = json!({ "phase": phase, "by": by });
+                api.print_list(&JOBS, &filter).await?;
             }
-            JobSubcommand::Show { common, id } => {
-                let job = get(&common.client()?, &id).await?;
-                show(&common, &job);
-            }
-            JobSubcommand::Wait { common, id } => {
-                let client = common.client()?;
-                return wait(&common, &client, &id).await;
-            }
-            JobSubcommand::Cancel { common, id } => change(&common, &id, "cancel").await?,
-            JobSubcommand::Retry { common, id } => change(&common, &id, "retry").await?,
+            Self::Show(job) => print_job(api, &api.get(&JOBS, &job.id).await?),
+            Self::Wait(job) => return wait(api, &job.id).await,
+            Self::Cancel(job) => act_on(api, &job.id, "cancel").await?,
+            Self::Retry(job) => act_on(api, &job.id, "retry").await?,
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
-pub(super) async fn get(client: &ManagerApiClient, id: &str) -> Result<Value, ClientError> {
-    client.get(&format!("/api/v1/jobs/{}", segment(id)?)).await
-}
-
-async fn change(common: &ClusterFlags, id: &str, verb: &str) -> Result<(), ClientError> {
-    let client = common.client()?;
-    let path = format!("/api/v1/jobs/{}/{verb}", segment(id)?);
-    client.send(client.request(Method::POST, &path)).await?;
+async fn act_on(api: &ApiSession, id: &str, action: &str) -> Result<(), ClientError> {
+    let path = format!("{}/{action}", JOBS.item(id)?);
+    let request = api.client.request(Method::POST, &path);
+    let job = api.client.json(request).await?;
+    api.output.custom(&job, "id", || {});
     Ok(())
 }
 
-pub(super) fn show(common: &ClusterFlags, job: &Value) {
-    if let Output::Json = common.output {
-        return table::print_json(job);
-    }
-    let items = job["items"].as_array().cloned().unwrap_or_default();
-    let names = names(job);
-    let with_names = items.into_iter().map(|mut item| {
-        let at = item["image"].as_u64();
-        let at = at.and_then(|at| usize::try_from(at).ok());
-        item["name"] = json!(at.and_then(|at| names.get(at)));
-        item["digest"] = at.map_or(Value::Null, |at| job["digests"][at].clone());
+pub(super) fn print_job(api: &ApiSession, job: &Value) {
+    let names = content_names(job);
+    let with_name = |mut item: Value| {
+        let index = item["image"].as_u64();
+        let index = index.and_then(|index| usize::try_from(index).ok());
+        item["name"] = json!(index.and_then(|index| names.get(index)));
+        item["digest"] = index.map_or(Value::Null, |index| job["digests"][index].clone());
         item
+    };
+    let items = elements(&job["items"]);
+    api.output.custom(job, "id", || {
+        JOB_ITEMS.print(&items.iter().cloned().map(with_name).collect::<Vec<_>>());
+        // A job can fail before it has any item.
+        let is_repeated = items.iter().any(|item| item["why"] == job["why"]);
+        if let Some(why) = job["why"].as_str().filter(|_| !is_repeated) {
+            say(format_args!("{}: {}", text(&job["phase"]), printable(why)));
+        }
     });
-    let columns: &[table::CliTableColumn] = &[
-        ("NODE", |item| string(item, "node")),
-        ("STATE", |item| string(item, "state")),
-        ("BYTES", |item| {
-            format!("{}/{}", item["bytes"], item["total_bytes"])
-        }),
-        ("BLOBS", |item| {
-            format!("{}/{}", item["blobs"], item["total_blobs"])
-        }),
-        ("ON THEIR WAY", coming),
-        ("IMAGE OR FILE", |item| string(item, "name")),
-        ("DIGEST", |item| string(item, "digest")),
-        ("WHY", |item| string(item, "why")),
-    ];
-    table::print(columns, &with_names.collect::<Vec<_>>());
 }
 
 /// The layers being downloaded, with the progress of each.
-fn coming(item: &Value) -> String {
-    let layers = item["coming"].as_array().into_iter().flatten();
-    let layers = layers.map(|layer| {
-        let digest = layer["digest"].as_str().unwrap_or_default();
-        let short = digest.split_once(':').map_or(digest, |(_, hex)| hex);
-        let short = short.get(..12).unwrap_or(short);
+fn running_layers(layers: &Value) -> String {
+    let layers = elements(layers).iter().map(|layer| {
         let number = |key: &str| layer[key].as_u64().unwrap_or(0);
-        let hundredths = number("bytes") * 100 / number("total_bytes").max(1);
-        format!("{short} {hundredths}%")
+        let percent = number("bytes").saturating_mul(100) / number("total_bytes").max(1);
+        format!("{} {percent}%", short_digest(&text(&layer["digest"])))
     });
     layers.collect::<Vec<_>>().join(", ")
 }
 
-/// The job's images and files, in the order that its items index them.
-pub(super) fn names(job: &Value) -> Vec<String> {
-    let names = [&job["images"], &job["files"]];
-    let names = names.into_iter().filter_map(Value::as_array).flatten();
-    names.filter_map(Value::as_str).map(shown).collect()
+/// The job's images and files, in the order in which its items index them.
+pub(super) fn content_names(job: &Value) -> Vec<String> {
+    let names = elements(&job["images"])
+        .iter()
+        .chain(elements(&job["files"]));
+    let names = names.filter_map(Value::as_str);
+    names.map(image_to_model_url).collect()
 }
 
-/// Translates a model's image name back to its URL. Other names are unchanged.
-fn shown(name: &str) -> String {
+pub(super) fn content_cell(job: &Value) -> String {
+    content_names(job).join(" ")
+}
+
+/// Translates a model's URL to the image name that nodes use. Other names are unchanged.
+fn model_url_to_image(name: &str) -> String {
+    let revision = name.parse::<Revision>().ok();
+    let repository = revision.and_then(|revision| revision.name());
+    repository.map_or_else(|| name.to_owned(), |name| format!("{REGISTRY}/{name}"))
+}
+
+/// The inverse of [`model_url_to_image`].
+fn image_to_model_url(name: &str) -> String {
     let repository = name.strip_prefix(REGISTRY);
     let repository = repository.and_then(|rest| rest.strip_prefix('/')?.split([':', '@']).next());
     let revision = repository.and_then(Revision::of_name);

@@ -20,10 +20,10 @@ const MANAGER: &str = "http://127.0.0.1:7424";
 /// Thirty days; then users log in again.
 const LIFE_SECONDS: u64 = 30 * 24 * 3600;
 
-/// Log in to the manager; its password is read from standard input
+/// Log in to the manager; the password is read from standard input
 #[derive(Debug, Args)]
 pub(crate) struct LoginArgs {
-    /// The manager's API, as URL or HOST:PORT [default: http://127.0.0.1:7424, or that of the link]
+    /// The manager's API, as URL or HOST:PORT [default: http://127.0.0.1:7424, or the one in the --setup link]
     manager: Option<String>,
     /// The account; with --setup, the one to create
     #[arg(long, default_value = "admin")]
@@ -31,7 +31,7 @@ pub(crate) struct LoginArgs {
     /// Create the first administrator with the link that the manager printed
     #[arg(long, value_name = "LINK")]
     setup: Option<String>,
-    /// Where to keep the token [default: ~/.config/darner/login.json]
+    /// Where to store the token [default: ~/.config/darner/login.json]
     #[arg(long, value_name = "FILE")]
     login_file: Option<PathBuf>,
 }
@@ -49,7 +49,7 @@ impl LoginArgs {
         let manager = &with_scheme(manager);
         let path = login_file(self.login_file.as_deref())?;
         let client = ManagerApiClient::anonymous(manager)?;
-        let password = password()?;
+        let password = read_password("Password")?;
         let (at, body) = match link {
             Some((_, token)) => (
                 "/api/v1/setup",
@@ -64,8 +64,8 @@ impl LoginArgs {
             .send(client.request(Method::POST, at).json(&body))
             .await?;
         let session = CliLoginSession::of(response).await?;
-        let kept = session.token(&client, manager, &self.user).await?;
-        kept.write(&path)?;
+        let login = session.token(&client, manager, &self.user).await?;
+        login.write(&path)?;
         crate::run::say(format_args!(
             "logged in to {manager} as {}; the token is in {}",
             self.user,
@@ -87,8 +87,8 @@ impl CliLoginSession {
         let cookie = response.headers().get(header::SET_COOKIE);
         let cookie = cookie.and_then(|set| set.to_str().ok()?.split(';').next());
         let cookie = cookie.unwrap_or_default().to_owned();
-        let told: Value = response.json().await.map_err(ClientError::Http)?;
-        let text = |key: &str| told[key].as_str().unwrap_or_default().to_owned();
+        let session: Value = response.json().await.map_err(ClientError::Http)?;
+        let text = |key: &str| session[key].as_str().unwrap_or_default().to_owned();
         Ok(Self {
             cookie,
             csrf: text("csrf"),
@@ -114,10 +114,10 @@ impl CliLoginSession {
             request.header("x-csrf-token", &self.csrf)
         };
         let request = with(Method::POST, "/api/v1/tokens").json(&body);
-        let made = client.json(request).await?;
+        let token = client.json(request).await?;
         // The token replaces the session.
         let _ = client.send(with(Method::DELETE, "/api/v1/session")).await;
-        let text = |key: &str| made[key].as_str().unwrap_or_default().to_owned();
+        let text = |key: &str| token[key].as_str().unwrap_or_default().to_owned();
         Ok(LoginFile {
             manager: manager.to_owned(),
             user: user.to_owned(),
@@ -151,15 +151,18 @@ fn parse_link(link: &str) -> Result<(&str, &str), ClientError> {
     })
 }
 
-/// One line of standard input; a terminal does not show it.
-pub(super) fn password() -> Result<Secret, ClientError> {
-    let unread = |error| ClientError::Usage(format!("no password can be read: {error}"));
+/// One line of standard input; a terminal shows `prompt`, and not what is typed.
+pub(super) fn read_password(prompt: &str) -> Result<Secret, ClientError> {
+    let unreadable = |error| ClientError::Usage(format!("no password can be read: {error}"));
     let quiet = io::stdin().is_terminal().then(TerminalMode::quiet);
-    let _quiet = quiet.transpose().map_err(unread)?.inspect(|_| {
-        crate::run::say(format_args!("Password (it does not show as you type):"));
+    let _quiet = quiet.transpose().map_err(unreadable)?.inspect(|_| {
+        crate::run::say(format_args!("{prompt} (it does not show as you type):"));
     });
     let mut line = String::new();
-    io::stdin().lock().read_line(&mut line).map_err(unread)?;
+    io::stdin()
+        .lock()
+        .read_line(&mut line)
+        .map_err(unreadable)?;
     Ok(Secret::new(line.trim_end_matches(['\r', '\n'])))
 }
 

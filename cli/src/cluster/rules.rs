@@ -1,51 +1,63 @@
 //! `darner cluster show|limit|block|registry`: the settings for the nodes of a cluster.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use bytesize::ByteSize;
-use clap::Args;
+use clap::{ArgGroup, Args};
 use serde_json::{Map, Value, json};
 
+use super::cells::{self, elements, printable, text};
 use super::client::ClientError;
-use super::clusters::edit;
-use super::login::password;
-use super::table::{self, string};
-use super::{ClusterFlags, Output};
+use super::clusters::{CLUSTERS, cluster_names, edit};
+use super::collection::ApiSession;
+use super::login::read_password;
+use super::output::print_line;
+use super::table::{CliTable, column, formatted};
+use crate::run::say;
 
-/// Show the settings for the nodes of a cluster
-#[derive(Debug, Args)]
-pub(super) struct Show {
-    #[command(flatten)]
-    common: ClusterFlags,
-    /// The cluster; `default` has the hosts that match no other
-    name: String,
-}
+const REGISTRIES: CliTable = CliTable {
+    id: "registry",
+    columns: &[
+        column("REGISTRY", "/registry"),
+        column("URL", "/url"),
+        formatted("MIRRORS", "/mirrors", cells::with_spaces),
+        formatted("TAGS FRESH", "/tag_ttl_seconds", cells::seconds),
+        formatted("STALE", "/tag_stale_seconds", cells::seconds),
+        formatted("REMOVED KEPT", "/keep_removed_seconds", cells::seconds),
+        column("CONNECTIONS", "/max_connections"),
+        column("USER", "/username"),
+        formatted("CA", "/ca", |ca| match ca {
+            Value::Null => String::new(),
+            _ => "given".to_owned(),
+        }),
+        formatted("PASSWORDS", "/seeds_see_passwords", |flag| match flag {
+            Value::Bool(true) => "seen by seeds".to_owned(),
+            _ => String::new(),
+        }),
+    ],
+};
 
-/// Limit the bytes per second of each node, such as 50MiB; a limit that is not given stays as it is
 #[derive(Debug, Args)]
-pub(super) struct ClusterLimitArgs {
-    #[command(flatten)]
-    common: ClusterFlags,
+#[command(group = ArgGroup::new("limits").args(["upload", "download", "upstream"]).required(true).multiple(true))]
+pub(crate) struct ClusterLimitArgs {
     /// The cluster
+    #[arg(add = cluster_names())]
     name: String,
-    /// Sent to other nodes
-    #[arg(long, value_name = "RATE|none", value_parser = rate)]
+    /// Limit for what a node sends to other nodes
+    #[arg(long, value_name = "RATE|none", value_parser = parse_rate)]
     upload: Option<Rate>,
-    /// Received, from other nodes and from registries
-    #[arg(long, value_name = "RATE|none", value_parser = rate)]
+    /// Limit for what a node receives, from other nodes and from registries
+    #[arg(long, value_name = "RATE|none", value_parser = parse_rate)]
     download: Option<Rate>,
-    /// Received from registries
-    #[arg(long, value_name = "RATE|none", value_parser = rate)]
+    /// Limit for what a node receives from registries
+    #[arg(long, value_name = "RATE|none", value_parser = parse_rate)]
     upstream: Option<Rate>,
 }
 
-/// Block images and layers, so that no node serves them
 #[derive(Debug, Args)]
-pub(super) struct Block {
-    #[command(flatten)]
-    common: ClusterFlags,
+pub(crate) struct ClusterBlockArgs {
     /// The cluster
+    #[arg(add = cluster_names())]
     name: String,
     /// Digests, or registry/repository, in which * matches anything
     #[arg(required = true)]
@@ -55,12 +67,10 @@ pub(super) struct Block {
     undo: bool,
 }
 
-/// Show the settings of a registry; with options, replace all of them
 #[derive(Debug, Args)]
-pub(super) struct ClusterRegistryArgs {
-    #[command(flatten)]
-    common: ClusterFlags,
+pub(crate) struct ClusterRegistryArgs {
     /// The cluster
+    #[arg(add = cluster_names())]
     name: String,
     /// Name of the registry, as in the names of images
     registry: String,
@@ -85,16 +95,16 @@ pub(super) struct ClusterRegistryArgs {
     /// How long nodes serve what they have after the registry has removed it, such as 30d
     #[arg(long, value_name = "TIME")]
     keep_removed: Option<humantime::Duration>,
-    /// Connections of each node at once
+    /// Maximum number of connections of each node
     #[arg(long, value_name = "COUNT")]
     max_connections: Option<u32>,
     /// Account that seeds use; its password is read from standard input, and an empty line keeps the stored one
     #[arg(long, value_name = "NAME")]
     username: Option<String>,
-    /// Send clients' passwords for it to a seed, so that private images leave it once for all nodes
+    /// Send clients' passwords to a seed, so that private images are downloaded once for all nodes
     #[arg(long)]
     seeds_see_passwords: bool,
-    /// Only the name, and defaults for all else: enough for a pattern such as *.dkr.ecr.us-east-1.amazonaws.com
+    /// Add it with default settings, which is enough for a pattern such as *.dkr.ecr.us-east-1.amazonaws.com
     #[arg(long)]
     defaults: bool,
     /// Remove its settings
@@ -105,28 +115,14 @@ pub(super) struct ClusterRegistryArgs {
 /// `None` for no limit.
 type Rate = Option<u64>;
 
-impl Show {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
-        let client = self.common.client()?;
-        let path = super::clusters::path(&self.name)?;
-        print(&self.common, &client.get(&path).await?);
-        Ok(ExitCode::SUCCESS)
-    }
-}
-
 impl ClusterLimitArgs {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
+    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         let rates = [
             ("upload", self.upload),
             ("download", self.download),
             ("upstream", self.upstream),
         ];
-        if rates.iter().all(|(_, rate)| rate.is_none()) {
-            let why = "say one of --upload, --download and --upstream".to_owned();
-            return Err(ClientError::Usage(why));
-        }
-        let client = self.common.client()?;
-        let set = edit(&client, &self.name, |cluster| {
+        let edited = edit(api, &self.name, |cluster| {
             let mut limits = object(&mut cluster["rules"]["limits"]);
             for (direction, rate) in rates {
                 match rate {
@@ -137,15 +133,14 @@ impl ClusterLimitArgs {
             }
             cluster["rules"]["limits"] = limits.into();
         });
-        print(&self.common, &set.await?);
-        Ok(ExitCode::SUCCESS)
+        print(api, &edited.await?);
+        Ok(())
     }
 }
 
-impl Block {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
-        let client = self.common.client()?;
-        let set = edit(&client, &self.name, |cluster| {
+impl ClusterBlockArgs {
+    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+        let edited = edit(api, &self.name, |cluster| {
             let mut blocked = list(&mut cluster["rules"]["blocked"]);
             blocked.retain(|known| !self.what.iter().any(|what| known == what));
             if !self.undo {
@@ -153,24 +148,23 @@ impl Block {
             }
             cluster["rules"]["blocked"] = blocked.into();
         });
-        print(&self.common, &set.await?);
-        Ok(ExitCode::SUCCESS)
+        print(api, &edited.await?);
+        Ok(())
     }
 }
 
 impl ClusterRegistryArgs {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
+    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         let rule = match (self.remove, self.rule()?) {
             (true, _) => None,
             (false, Some(rule)) => Some(rule),
-            (false, None) => return self.show().await,
+            (false, None) => return self.show(api).await,
         };
         let password = match &self.username {
-            Some(_) if !self.remove => Some(password()?),
+            Some(_) if !self.remove => Some(read_password("Password")?),
             _ => None,
         };
-        let client = self.common.client()?;
-        let set = edit(&client, &self.name, |cluster| {
+        let edited = edit(api, &self.name, |cluster| {
             let mut upstreams = list(&mut cluster["rules"]["upstreams"]);
             upstreams.retain(|known| known["registry"] != *self.registry);
             upstreams.extend(rule);
@@ -179,24 +173,23 @@ impl ClusterRegistryArgs {
                 cluster["passwords"] = json!({ &self.registry: password.reveal() });
             }
         });
-        print(&self.common, &set.await?);
-        Ok(ExitCode::SUCCESS)
+        print(api, &edited.await?);
+        Ok(())
     }
 
-    async fn show(&self) -> Result<ExitCode, ClientError> {
-        let client = self.common.client()?;
-        let mut cluster = client.get(&super::clusters::path(&self.name)?).await?;
+    async fn show(&self, api: &ApiSession) -> Result<(), ClientError> {
+        let mut cluster = api.get(&CLUSTERS, &self.name).await?;
         let mut upstreams = list(&mut cluster["rules"]["upstreams"]);
         upstreams.retain(|known| known["registry"] == *self.registry);
-        if upstreams.is_empty() && self.common.output == Output::Table {
-            crate::run::say(format_args!(
+        if upstreams.is_empty() && api.output.is_text() {
+            say(format_args!(
                 "nothing is set for {}: each node goes by its own settings",
                 self.registry
             ));
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
-        super::people::print(&self.common, COLUMNS, upstreams);
-        Ok(ExitCode::SUCCESS)
+        api.output.list(&REGISTRIES, upstreams);
+        Ok(())
     }
 
     /// The rule to set; `None` if only the registry's name was given.
@@ -226,66 +219,36 @@ impl ClusterRegistryArgs {
     }
 }
 
-fn print(common: &ClusterFlags, cluster: &Value) {
-    if common.output == Output::Json {
-        table::print_json(cluster);
-        return;
-    }
-    let rules = &cluster["rules"];
+/// Prints the settings for the nodes of a cluster.
+pub(super) fn print(api: &ApiSession, cluster: &Value) {
+    api.output
+        .custom(cluster, "name", || print_text(&cluster["rules"]));
+}
+
+fn print_text(rules: &Value) {
     let is_empty = |part: &str| {
         let part = &rules[part];
         part.as_array().is_none_or(Vec::is_empty) && part.as_object().is_none_or(Map::is_empty)
     };
     if ["limits", "blocked", "upstreams"].into_iter().all(is_empty) {
-        table::print_line("nothing is set: each node goes by its own settings");
+        print_line("nothing is set: each node goes by its own settings");
         return;
     }
     let limits = rules["limits"].as_object().into_iter().flatten();
     for (direction, rate) in limits {
         let rate = ByteSize(rate.as_u64().unwrap_or(0)).display().iec();
-        table::print_line(&format!("{direction} of each node: {rate} a second"));
+        print_line(&format!("{direction} of each node: {rate} a second"));
     }
-    for blocked in rules["blocked"].as_array().into_iter().flatten() {
-        table::print_line(&format!(
-            "blocked: {}",
-            blocked.as_str().unwrap_or_default()
-        ));
+    for blocked in elements(&rules["blocked"]) {
+        print_line(&format!("blocked: {}", printable(&text(blocked))));
     }
-    let upstreams = rules["upstreams"].as_array().cloned().unwrap_or_default();
-    if !upstreams.is_empty() {
-        table::print(COLUMNS, &upstreams);
+    let registries = elements(&rules["upstreams"]);
+    if !registries.is_empty() {
+        REGISTRIES.print(registries);
     }
 }
 
-const COLUMNS: &[table::CliTableColumn] = &[
-    ("REGISTRY", |item| string(item, "registry")),
-    ("URL", |item| string(item, "url")),
-    ("MIRRORS", |item| table::words(&item["mirrors"])),
-    ("TAGS FRESH", |item| seconds(&item["tag_ttl_seconds"])),
-    ("STALE", |item| seconds(&item["tag_stale_seconds"])),
-    ("REMOVED KEPT", |item| {
-        seconds(&item["keep_removed_seconds"])
-    }),
-    ("CONNECTIONS", |item| string(item, "max_connections")),
-    ("USER", |item| string(item, "username")),
-    ("CA", |item| match &item["ca"] {
-        Value::Null => String::new(),
-        _ => "given".to_owned(),
-    }),
-    ("PASSWORDS", |item| {
-        match item["seeds_see_passwords"] == true {
-            true => "seen by seeds".to_owned(),
-            false => String::new(),
-        }
-    }),
-];
-
-fn seconds(value: &Value) -> String {
-    let seconds = value.as_u64();
-    seconds.map_or_else(String::new, |seconds| format!("{seconds}s"))
-}
-
-fn rate(text: &str) -> Result<Rate, String> {
+fn parse_rate(text: &str) -> Result<Rate, String> {
     if text == "none" {
         return Ok(None);
     }

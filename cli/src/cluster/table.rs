@@ -1,224 +1,245 @@
-//! Tables for people. On a terminal they fit its width, with short digests; elsewhere nothing is cut.
+//! Tables for people. In a pipe or a file, a table has all its columns and nothing is shortened.
+//!
+//! On a terminal, digests are short and empty columns are left out. A table that is too wide is narrowed as the
+//! [`ColumnFit`] of its columns allows. If that is not enough, each value gets a line of its own. So ids and secrets
+//! can always be copied.
 
-use std::io::{self, IsTerminal as _, Write as _};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::io::{self, Write as _};
 
-use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 
-/// A column: its title, and where its value is in an item.
-pub(super) type CliTableColumn = (&'static str, fn(&Value) -> String);
+use super::cells::{self, printable, short_digest};
+use super::terminal;
 
-/// Between two columns.
-const GAP: usize = 2;
-/// Minimum width of a truncated column.
-const MIN_WIDTH: usize = 8;
-/// Digits of a digest on a terminal, as Docker shows them.
-const SHORT: usize = 12;
+const GAP: &str = "  ";
+/// Minimum width of a shortened column.
+const MIN_WIDTH: usize = 20;
 
-/// Writes `items` to standard output. A closed pipe is not an error.
-pub(super) fn print(columns: &[CliTableColumn], items: &[Value]) {
-    let text = text(columns, items, terminal_width());
-    let _ = io::stdout().lock().write_all(text.as_bytes());
+pub(crate) struct CliTable {
+    /// The field that `-q` prints, and that other commands accept.
+    pub(super) id: &'static str,
+    pub(super) columns: &'static [CliTableColumn],
 }
 
-/// Writes each item's id, as other commands accept it, to standard output.
-pub(super) fn print_ids(items: &[Value]) {
-    const KEYS: [&str; 5] = ["id", "number", "digest", "name", "node"];
-    for item in items {
-        let mut ids = KEYS.iter().map(|key| string(item, key));
-        if let Some(id) = ids.find(|id| !id.is_empty()) {
-            print_line(&plain(&id));
+pub(super) struct CliTableColumn {
+    title: &'static str,
+    /// A JSON pointer into the item; empty for the whole item.
+    field: &'static str,
+    format: fn(&Value) -> String,
+    fit: ColumnFit,
+}
+
+/// What may happen to a column on a terminal that is too narrow, in this order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ColumnFit {
+    /// Moves to a line below its row: for sentences.
+    Below,
+    /// Loses the middle of its values.
+    Shorten,
+    /// Is left out, the rightmost first.
+    Omit,
+    /// Stays as it is.
+    Keep,
+}
+
+/// A column that shows a field as it is.
+pub(super) const fn column(title: &'static str, field: &'static str) -> CliTableColumn {
+    formatted(title, field, cells::text)
+}
+
+pub(super) const fn formatted(
+    title: &'static str,
+    field: &'static str,
+    format: fn(&Value) -> String,
+) -> CliTableColumn {
+    CliTableColumn {
+        title,
+        field,
+        format,
+        fit: ColumnFit::Keep,
+    }
+}
+
+impl CliTableColumn {
+    pub(super) const fn or(self, fit: ColumnFit) -> Self {
+        Self { fit, ..self }
+    }
+
+    fn fill(&self, items: &[Value], is_terminal: bool) -> FilledColumn {
+        let cell = |item: &Value| {
+            let value = item.pointer(self.field).unwrap_or(&Value::Null);
+            let cell = (self.format)(value);
+            printable(if is_terminal {
+                short_digest(&cell)
+            } else {
+                &cell
+            })
+        };
+        let cells: Vec<_> = items.iter().map(cell).collect();
+        let widths = cells.iter().map(|cell| cell.chars().count());
+        FilledColumn {
+            title: self.title,
+            fit: self.fit,
+            width: widths.fold(self.title.len(), usize::max),
+            cells,
         }
     }
 }
 
-/// The columns of the terminal at standard output.
-fn terminal_width() -> Option<usize> {
-    let out = io::stdout();
-    let size = out.is_terminal().then(|| tcgetwinsize(&out).ok()).flatten();
-    // Some terminals report a width of 0.
-    size.map(|size| usize::from(size.ws_col))
-        .filter(|width| *width > 0)
+struct FilledColumn {
+    title: &'static str,
+    fit: ColumnFit,
+    width: usize,
+    cells: Vec<String>,
 }
 
-/// Writes JSON to standard output.
-pub(super) fn print_json(value: &Value) {
-    let _ = writeln!(io::stdout().lock(), "{value:#}");
-}
+impl CliTable {
+    /// Writes `items` to standard output. A closed pipe is not an error.
+    pub(super) fn print(&self, items: &[Value]) {
+        let text = self.render(items, terminal::size().map(|size| size.columns));
+        let _ = io::stdout().lock().write_all(text.as_bytes());
+    }
 
-/// Writes a line to standard output.
-pub(super) fn print_line(line: &str) {
-    let _ = writeln!(io::stdout().lock(), "{line}");
-}
-
-/// A unix time in ms, as people read it.
-pub(super) fn time(ms: &Value) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(ms.as_u64().unwrap_or(0));
-    humantime::format_rfc3339_seconds(at).to_string()
-}
-
-/// How long ago a unix time in ms is.
-pub(super) fn ago(ms: &Value) -> String {
-    let Some(ms) = ms.as_u64().filter(|ms| *ms > 0) else {
-        return String::new();
-    };
-    let at = UNIX_EPOCH + Duration::from_millis(ms);
-    let since = SystemTime::now().duration_since(at).unwrap_or_default();
-    since_words(since.as_secs())
-}
-
-fn since_words(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s ago"),
-        120..7200 => format!("{} min ago", seconds / 60),
-        7200..172_800 => format!("{} h ago", seconds / 3600),
-        _ => format!("{} days ago", seconds / 86_400),
+    /// `width` is the terminal's; `None` in a pipe or a file.
+    pub(super) fn render(&self, items: &[Value], width: Option<usize>) -> String {
+        let columns = self.columns.iter();
+        let mut columns: Vec<_> = columns.map(|it| it.fill(items, width.is_some())).collect();
+        let Some(width) = width else {
+            return grid(&columns.iter().map(full_width).collect::<Vec<_>>(), &[]);
+        };
+        columns.retain(|column| items.is_empty() || column.cells.iter().any(|it| !it.is_empty()));
+        let mut layout: Vec<_> = columns.iter().map(full_width).collect();
+        let mut below = Vec::new();
+        if line_width(&layout) > width {
+            below.extend(columns.iter().filter(|it| it.fit == ColumnFit::Below));
+            layout.retain(|(column, _)| column.fit != ColumnFit::Below);
+        }
+        loop {
+            if let Some(layout) = shortened(layout.clone(), width) {
+                return grid(&layout, &below);
+            }
+            match layout.iter().rposition(|(it, _)| it.fit == ColumnFit::Omit) {
+                Some(last) => drop(layout.remove(last)),
+                None => return records(&columns, items.len()),
+            }
+        }
     }
 }
 
-fn text(columns: &[CliTableColumn], items: &[Value], terminal: Option<usize>) -> String {
-    let head = columns.iter().map(|(title, _)| (*title).to_owned());
-    let mut rows: Vec<Vec<String>> = vec![head.collect()];
-    rows.extend(items.iter().map(|item| {
-        let cells = columns.iter().map(|(_, cell)| plain(&cell(item)));
-        let cells = cells.map(|cell| match terminal {
-            Some(_) => short_digest(&cell),
-            None => cell,
+/// A column, and the width that it gets.
+type PlacedColumn<'a> = (&'a FilledColumn, usize);
+
+fn full_width(column: &FilledColumn) -> PlacedColumn<'_> {
+    (column, column.width)
+}
+
+fn line_width(layout: &[PlacedColumn<'_>]) -> usize {
+    let widths = layout.iter().map(|(_, width)| width + GAP.len());
+    widths.sum::<usize>().saturating_sub(GAP.len())
+}
+
+/// Narrows the widest columns that allow it until a line fits; `None` if it cannot fit.
+fn shortened(mut layout: Vec<PlacedColumn<'_>>, limit: usize) -> Option<Vec<PlacedColumn<'_>>> {
+    while line_width(&layout) > limit {
+        let narrowable = layout
+            .iter_mut()
+            .filter(|(column, width)| column.fit == ColumnFit::Shorten && *width > MIN_WIDTH);
+        narrowable.max_by_key(|(_, width)| *width)?.1 -= 1;
+    }
+    Some(layout)
+}
+
+fn grid(layout: &[PlacedColumn<'_>], below: &[&FilledColumn]) -> String {
+    let line = |row: Option<usize>| {
+        let cells = layout.iter().map(|&(column, width)| {
+            let cell = row.map_or(column.title, |row| &column.cells[row]);
+            format!("{:width$}{GAP}", without_middle(cell, width))
         });
-        cells.collect()
-    }));
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let mut widths: Vec<usize> = (0..columns.len())
-        .map(|column| width(column).unwrap_or(0))
-        .collect();
-    if let Some(most) = terminal {
-        fit(&mut widths, most);
-    }
-    let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths);
-        let padded: Vec<_> = cells
-            .map(|(cell, width)| format!("{:width$}", cut(cell, *width)))
-            .collect();
-        format!("{}\n", padded.join("  ").trim_end())
+        format!("{}\n", cells.collect::<String>().trim_end())
     };
-    rows.iter().map(line).collect()
-}
-
-/// Narrows the widest columns until a line has at most `most` characters.
-fn fit(widths: &mut [usize], most: usize) {
-    let gaps = widths.len().saturating_sub(1) * GAP;
-    while widths.iter().sum::<usize>() + gaps > most {
-        let widest = widths.iter_mut().max_by_key(|width| **width);
-        match widest.filter(|width| **width > MIN_WIDTH) {
-            Some(width) => *width -= 1,
-            None => return,
+    let mut text = line(None);
+    for row in 0..layout.first().map_or(0, |(column, _)| column.cells.len()) {
+        text += &line(Some(row));
+        for column in below.iter().filter(|column| !column.cells[row].is_empty()) {
+            text += &format!("{GAP}{}: {}\n", column.title, column.cells[row]);
         }
     }
+    text
 }
 
-fn cut(cell: &str, width: usize) -> String {
-    match cell.chars().count() > width {
-        true => cell.chars().take(width - 1).chain(['…']).collect(),
-        false => cell.to_owned(),
+/// One line for each value, and an empty line between items.
+fn records(columns: &[FilledColumn], count: usize) -> String {
+    let titles = columns.iter().map(|column| column.title.len());
+    let width = titles.max().unwrap_or(0);
+    let record = |row: usize| {
+        let filled = columns.iter().filter(|it| !it.cells[row].is_empty());
+        let lines = filled.map(|it| format!("{:width$}{GAP}{}\n", it.title, it.cells[row]));
+        lines.collect::<String>()
+    };
+    (0..count).map(record).collect::<Vec<_>>().join("\n")
+}
+
+/// Names differ at their end (a tag, a number), so more of the end stays.
+fn without_middle(cell: &str, width: usize) -> String {
+    let length = cell.chars().count();
+    if length <= width {
+        return cell.to_owned();
     }
-}
-
-/// The first digits of a digest, by which other commands find it; any other text as it is.
-fn short_digest(text: &str) -> String {
-    let digest = text.split_once(':');
-    let digest = digest.filter(|(algorithm, hex)| {
-        matches!(*algorithm, "sha256" | "sha512")
-            && hex.len() >= 64
-            && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
-    });
-    match digest {
-        Some((_, hex)) => hex[..SHORT].to_owned(),
-        None => text.to_owned(),
-    }
-}
-
-/// Replaces control characters, so that a member's name cannot inject terminal escapes.
-pub(super) fn plain(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
-}
-
-/// The words of a list.
-pub(super) fn words(list: &Value) -> String {
-    let words = list.as_array().into_iter().flatten();
-    let words = words.filter_map(Value::as_str);
-    words.collect::<Vec<_>>().join(" ")
-}
-
-/// An item's labels.
-pub(super) fn labels(item: &Value) -> String {
-    let labels = item["labels"].as_object().into_iter().flatten();
-    let labels = labels.map(|(key, value)| {
-        let value = value.as_str().unwrap_or_default();
-        format!("{key}={value}")
-    });
-    labels.collect::<Vec<_>>().join(",")
-}
-
-/// The text at `key`, or nothing.
-pub(super) fn string(item: &Value, key: &str) -> String {
-    match &item[key] {
-        Value::String(text) => text.clone(),
-        Value::Null => String::new(),
-        other => other.to_string(),
-    }
+    let head = width / 3;
+    let tail = cell.chars().skip(length - (width - head - 1));
+    cell.chars().take(head).chain(['…']).chain(tail).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    #[test]
-    fn columns_are_as_wide_as_what_is_in_them() {
-        let columns: [CliTableColumn; 2] = [
-            ("ID", |item| string(item, "id")),
-            ("ROLE", |item| string(item, "role")),
-        ];
-        let items = [
-            serde_json::json!({ "id": "a-long-name", "role": "seed" }),
-            serde_json::json!({ "id": "b\u{1b}[2J", "role": null }),
-        ];
-        let expected = "ID           ROLE\na-long-name  seed\nb\u{fffd}[2J\n";
-        assert_eq!(text(&columns, &items, None), expected);
-    }
+    const TABLE: CliTable = CliTable {
+        id: "digest",
+        columns: &[
+            column("IMAGE", "/name").or(ColumnFit::Shorten),
+            column("NODES", "/nodes").or(ColumnFit::Omit),
+            column("UNUSED", "/unused"),
+            column("DIGEST", "/digest"),
+            column("WHY", "/why").or(ColumnFit::Below),
+        ],
+    };
+    const NAME: &str = "registry.example.com/team/project/service:1.2.3";
 
-    #[test]
-    fn a_table_fits_the_terminal_and_is_whole_elsewhere() {
-        let columns: [CliTableColumn; 3] = [
-            ("IMAGE", |item| string(item, "name")),
-            ("NODES", |item| string(item, "nodes")),
-            ("DIGEST", |item| string(item, "digest")),
-        ];
+    fn items() -> [Value; 1] {
         let digest = format!("sha256:{}", "ab".repeat(32));
-        let name = "registry.example.com/team/project/with/a/long/name:1.2.3";
-        let items = [serde_json::json!({ "name": name, "nodes": 12, "digest": digest })];
-        let whole = text(&columns, &items, None);
-        assert!(whole.contains(name) && whole.contains(&digest), "{whole}");
-        let fitted = text(&columns, &items, Some(60));
-        let expected = "\
-IMAGE                                    NODES  DIGEST
-registry.example.com/team/project/with…  12     abababababab\n";
-        assert_eq!(fitted, expected);
-        // Columns are not cut to nothing.
-        let narrow = text(&columns, &items, Some(10));
-        assert!(narrow.contains("registr…  12"), "{narrow}");
+        [json!({ "name": NAME, "nodes": 12, "digest": digest, "why": "a\u{1b}[2J" })]
     }
 
     #[test]
-    fn times_are_told_in_one_unit() {
-        for (seconds, words) in [
-            (3, "3 s ago"),
-            (119, "119 s ago"),
-            (3600, "60 min ago"),
-            (86_400, "24 h ago"),
-            (1_000_000, "11 days ago"),
-        ] {
-            assert_eq!(since_words(seconds), words);
+    fn a_pipe_gets_everything_but_control_characters() {
+        let text = TABLE.render(&items(), None);
+        for part in [NAME, "UNUSED", &"ab".repeat(32), "a\u{fffd}[2J"] {
+            assert!(text.contains(part), "{part}: {text}");
         }
+    }
+
+    #[test]
+    fn a_table_gives_way_step_by_step() {
+        let at = |width| TABLE.render(&items(), Some(width));
+        let expected = "\
+IMAGE                                            NODES  DIGEST        WHY
+registry.example.com/team/project/service:1.2.3  12     abababababab  a\u{fffd}[2J\n";
+        assert_eq!(at(80), expected);
+        let expected = "\
+IMAGE                          NODES  DIGEST
+registry.…oject/service:1.2.3  12     abababababab
+  WHY: a\u{fffd}[2J\n";
+        assert_eq!(at(50), expected);
+        let expected = "\
+IMAGE                  DIGEST
+registr…service:1.2.3  abababababab
+  WHY: a\u{fffd}[2J\n";
+        assert_eq!(at(35), expected);
+        let expected =
+            format!("IMAGE   {NAME}\nNODES   12\nDIGEST  abababababab\nWHY     a\u{fffd}[2J\n");
+        assert_eq!(at(30), expected);
     }
 }

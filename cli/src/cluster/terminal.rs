@@ -1,11 +1,29 @@
-//! Changes the mode of the terminal on standard input temporarily. The mode is restored on drop and on terminating
+//! The terminal's size, and temporary changes of its input mode. The mode is restored on drop and on terminating
 //! signals that can be caught.
 
 use std::io;
 
 use darner_service::shutdown::ProcessShutdown;
-use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TerminalSize {
+    pub(super) columns: usize,
+    pub(super) rows: usize,
+}
+
+/// The size of the terminal at standard output; `None` for a pipe, a file, or a terminal that reports no width.
+pub(super) fn size() -> Option<TerminalSize> {
+    let size = tcgetwinsize(io::stdout()).ok()?;
+    (size.ws_col > 0).then(|| TerminalSize {
+        columns: size.ws_col.into(),
+        rows: match size.ws_row {
+            0 => usize::MAX,
+            rows => rows.into(),
+        },
+    })
+}
 
 /// A guard that restores the terminal's mode when dropped.
 #[derive(Debug)]

@@ -1,67 +1,92 @@
 //! `darner schedule` and `darner webhook`: triggers that start jobs automatically.
 
-use std::process::ExitCode;
-
-use clap::{Args, Subcommand, ValueEnum};
-use reqwest::Method;
+use clap::{Subcommand, ValueEnum};
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::client::ClientError;
-use super::jobs::{JobTargetArgs, names};
-use super::people::{print, segment};
-use super::table::{self, string};
-use super::{ClusterFlags, Output};
+use super::cells;
+use super::client::{ClientError, NO_FILTER};
+use super::collection::{ApiCollection, ApiSession};
+use super::jobs::{JobTargetArgs, content_cell};
+use super::live_names;
+use super::table::ColumnFit::{Below, Omit, Shorten};
+use super::table::{CliTable, column, formatted};
 
-const SCHEDULES: &str = "/api/v1/schedules";
-const WEBHOOKS: &str = "/api/v1/webhooks";
+const SCHEDULES: ApiCollection = ApiCollection {
+    path: "/api/v1/schedules",
+    table: CliTable {
+        id: "name",
+        columns: &[
+            column("NAME", "/name"),
+            column("CRON", "/cron"),
+            formatted("NEXT", "/next_ms", cells::time),
+            column("TO", "/job/to").or(Omit),
+            column("LAST JOB", "/last_job"),
+            column("TROUBLE", "/trouble").or(Below),
+            formatted("IMAGES AND FILES", "/job", content_cell).or(Below),
+        ],
+    },
+};
 
-/// Start preheat jobs at times of the day
-#[derive(Debug, Args)]
-pub(crate) struct ScheduleCommand {
-    #[command(subcommand)]
-    what: ScheduleSubcommand,
-}
+const NEW_SCHEDULE: CliTable = CliTable {
+    id: "name",
+    columns: &[
+        column("NAME", "/name"),
+        formatted("NEXT", "/next_ms", cells::time),
+        column("TROUBLE", "/trouble").or(Below),
+    ],
+};
+
+const WEBHOOKS: ApiCollection = ApiCollection {
+    path: "/api/v1/webhooks",
+    table: CliTable {
+        id: "name",
+        columns: &[
+            column("NAME", "/name"),
+            column("KIND", "/kind"),
+            column("REGISTRY", "/registry").or(Shorten),
+            column("TO", "/to").or(Omit),
+            formatted("REPOSITORIES", "/repositories", cells::with_spaces).or(Below),
+        ],
+    },
+};
+
+/// `-q` prints the secret, which cannot be read later.
+const NEW_WEBHOOK: CliTable = CliTable {
+    id: "secret",
+    columns: &[column("PATH", "/path"), column("SECRET", "/secret")],
+};
 
 #[derive(Debug, Subcommand)]
-enum ScheduleSubcommand {
+pub(crate) enum ScheduleSubcommand {
     /// List the schedules, each with its last job
-    List {
-        #[command(flatten)]
-        common: ClusterFlags,
-    },
+    #[command(alias = "ls")]
+    List,
     /// Create a schedule
     Create {
-        #[command(flatten)]
-        common: ClusterFlags,
         /// Name of the schedule
         name: String,
         /// Minute, hour, day of the month, month and day of the week, in UTC
         #[arg(long, value_name = "EXPRESSION")]
         cron: String,
         /// Images by their full names, such as docker.io/library/debian:12, and files by their URLs
-        #[arg(required = true, value_name = "IMAGE|URL")]
+        #[arg(required = true, value_name = "IMAGE|URL", add = live_names::images())]
         names: Vec<String>,
         #[command(flatten)]
-        how: JobTargetArgs,
+        target: JobTargetArgs,
     },
     /// Remove a schedule; the jobs that it has started stay
+    #[command(alias = "rm")]
     Remove {
-        #[command(flatten)]
-        common: ClusterFlags,
+        /// The schedule
+        #[arg(add = live_names::ids(&SCHEDULES, "/cron"))]
         name: String,
     },
 }
 
-/// Start preheat jobs when a registry notifies of a push
-#[derive(Debug, Args)]
-pub(crate) struct Webhook {
-    #[command(subcommand)]
-    what: WebhookSubcommand,
-}
-
-/// The kind of registry.
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum WebhookKindArg {
+#[derive(Debug, Clone, Copy, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum WebhookKindArg {
     /// A webhook of a Harbor project
     Harbor,
     /// Notifications of a distribution registry
@@ -71,16 +96,12 @@ enum WebhookKindArg {
 }
 
 #[derive(Debug, Subcommand)]
-enum WebhookSubcommand {
+pub(crate) enum WebhookSubcommand {
     /// List the webhooks, without their secrets
-    List {
-        #[command(flatten)]
-        common: ClusterFlags,
-    },
+    #[command(alias = "ls")]
+    List,
     /// Create a webhook, and print its path and secret; the secret is not shown again
     Create {
-        #[command(flatten)]
-        common: ClusterFlags,
         /// Name of the webhook
         name: String,
         /// Kind of registry
@@ -89,141 +110,67 @@ enum WebhookSubcommand {
         /// The registry, by the name that nodes use
         #[arg(long)]
         registry: String,
-        /// Repositories in it: by name, team/* for all below, or *
+        /// Its repositories: a name, team/* for all below team, or * for all
         #[arg(required = true, value_name = "REPOSITORY")]
         repositories: Vec<String>,
         #[command(flatten)]
-        how: JobTargetArgs,
+        target: JobTargetArgs,
     },
     /// Remove a webhook; the jobs that it has started stay
+    #[command(alias = "rm")]
     Remove {
-        #[command(flatten)]
-        common: ClusterFlags,
+        /// The webhook
+        #[arg(add = live_names::ids(&WEBHOOKS, "/registry"))]
         name: String,
     },
 }
 
-impl WebhookKindArg {
-    fn as_str(self) -> &'static str {
+impl ScheduleSubcommand {
+    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         match self {
-            Self::Harbor => "harbor",
-            Self::Distribution => "distribution",
-            Self::Github => "github",
-        }
-    }
-}
-
-impl ScheduleCommand {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
-        match self.what {
-            ScheduleSubcommand::List { common } => {
-                let schedules = common.client()?.list(SCHEDULES).await?;
-                let columns: &[table::CliTableColumn] = &[
-                    ("NAME", |item| string(item, "name")),
-                    ("CRON", |item| string(item, "cron")),
-                    ("NEXT", |item| table::time(&item["next_ms"])),
-                    ("TO", |item| string(&item["job"], "to")),
-                    ("LAST JOB", |item| string(item, "last_job")),
-                    ("TROUBLE", |item| string(item, "trouble")),
-                    ("IMAGES AND FILES", |item| names(&item["job"]).join(" ")),
-                ];
-                print(&common, columns, schedules);
-            }
-            ScheduleSubcommand::Create {
-                common,
+            Self::List => api.print_list(&SCHEDULES, NO_FILTER).await,
+            Self::Remove { name } => api.remove(&SCHEDULES, &name).await,
+            Self::Create {
                 name,
                 cron,
                 names,
-                how,
-            } => {
-                create(&common, &name, &cron, how.job_body(&names)).await?;
-            }
-            ScheduleSubcommand::Remove { common, name } => {
-                remove(&common, SCHEDULES, &name).await?
-            }
+                target,
+            } => create_schedule(api, &name, &cron, target.job_body(&names)).await,
         }
-        Ok(ExitCode::SUCCESS)
     }
 }
 
-/// Creates a schedule that starts `job`.
-pub(super) async fn create(
-    common: &ClusterFlags,
+pub(super) async fn create_schedule(
+    api: &ApiSession,
     name: &str,
     cron: &str,
     job: Value,
 ) -> Result<(), ClientError> {
-    let client = common.client()?;
     let body = json!({ "name": name, "cron": cron, "job": job });
-    let made = client.json(client.request(Method::POST, SCHEDULES).json(&body));
-    let made = made.await?;
-    match common.output {
-        Output::Json => table::print_json(&made),
-        Output::Table => {
-            let columns: &[table::CliTableColumn] = &[
-                ("NAME", |item| string(item, "name")),
-                ("NEXT", |item| table::time(&item["next_ms"])),
-                ("TROUBLE", |item| string(item, "trouble")),
-            ];
-            table::print(columns, &[made]);
-        }
-    }
+    let schedule = api.create(&SCHEDULES, &body).await?;
+    api.output.item(&NEW_SCHEDULE, &schedule);
     Ok(())
 }
 
-impl Webhook {
-    pub(super) async fn run(self) -> Result<ExitCode, ClientError> {
-        match self.what {
-            WebhookSubcommand::List { common } => {
-                let hooks = common.client()?.list(WEBHOOKS).await?;
-                let columns: &[table::CliTableColumn] = &[
-                    ("NAME", |item| string(item, "name")),
-                    ("KIND", |item| string(item, "kind")),
-                    ("REGISTRY", |item| string(item, "registry")),
-                    ("TO", |item| string(item, "to")),
-                    ("REPOSITORIES", |item| table::words(&item["repositories"])),
-                ];
-                print(&common, columns, hooks);
-            }
-            WebhookSubcommand::Create {
-                common,
+impl WebhookSubcommand {
+    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+        match self {
+            Self::List => api.print_list(&WEBHOOKS, NO_FILTER).await,
+            Self::Remove { name } => api.remove(&WEBHOOKS, &name).await,
+            Self::Create {
                 name,
                 kind,
                 registry,
                 repositories,
-                how,
+                target,
             } => {
-                let client = common.client()?;
-                let hook = how.body(json!({
-                    "kind": kind.as_str(), "registry": registry, "repositories": repositories
-                }));
-                let body = json!({ "name": name, "hook": hook });
-                let made = client.json(client.request(Method::POST, WEBHOOKS).json(&body));
-                let made = made.await?;
-                match common.output {
-                    Output::Json => table::print_json(&made),
-                    Output::Table => {
-                        let columns: &[table::CliTableColumn] = &[
-                            ("PATH", |item| string(item, "path")),
-                            ("SECRET", |item| string(item, "secret")),
-                        ];
-                        table::print(columns, &[made]);
-                    }
-                }
+                let hook =
+                    json!({ "kind": kind, "registry": registry, "repositories": repositories });
+                let body = json!({ "name": name, "hook": target.added_to(hook) });
+                let webhook = api.create(&WEBHOOKS, &body).await?;
+                api.output.item(&NEW_WEBHOOK, &webhook);
+                Ok(())
             }
-            WebhookSubcommand::Remove { common, name } => remove(&common, WEBHOOKS, &name).await?,
         }
-        Ok(ExitCode::SUCCESS)
     }
-}
-
-pub(super) async fn remove(
-    common: &ClusterFlags,
-    all: &str,
-    name: &str,
-) -> Result<(), ClientError> {
-    let client = common.client()?;
-    let path = format!("{all}/{}", segment(name)?);
-    client.send(client.request(Method::DELETE, &path)).await?;
-    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Waiting for a job: a bar on a terminal, else a line now and then.
+//! Waiting for a job: a bar on a terminal, else a line every few seconds.
 
 use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
@@ -8,9 +8,10 @@ use bytesize::ByteSize;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use super::ClusterFlags;
-use super::client::{ClientError, ManagerApiClient};
-use super::jobs::{get, show};
+use super::cells::elements;
+use super::client::ClientError;
+use super::collection::ApiSession;
+use super::jobs::{JOBS, print_job};
 use crate::run::{INTERRUPTED, say};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,17 +23,13 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 const WHOLE: u64 = 1000;
 
 /// Waits until a job has ended, and shows it. An interrupt ends the waiting, not the job.
-pub(super) async fn wait(
-    common: &ClusterFlags,
-    client: &ManagerApiClient,
-    id: &str,
-) -> Result<ExitCode, ClientError> {
+pub(super) async fn wait(api: &ApiSession, id: &str) -> Result<ExitCode, ClientError> {
     say(format_args!(
         "Waiting for job {id}. It goes on if you interrupt this."
     ));
     let mut progress = JobProgress::new(io::stderr().is_terminal());
     let job = tokio::select! {
-        job = ended(client, id, &mut progress) => job?,
+        job = ended(api, id, &mut progress) => job?,
         Ok(()) = tokio::signal::ctrl_c() => {
             drop(progress);
             say(format_args!(
@@ -42,7 +39,7 @@ pub(super) async fn wait(
         }
     };
     drop(progress);
-    show(common, &job);
+    print_job(api, &job);
     Ok(match job["phase"] == "done" {
         true => ExitCode::SUCCESS,
         false => ExitCode::FAILURE,
@@ -51,23 +48,23 @@ pub(super) async fn wait(
 
 /// Polls the job until it has ended, also while the manager restarts.
 async fn ended(
-    client: &ManagerApiClient,
+    api: &ApiSession,
     id: &str,
     progress: &mut JobProgress,
 ) -> Result<Value, ClientError> {
-    let mut missed = 0;
+    let mut failures = 0;
     loop {
-        match get(client, id).await {
+        match api.get(&JOBS, id).await {
             Ok(job) => {
-                missed = 0;
+                failures = 0;
                 if job["phase"] != "running" {
                     return Ok(job);
                 }
-                if let Some(line) = progress.see(&job) {
+                if let Some(line) = progress.update(&job) {
                     say(format_args!("{line}"));
                 }
             }
-            Err(error) if error.is_transient() && missed < MAX_FAILED_POLLS => missed += 1,
+            Err(error) if error.is_transient() && failures < MAX_FAILED_POLLS => failures += 1,
             Err(error) => return Err(error),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -78,8 +75,8 @@ async fn ended(
 struct JobProgress {
     bar: Option<ProgressBar>,
     /// Out of [`WHOLE`]. Never decreases, even when an item restarts.
-    most: u64,
-    told: Option<Instant>,
+    position: u64,
+    last_line: Option<Instant>,
 }
 
 impl JobProgress {
@@ -92,30 +89,32 @@ impl JobProgress {
         };
         Self {
             bar: terminal.then(bar),
-            most: 0,
-            told: None,
+            position: 0,
+            last_line: None,
         }
     }
 
     /// Updates the progress. Returns a line if there is no bar and one is due.
-    fn see(&mut self, job: &Value) -> Option<String> {
-        let items = job["items"].as_array().map_or(&[][..], Vec::as_slice);
+    fn update(&mut self, job: &Value) -> Option<String> {
+        let items = elements(&job["items"]);
         let parts: u64 = items.iter().map(part).sum();
         let count = items.len() as u64;
-        self.most = self.most.max(parts.checked_div(count).unwrap_or(0));
+        self.position = self.position.max(parts.checked_div(count).unwrap_or(0));
         let done = items.iter().filter(|item| item["state"] == "done").count();
         let bytes = items.iter().filter_map(|item| item["bytes"].as_u64()).sum();
-        let percent = self.most * 100 / WHOLE;
+        let percent = self.position * 100 / WHOLE;
         let bytes = ByteSize::b(bytes);
         let line = format!("{percent} %, {done} of {count} done, {bytes} on nodes");
         if let Some(bar) = &self.bar {
-            bar.set_position(self.most);
+            bar.set_position(self.position);
             bar.set_message(line);
             return None;
         }
-        let is_due = self.told.is_none_or(|told| told.elapsed() >= LINE_EVERY);
+        let is_due = self
+            .last_line
+            .is_none_or(|last_line| last_line.elapsed() >= LINE_EVERY);
         is_due.then(|| {
-            self.told = Some(Instant::now());
+            self.last_line = Some(Instant::now());
             line
         })
     }
@@ -151,33 +150,33 @@ mod tests {
     fn progress_never_goes_back() {
         let mut progress = JobProgress::new(false);
         let item = |state: &str, bytes: u64, total: u64| json!({ "state": state, "bytes": bytes, "total_bytes": total });
-        let mut see = |items: Value| {
-            progress.told = None;
-            progress.see(&json!({ "items": items })).unwrap()
+        let mut update = |items: Value| {
+            progress.last_line = None;
+            progress.update(&json!({ "items": items })).unwrap()
         };
-        let line = see(json!([
+        let line = update(json!([
             item("running", 1 << 20, 2 << 20),
             item("waiting", 0, 0)
         ]));
         assert_eq!(line, "25 %, 0 of 2 done, 1.0 MiB on nodes");
         // The size of the second image is known by now, and it is much larger.
-        let line = see(json!([
+        let line = update(json!([
             item("running", 1 << 20, 2 << 20),
             item("running", 0, 1 << 40)
         ]));
         assert!(line.starts_with("25 %"), "{line}");
         // A node starts again.
-        let line = see(json!([item("running", 0, 2 << 20), item("waiting", 0, 0)]));
+        let line = update(json!([item("running", 0, 2 << 20), item("waiting", 0, 0)]));
         assert!(line.starts_with("25 %"), "{line}");
-        let line = see(json!([item("done", 5, 5), item("done", 0, 0)]));
+        let line = update(json!([item("done", 5, 5), item("done", 0, 0)]));
         assert!(line.starts_with("100 %, 2 of 2 done"), "{line}");
     }
 
     #[test]
-    fn lines_come_now_and_then() {
+    fn lines_are_rate_limited() {
         let mut progress = JobProgress::new(false);
         let job = json!({ "items": [] });
-        assert!(progress.see(&job).is_some());
-        assert!(progress.see(&job).is_none());
+        assert!(progress.update(&job).is_some());
+        assert!(progress.update(&job).is_none());
     }
 }

@@ -132,10 +132,10 @@ mod tests {
             node.read_to_end(&mut came).await.unwrap();
             came
         };
-        let began = Instant::now();
+        let started = Instant::now();
         let ((), came) = tokio::join!(sending, asking);
         assert_eq!(came, sent);
-        assert!(began.elapsed() > Duration::from_millis(250));
+        assert!(started.elapsed() > Duration::from_millis(250));
         assert!(shutdown.finish(Duration::from_secs(5)).await);
     }
 }

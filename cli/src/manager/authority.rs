@@ -3,7 +3,7 @@
 
 use std::io::Write as _;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use darner_manager::authority::{Authority, RevokeOutcome};
@@ -11,13 +11,14 @@ use darner_manager::database::{DatabaseLocation, ManagerDatabase};
 use darner_proto::id::{HostId, Role};
 use darner_service::config::ProcessCommand;
 use prometheus_client::metrics::counter::Counter;
+use serde_json::json;
 
+use crate::cluster::{LOCAL_JOIN_TOKENS, OutputFlags, live_names};
 use crate::run::{self, RoleArgs};
 
 /// The actor in the audit log. No account is involved: access to the manager's data is enough.
 const BY: &str = "darner manager";
 
-/// What to do with join tokens.
 #[derive(Debug, Subcommand)]
 pub(super) enum ManagerTokenSubcommand {
     /// Create a join token and print it; it is shown only once
@@ -33,13 +34,19 @@ pub(super) enum ManagerTokenSubcommand {
         /// How long it is valid
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
         expires: Duration,
+        #[command(flatten)]
+        output: OutputFlags,
     },
     /// List the valid tokens, without their secrets
+    #[command(alias = "ls")]
     List {
         #[command(flatten)]
         settings: RoleArgs,
+        #[command(flatten)]
+        output: OutputFlags,
     },
     /// Remove a token; processes that joined with it stay
+    #[command(alias = "rm")]
     Remove {
         #[command(flatten)]
         settings: RoleArgs,
@@ -49,27 +56,24 @@ pub(super) enum ManagerTokenSubcommand {
     },
 }
 
-/// Whose certificates to take back.
 #[derive(Debug, clap::Args)]
 pub(super) struct Revoke {
     #[command(flatten)]
     settings: RoleArgs,
     /// The node's id
-    #[arg(value_name = "NODE")]
+    #[arg(value_name = "NODE", add = live_names::members())]
     node: HostId,
-    /// Also if no node with this id is known to have joined, as after restoring a backup
+    /// Revoke even if the manager does not know this id, as after restoring a backup
     #[arg(long)]
     anyway: bool,
 }
 
-/// Nothing but where the manager's data is.
 #[derive(Debug, clap::Args)]
 pub(super) struct Rotate {
     #[command(flatten)]
     settings: RoleArgs,
 }
 
-/// A role that is joined in.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum JoinRole {
     /// The mirror of a node
@@ -97,15 +101,18 @@ pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
             role,
             uses,
             expires,
+            output,
         } => {
             let create = async |authority: Authority| {
                 let token = authority.create_token(role.into(), Some(uses), expires, BY);
-                say(&token.await?.reveal());
+                output.bare(&json!({ "token": token.await?.reveal() }), "token");
                 Ok(())
             };
             with(settings, create).await
         }
-        ManagerTokenSubcommand::List { settings } => with(settings, list).await,
+        ManagerTokenSubcommand::List { settings, output } => {
+            with(settings, async |authority| list(authority, &output).await).await
+        }
         ManagerTokenSubcommand::Remove { settings, number } => {
             let remove =
                 async |authority: Authority| match authority.remove_token(&number, BY).await? {
@@ -148,21 +155,18 @@ pub(super) async fn rotate(rotate: Rotate) -> ExitCode {
     .await
 }
 
-async fn list(authority: Authority) -> anyhow::Result<()> {
-    say(&format!(
-        "{:<18} {:<10} {:<10} EXPIRES",
-        "NUMBER", "ROLE", "USED"
-    ));
-    for token in authority.tokens().await? {
-        let uses = token.uses.map_or("any".to_owned(), |uses| uses.to_string());
-        let used = format!("{}/{uses}", token.used);
-        let at: SystemTime = UNIX_EPOCH + Duration::from_secs(token.expires);
-        let at = humantime::format_rfc3339_seconds(at);
-        say(&format!(
-            "{:<18} {:<10} {used:<10} {at}",
-            token.number, token.role
-        ));
-    }
+/// Prints the tokens with the fields that the API has for them.
+async fn list(authority: Authority, output: &OutputFlags) -> anyhow::Result<()> {
+    let tokens = authority.tokens().await?.into_iter().map(|token| {
+        json!({
+            "id": token.number,
+            "role": token.role.to_string(),
+            "used": token.used,
+            "uses": token.uses,
+            "expires_ms": token.expires.saturating_mul(1000),
+        })
+    });
+    output.list(&LOCAL_JOIN_TOKENS, tokens.collect());
     Ok(())
 }
 

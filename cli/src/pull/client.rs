@@ -118,11 +118,11 @@ impl PullClient {
         let response = self.send(&what, request).await?;
         let headers = response.headers().clone();
         let bytes = read_all(&what, response, MAX_MANIFEST).await?;
-        let told = text(&headers, "docker-content-digest");
-        let told = told.and_then(|text| text.parse::<Digest>().ok());
+        let claimed = text(&headers, "docker-content-digest");
+        let claimed = claimed.and_then(|text| text.parse::<Digest>().ok());
         let digest = match reference {
             Reference::Digest(digest) => *digest,
-            Reference::Tag(_) => told.unwrap_or_else(|| Digest::sha256(&bytes)),
+            Reference::Tag(_) => claimed.unwrap_or_else(|| Digest::sha256(&bytes)),
         };
         if !digest.matches(&bytes) {
             let found = found(&digest, &bytes);
@@ -273,11 +273,11 @@ async fn detail(what: &str, response: Response) -> Detail {
     let envelope = serde_json::from_slice::<OciEnvelope>(&body).ok();
     let message = envelope.and_then(|envelope| envelope.errors.into_iter().next());
     let message = message.map(|error| error.message);
-    let shown = message.map(|message| {
-        let shown = message.chars().filter(|letter| !letter.is_control());
-        shown.take(MAX_DETAIL).collect::<String>()
+    let detail = message.map(|message| {
+        let printable = message.chars().filter(|letter| !letter.is_control());
+        printable.take(MAX_DETAIL).collect::<String>()
     });
-    Detail(shown.filter(|text| !text.is_empty()))
+    Detail(detail.filter(|text| !text.is_empty()))
 }
 
 #[cfg(test)]

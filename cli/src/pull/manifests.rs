@@ -410,7 +410,7 @@ fn image_type(parsed: &OciImageManifest, manifest: &PullManifestResponse) -> Str
         .filter(|stated| !stated.is_empty());
     stated.unwrap_or_else(|| match manifest.media_type.as_str() {
         "" => oci_distribution::manifest::OCI_IMAGE_MEDIA_TYPE.to_owned(),
-        told => told.to_owned(),
+        declared => declared.to_owned(),
     })
 }
 

@@ -7,6 +7,7 @@ mod doctor;
 mod manual;
 mod members;
 mod node;
+mod output;
 mod password;
 mod restart;
 mod settings;

@@ -1,4 +1,4 @@
-//! Completions and manual pages, as packages contain them.
+//! `--help` and the manual pages.
 
 use std::fs;
 use std::process::Command;
@@ -9,52 +9,24 @@ fn darner() -> Command {
     Command::new(assert_cmd::cargo::cargo_bin!("darner"))
 }
 
-/// bash completes a command of the second level and its flags.
-#[test]
-fn bash_completes_commands_and_flags() {
-    let script = darner().args(["completion", "bash"]).output().unwrap();
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("darner");
-    fs::write(&file, script.stdout).unwrap();
-    for (line, expected) in [
-        ("darner tear", "teardown"),
-        ("darner manager token cr", "create"),
-        ("darner setup --dry", "--dry-run"),
-    ] {
-        let words = line.split(' ').collect::<Vec<_>>();
-        let (last, before) = (words.len() - 1, words[words.len() - 2]);
-        let complete = format!(
-            "source {}; COMP_WORDS=({line}) COMP_CWORD={last}; _darner darner {} {before}; echo ${{COMPREPLY[*]}}",
-            file.display(),
-            words[last],
-        );
-        let shell = Command::new("bash")
-            .args(["--norc", "-c", &complete])
-            .assert();
-        let shell = shell.success();
-        let said = String::from_utf8_lossy(&shell.get_output().stdout);
-        assert_eq!(said.trim(), expected, "{line}");
-    }
-}
-
 #[test]
 fn every_command_has_a_manual_page() {
     let directory = tempfile::tempdir().unwrap();
     let pages = directory.path();
     darner().arg("manual").arg(pages).assert().success();
-    for (page, said) in [
+    for (page, expected) in [
         ("darner.1", "Exit status"),
-        ("darner-setup.1", "Let the container runtimes"),
+        ("darner-setup.1", "container runtimes to use its mirror"),
         ("darner-manager-token-create.1", "role"),
     ] {
         let text = fs::read_to_string(pages.join(page)).unwrap();
-        assert!(text.contains(said), "{page}: {text}");
+        assert!(text.contains(expected), "{page}: {text}");
     }
 
     let missing = pages.join("missing");
     let refused = darner().arg("manual").arg(&missing).assert().code(1);
-    let said = String::from_utf8_lossy(&refused.get_output().stderr).into_owned();
-    assert!(said.contains(missing.to_str().unwrap()), "{said}");
+    let error = String::from_utf8_lossy(&refused.get_output().stderr).into_owned();
+    assert!(error.contains(missing.to_str().unwrap()), "{error}");
 }
 
 /// The list of commands and the help of each say the same.
@@ -81,28 +53,41 @@ fn help_starts_with_the_summary_from_the_command_list() {
     }
 }
 
-/// The help of the commands that need a login, as users see it. To regenerate it:
-/// `DARNER_WRITE_REFERENCE=1 cargo test --workspace --test cli help_is_the_committed_one`.
+/// The help of all commands that use the manager's API, and of their subcommands.
 #[test]
 fn help_is_the_committed_one() {
-    let commands = [
-        "login", "status", "nodes", "images", "tasks", "top", "preheat", "job", "user",
-    ];
-    let help = commands.map(|command| {
-        let output = darner().args([command, "--help"]).output().unwrap();
-        format!(
-            "$ darner {command} --help\n{}\n",
-            String::from_utf8_lossy(&output.stdout)
-        )
-    });
-    let help = help.concat();
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cli/help.txt");
-    if std::env::var_os("DARNER_WRITE_REFERENCE").is_some() {
-        fs::write(path, &help).unwrap();
+    let commands = "login status nodes images tasks top preheat job schedule webhook cluster token user completion";
+    let mut all = String::new();
+    for command in commands.split(' ') {
+        add_help(&[command], &mut all);
     }
-    let committed = fs::read_to_string(path).unwrap_or_default();
+    assert_snapshot("help.txt", &all);
+}
+
+fn add_help(path: &[&str], all: &mut String) {
+    let mut darner = darner();
+    let output = darner.env("COLUMNS", "100").arg("help").args(path).output();
+    let help = String::from_utf8(output.unwrap().stdout).unwrap();
+    *all += &format!("$ darner help {}\n{help}\n", path.join(" "));
+    let list = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    for line in list.map_while(|line| line.strip_prefix("  ")) {
+        let name = line.split(' ').next().unwrap();
+        if !["", "help"].contains(&name) {
+            add_help(&[path, &[name]].concat(), all);
+        }
+    }
+}
+
+/// Compares `text` with a file beside the tests. To regenerate the files:
+/// `DARNER_WRITE_REFERENCE=1 cargo test --workspace --test cli the_committed_one`.
+pub(crate) fn assert_snapshot(file: &str, text: &str) {
+    let path = format!("{}/tests/cli/{file}", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var_os("DARNER_WRITE_REFERENCE").is_some() {
+        fs::write(&path, text).unwrap();
+    }
+    let committed = fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        committed == help,
-        "{path} is out of date: see this test\n{help}"
+        committed == text,
+        "{path} is out of date: see assert_snapshot\n{text}"
     );
 }

@@ -1,7 +1,8 @@
-//! `darner pull` and `darner demo`, as a user runs them.
+//! `darner pull`, `verify`, `demo` and tab completion, as a user runs them.
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -9,7 +10,7 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{ClusterShape, TestCluster, start_up};
 use darner_e2e::image::TestImage;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
-use darner_e2e::{darner, process, scene, wait};
+use darner_e2e::{darner, operator, place, process, scene, wait};
 
 /// Checks that `directory` is an OCI layout with everything of `image`.
 fn check_layout(directory: &Path, image: &TestImage) -> Result<()> {
@@ -57,6 +58,67 @@ fn pull_makes_an_oci_layout_of_what_the_mirror_serves() {
     });
 }
 
+/// The rows that a terminal of `width` columns shows after `output`, which moves the cursor as progress bars do.
+fn screen_after(output: &str, width: usize) -> Vec<String> {
+    let mut rows = vec![String::new()];
+    let (mut row, mut column) = (0_usize, 0);
+    let mut chars = output.chars();
+    while let Some(char) = chars.next() {
+        match char {
+            '\r' => column = 0,
+            '\n' => row += 1,
+            '\x1b' => {
+                let rest = chars.as_str();
+                let command = chars.find(char::is_ascii_alphabetic);
+                let count = rest[1..rest.len() - chars.as_str().len() - 1].parse();
+                match command {
+                    Some('A') => row = row.saturating_sub(count.unwrap_or(1)),
+                    Some('B') => row += count.unwrap_or(1),
+                    Some('K') => rows[row].clear(),
+                    _ => {}
+                }
+            }
+            _ => {
+                if column == width {
+                    (row, column) = (row + 1, 0);
+                    rows.resize(rows.len().max(row + 1), String::new());
+                }
+                rows[row].push(char);
+                column += 1;
+            }
+        }
+        rows.resize(rows.len().max(row + 1), String::new());
+    }
+    rows
+}
+
+#[test]
+fn pull_leaves_no_progress_bar_on_a_terminal() {
+    scene::run("command_pull_terminal", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let up = start_up(scene, &upstream).await?;
+        let pull = format!(
+            "stty cols 80 rows 24; {} pull {} --via {} -o {}",
+            place::darner()?.display(),
+            upstream.images.middle.reference(NAME),
+            up.url("registry")?,
+            scene.path("layout").display(),
+        );
+        let mut terminal = Command::new("script");
+        terminal
+            .args(["-qec", &pull, "/dev/null"])
+            .env("TERM", "xterm");
+        let output = String::from_utf8(process::run(terminal).await?.stdout)?;
+        ensure!(output.contains("] "), "no bar was drawn: {output}");
+        let screen = screen_after(&output, 80).join("\n");
+        ensure!(
+            screen.contains("every digest is right") && !screen.contains("] "),
+            "{screen}"
+        );
+        Ok(())
+    });
+}
+
 #[test]
 fn pull_of_a_missing_image_fails_with_a_message() {
     scene::run("command_pull_fails", async |scene| {
@@ -94,8 +156,8 @@ fn verify_tells_where_each_blob_came_from_and_keeps_nothing() {
             let output = process::run(command).await?;
             Ok(serde_json::from_slice(&output.stdout)?)
         };
-        let sources = |told: &serde_json::Value| -> Vec<String> {
-            let blobs = told["blobs"].as_array().into_iter().flatten();
+        let sources = |report: &serde_json::Value| -> Vec<String> {
+            let blobs = report["blobs"].as_array().into_iter().flatten();
             blobs.map(|blob| blob["sources"].to_string()).collect()
         };
         let cold = verify().await?;
@@ -144,8 +206,8 @@ fn verify_names_the_nodes_that_hold_each_blob() {
             command.args(["verify", &image.reference(NAME), "-o", "json"]);
             command.args(["--via", &other.url("registry").ok()?]);
             let output = process::run(command).await.ok()?;
-            let told: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
-            let blobs = told["blobs"].as_array()?;
+            let report: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
+            let blobs = report["blobs"].as_array()?;
             let all = blobs.iter().all(|blob| {
                 let nodes = blob["nodes"].as_array().into_iter().flatten();
                 let mut nodes: Vec<_> = nodes.filter_map(|node| node.as_str()).collect();
@@ -155,6 +217,93 @@ fn verify_names_the_nodes_that_hold_each_blob() {
             all.then_some(())
         })
         .await
+    });
+}
+
+/// Each shell, interactive and without the user's files, and the line that loads the completions as a package's file.
+const SHELLS: [(&str, &str); 3] = [
+    ("bash --norc", "source <(darner completion bash)"),
+    (
+        "zsh -f",
+        "darner completion zsh >_darner; fpath+=($PWD); bindkey -e; autoload compinit; compinit -u -D",
+    ),
+    ("fish --no-config", "darner completion fish | source"),
+];
+
+/// Types the keys of each line into a shell on a terminal, and returns the words that each line then has.
+async fn type_into(shell: (&str, &str), home: &Path, lines: &[&str]) -> Result<Vec<String>> {
+    let (shell, setup) = shell;
+    // Ctrl-E and Ctrl-A go to the end and to the start of the line.
+    let lines = lines
+        .iter()
+        .map(|line| format!("{line}\x05 >>typed\x01echo \n"));
+    let keys = format!("{setup}\n{}exit\n", lines.collect::<String>());
+    fs::write(home.join("keys"), keys)?;
+    fs::write(home.join("typed"), "")?;
+    let program = place::darner()?;
+    let directory = program.parent().context("no directory")?;
+    let mut terminal = Command::new("sh");
+    terminal.args(["-c", &format!("script -qc '{shell}' /dev/null <keys")]);
+    terminal.current_dir(home).env_clear();
+    terminal.env("PATH", format!("{}:/usr/bin:/bin", directory.display()));
+    terminal.env("HOME", home).env("TERM", "xterm");
+    process::run(terminal).await?;
+    let typed = fs::read_to_string(home.join("typed"))?;
+    Ok(typed.lines().map(str::to_owned).collect())
+}
+
+#[test]
+fn tab_completes_names_from_the_manager_in_each_shell() {
+    scene::run("command_completion", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let up = start_up(scene, &upstream).await?;
+        operator::set_up(scene, &up)?;
+        let image = upstream.images.tiny.reference(NAME);
+        operator::told(scene, &["preheat", &image, "--wait"])?;
+        wait::until("the image to be listed", async || {
+            let images = operator::told(scene, &["images"]).ok()?;
+            images[0]["tags"][0].is_string().then_some(())
+        })
+        .await?;
+        let nodes = operator::told(scene, &["nodes"])?;
+        let node = nodes[0]["id"].as_str().context("no node")?;
+        let (repository, _) = image.rsplit_once(':').context("no tag")?;
+        let home = scene.make_directory("home")?;
+        fs::write(home.join("a file.toml"), "")?;
+        let login = "--login-file ../login.json";
+        let cases = [
+            ("darner tear\t", "darner teardown"),
+            ("darner manager token cr\t", "darner manager token create"),
+            ("darner setup --dry\t", "darner setup --dry-run"),
+            ("darner up --config a\t", "darner up --config a file.toml"),
+            ("darner up --config=a\t", "darner up --config=a file.toml"),
+            (
+                &format!("darner preheat {login} \t"),
+                &format!("darner preheat {login} {image}"),
+            ),
+            (
+                &format!("darner images rm {login} {repository}:\t"),
+                &format!("darner images rm {login} {image}"),
+            ),
+            (
+                &format!("darner images {login} --node=\t"),
+                &format!("darner images {login} --node={node}"),
+            ),
+            // Not logged in.
+            ("darner preheat \t", "darner preheat"),
+        ];
+        for shell in SHELLS {
+            // On a busy machine the manager may take longer than a completion waits.
+            let mut typed = Vec::new();
+            let all_match = wait::until(shell.0, async || {
+                typed = type_into(shell, &home, &cases.map(|(keys, _)| keys))
+                    .await
+                    .ok()?;
+                (typed == cases.map(|(_, expected)| expected)).then_some(())
+            });
+            all_match.await.with_context(|| format!("{typed:#?}"))?;
+        }
+        Ok(())
     });
 }
 

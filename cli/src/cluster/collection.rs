@@ -1,0 +1,90 @@
+//! The operations that all collections of the manager's API have in common.
+
+use reqwest::{Method, header};
+use serde_json::Value;
+
+use super::client::{ClientError, ManagerApiClient};
+use super::output::OutputFlags;
+use super::table::CliTable;
+
+/// A kind of item in the API, such as schedules.
+pub(super) struct ApiCollection {
+    pub(super) path: &'static str,
+    pub(super) table: CliTable,
+}
+
+impl ApiCollection {
+    /// The path of one item. Names and ids have no characters that need escaping.
+    pub(super) fn item(&self, id: &str) -> Result<String, ClientError> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._@-:".contains(&byte);
+        match !matches!(id, "" | "." | "..") && id.bytes().all(is_allowed) {
+            true => Ok(format!("{}/{id}", self.path)),
+            false => Err(ClientError::Usage(format!(
+                "{id:?} is not a valid name or id"
+            ))),
+        }
+    }
+}
+
+/// A logged-in client, and the output format that the user chose.
+pub(super) struct ApiSession {
+    pub(super) client: ManagerApiClient,
+    pub(super) output: OutputFlags,
+}
+
+impl ApiSession {
+    /// Prints the items that match `filter`, whose fields are query parameters.
+    pub(super) async fn print_list(
+        &self,
+        collection: &ApiCollection,
+        filter: &Value,
+    ) -> Result<(), ClientError> {
+        let items = self.client.list(collection.path, filter).await?;
+        self.output.list(&collection.table, items);
+        Ok(())
+    }
+
+    pub(super) async fn get(
+        &self,
+        collection: &ApiCollection,
+        id: &str,
+    ) -> Result<Value, ClientError> {
+        self.client.get(&collection.item(id)?).await
+    }
+
+    pub(super) async fn create(
+        &self,
+        collection: &ApiCollection,
+        body: &Value,
+    ) -> Result<Value, ClientError> {
+        let request = self.client.request(Method::POST, collection.path);
+        self.client.json(request.json(body)).await
+    }
+
+    /// Reads an item, and sends the body that `change` makes of it. Fails if the item was modified in between.
+    pub(super) async fn update(
+        &self,
+        collection: &ApiCollection,
+        id: &str,
+        method: Method,
+        change: impl FnOnce(Value) -> Value,
+    ) -> Result<Value, ClientError> {
+        let (client, path) = (&self.client, collection.item(id)?);
+        let response = client.send(client.request(Method::GET, &path)).await?;
+        let mut request = client.request(method, &path);
+        if let Some(version) = response.headers().get(header::ETAG) {
+            request = request.header(header::IF_MATCH, version);
+        }
+        let body = change(client.read(response).await?);
+        client.json(request.json(&body)).await
+    }
+
+    pub(super) async fn remove(
+        &self,
+        collection: &ApiCollection,
+        id: &str,
+    ) -> Result<(), ClientError> {
+        let request = self.client.request(Method::DELETE, &collection.item(id)?);
+        self.client.send(request).await.map(drop)
+    }
+}

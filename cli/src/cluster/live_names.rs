@@ -1,0 +1,129 @@
+//! Completes arguments with names from the manager. Without a login or an answer in time, there are no names and no
+//! error: the user is in the middle of a line.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap_complete::{ArgValueCompleter, CompletionCandidate};
+use futures_util::future::join_all;
+use reqwest::Method;
+use serde_json::Value;
+
+use super::cells::{elements, label_pairs, printable, short_digest, text};
+use super::client::{ManagerApiClient, variable};
+use super::collection::ApiCollection;
+use super::images::{IMAGES, tagged_names};
+use super::jobs::{JOBS, content_names};
+use super::nodes::{NODES, SCHEDULERS};
+use super::tasks::TASKS;
+
+/// The shell accepts no keys while it waits.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A completion and its description.
+type DescribedName = (String, String);
+
+/// The ids of a collection, described by their `field`, a JSON pointer.
+pub(super) fn ids(collection: &'static ApiCollection, field: &'static str) -> ArgValueCompleter {
+    completer(vec![collection.path], None, move |item| {
+        let description = item.pointer(field).map(text).unwrap_or_default();
+        vec![(text(&item[collection.table.id]), description)]
+    })
+}
+
+/// Mirrors, seeds and schedulers.
+pub(crate) fn members() -> ArgValueCompleter {
+    completer(vec![NODES.path, SCHEDULERS], Some("id"), member)
+}
+
+/// Mirrors and seeds.
+pub(super) fn nodes() -> ArgValueCompleter {
+    completer(vec![NODES.path], Some("id"), member)
+}
+
+fn member(item: &Value) -> Vec<DescribedName> {
+    vec![(text(&item["id"]), text(&item["role"]))]
+}
+
+pub(super) fn labels() -> ArgValueCompleter {
+    completer(vec![NODES.path], None, |node| {
+        undescribed(label_pairs(&node["labels"]))
+    })
+}
+
+pub(crate) fn images() -> ArgValueCompleter {
+    completer(vec![IMAGES.path], Some("name"), |image| {
+        undescribed(tagged_names(image))
+    })
+}
+
+pub(super) fn jobs() -> ArgValueCompleter {
+    completer(vec![JOBS.path], None, |job| {
+        let description = format!("{}: {}", text(&job["phase"]), content_names(job).join(" "));
+        vec![(text(&job["id"]), description)]
+    })
+}
+
+pub(super) fn tasks() -> ArgValueCompleter {
+    completer(vec![TASKS.path], None, |task| {
+        let id = short_digest(&text(&task["id"])).to_owned();
+        vec![(id, text(&task["sources"][0]))]
+    })
+}
+
+fn undescribed(names: Vec<String>) -> Vec<DescribedName> {
+    let names = names.into_iter();
+    names.map(|name| (name, String::new())).collect()
+}
+
+/// Reads the first page of each list at `paths`. `filter` is the query parameter that narrows a list to what was
+/// typed, so that large clusters need no more pages.
+fn completer(
+    paths: Vec<&'static str>,
+    filter: Option<&'static str>,
+    names: impl Fn(&Value) -> Vec<DescribedName> + Send + Sync + 'static,
+) -> ArgValueCompleter {
+    ArgValueCompleter::new(move |typed: &OsStr| {
+        let typed = typed.to_string_lossy();
+        let query = filter.filter(|_| !typed.is_empty());
+        let query = query.map(|parameter| (parameter, &*typed));
+        let pages = tokio::time::timeout(TIMEOUT, first_pages(&paths, query.as_slice()));
+        // clap's completers cannot be async.
+        let runtime = tokio::runtime::Handle::current();
+        let pages = tokio::task::block_in_place(|| runtime.block_on(pages)).unwrap_or_default();
+        let items = pages.iter().flat_map(|page| elements(&page["items"]));
+        let matches = items.flat_map(&names);
+        let matches = matches.filter(|(name, _)| !name.is_empty() && name.starts_with(&*typed));
+        let unique: BTreeMap<_, _> = matches.rev().collect();
+        let candidate = |(name, description): DescribedName| {
+            CompletionCandidate::new(name).help(Some(printable(&description).into()))
+        };
+        unique.into_iter().map(candidate).collect::<Vec<_>>()
+    })
+}
+
+async fn first_pages(paths: &[&str], query: &[(&str, &str)]) -> Vec<Value> {
+    let file = login_file_in(std::env::args_os());
+    let Ok(client) = ManagerApiClient::logged_in(file.as_deref()) else {
+        return Vec::new();
+    };
+    let page = |path: &&str| client.json(client.request(Method::GET, path).query(query));
+    let pages = join_all(paths.iter().map(page)).await;
+    pages.into_iter().flatten().collect()
+}
+
+/// The `--login-file` of the line that is being completed. The shell has not expanded its `~`.
+fn login_file_in(words: impl Iterator<Item = OsString>) -> Option<PathBuf> {
+    let mut words = words.map(|word| word.to_string_lossy().into_owned());
+    let flag = words.find(|word| word.starts_with("--login-file"))?;
+    let path = match flag.split_once('=') {
+        Some((_, path)) => path.to_owned(),
+        None => words.next()?,
+    };
+    match path.strip_prefix("~/") {
+        Some(path) => Some(variable("HOME")?.join(path)),
+        None => Some(path.into()),
+    }
+}

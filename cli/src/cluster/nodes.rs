@@ -1,0 +1,77 @@
+//! `darner nodes`.
+
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+use serde_json::json;
+
+use super::cells;
+use super::client::ClientError;
+use super::clusters::{cluster_names, parse_label};
+use super::collection::{ApiCollection, ApiSession};
+use super::live_names;
+use super::table::ColumnFit::{Below, Omit};
+use super::table::{CliTable, column, formatted};
+
+/// Mirrors and seeds.
+pub(super) const NODES: ApiCollection = ApiCollection {
+    path: "/api/v1/nodes",
+    table: CliTable {
+        id: "id",
+        columns: &[
+            column("ID", "/id"),
+            column("ROLE", "/role"),
+            column("CLUSTER", "/cluster").or(Omit),
+            column("ADDRESS", "/address").or(Omit),
+            column("VERSION", "/version").or(Omit),
+            formatted("LAST HEARD", "/last_seen_ms", cells::ago),
+            formatted("LABELS", "/labels", cells::labels).or(Below),
+        ],
+    },
+};
+pub(super) const SCHEDULERS: &str = "/api/v1/schedulers";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum MemberRoleArg {
+    Mirror,
+    Seed,
+    Scheduler,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NodesArgs {
+    /// Only members with this role
+    #[arg(long)]
+    role: Option<MemberRoleArg>,
+    /// Only members of this cluster
+    #[arg(long, value_name = "NAME", add = cluster_names())]
+    cluster: Option<String>,
+    /// Only members with this label, such as zone=a; repeat it to require several
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label, add = live_names::labels())]
+    labels: Vec<(String, String)>,
+    /// Only members whose id starts with this
+    #[arg(long, value_name = "PREFIX", add = live_names::members())]
+    id: Option<String>,
+}
+
+impl NodesArgs {
+    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+        let labels = self.labels.iter();
+        let labels: Vec<_> = labels
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        let label = (!labels.is_empty()).then(|| labels.join(","));
+        let filter = json!({ "cluster": self.cluster, "label": label, "id": self.id });
+        let mut members = Vec::new();
+        if self.role != Some(MemberRoleArg::Scheduler) {
+            let mut filter = filter.clone();
+            filter["role"] = json!(self.role);
+            members.extend(api.client.list(NODES.path, &filter).await?);
+        }
+        if matches!(self.role, None | Some(MemberRoleArg::Scheduler)) {
+            members.extend(api.client.list(SCHEDULERS, &filter).await?);
+        }
+        api.output.list(&NODES.table, members);
+        Ok(())
+    }
+}

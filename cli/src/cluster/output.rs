@@ -1,0 +1,93 @@
+//! The three forms of a result: text for people, the API's JSON (`-o json`), and ids alone (`-q`).
+
+use std::collections::HashSet;
+use std::io::{self, Write as _};
+
+use clap::{Args, ValueEnum};
+use serde_json::Value;
+
+use super::cells::{elements, printable, text};
+use super::table::CliTable;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ClusterOutputFormat {
+    #[value(alias = "text")]
+    Table,
+    Json,
+}
+
+// Global, so that each subcommand of a command accepts them too.
+#[derive(Debug, Args)]
+pub(crate) struct OutputFlags {
+    /// Output format; json has all fields
+    #[arg(long, short, global = true, display_order = 100)]
+    #[arg(value_name = "FORMAT", default_value = "table")]
+    output: ClusterOutputFormat,
+    /// Print only ids, one per line
+    #[arg(long, short, global = true, display_order = 101)]
+    #[arg(conflicts_with = "output")]
+    quiet: bool,
+}
+
+impl OutputFlags {
+    pub(super) fn is_json(&self) -> bool {
+        !self.quiet && self.output == ClusterOutputFormat::Json
+    }
+
+    pub(super) fn is_text(&self) -> bool {
+        !self.quiet && self.output == ClusterOutputFormat::Table
+    }
+
+    /// Prints a list, with one row for each item.
+    pub(crate) fn list(&self, table: &CliTable, items: Vec<Value>) {
+        let items = Value::Array(items);
+        self.rows(table, &items, elements(&items));
+    }
+
+    /// Prints one item, as one row.
+    pub(super) fn item(&self, table: &CliTable, item: &Value) {
+        self.rows(table, item, std::slice::from_ref(item));
+    }
+
+    /// Prints `whole` as JSON, or else `rows`, which are parts of it.
+    pub(super) fn rows(&self, table: &CliTable, whole: &Value, rows: &[Value]) {
+        let ids = rows.iter().map(|row| &row[table.id]);
+        self.print(whole, ids, || table.print(rows));
+    }
+
+    /// Prints an item whose text is not one row. `-q` prints its field `id`.
+    pub(super) fn custom(&self, item: &Value, id: &str, print_text: impl FnOnce()) {
+        self.print(item, [&item[id]], print_text);
+    }
+
+    /// Prints the field `id` of an item and nothing else, so that scripts need no `-q`.
+    pub(crate) fn bare(&self, item: &Value, id: &str) {
+        self.custom(item, id, || print_line(&printable(&text(&item[id]))));
+    }
+
+    fn print<'a>(
+        &self,
+        json: &Value,
+        ids: impl IntoIterator<Item = &'a Value>,
+        print_text: impl FnOnce(),
+    ) {
+        if self.is_text() {
+            print_text();
+        } else if self.is_json() {
+            print_line(&format!("{json:#}"));
+        } else {
+            // A host with several roles has a row for each, and so has an image with several names.
+            let mut printed = HashSet::new();
+            for id in ids.into_iter().map(text) {
+                if printed.insert(id.clone()) {
+                    print_line(&printable(&id));
+                }
+            }
+        }
+    }
+}
+
+/// Writes a line to standard output. A closed pipe is not an error.
+pub(super) fn print_line(line: &str) {
+    let _ = writeln!(io::stdout().lock(), "{line}");
+}

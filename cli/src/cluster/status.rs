@@ -1,0 +1,64 @@
+//! `darner status`.
+
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+
+use super::cells::{self, elements, printable, text};
+use super::client::ClientError;
+use super::collection::ApiSession;
+use super::output::print_line;
+use super::table::{CliTable, column, formatted};
+use super::terminal;
+
+const UNHEALTHY: u8 = 3;
+pub(super) const OVERVIEW: &str = "/api/v1/overview";
+
+const STATUS: CliTable = CliTable {
+    id: "health",
+    columns: &[
+        column("HEALTH", "/health"),
+        formatted("NODES UP", "", |it| {
+            cells::fraction(it, "nodes_up", "nodes")
+        }),
+        column("SEEDS", "/seeds"),
+        column("SCHEDULERS", "/schedulers"),
+        formatted("SAVED", "/saved_bytes", cells::bytes),
+        column("HIT RATIO", "/hits"),
+        formatted("DISK SHARED", "/shared_bytes", cells::bytes),
+        column("DOWNLOADS", "/running"),
+        column("JOBS", "/jobs_running"),
+    ],
+};
+
+pub(super) async fn run(api: &ApiSession) -> Result<ExitCode, ClientError> {
+    let mut overview = api.client.get(OVERVIEW).await?;
+    let is_healthy = overview["health"] == "ok";
+    overview["healthy"] = json!(is_healthy);
+    let hit_ratio = overview["hit_ratio"].as_f64();
+    overview["hits"] = json!(hit_ratio.map(|ratio| format!("{:.1} %", ratio * 100.0)));
+    api.output.item(&STATUS, &overview);
+    if api.output.is_text() {
+        for problem in elements(&overview["problems"]) {
+            print_line(&described(problem));
+        }
+        if is_healthy && overview["requests"] == 0 && terminal::size().is_some() {
+            print_line("No client has pulled through a mirror yet.");
+            print_line("  next: on each node, sudo darner setup; darner doctor checks the result");
+        }
+    }
+    Ok(match is_healthy {
+        true => ExitCode::SUCCESS,
+        false => ExitCode::from(UNHEALTHY),
+    })
+}
+
+/// A problem, with what to do about it on the next line.
+fn described(problem: &Value) -> String {
+    let [severity, what, next] =
+        ["severity", "what", "next"].map(|key| printable(&text(&problem[key])));
+    match next.is_empty() {
+        true => format!("{severity}: {what}"),
+        false => format!("{severity}: {what}\n  next: {next}"),
+    }
+}

@@ -1,0 +1,131 @@
+//! `darner token`.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::cells;
+use super::client::{ClientError, NO_FILTER};
+use super::collection::{ApiCollection, ApiSession};
+use super::live_names;
+use super::nodes::MemberRoleArg;
+use super::table::ColumnFit::Shorten;
+use super::table::{CliTable, column, formatted};
+
+const TOKENS: ApiCollection = ApiCollection {
+    path: "/api/v1/tokens",
+    table: CliTable {
+        id: "id",
+        columns: &[
+            column("ID", "/id"),
+            column("USER", "/user"),
+            column("ROLE", "/role"),
+            column("LABEL", "/label").or(Shorten),
+        ],
+    },
+};
+
+const JOIN_TOKENS: ApiCollection = ApiCollection {
+    path: "/api/v1/join-tokens",
+    table: CliTable {
+        id: "id",
+        columns: &[
+            column("ID", "/id"),
+            column("ROLE", "/role"),
+            formatted("USED", "", uses),
+            formatted("EXPIRES", "/expires_ms", cells::time),
+        ],
+    },
+};
+
+/// The same items in `darner manager token list`, where the id is called a number.
+pub(crate) const LOCAL_JOIN_TOKENS: CliTable = CliTable {
+    id: "id",
+    columns: &[
+        column("NUMBER", "/id"),
+        column("ROLE", "/role"),
+        formatted("USED", "", uses),
+        formatted("EXPIRES", "/expires_ms", cells::time),
+    ],
+};
+
+fn uses(token: &Value) -> String {
+    match &token["uses"] {
+        Value::Null => format!("{}/any", token["used"]),
+        uses => format!("{}/{uses}", token["used"]),
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokenSubcommand {
+    /// Manage the tokens that processes join the cluster with
+    #[command(subcommand)]
+    Join(JoinTokenSubcommand),
+    /// List your API tokens; for an administrator, those of all accounts
+    #[command(alias = "ls")]
+    List,
+    /// Revoke an API token; programs that use it are refused at once
+    #[command(alias = "rm")]
+    Revoke {
+        /// Id, as `darner token list` shows it
+        #[arg(add = live_names::ids(&TOKENS, "/label"))]
+        id: String,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum JoinTokenSubcommand {
+    /// Create a join token, and print it; it is not shown again
+    Create {
+        /// Role of the processes that join with it
+        #[arg(long)]
+        role: MemberRoleArg,
+        /// How many processes may join with it
+        #[arg(long, value_name = "COUNT", default_value_t = 1)]
+        uses: u32,
+        /// How long it is valid
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
+        expires: Duration,
+    },
+    /// List the join tokens that have not expired, without their secrets
+    #[command(alias = "ls")]
+    List,
+    /// Revoke a join token; processes that have joined stay
+    #[command(alias = "rm")]
+    Revoke {
+        /// Id, as `darner token join list` shows it
+        #[arg(add = live_names::ids(&JOIN_TOKENS, "/role"))]
+        id: String,
+    },
+}
+
+impl TokenSubcommand {
+    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+        match self {
+            Self::List => api.print_list(&TOKENS, NO_FILTER).await,
+            Self::Revoke { id } => api.remove(&TOKENS, &id).await,
+            Self::Join(join) => join.run(api).await,
+        }
+    }
+}
+
+impl JoinTokenSubcommand {
+    async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+        match self {
+            Self::List => api.print_list(&JOIN_TOKENS, NO_FILTER).await,
+            Self::Revoke { id } => api.remove(&JOIN_TOKENS, &id).await,
+            Self::Create {
+                role,
+                uses,
+                expires,
+            } => {
+                let seconds = expires.as_secs();
+                let body = json!({ "role": role, "uses": uses, "expires_in_seconds": seconds });
+                let token = api.create(&JOIN_TOKENS, &body).await?;
+                api.output.bare(&token, "token");
+                Ok(())
+            }
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! What the commands of the manager's API print, for the fixed responses in `output/api.json`.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Child, Command, Output, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::manual::assert_snapshot;
+
+/// One command for each table, and for each other kind of result.
+const COMMANDS: [&str; 26] = [
+    "status",
+    "nodes",
+    "images",
+    "images show registry.example/team/project/with/a/long/name/of/service:2026-12-25",
+    "images nodes fc66f021c67d",
+    "images rm sha256:fc66",
+    "images removals",
+    "tasks",
+    "tasks show dac1d7cfa950",
+    "preheat docker.io/library/debian:12",
+    "job list",
+    "job show 1a2ae89ec1fcee88d6b",
+    "job cancel 1a2ae89ec1fcee88d6b",
+    "schedule list",
+    "schedule create nightly --cron @daily docker.io/library/debian:12",
+    "webhook list",
+    "webhook create harbor --kind harbor --registry registry.example team/app",
+    "cluster list",
+    "cluster set west",
+    "cluster show west",
+    "token list",
+    "token join list",
+    "token join create --role seed",
+    "user ls",
+    "user create ci",
+    "user role ci operator",
+];
+
+/// A user who is logged in to the manager at an address.
+struct LoggedInUser(TempDir);
+
+impl LoggedInUser {
+    fn at(manager: SocketAddr) -> Self {
+        let config = tempfile::tempdir().unwrap();
+        let file = config.path().join("darner/login.json");
+        let manager = format!("http://{manager}");
+        let login = json!({ "manager": manager, "user": "admin", "id": "1", "token": "t" });
+        fs::create_dir(file.parent().unwrap()).unwrap();
+        fs::write(&file, login.to_string()).unwrap();
+        fs::set_permissions(file, fs::Permissions::from_mode(0o600)).unwrap();
+        Self(config)
+    }
+
+    fn at_mock_manager() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let user = Self::at(listener.local_addr().unwrap());
+        let api: Value = serde_json::from_str(include_str!("output/api.json")).unwrap();
+        thread::spawn(move || {
+            listener
+                .incoming()
+                .for_each(|tcp| respond(&api, &tcp.unwrap()))
+        });
+        user
+    }
+
+    fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
+        let mut command = Command::new(program);
+        command.env_clear().env("XDG_CONFIG_HOME", self.0.path());
+        // Reading the system's certificate authorities would take most of the time.
+        command.env(
+            "SSL_CERT_FILE",
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cli/doctor/nobody.pem"),
+        );
+        command
+    }
+
+    fn run(&self, line: &str) -> Output {
+        let mut darner = self.command(assert_cmd::cargo::cargo_bin!("darner"));
+        darner.args(line.split(' ')).output().unwrap()
+    }
+
+    /// Starts `darner` on a terminal of 80 columns.
+    fn start_on_terminal(&self, line: &str) -> Child {
+        let darner = assert_cmd::cargo::cargo_bin!("darner").display();
+        let line = format!("stty cols 80 rows 24; {darner} {line}");
+        let mut script = self.command("script");
+        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+        script
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap()
+    }
+
+    fn screen(&self, line: &str) -> String {
+        let mut terminal = self.start_on_terminal(&format!("{line} </dev/null"));
+        let mut screen = String::new();
+        terminal
+            .stdout
+            .take()
+            .unwrap()
+            .read_to_string(&mut screen)
+            .unwrap();
+        terminal.wait().unwrap();
+        screen.replace('\r', "")
+    }
+}
+
+fn respond(api: &Value, mut tcp: &TcpStream) {
+    let mut request = BufReader::new(tcp);
+    let lines = request.by_ref().lines().map(Result::unwrap);
+    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+    let length = head
+        .iter()
+        .find_map(|line| line.strip_prefix("content-length: "));
+    let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
+    request.read_exact(&mut body).unwrap();
+    let (method, path) = head[0].split_once(" /api/v1/").unwrap();
+    let path = path.split([' ', '?']).next().unwrap();
+    let body = &api[format!("{method} {path}")];
+    let status = if body.is_null() { 404 } else { 200 };
+    write!(tcp, "HTTP/1.1 {status} \r\nconnection: close\r\n\r\n{body}").unwrap();
+}
+
+fn stdout(output: Output) -> String {
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn tables_are_the_committed_ones() {
+    let user = LoggedInUser::at_mock_manager();
+    let mut all = String::new();
+    for line in COMMANDS {
+        let screen = user.screen(line);
+        let ids = stdout(user.run(&format!("{line} -q")));
+        let piped = stdout(user.run(line));
+        all += &format!("$ darner {line}\n{screen}$ ... | cat\n{piped}$ ... -q\n{ids}\n");
+    }
+    assert_snapshot("output/tables.txt", &all);
+}
+
+#[test]
+fn every_result_has_a_json_form() {
+    let user = LoggedInUser::at_mock_manager();
+    for line in COMMANDS.into_iter().chain(["top --times 1"]) {
+        let json = stdout(user.run(&format!("{line} -o json")));
+        let json: Value = serde_json::from_str(&json).expect(line);
+        assert!(json.is_array() || json.is_object(), "{line}: {json}");
+    }
+}
+
+#[test]
+fn a_name_or_prefix_must_match_one_image() {
+    let user = LoggedInUser::at_mock_manager();
+    for (given, status, message) in [
+        ("docker.io/library/debian:12", 2, "d4735e3a265e linux/arm64"),
+        ("sha256:", 2, "matches 3 digests"),
+        ("docker.io/library/debian:1", 1, "there is no"),
+        ("0000", 1, "there is no"),
+    ] {
+        let output = user.run(&format!("images rm {given}"));
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains(message), "{given}: {error}");
+        assert_eq!(output.status.code(), Some(status), "{given}");
+    }
+}
+
+#[test]
+fn completion_offers_what_the_manager_lists() {
+    let user = LoggedInUser::at_mock_manager();
+    for (words, expected) in [
+        ("nodes --id s", "seed-1\tseed\n"),
+        ("images --node=s", "--node=seed-1\tseed\n"),
+        ("nodes --label ", "zone=a\t\n"),
+        ("preheat d", "docker.io/library/debian:12\t\n"),
+        ("user rm ", "admin\tadmin\n"),
+        ("manu", ""),
+    ] {
+        let offered = stdout(user.run(&format!("complete -- {words}")));
+        assert_eq!(offered, expected, "{words}");
+    }
+}
+
+#[test]
+fn a_hanging_manager_blocks_neither_completion_nor_q() {
+    /// Far above the time that either takes on a busy machine, and below the timeout of requests.
+    const LIMIT: Duration = Duration::from_secs(20);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let user = LoggedInUser::at(listener.local_addr().unwrap());
+
+    let mut top = user.start_on_terminal("top");
+    let _request = listener.accept().unwrap();
+    let mut keys = top.stdin.take().unwrap();
+    keys.write_all(b"q").unwrap();
+    assert_eq!(top.wait().unwrap().code(), Some(0));
+
+    let started = Instant::now();
+    assert_eq!(stdout(user.run("complete -- preheat ")), "");
+    assert!(started.elapsed() < LIMIT);
+}
