@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::figures::{BytesBySource, Figures, UpstreamFigures};
-use darner_proto::id::Role;
+use darner_proto::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
+use darner_proto::id::{HostId, Role};
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::shortcoming::Shortcoming;
 use darner_service::shutdown::ProcessShutdown;
@@ -60,6 +60,8 @@ pub struct CounterBoard {
     seen: CounterTotals,
     past: History<6>,
     registries: BTreeMap<RegistryPattern, RegistryReadHistory>,
+    /// The latest error of each registry with the node that reported it. It outlasts that node's process.
+    last_errors: BTreeMap<RegistryPattern, (HostId, FailedRead)>,
     /// The shortcomings that members report; those without any are left out.
     lacking: BTreeMap<MemberKey, Vec<Shortcoming>>,
 }
@@ -116,6 +118,8 @@ pub struct CounterTotals {
 pub struct UpstreamTotals {
     /// Requests sent to it.
     pub requests: u64,
+    /// Those of them that got no response, or a server error.
+    pub failed_requests: u64,
     /// Bytes received from it.
     pub bytes: u64,
     /// Reads that failed.
@@ -133,6 +137,10 @@ pub struct UpstreamQuota {
     pub remaining: Option<u64>,
     /// Until when nodes back off, Unix time in seconds, or 0.
     pub quiet_until: u64,
+    /// When the limit of the node with the lowest remaining quota resets, Unix time in seconds.
+    pub resets_at: Option<u64>,
+    /// The length of that limit's window.
+    pub window_seconds: Option<u64>,
 }
 
 /// The current state of all nodes together.
@@ -168,6 +176,7 @@ impl Default for CounterBoard {
             seen: CounterTotals::default(),
             past: History::new(CLUSTER_STEPS),
             registries: BTreeMap::new(),
+            last_errors: BTreeMap::new(),
             lacking: BTreeMap::new(),
         }
     }
@@ -179,6 +188,7 @@ impl CounterBoard {
         let known = self.nodes.remove(&key);
         let before = known.as_ref().map(|node| &node.figures);
         self.totals.add(key.role, before, &figures);
+        self.keep_last_errors(&key.id, &figures);
         let mut moved = [0; 3];
         if let Some(node) = &known {
             self.seen.add(key.role, before, &figures);
@@ -195,6 +205,29 @@ impl CounterBoard {
             gone: None,
         };
         self.nodes.insert(key, node);
+    }
+
+    fn keep_last_errors(&mut self, node: &HostId, figures: &Figures) {
+        for UpstreamFigures {
+            registry,
+            last_error,
+            ..
+        } in &figures.upstreams
+        {
+            let known = self.last_error(registry).map(|(_, known)| known.at_ms);
+            if let Some(error) = last_error
+                && known < Some(error.at_ms)
+                && self.totals.upstreams.contains_key(registry)
+            {
+                let latest = (node.clone(), error.clone());
+                self.last_errors.insert(registry.clone(), latest);
+            }
+        }
+    }
+
+    /// The latest error of a registry, and the node that reported it.
+    pub fn last_error(&self, registry: &RegistryPattern) -> Option<&(HostId, FailedRead)> {
+        self.last_errors.get(registry)
     }
 
     /// Notes that a member shuts down.
@@ -250,13 +283,13 @@ impl CounterBoard {
         let point = [store, peer, seed, upstream, read[0], read[1]];
         self.past.push(now, point);
         for (registry, totals) in &self.seen.upstreams {
-            let course = self.registries.entry(registry.clone());
-            let course = course.or_insert_with(|| RegistryReadHistory {
+            let history = self.registries.entry(registry.clone());
+            let history = history.or_insert_with(|| RegistryReadHistory {
                 last: UpstreamTotals::default(),
                 past: History::new(PART_STEPS),
                 failed: None,
             });
-            course.step(now, *totals);
+            history.step(now, *totals);
         }
     }
 
@@ -286,18 +319,22 @@ impl CounterBoard {
 
     /// The rate limits of registries.
     pub fn quotas(&self) -> BTreeMap<RegistryPattern, UpstreamQuota> {
-        let mut standings: BTreeMap<RegistryPattern, UpstreamQuota> = BTreeMap::new();
-        for told in self.members().flat_map(|node| &node.upstreams) {
-            if !self.totals.upstreams.contains_key(&told.registry) {
+        let mut quotas: BTreeMap<RegistryPattern, UpstreamQuota> = BTreeMap::new();
+        for reported in self.members().flat_map(|node| &node.upstreams) {
+            if !self.totals.upstreams.contains_key(&reported.registry) {
                 continue;
             }
-            let standing = standings.entry(told.registry.clone()).or_default();
-            standing.nodes += 1;
-            standing.limit = least(standing.limit, told.limit);
-            standing.remaining = least(standing.remaining, told.remaining);
-            standing.quiet_until = standing.quiet_until.max(told.quiet_until);
+            let quota = quotas.entry(reported.registry.clone()).or_default();
+            quota.nodes += 1;
+            quota.limit = least(quota.limit, reported.limit);
+            if least(quota.remaining, reported.remaining) == reported.remaining {
+                quota.remaining = reported.remaining;
+                quota.resets_at = reported.resets_at;
+                quota.window_seconds = reported.window_seconds.or(quota.window_seconds);
+            }
+            quota.quiet_until = quota.quiet_until.max(reported.quiet_until);
         }
-        standings
+        quotas
     }
 
     /// Reads from a registry that failed since the last one that succeeded, if they are many.
@@ -325,8 +362,8 @@ impl CounterBoard {
 
     /// A registry's history: bytes read from it.
     pub fn past_of_registry(&self, registry: &RegistryPattern, span: ChartSpan) -> Vec<Point<1>> {
-        let course = self.registries.get(registry);
-        course.map_or_else(Vec::new, |course| course.past.points(span).collect())
+        let history = self.registries.get(registry);
+        history.map_or_else(Vec::new, |history| history.past.points(span).collect())
     }
 
     /// Former members, the most recent first.
@@ -358,10 +395,11 @@ impl RegistryReadHistory {
     fn step(&mut self, now: i64, totals: UpstreamTotals) {
         self.past.push(now, [totals.bytes]);
         let before = std::mem::replace(&mut self.last, totals);
-        let requests = totals.requests - before.requests;
+        let failed_requests = totals.failed_requests - before.failed_requests;
+        let responses = (totals.requests - before.requests).saturating_sub(failed_requests);
         let errors = totals.errors - before.errors;
-        // An image that is missing costs more requests than the one read that fails.
-        let answered = totals.bytes > before.bytes || requests > errors;
+        // An image that is missing gets more responses than the one read that fails.
+        let answered = totals.bytes > before.bytes || responses > errors;
         let is_over = |failed: &mut FailedReads| now - failed.last_ms > FAILED_READS_EXPIRE_MS;
         if answered || self.failed.as_mut().is_some_and(is_over) {
             self.failed = None;
@@ -410,14 +448,14 @@ impl CounterTotals {
         grow(&mut self.requests, grown(|node| node.requests));
         grow(&mut self.errors, grown(|node| node.errors));
         grow(&mut self.uploaded_bytes, grown(|node| node.uploaded_bytes));
-        for told in &now.upstreams {
+        for reported in &now.upstreams {
             let before = before.and_then(|before| {
                 let mut upstreams = before.upstreams.iter();
-                upstreams.find(|one| one.registry == told.registry)
+                upstreams.find(|one| one.registry == reported.registry)
             });
-            self.add_upstream(before, told);
+            self.add_upstream(before, reported);
             if role == Role::Mirror {
-                let read = more(before.map(|one| one.bytes), told.bytes);
+                let read = more(before.map(|one| one.bytes), reported.bytes);
                 grow(&mut self.mirrored_bytes, read);
             }
         }
@@ -431,6 +469,10 @@ impl CounterTotals {
         let upstream = self.upstreams.entry(now.registry.clone()).or_default();
         let grown = |of: fn(&UpstreamFigures) -> u64| more(before.map(of), of(now));
         grow(&mut upstream.requests, grown(|one| one.requests));
+        grow(
+            &mut upstream.failed_requests,
+            grown(|one| one.failed_requests),
+        );
         grow(&mut upstream.bytes, grown(|one| one.bytes));
         grow(&mut upstream.errors, grown(|one| one.errors));
     }
@@ -508,13 +550,12 @@ mod tests {
             },
             running: 1,
             upstreams: vec![UpstreamFigures {
-                registry: "docker.io".parse().unwrap(),
                 requests: 1,
                 bytes,
-                errors: 0,
                 limit: remaining,
                 remaining,
-                quiet_until: 0,
+                resets_at: remaining.map(|remaining| 1000 + remaining),
+                ..UpstreamFigures::new("docker.io".parse().unwrap())
             }],
             ..Figures::default()
         }
@@ -529,11 +570,11 @@ mod tests {
         assert_eq!(board.totals().served.store, 112);
         assert_eq!(board.totals().upstream_bytes(), 56);
         // Its process restarted.
-        let anew = Figures {
+        let restarted = Figures {
             run: 2,
             ..reported_figures(20, 1, Some(20))
         };
-        board.report(key("a"), anew);
+        board.report(key("a"), restarted);
         assert_eq!(board.totals().served.store, 132);
         assert_eq!(board.present().running, 2);
         board.step(7, |of| *of == key("b"));
@@ -582,8 +623,37 @@ mod tests {
         board.report(key("a"), reported_figures(0, 0, Some(40)));
         board.report(key("b"), reported_figures(0, 0, Some(7)));
         board.report(key("c"), reported_figures(0, 0, None));
-        let standing = board.quotas()[&"docker.io".parse().unwrap()];
-        assert_eq!((standing.nodes, standing.remaining), (3, Some(7)));
+        let quota = board.quotas()[&"docker.io".parse().unwrap()];
+        assert_eq!((quota.nodes, quota.remaining), (3, Some(7)));
+        assert_eq!(quota.resets_at, Some(1007));
+    }
+
+    #[test]
+    fn the_latest_error_of_any_node_outlasts_that_node() {
+        let mut board = CounterBoard::default();
+        for (node, at_ms) in [("a", Some(1)), ("b", Some(3)), ("c", Some(2)), ("b", None)] {
+            let mut figures = reported_figures(0, 0, None);
+            let message = format!("error of {node}");
+            figures.upstreams[0].last_error = at_ms.map(|at_ms| FailedRead { message, at_ms });
+            board.report(key(node), figures);
+        }
+        board.step(1, |_| false);
+        let (node, error) = board.last_error(&"docker.io".parse().unwrap()).unwrap();
+        assert_eq!((node.as_str(), &*error.message), ("b", "error of b"));
+    }
+
+    #[test]
+    fn retries_that_fail_are_no_sign_of_life() {
+        let mut board = CounterBoard::default();
+        for reads in 0..=2 {
+            let mut figures = reported_figures(0, 0, None);
+            let upstream = &mut figures.upstreams[0];
+            (upstream.requests, upstream.failed_requests) = (3 * reads, 3 * reads);
+            upstream.errors = reads;
+            board.report(key("a"), figures);
+            board.step(0, |_| true);
+        }
+        assert!(board.failed_reads(&"docker.io".parse().unwrap()).is_some());
     }
 
     #[test]

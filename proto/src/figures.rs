@@ -3,16 +3,27 @@
 //!
 //! Counters start at 0 with the node's process: to sum them over time, compare [`Figures::run`].
 
+use std::cmp::Reverse;
+
+use prost::Message as _;
+
 use crate::invalid::Invalid;
 use crate::pattern::RegistryPattern;
 use crate::wire;
 
 /// Registries in one keep-alive: as many as fit it beside the reports, given [`MAX_REGISTRY`].
-pub const MAX_UPSTREAMS: usize = 16;
+const MAX_UPSTREAMS: usize = 16;
 /// Registries with longer names are left out.
 const MAX_REGISTRY: usize = 128;
 /// Longer versions are cut.
 const MAX_VERSION: usize = 64;
+/// Longer error messages are cut.
+const MAX_MESSAGE: usize = 256;
+/// Error messages are sent while the figures stay within this many bytes. Managers refuse keep-alives above 8 KiB, and
+/// reports and shortcomings can take 6,000 bytes.
+const ROOM: usize = 2000;
+/// The end of the year 9999 as Unix time in seconds; later times cannot be printed.
+const MAX_TIME: u64 = 253_402_300_799;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Figures {
@@ -50,6 +61,8 @@ pub struct UpstreamFigures {
     /// As configured: all registries of a pattern are counted as one.
     pub registry: RegistryPattern,
     pub requests: u64,
+    /// Those of the requests that got no response, or a server error. A read retries them.
+    pub failed_requests: u64,
     pub bytes: u64,
     /// Reads that failed.
     pub errors: u64,
@@ -59,6 +72,39 @@ pub struct UpstreamFigures {
     pub remaining: Option<u64>,
     /// Unix time in seconds at which a `Retry-After` ends, or 0.
     pub quiet_until: u64,
+    /// Unix time in seconds at which the rate limit resets.
+    pub resets_at: Option<u64>,
+    /// The length of the rate limit's window.
+    pub window_seconds: Option<u64>,
+    pub last_error: Option<FailedRead>,
+}
+
+/// A read from a registry that failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedRead {
+    /// Without URLs, repositories and credentials: every user of the console can read it.
+    pub message: String,
+    /// Unix time in ms.
+    pub at_ms: u64,
+}
+
+impl UpstreamFigures {
+    /// The figures of a registry before its first request.
+    pub fn new(registry: RegistryPattern) -> Self {
+        Self {
+            registry,
+            requests: 0,
+            failed_requests: 0,
+            bytes: 0,
+            errors: 0,
+            limit: None,
+            remaining: None,
+            quiet_until: 0,
+            resets_at: None,
+            window_seconds: None,
+            last_error: None,
+        }
+    }
 }
 
 impl BytesBySource {
@@ -82,8 +128,15 @@ impl From<&Figures> for wire::Figures {
                 limit: upstream.limit,
                 remaining: upstream.remaining,
                 quiet_until: upstream.quiet_until,
+                resets_at: upstream.resets_at,
+                window_seconds: upstream.window_seconds,
+                failed_requests: upstream.failed_requests,
+                last_error: upstream.last_error.as_ref().map(|error| wire::FailedRead {
+                    message: shortened(&error.message, MAX_MESSAGE),
+                    at_ms: error.at_ms,
+                }),
             });
-        Self {
+        let mut encoded = Self {
             store_bytes: figures.served.store,
             peer_bytes: figures.served.peer,
             seed_bytes: figures.served.seed,
@@ -96,8 +149,21 @@ impl From<&Figures> for wire::Figures {
             shared_bytes: figures.shared_bytes,
             capacity_bytes: figures.capacity_bytes,
             upstreams: upstreams.collect(),
-            version: shortened(&figures.version),
+            version: shortened(&figures.version, MAX_VERSION),
             run: figures.run,
+        };
+        drop_oldest_errors(&mut encoded);
+        encoded
+    }
+}
+
+/// Drops error messages until the figures fit their [`ROOM`]. The manager keeps those that it has received.
+fn drop_oldest_errors(figures: &mut wire::Figures) {
+    while figures.encoded_len() > ROOM {
+        let errors = figures.upstreams.iter_mut().map(|one| &mut one.last_error);
+        let oldest = errors.max_by_key(|error| error.as_ref().map(|error| Reverse(error.at_ms)));
+        if oldest.and_then(Option::take).is_none() {
+            return;
         }
     }
 }
@@ -115,7 +181,15 @@ impl TryFrom<wire::Figures> for Figures {
                 errors: upstream.errors,
                 limit: upstream.limit,
                 remaining: upstream.remaining,
-                quiet_until: upstream.quiet_until,
+                quiet_until: upstream.quiet_until.min(MAX_TIME),
+                resets_at: upstream.resets_at.map(|at| at.min(MAX_TIME)),
+                window_seconds: upstream.window_seconds,
+                failed_requests: upstream.failed_requests,
+                last_error: upstream.last_error.map(|error| FailedRead {
+                    // The command line prints it to a terminal.
+                    message: shortened(&error.message, MAX_MESSAGE).replace(char::is_control, " "),
+                    at_ms: error.at_ms.min(MAX_TIME * 1000),
+                }),
             })
         });
         Ok(Self {
@@ -133,14 +207,14 @@ impl TryFrom<wire::Figures> for Figures {
             shared_bytes: figures.shared_bytes,
             capacity_bytes: figures.capacity_bytes,
             upstreams: upstreams.collect::<Result<_, Invalid>>()?,
-            version: shortened(&figures.version),
+            version: shortened(&figures.version, MAX_VERSION),
             run: figures.run,
         })
     }
 }
 
-fn shortened(version: &str) -> String {
-    version[..version.floor_char_boundary(MAX_VERSION)].to_owned()
+fn shortened(text: &str, bytes: usize) -> String {
+    text[..text.floor_char_boundary(bytes)].to_owned()
 }
 
 #[cfg(test)]
@@ -171,19 +245,51 @@ mod tests {
                 limit: Some(100),
                 remaining: None,
                 quiet_until: 14,
+                resets_at: Some(16),
+                window_seconds: Some(17),
+                failed_requests: 18,
+                last_error: Some(FailedRead {
+                    message: "it rains".to_owned(),
+                    at_ms: 19,
+                }),
             }],
             version: "0.1.0".to_owned(),
             run: 15,
         };
-        let told = Figures::try_from(wire::Figures::from(&figures)).unwrap();
-        assert_eq!(told, figures);
-        assert_eq!(told.served.total(), u64::MAX);
+        let decoded = Figures::try_from(wire::Figures::from(&figures)).unwrap();
+        assert_eq!(decoded, figures);
+        assert_eq!(decoded.served.total(), u64::MAX);
+    }
+
+    #[test]
+    fn the_latest_errors_are_sent_if_not_all_fit() {
+        let upstreams = (0..16).map(|at_ms| UpstreamFigures {
+            last_error: Some(FailedRead {
+                message: "x".repeat(1000),
+                at_ms,
+            }),
+            ..UpstreamFigures::new(format!("r{at_ms}.test").parse().unwrap())
+        });
+        let encoded = wire::Figures::from(&Figures {
+            upstreams: upstreams.collect(),
+            ..Figures::default()
+        });
+        assert!(encoded.encoded_len() <= ROOM);
+        assert_eq!(encoded.upstreams.len(), MAX_UPSTREAMS);
+        let errors = encoded.upstreams.into_iter().flat_map(|one| one.last_error);
+        let times: Vec<_> = errors.map(|error| error.at_ms).collect();
+        assert_eq!(times, [10, 11, 12, 13, 14, 15]);
     }
 
     #[test]
     fn reported_figures_are_bounded() {
         let upstream = wire::UpstreamFigures {
             registry: "r.test".to_owned(),
+            resets_at: Some(u64::MAX),
+            last_error: Some(wire::FailedRead {
+                message: "\x1b".repeat(2 * MAX_MESSAGE),
+                at_ms: u64::MAX,
+            }),
             ..Default::default()
         };
         let long = wire::Figures {
@@ -191,9 +297,15 @@ mod tests {
             version: "é".repeat(MAX_VERSION),
             ..Default::default()
         };
-        let told = Figures::try_from(long).unwrap();
-        assert_eq!(told.upstreams.len(), MAX_UPSTREAMS);
-        assert_eq!(told.version, "é".repeat(MAX_VERSION / 2));
+        let decoded = Figures::try_from(long).unwrap();
+        assert_eq!(decoded.upstreams.len(), MAX_UPSTREAMS);
+        assert_eq!(decoded.version, "é".repeat(MAX_VERSION / 2));
+        let error = FailedRead {
+            message: " ".repeat(MAX_MESSAGE),
+            at_ms: MAX_TIME * 1000,
+        };
+        assert_eq!(decoded.upstreams[0].last_error, Some(error));
+        assert_eq!(decoded.upstreams[0].resets_at, Some(MAX_TIME));
         let nameless = wire::Figures {
             upstreams: vec![wire::UpstreamFigures::default()],
             ..Default::default()

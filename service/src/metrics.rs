@@ -1,8 +1,9 @@
-//! The metrics of the process, in the Prometheus text format.
+//! The metrics of the process: all of them in the Prometheus text format, and some as a node's [`Figures`].
 
 use std::fmt;
 use std::sync::Arc;
 
+use darner_proto::figures::Figures;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode_registry;
@@ -12,7 +13,6 @@ use prometheus_client::registry::Registry;
 
 mod classic;
 mod process;
-pub mod samples;
 
 /// Clones share the metrics. Their names begin with `darner_`.
 #[derive(Debug, Clone)]
@@ -20,6 +20,16 @@ pub struct MetricsRegistry {
     registry: Arc<Mutex<Registry>>,
     /// Standard metrics of a process, under the names that all Prometheus clients use.
     process: Arc<Mutex<Registry>>,
+    readers: Arc<Mutex<Vec<FiguresReader>>>,
+}
+
+/// Copies the current values of one part's metrics into the figures.
+struct FiguresReader(Box<dyn Fn(&mut Figures) + Send>);
+
+impl fmt::Debug for FiguresReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("FiguresReader")
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -43,6 +53,7 @@ impl Default for MetricsRegistry {
         Self {
             registry: Arc::new(Mutex::new(registry)),
             process: Arc::new(Mutex::new(process)),
+            readers: Arc::default(),
         }
     }
 }
@@ -59,6 +70,22 @@ const THIS_BUILD: BuildLabels = BuildLabels {
 impl MetricsRegistry {
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
         add(&mut self.registry.lock())
+    }
+
+    /// Has `read` fill in its part of [`MetricsRegistry::figures`] from `metrics`, whose clones must share their values.
+    pub fn add_figures<M: Clone + Send + 'static>(&self, metrics: &M, read: fn(&M, &mut Figures)) {
+        let metrics = metrics.clone();
+        let reader = FiguresReader(Box::new(move |figures| read(&metrics, figures)));
+        self.readers.lock().push(reader);
+    }
+
+    /// The current values of the metrics that a node reports to the manager.
+    pub fn figures(&self) -> Figures {
+        let mut figures = Figures::default();
+        for FiguresReader(read) in self.readers.lock().iter() {
+            read(&mut figures);
+        }
+        figures
     }
 
     /// All metrics in the format of [`MetricsRegistry::CONTENT_TYPE`].

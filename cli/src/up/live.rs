@@ -45,13 +45,11 @@ impl LiveStatusLine {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if let Ok(text) = metrics.encode() {
-                self.line.set_message(served::line(&text));
-            }
+            self.line.set_message(served::line(&metrics.figures()));
         }
     }
 
-    /// Takes the line away.
+    /// Removes the line.
     pub(super) fn clear(&self) {
         self.line.finish_and_clear();
     }

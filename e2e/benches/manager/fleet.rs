@@ -160,12 +160,10 @@ fn upstream(
     registry: darner_proto::pattern::RegistryPattern,
 ) -> darner_proto::figures::UpstreamFigures {
     darner_proto::figures::UpstreamFigures {
-        registry,
         requests: 1000,
         bytes: 1 << 30,
-        errors: 0,
         limit: Some(100),
         remaining: Some(42),
-        quiet_until: 0,
+        ..darner_proto::figures::UpstreamFigures::new(registry)
     }
 }

@@ -19,6 +19,8 @@ const MAX_NAMED: usize = 5;
 const ABSENCE_MS: i64 = 24 * 3_600_000;
 /// A vanished node is reported as a problem for this long; by then the operator knows of it.
 const ALARM_MS: i64 = 3_600_000;
+/// The longest time from a failed read until it is counted here.
+const REPORT_LAG_MS: u64 = 15_000;
 
 /// The state of the whole cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
@@ -220,7 +222,13 @@ fn of_registries(board: &CounterBoard, now: i64) -> Vec<HealthProblem> {
                 "{registry}: the last {} reads failed, none succeeded",
                 failed.count
             );
-            let next = "run darner doctor on a node: it says whether the registry answers, and what it answers";
+            let last = board.last_error(registry);
+            // An error from before these reads has another cause.
+            let since = failed.since_ms.unsigned_abs().saturating_sub(REPORT_LAG_MS);
+            let next = match last.filter(|(_, error)| error.at_ms >= since) {
+                Some((node, error)) => format!("run darner doctor on {node}, which reports: {}", error.message),
+                None => "run darner doctor on a node: it says whether the registry answers, and what it answers".to_owned(),
+            };
             problem(Severity::Degraded, what).next(next)
         } else if quota.quiet_until > now {
             let until = crate::users::clock(quota.quiet_until * 1000);
@@ -228,7 +236,9 @@ fn of_registries(board: &CounterBoard, now: i64) -> Vec<HealthProblem> {
             problem(Severity::Degraded, what)
                 .next("give the seeds an account of the registry, which has a higher limit")
         } else if quota.remaining == Some(0) {
-            let what = format!("the rate limit of {registry} is used up");
+            let until = quota.resets_at.map(|at| crate::users::clock(at * 1000));
+            let until = until.map_or_else(String::new, |at| format!(" until {at} UTC"));
+            let what = format!("the rate limit of {registry} is used up{until}");
             problem(Severity::Degraded, what)
                 .next("give the seeds an account of the registry, which has a higher limit")
         } else {

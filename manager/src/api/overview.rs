@@ -175,8 +175,25 @@ pub(crate) struct UpstreamInfo {
     pub(crate) remaining: Option<u64>,
     /// Until when nodes back off because the registry asked for it, Unix time in seconds.
     pub(crate) quiet_until: Option<u64>,
+    /// When the rate limit resets, Unix time in seconds; null if the registry does not name a time.
+    pub(crate) resets_at: Option<u64>,
+    /// The time in which `limit` requests are allowed, if the registry names it.
+    pub(crate) window_seconds: Option<u64>,
+    /// The latest error of any node, also if the registry works again. Missing and private images do not count.
+    pub(crate) last_error: Option<UpstreamLastError>,
     /// Reads that failed since the last one that succeeded; null if there are few.
     pub(crate) failing: Option<FailingReads>,
+}
+
+/// A read from a registry that failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+pub(crate) struct UpstreamLastError {
+    /// What failed, and why.
+    pub(crate) message: String,
+    /// When it failed, Unix time in ms.
+    pub(crate) at_ms: u64,
+    /// The node that read.
+    pub(crate) node: String,
 }
 
 /// Reads from a registry that failed, with none in between that succeeded.
@@ -379,19 +396,28 @@ pub(crate) fn nodes(api: &Api, now: i64) -> NodeCount {
 }
 
 fn upstreams_of(board: &CounterBoard) -> Vec<UpstreamInfo> {
-    let standings = board.quotas();
+    let quotas = board.quotas();
     let totals = board.totals().upstreams.iter();
     let infos = totals.map(|(registry, total)| {
-        let standing = standings.get(registry).copied().unwrap_or_default();
+        let quota = quotas.get(registry).copied().unwrap_or_default();
         UpstreamInfo {
             registry: registry.to_string(),
-            nodes: standing.nodes,
+            nodes: quota.nodes,
             requests: total.requests,
             bytes: total.bytes,
             errors: total.errors,
-            limit: standing.limit,
-            remaining: standing.remaining,
-            quiet_until: Some(standing.quiet_until).filter(|until| *until > 0),
+            limit: quota.limit,
+            remaining: quota.remaining,
+            quiet_until: Some(quota.quiet_until).filter(|until| *until > 0),
+            resets_at: quota.resets_at,
+            window_seconds: quota.window_seconds,
+            last_error: board
+                .last_error(registry)
+                .map(|(node, error)| UpstreamLastError {
+                    message: error.message.clone(),
+                    at_ms: error.at_ms,
+                    node: node.to_string(),
+                }),
             failing: board.failed_reads(registry).map(|failed| FailingReads {
                 reads: failed.count,
                 since_ms: failed.since_ms.unsigned_abs(),

@@ -100,7 +100,8 @@ fn exactly(ms: u64) -> (String, String) {
     (written, exact)
 }
 
-fn duration(seconds: u64) -> String {
+/// Such as `90 s` or `6 h`.
+pub(super) fn duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),

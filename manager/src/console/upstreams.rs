@@ -51,8 +51,9 @@ fn registries(upstreams: &[UpstreamInfo]) -> Markup {
     let columns = [
         ConsoleColumn::Text("Registry"),
         ConsoleColumn::Text("State"),
+        ConsoleColumn::Text("Last error"),
         ConsoleColumn::Number("Rate limit left"),
-        ConsoleColumn::Number("Waits until"),
+        ConsoleColumn::Number("Resets"),
         ConsoleColumn::Number("Requests"),
         ConsoleColumn::Number("Read"),
         ConsoleColumn::Number("Failed reads"),
@@ -65,8 +66,9 @@ fn registries(upstreams: &[UpstreamInfo]) -> Markup {
         [
             html! { (upstream.registry) },
             state(upstream, quiet.is_some()),
+            last_error(upstream),
             html! { (left(upstream)) },
-            html! { @match quiet { Some(until) => { (text::time(until)) } None => { "–" } } },
+            reset(upstream, quiet),
             html! { (text::number(upstream.requests)) },
             html! { (text::bytes(upstream.bytes)) },
             html! { (text::number(upstream.errors)) },
@@ -84,15 +86,32 @@ fn state(upstream: &UpstreamInfo, waits: bool) -> Markup {
     if let Some(failing) = &upstream.failing {
         return html! {
             (badge(BadgeTone::Bad, "reads fail"))
-            p.reason {
-                "The last " (failing.reads) " reads failed, since " (text::time(failing.since_ms))
-                ". " code { "darner doctor" } " on a node says why."
-            }
+            p.reason { (failing.reads) " in a row, the first " (text::time(failing.since_ms)) }
         };
     }
     match (waits, upstream.remaining) {
         (true, _) | (_, Some(0)) => badge(BadgeTone::Warning, "rate limited"),
-        _ => badge(BadgeTone::Good, "answers"),
+        _ => badge(BadgeTone::Good, "reachable"),
+    }
+}
+
+fn last_error(upstream: &UpstreamInfo) -> Markup {
+    let Some(error) = &upstream.last_error else {
+        return html! { "–" };
+    };
+    html! {
+        (text::time(error.at_ms)) " on " (error.node)
+        p.reason { (error.message) }
+    }
+}
+
+/// When the rate limit resets, else when nodes retry (`quiet`, Unix time in ms), else the latest that it can reset.
+fn reset(upstream: &UpstreamInfo, quiet: Option<u64>) -> Markup {
+    let at = upstream.resets_at.map(|at| at * 1000).or(quiet);
+    match (at, upstream.remaining.and(upstream.window_seconds)) {
+        (Some(at), _) => text::time(at),
+        (None, Some(window)) => html! { "within " (text::duration(window)) },
+        (None, None) => html! { "–" },
     }
 }
 

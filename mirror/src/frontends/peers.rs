@@ -159,6 +159,9 @@ impl PiecesMetrics {
                 new.no_right.clone(),
             );
         });
+        metrics.add_figures(&new, |new, figures| {
+            figures.uploaded_bytes = new.uploaded_bytes.get();
+        });
         new
     }
 }

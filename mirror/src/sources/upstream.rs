@@ -502,8 +502,8 @@ impl RegistryClient {
     }
 
     fn blame(&self, fault: UpstreamFault) -> UpstreamError {
-        self.registry.asker.wire.counts.error(fault.kind());
-        UpstreamError::new(&self.name, fault)
+        let counts = &self.registry.asker.wire.counts;
+        counts.failed_read(&self.name, fault)
     }
 }
 

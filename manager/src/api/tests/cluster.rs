@@ -1,7 +1,7 @@
 //! The overview, the members and join tokens in the API.
 
 use axum::body::BodyDataStream;
-use darner_proto::figures::{BytesBySource, Figures, UpstreamFigures};
+use darner_proto::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
 use darner_proto::shortcoming::Shortcoming;
 use futures_util::StreamExt as _;
 
@@ -25,13 +25,13 @@ fn reported_figures(store: u64, upstream: u64) -> Figures {
         held_bytes: 7,
         capacity_bytes: 70,
         upstreams: vec![UpstreamFigures {
-            registry: "docker.io".parse().unwrap(),
             requests: 2,
             bytes: upstream,
-            errors: 0,
             limit: Some(100),
             remaining: Some(0),
-            quiet_until: 0,
+            resets_at: Some(50_700),
+            window_seconds: Some(21_600),
+            ..UpstreamFigures::new("docker.io".parse().unwrap())
         }],
         version: "0.1.0".to_owned(),
         ..Figures::default()
@@ -77,7 +77,7 @@ async fn the_overview_adds_up_what_nodes_count() {
     for remark in [
         "INSECURE",
         "no scheduler",
-        "the rate limit of docker.io is used up",
+        "the rate limit of docker.io is used up until 14:05 UTC",
         "m: no host file",
     ] {
         assert!(remarks.contains(remark), "{remark}: {remarks}");
@@ -86,6 +86,7 @@ async fn the_overview_adds_up_what_nodes_count() {
     let expected = json!([{
         "registry": "docker.io", "nodes": 2, "requests": 4, "bytes": 20, "errors": 0,
         "limit": 100, "remaining": 0, "quiet_until": null, "failing": null,
+        "resets_at": 50_700, "window_seconds": 21_600, "last_error": null,
     }]);
     assert_eq!(upstreams["items"], expected);
 
@@ -108,6 +109,10 @@ fn failing(errors: u64) -> Figures {
     let mut figures = reported_figures(1, 1);
     figures.upstreams[0].errors = errors;
     figures.upstreams[0].remaining = None;
+    figures.upstreams[0].last_error = (errors > 0).then(|| FailedRead {
+        message: "it rains".to_owned(),
+        at_ms: crate::users::now().unsigned_abs(),
+    });
     figures
 }
 
@@ -145,9 +150,15 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
             .unwrap()
             .starts_with("docker.io: the last 3 reads failed")
     );
-    assert!(problem["next"].is_string() && problem["page"] == "/upstreams");
+    assert_eq!(
+        problem["next"],
+        "run darner doctor on m, which reports: it rains"
+    );
+    assert_eq!(problem["page"], "/upstreams");
     let upstreams = get(&scene, "/api/v1/upstreams").await;
     assert_eq!(upstreams["items"][0]["failing"]["reads"], 3);
+    let error = &upstreams["items"][0]["last_error"];
+    assert!(error["message"] == "it rains" && error["node"] == "m");
 
     // One node shuts down, the other vanishes.
     scene.api.tallies.stops(&n);

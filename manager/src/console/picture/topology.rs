@@ -83,6 +83,7 @@ fn places(nodes: &[TopologyNode]) -> BTreeMap<&str, (f64, f64)> {
         let mut ring: Vec<_> = nodes.iter().filter(|node| node.seed == seed).collect();
         ring.sort_by(|one, other| (&one.zone, &one.name).cmp(&(&other.zone, &other.name)));
         let count = f64::from(u32::try_from(ring.len()).unwrap_or(u32::MAX));
+        let radius = if seed && ring.len() == 1 { 0.0 } else { radius };
         for (at, node) in (0_u32..).zip(ring) {
             let angle = TAU * f64::from(at) / count;
             let (x, y) = (angle.sin() * radius * SIDE, -angle.cos() * radius * SIDE);

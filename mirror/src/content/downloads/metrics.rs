@@ -61,6 +61,9 @@ impl TaskMetrics {
                 new.running.clone(),
             );
         });
+        metrics.add_figures(&new, |new, figures| {
+            figures.running = new.running.get().try_into().unwrap_or(0);
+        });
         new
     }
 

@@ -81,6 +81,11 @@ impl StoreMetrics {
                 new.errors.clone(),
             );
         });
+        metrics.add_figures(&new, |new, figures| {
+            figures.held_bytes = new.bytes.get();
+            figures.shared_bytes = new.of_runtime.get();
+            figures.capacity_bytes = new.capacity.get();
+        });
         new
     }
 

@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use darner_proto::figures::{BytesBySource, Figures};
 use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -83,7 +84,7 @@ struct SourceLabel {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct TroubleLabel {
+struct RequestFailureLabel {
     kind: &'static str,
 }
 
@@ -92,9 +93,12 @@ struct TroubleLabel {
 pub(super) struct RegistryMetrics {
     served_bytes: Family<SourceLabel, Counter>,
     served_requests: Family<RequestLabels, Counter>,
-    errors: Family<TroubleLabel, Counter>,
+    errors: Family<RequestFailureLabel, Counter>,
     first_byte: Family<SourceLabel, Histogram>,
     decisions: Family<StepLabel, Counter>,
+    /// The sums of `served_requests` and `errors`: a family's series cannot be listed.
+    all_requests: Counter,
+    all_errors: Counter,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -109,6 +113,8 @@ impl RegistryMetrics {
             served_requests: Family::default(),
             errors: Family::default(),
             decisions: Family::default(),
+            all_requests: Counter::default(),
+            all_errors: Counter::default(),
             first_byte: Family::new_with_constructor(|| Histogram::new(FIRST_BYTE_BUCKETS)),
         };
         metrics.register(|registry| {
@@ -138,7 +144,24 @@ impl RegistryMetrics {
                 new.decisions.clone(),
             );
         });
+        metrics.add_figures(&new, Self::read);
         new
+    }
+
+    fn read(&self, figures: &mut Figures) {
+        let bytes = |source: ServedFrom| {
+            let source = source.as_str();
+            let counter = self.served_bytes.get(&SourceLabel { source });
+            counter.map_or(0, |counter| counter.get())
+        };
+        figures.served = BytesBySource {
+            store: bytes(ServedFrom::Store),
+            peer: bytes(ServedFrom::Peer),
+            seed: bytes(ServedFrom::Seed),
+            upstream: bytes(ServedFrom::Upstream),
+        };
+        figures.requests = self.all_requests.get();
+        figures.errors = self.all_errors.get();
     }
 
     pub(super) fn decided(&self, step: AccessStep) {
@@ -172,6 +195,7 @@ impl RegistryMetrics {
             source,
         };
         self.served_requests.get_or_create(&labels).inc();
+        self.all_requests.inc();
     }
 
     pub(super) fn first_byte(&self, source: ServedFrom, after: Duration) {
@@ -191,7 +215,10 @@ impl RegistryMetrics {
 
     pub(super) fn failed(&self, failed: RequestFailure) {
         let kind = failed.as_str();
-        self.errors.get_or_create(&TroubleLabel { kind }).inc();
+        self.errors
+            .get_or_create(&RequestFailureLabel { kind })
+            .inc();
+        self.all_errors.inc();
     }
 }
 
@@ -211,6 +238,9 @@ mod tests {
         counted.bytes(ServedFrom::Peer).inc_by(5);
         counted.first_byte(ServedFrom::Peer, Duration::from_millis(2));
         counted.failed(RequestFailure::Cut);
+        let figures = metrics.figures();
+        assert_eq!((figures.served.peer, figures.served.total()), (5, 5));
+        assert_eq!((figures.requests, figures.errors), (1, 1));
         let text = || {
             let mut text = String::new();
             metrics

@@ -1,19 +1,24 @@
 //! What is counted about upstream registries. Label values come from the configuration and from
 //! enumerations, never from the network.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use darner_proto::figures::{FailedRead, Figures, UpstreamFigures};
+use darner_proto::name::RegistryName;
 use darner_proto::pattern::RegistryPattern;
 use darner_service::metrics::MetricsRegistry;
+use darner_service::telemetry::with_causes;
 use http::{Method, StatusCode};
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::allowance::RateLimitQuota;
-use super::error::UpstreamErrorKind;
+use super::error::{UpstreamError, UpstreamErrorKind, UpstreamFault};
 
 /// What a request is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -38,6 +43,17 @@ pub(super) struct UpstreamMetrics {
     allowed: Family<RegistryLabel, Gauge>,
     remaining: Family<RegistryLabel, Gauge>,
     quiet_until: Family<RegistryLabel, Gauge>,
+    /// The registries that were contacted, by label.
+    reports: Arc<Mutex<BTreeMap<Arc<str>, RegistryReport>>>,
+}
+
+/// What the manager is sent about one registry.
+#[derive(Debug)]
+struct RegistryReport {
+    /// Without the bytes, which response bodies add to their counters.
+    figures: UpstreamFigures,
+    /// The Unix time from which the remaining quota is stale: the limit has reset, or its window has passed.
+    quota_expires: Option<Duration>,
 }
 
 /// The counters as one registry sees them.
@@ -121,7 +137,24 @@ impl UpstreamMetrics {
                 new.quiet_until.clone(),
             );
         });
+        metrics.add_figures(&new, Self::read);
         new
+    }
+
+    fn read(&self, figures: &mut Figures) {
+        let now = unix_time();
+        for (registry, report) in self.reports.lock().iter() {
+            let bytes = UpstreamRequestKind::ALL.iter().filter_map(|kind| {
+                let (registry, kind) = (registry.clone(), kind.label());
+                Some(self.bytes.get(&BytesLabel { registry, kind })?.get())
+            });
+            let mut upstream = report.figures.clone();
+            upstream.bytes = bytes.sum();
+            if report.quota_expires.is_some_and(|expires| expires <= now) {
+                (upstream.remaining, upstream.resets_at) = (None, None);
+            }
+            figures.upstreams.push(upstream);
+        }
     }
 
     /// All file hosts share one label, because their number is unbounded.
@@ -160,6 +193,11 @@ impl PerRegistryMetrics {
             status: class(status),
         };
         self.metrics.requests.get_or_create(&label).inc();
+        let failed = status.is_none_or(|status| status.is_server_error());
+        self.report(|report| {
+            report.figures.requests += 1;
+            report.figures.failed_requests += u64::from(failed);
+        });
     }
 
     pub(super) fn bytes(&self, kind: UpstreamRequestKind) -> Counter {
@@ -180,6 +218,32 @@ impl PerRegistryMetrics {
         let registry = self.registry.clone();
         let label = ErrorLabel { registry, kind };
         self.metrics.errors.get_or_create(&label).inc();
+        self.report(|report| report.figures.errors += 1);
+    }
+
+    /// Counts a failed read from `registry`, and keeps it as the last error if the operator should know of it.
+    pub(super) fn failed_read(
+        &self,
+        registry: &RegistryName,
+        fault: UpstreamFault,
+    ) -> UpstreamError {
+        self.error(fault.kind());
+        // Clients ask for missing and for private images all day.
+        let is_routine = match fault.kind() {
+            UpstreamErrorKind::NotFound => true,
+            UpstreamErrorKind::Denied => !matches!(fault, UpstreamFault::Refused),
+            UpstreamErrorKind::Unavailable => matches!(fault, UpstreamFault::Stopping),
+            UpstreamErrorKind::Invalid => false,
+        };
+        let error = UpstreamError::new(registry, fault);
+        if !is_routine {
+            let failed = FailedRead {
+                message: with_causes(&error),
+                at_ms: u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX),
+            };
+            self.report(|report| report.figures.last_error = Some(failed));
+        }
+        error
     }
 
     pub(super) fn rate_limited(&self) {
@@ -198,12 +262,23 @@ impl PerRegistryMetrics {
                 gauge.get_or_create(&self.label()).set(value);
             }
         }
+        let now = unix_time();
+        let resets_at = allowance.resets_at(now);
+        let window_ends = allowance.window.map(|window| now.saturating_add(window));
+        self.report(|report| {
+            let figures = &mut report.figures;
+            figures.limit = allowance.limit.or(figures.limit);
+            figures.remaining = allowance.remaining.or(figures.remaining);
+            figures.resets_at = resets_at.map(|at| at.as_secs());
+            figures.window_seconds = allowance.window.map(|window| window.as_secs());
+            report.quota_expires = resets_at.or(window_ends);
+        });
     }
 
     /// Records a rate limit that lasts for `left`.
     pub(super) fn quiet(&self, left: Duration) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let until = (now.unwrap_or_default() + left).as_secs();
+        let until = (unix_time() + left).as_secs();
+        self.report(|report| report.figures.quiet_until = until);
         let until = i64::try_from(until).unwrap_or(i64::MAX);
         let gauge = &self.metrics.quiet_until;
         gauge.get_or_create(&self.label()).set(until);
@@ -213,6 +288,20 @@ impl PerRegistryMetrics {
         let gauge = self.metrics.connections.get_or_create_owned(&self.label());
         gauge.inc();
         InUse(gauge)
+    }
+
+    fn report(&self, change: impl FnOnce(&mut RegistryReport)) {
+        let mut reports = self.metrics.reports.lock();
+        if let Some(report) = reports.get_mut(&self.registry) {
+            change(report);
+        } else if let Ok(registry) = self.registry.parse() {
+            let mut report = RegistryReport {
+                figures: UpstreamFigures::new(registry),
+                quota_expires: None,
+            };
+            change(&mut report);
+            reports.insert(self.registry.clone(), report);
+        }
     }
 
     fn label(&self) -> RegistryLabel {
@@ -229,6 +318,14 @@ impl Drop for InUse {
 }
 
 impl UpstreamRequestKind {
+    const ALL: [Self; 5] = [
+        Self::Manifest,
+        Self::Blob,
+        Self::List,
+        Self::Token,
+        Self::File,
+    ];
+
     fn label(self) -> &'static str {
         match self {
             Self::Manifest => "manifest",
@@ -240,6 +337,11 @@ impl UpstreamRequestKind {
     }
 }
 
+fn unix_time() -> Duration {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.unwrap_or_default()
+}
+
 fn class(status: Option<StatusCode>) -> &'static str {
     match status.map(|status| status.as_u16() / 100) {
         Some(1) => "1xx",
@@ -249,5 +351,76 @@ fn class(status: Option<StatusCode>) -> &'static str {
         Some(5) => "5xx",
         Some(_) => "other",
         None => "none",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn registry() -> (PerRegistryMetrics, impl Fn() -> UpstreamFigures) {
+        let metrics = MetricsRegistry::default();
+        let all = UpstreamMetrics::new(&metrics);
+        let _never_contacted = all.of(&"a.test".parse().unwrap());
+        let counts = all.of(&"r.test".parse().unwrap());
+        (counts, move || metrics.figures().upstreams.remove(0))
+    }
+
+    #[test]
+    fn figures_sum_up_the_series_of_a_registry() {
+        let (counts, figures) = registry();
+        for status in [None, Some(StatusCode::BAD_GATEWAY), Some(StatusCode::OK)] {
+            counts.request(&Method::GET, UpstreamRequestKind::Blob, status);
+        }
+        counts.bytes(UpstreamRequestKind::Blob).inc_by(7);
+        counts.bytes(UpstreamRequestKind::Token).inc_by(2);
+        let expected = UpstreamFigures {
+            requests: 3,
+            failed_requests: 2,
+            bytes: 9,
+            ..UpstreamFigures::new("r.test".parse().unwrap())
+        };
+        assert_eq!(figures(), expected);
+    }
+
+    #[test]
+    fn missing_and_private_images_do_not_replace_the_last_error() {
+        let (counts, figures) = registry();
+        let name = "r.test".parse().unwrap();
+        for status in [503, 404, 401] {
+            let status = StatusCode::from_u16(status).unwrap();
+            counts.failed_read(&name, UpstreamFault::Status(status));
+        }
+        let message = || figures().last_error.unwrap().message;
+        assert_eq!(
+            message(),
+            "registry r.test answered 503 Service Unavailable"
+        );
+        assert_eq!(figures().errors, 3);
+        counts.failed_read(&name, UpstreamFault::Refused);
+        assert!(message().contains("refuses the credentials"));
+    }
+
+    #[test]
+    fn a_quota_is_not_reported_after_its_reset_or_its_window() {
+        let (counts, figures) = registry();
+        let (hour, past) = (Some(Duration::from_secs(3600)), Some(Duration::ZERO));
+        for (reset, window, is_reported) in [
+            (hour, None, true),
+            (None, hour, true),
+            (past, hour, false),
+            (None, past, false),
+        ] {
+            counts.allowance(&RateLimitQuota {
+                limit: Some(100),
+                remaining: Some(0),
+                reset,
+                window,
+            });
+            let figures = figures();
+            assert_eq!(figures.remaining.is_some(), is_reported);
+            assert_eq!(figures.resets_at.is_some(), reset == hour);
+            assert_eq!(figures.limit, Some(100));
+        }
     }
 }
