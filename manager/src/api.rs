@@ -2,11 +2,11 @@
 //! `/api/openapi.json`. Errors are problem documents (RFC 9457). The web console (`console`) is
 //! served beside it and shows the same data.
 //!
-//! [`access`] authenticates and authorises every request first; a route that is missing from its
-//! table is refused. Lists are paged: at most `limit` items, with `next` as the value of `after`
+//! [`access`] authenticates and authorises every request first, by the group that its route is in
+//! ([`routes_by_access`]). Lists are paged: at most `limit` items, with `next` as the value of `after`
 //! for the following page, or null on the last.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use axum::extract::DefaultBodyLimit;
@@ -19,7 +19,7 @@ use axum::{Router, middleware};
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use utoipa::OpenApi;
-use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
 use crate::authority::Authority;
@@ -35,6 +35,7 @@ use crate::members::Members;
 use crate::oidc::OidcLogin;
 use crate::removals::Removals;
 use crate::swarms::SwarmsCache;
+use crate::users::Role;
 use crate::users::password::PasswordHasher;
 use crate::users::throttle::Throttle;
 
@@ -65,7 +66,7 @@ pub(crate) mod tokens;
 pub(crate) mod visitor;
 pub(crate) mod webhooks;
 
-use access::Security;
+use access::{AccessRequirement, Security};
 use live::EventStreams;
 use problem::Problem;
 use visitor::ApiClientAddress;
@@ -215,85 +216,113 @@ where
 
 /// The OpenAPI description, as served at `/api/openapi.json`.
 pub fn document() -> utoipa::openapi::OpenApi {
-    described().into_openapi()
+    let routes = routes_by_access()
+        .into_iter()
+        .flat_map(|(_, routes)| routes);
+    let router = OpenApiRouter::with_openapi(ApiDocument::openapi());
+    routes.fold(router, OpenApiRouter::routes).into_openapi()
 }
 
-fn described() -> OpenApiRouter<Api> {
-    OpenApiRouter::with_openapi(ApiDocument::openapi())
-        .routes(routes!(members::nodes))
-        .routes(routes!(overview::node))
-        .routes(routes!(join::revoke_node))
-        .routes(routes!(join::list, join::create))
-        .routes(routes!(join::revoke))
-        .routes(routes!(overview::overview))
-        .routes(routes!(overview::events))
-        .routes(routes!(overview::past))
-        .routes(routes!(overview::upstreams))
-        .routes(routes!(images::list))
-        .routes(routes!(images::show, removals::remove))
-        .routes(routes!(removals::list))
-        .routes(routes!(removals::show))
-        .routes(routes!(removals::events))
-        .routes(routes!(tasks::list))
-        .routes(routes!(tasks::all_events))
-        .routes(routes!(tasks::show, removals::remove_content))
-        .routes(routes!(tasks::events))
-        .routes(routes!(tasks::swarm))
-        .routes(routes!(images::nodes))
-        .routes(routes!(members::seeds))
-        .routes(routes!(members::schedulers))
-        .routes(routes!(members::configuration))
-        .routes(routes!(clusters::list, clusters::create))
-        .routes(routes!(clusters::show, clusters::replace, clusters::remove))
-        .routes(routes!(jobs::list, jobs::create))
-        .routes(routes!(jobs::show))
-        .routes(routes!(jobs::events))
-        .routes(routes!(jobs::cancel))
-        .routes(routes!(jobs::retry))
-        .routes(routes!(schedules::list, schedules::create))
-        .routes(routes!(
-            schedules::show,
-            schedules::replace,
-            schedules::remove
-        ))
-        .routes(routes!(webhooks::list, webhooks::create))
-        .routes(routes!(
-            webhooks::show,
-            webhooks::replace,
-            webhooks::remove,
-            webhooks::receive
-        ))
-        .routes(routes!(session::setup))
-        .routes(routes!(session::log_in, session::log_out))
-        .routes(routes!(session::me))
-        .routes(routes!(session::set_password))
-        .routes(routes!(people::list, people::create))
-        .routes(routes!(people::show, people::change, people::remove))
-        .routes(routes!(tokens::list, tokens::create))
-        .routes(routes!(tokens::revoke))
-        .routes(routes!(log::list))
+/// All routes of the API, by what they require of the caller.
+fn routes_by_access() -> [(AccessRequirement, Vec<UtoipaMethodRouter<Api>>); 5] {
+    let public = vec![routes!(session::setup), routes!(session::log_in)];
+    let secret = vec![routes!(webhooks::receive)];
+    let viewer = vec![
+        routes!(members::nodes),
+        routes!(overview::node),
+        routes!(overview::overview),
+        routes!(overview::events),
+        routes!(overview::past),
+        routes!(overview::upstreams),
+        routes!(images::list),
+        routes!(images::show),
+        routes!(tasks::list),
+        routes!(tasks::all_events),
+        routes!(tasks::show),
+        routes!(tasks::events),
+        routes!(tasks::swarm),
+        routes!(images::nodes),
+        routes!(members::seeds),
+        routes!(members::schedulers),
+        routes!(members::configuration),
+        routes!(clusters::list),
+        routes!(clusters::show),
+        routes!(jobs::list),
+        routes!(jobs::show),
+        routes!(jobs::events),
+        routes!(schedules::list),
+        routes!(schedules::show),
+        routes!(webhooks::list),
+        routes!(webhooks::show),
+        routes!(session::log_out),
+        routes!(session::me),
+        routes!(session::set_password),
+        routes!(tokens::list),
+        routes!(tokens::create),
+        routes!(tokens::revoke),
+    ];
+    let operator = vec![
+        routes!(removals::remove),
+        routes!(removals::list),
+        routes!(removals::show),
+        routes!(removals::events),
+        routes!(removals::remove_content),
+        routes!(jobs::create),
+        routes!(jobs::cancel),
+        routes!(jobs::retry),
+        routes!(schedules::create),
+        routes!(schedules::replace),
+        routes!(schedules::remove),
+    ];
+    let admin = vec![
+        routes!(join::revoke_node),
+        routes!(join::list),
+        routes!(join::create),
+        routes!(join::revoke),
+        routes!(clusters::create),
+        routes!(clusters::replace),
+        routes!(clusters::remove),
+        routes!(webhooks::create),
+        routes!(webhooks::replace),
+        routes!(webhooks::remove),
+        routes!(people::list),
+        routes!(people::create),
+        routes!(people::show),
+        routes!(people::change),
+        routes!(people::remove),
+        routes!(log::list),
+    ];
+    [
+        (AccessRequirement::Nothing, public),
+        (AccessRequirement::Secret, secret),
+        (AccessRequirement::Role(Role::Viewer), viewer),
+        (AccessRequirement::Role(Role::Operator), operator),
+        (AccessRequirement::Role(Role::Admin), admin),
+    ]
 }
 
 fn routes(api: Api) -> Router {
-    let (router, document) = described().split_for_parts();
-    let document = Arc::new(document);
-    let described = move || {
-        let document = document.clone();
-        async move { axum::Json(serde_json::json!(*document)) }
-    };
-    router
-        .route("/api/openapi.json", get(described))
+    let mut router = OpenApiRouter::new();
+    for (needs, routes) in routes_by_access() {
+        let guard = middleware::from_fn_with_state((api.clone(), needs), access::authorize);
+        for (schemas, paths, handler) in routes {
+            router = router.routes((schemas, paths, handler.route_layer(guard.clone())));
+        }
+    }
+    Router::from(router)
+        .route("/api/openapi.json", get(description))
         .route_layer(middleware::from_fn(etag::conditional))
-        .route_layer(middleware::from_fn_with_state(
-            api.clone(),
-            access::authorize,
-        ))
         .merge(console::routes(&api))
         .fallback(nothing_here)
         .method_not_allowed_fallback(not_that_way)
         .layer(middleware::map_response(guarded))
         .layer(DefaultBodyLimit::max(MAX_BODY))
         .with_state(api)
+}
+
+async fn description() -> axum::Json<&'static serde_json::Value> {
+    static DOCUMENT: LazyLock<serde_json::Value> = LazyLock::new(|| serde_json::json!(document()));
+    axum::Json(&DOCUMENT)
 }
 
 /// Adds headers that forbid caching and embedding: API responses are not pages.

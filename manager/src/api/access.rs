@@ -1,14 +1,12 @@
-//! Authentication and authorisation: a table of all routes with the roles they need, and the
-//! middleware that enforces it.
+//! Authentication and authorisation: the middleware that enforces what a route requires.
 //!
-//! A route that is missing from [`ROUTES`] is refused. Clients authenticate with a token
-//! (`Authorization: Bearer`) or a session's cookie. In a session, requests that change something
-//! also need the session's `X-CSRF-Token`, which pages of other sites cannot know. Credentials in
-//! URLs are ignored.
+//! Clients authenticate with a token (`Authorization: Bearer`) or a session's cookie. In a session, requests that
+//! change something also need the session's `X-CSRF-Token`, which pages of other sites cannot know. Credentials in URLs
+//! are ignored.
 
 use std::time::Duration;
 
-use axum::extract::{MatchedPath, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
@@ -41,74 +39,6 @@ pub enum AccessRequirement {
     Secret,
 }
 
-/// All routes of the API and what they require. `HEAD` is treated like `GET`.
-#[rustfmt::skip]
-pub const ROUTES: &RouteAccessTable = &[
-    ("GET", "/api/openapi.json", AccessRequirement::Nothing),
-    ("POST", "/api/v1/setup", AccessRequirement::Nothing),
-    ("POST", "/api/v1/session", AccessRequirement::Nothing),
-    ("DELETE", "/api/v1/session", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/me", AccessRequirement::Role(Role::Viewer)),
-    ("PUT", "/api/v1/me/password", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/nodes", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/nodes/{id}", AccessRequirement::Role(Role::Viewer)),
-    ("POST", "/api/v1/nodes/{id}/revoke", AccessRequirement::Role(Role::Admin)),
-    ("GET", "/api/v1/overview", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/overview/events", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/overview/past", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/upstreams", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/images", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/images/{digest}", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/images/{digest}/nodes", AccessRequirement::Role(Role::Viewer)),
-    ("DELETE", "/api/v1/images/{digest}", AccessRequirement::Role(Role::Operator)),
-    ("GET", "/api/v1/removals", AccessRequirement::Role(Role::Operator)),
-    ("GET", "/api/v1/removals/{number}", AccessRequirement::Role(Role::Operator)),
-    ("GET", "/api/v1/removals/{number}/events", AccessRequirement::Role(Role::Operator)),
-    ("GET", "/api/v1/tasks", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/tasks/events", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/tasks/{id}", AccessRequirement::Role(Role::Viewer)),
-    ("DELETE", "/api/v1/tasks/{id}", AccessRequirement::Role(Role::Operator)),
-    ("GET", "/api/v1/tasks/{id}/events", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/swarm", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/join-tokens", AccessRequirement::Role(Role::Admin)),
-    ("POST", "/api/v1/join-tokens", AccessRequirement::Role(Role::Admin)),
-    ("DELETE", "/api/v1/join-tokens/{id}", AccessRequirement::Role(Role::Admin)),
-    ("GET", "/api/v1/seeds", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/schedulers", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/configuration", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/clusters", AccessRequirement::Role(Role::Viewer)),
-    ("POST", "/api/v1/clusters", AccessRequirement::Role(Role::Admin)),
-    ("GET", "/api/v1/clusters/{name}", AccessRequirement::Role(Role::Viewer)),
-    ("PUT", "/api/v1/clusters/{name}", AccessRequirement::Role(Role::Admin)),
-    ("DELETE", "/api/v1/clusters/{name}", AccessRequirement::Role(Role::Admin)),
-    ("GET", "/api/v1/jobs", AccessRequirement::Role(Role::Viewer)),
-    ("POST", "/api/v1/jobs", AccessRequirement::Role(Role::Operator)),
-    ("GET", "/api/v1/jobs/{id}", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/jobs/{id}/events", AccessRequirement::Role(Role::Viewer)),
-    ("POST", "/api/v1/jobs/{id}/cancel", AccessRequirement::Role(Role::Operator)),
-    ("POST", "/api/v1/jobs/{id}/retry", AccessRequirement::Role(Role::Operator)),
-    ("GET", "/api/v1/schedules", AccessRequirement::Role(Role::Viewer)),
-    ("POST", "/api/v1/schedules", AccessRequirement::Role(Role::Operator)),
-    ("GET", "/api/v1/schedules/{name}", AccessRequirement::Role(Role::Viewer)),
-    ("PUT", "/api/v1/schedules/{name}", AccessRequirement::Role(Role::Operator)),
-    ("DELETE", "/api/v1/schedules/{name}", AccessRequirement::Role(Role::Operator)),
-    ("GET", "/api/v1/webhooks", AccessRequirement::Role(Role::Viewer)),
-    ("POST", "/api/v1/webhooks", AccessRequirement::Role(Role::Admin)),
-    ("GET", "/api/v1/webhooks/{name}", AccessRequirement::Role(Role::Viewer)),
-    ("PUT", "/api/v1/webhooks/{name}", AccessRequirement::Role(Role::Admin)),
-    ("DELETE", "/api/v1/webhooks/{name}", AccessRequirement::Role(Role::Admin)),
-    ("POST", "/api/v1/webhooks/{name}", AccessRequirement::Secret),
-    ("GET", "/api/v1/tokens", AccessRequirement::Role(Role::Viewer)),
-    ("POST", "/api/v1/tokens", AccessRequirement::Role(Role::Viewer)),
-    ("DELETE", "/api/v1/tokens/{id}", AccessRequirement::Role(Role::Viewer)),
-    ("GET", "/api/v1/users", AccessRequirement::Role(Role::Admin)),
-    ("POST", "/api/v1/users", AccessRequirement::Role(Role::Admin)),
-    ("GET", "/api/v1/users/{name}", AccessRequirement::Role(Role::Admin)),
-    ("PATCH", "/api/v1/users/{name}", AccessRequirement::Role(Role::Admin)),
-    ("DELETE", "/api/v1/users/{name}", AccessRequirement::Role(Role::Admin)),
-    ("GET", "/api/v1/audit", AccessRequirement::Role(Role::Admin)),
-];
-
 /// Adds the authentication schemes to the OpenAPI description.
 pub(crate) struct Security;
 
@@ -130,32 +60,16 @@ impl Modify for Security {
     }
 }
 
-/// A table of routes: method, path, and requirement.
-pub type RouteAccessTable = [(&'static str, &'static str, AccessRequirement)];
-
-/// Looks a route up in `routes`; `None` if it is missing.
-pub fn need(routes: &RouteAccessTable, method: &Method, path: &str) -> Option<AccessRequirement> {
-    let method = match *method {
-        Method::HEAD => "GET",
-        ref other => other.as_str(),
-    };
-    let mut routes = routes.iter();
-    let found = routes.find(|(of, at, _)| *of == method && *at == path);
-    found.map(|(_, _, need)| *need)
-}
-
 /// The middleware before every route. Handlers find the [`ApiCaller`] in the request's extensions.
 pub(crate) async fn authorize(
-    State(api): State<Api>,
-    path: MatchedPath,
+    State((api, needs)): State<(Api, AccessRequirement)>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let method = request.method().clone();
-    let allowed = match need(ROUTES, &method, path.as_str()) {
-        None => Err(Problem::forbidden("this route is not open to anyone")),
-        Some(AccessRequirement::Nothing | AccessRequirement::Secret) => Ok(None),
-        Some(AccessRequirement::Role(role)) => {
+    let allowed = match needs {
+        AccessRequirement::Nothing | AccessRequirement::Secret => Ok(None),
+        AccessRequirement::Role(role) => {
             // Cloned, as a reference would have to include the body, which is not `Sync`.
             let headers = request.headers().clone();
             let found = timeout(RESPONSE_TIMEOUT, caller(&api, &method, &headers, role)).await;

@@ -8,7 +8,7 @@ use darner_service::secret::Secret;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
-use super::access::{AccessRequirement, COOKIE, ROUTES};
+use super::access::{AccessRequirement, COOKIE};
 use super::*;
 use crate::clusters::Clusters;
 use crate::database::testing::TestDatabase;

@@ -1,8 +1,7 @@
 //! The middleware before every page: applies the API's authorisation to browsers.
 //!
-//! A page that is missing from [`super::ROUTES`] is refused. Visitors without a session are
-//! redirected to the login. Changes come from forms, which have the session's CSRF token in the
-//! field `csrf`; it is checked here, before any handler runs.
+//! Visitors without a session are redirected to the login. Changes come from forms, which have the session's CSRF token
+//! in the field `csrf`; it is checked here, before any handler runs.
 
 use std::collections::BTreeMap;
 
@@ -70,14 +69,14 @@ impl SubmittedForm {
 }
 
 pub(super) async fn authorize(
-    State(api): State<Api>,
+    State((api, needs)): State<(Api, AccessRequirement)>,
     path: MatchedPath,
     request: Request,
     next: Next,
 ) -> Response {
     let method = request.method().clone();
     let wanted = request.uri().path_and_query().map(ToString::to_string);
-    match timeout(RESPONSE_TIMEOUT, admit(&api, path.as_str(), request)).await {
+    match timeout(RESPONSE_TIMEOUT, admit(&api, needs, request)).await {
         Err(_) => layout::problem(None, &access::late()),
         Ok(Ok(request)) => {
             let caller = request.extensions().get::<ApiCaller>().cloned();
@@ -95,12 +94,10 @@ pub(super) async fn authorize(
     }
 }
 
-async fn admit(api: &Api, path: &str, request: Request) -> Result<Request, Problem> {
+async fn admit(api: &Api, needs: AccessRequirement, request: Request) -> Result<Request, Problem> {
     let method = request.method().clone();
-    let need = access::need(super::ROUTES, &method, path);
-    let need = need.ok_or_else(|| Problem::forbidden("this page is not open to anyone"))?;
     let (mut parts, body) = request.into_parts();
-    let caller = match need {
+    let caller = match needs {
         AccessRequirement::Nothing | AccessRequirement::Secret => None,
         AccessRequirement::Role(role) => {
             let caller = access::identify(api, &parts.headers).await?;

@@ -1,10 +1,9 @@
 //! The pages as a browser without scripts sees them.
 
-use axum::http::{StatusCode, header};
+use axum::http::{Method, StatusCode, header};
 use darner_proto::id::Role as MemberRole;
 use url::form_urlencoded;
 
-use super::ROUTES;
 use crate::api::access::AccessRequirement;
 use crate::api::tests::{ApiFixture, PASSWORD};
 use crate::users::{Name, Role};
@@ -136,10 +135,33 @@ fn hidden(text: &str, action: &str) -> Vec<(String, String)> {
         .collect()
 }
 
+/// The method, path and requirement of every page and form.
+fn routes() -> Vec<(Method, &'static str, AccessRequirement)> {
+    let groups = super::routes_by_access().into_iter();
+    let routes = groups.flat_map(|(need, routes)| {
+        let routes = routes.into_iter();
+        routes.map(move |(method, path, _)| (method, path, need))
+    });
+    routes.collect()
+}
+
+#[test]
+fn viewers_change_only_their_own_access() {
+    let viewer = AccessRequirement::Role(Role::Viewer);
+    let forms = routes().into_iter();
+    let forms = forms.filter(|(method, _, need)| method == Method::POST && *need == viewer);
+    let paths: Vec<_> = forms.map(|(_, path, _)| path).collect();
+    assert_eq!(
+        paths,
+        ["/logout", "/account", "/tokens", "/tokens/{id}/revoke"]
+    );
+}
+
 #[tokio::test]
 async fn every_page_is_shown_only_to_authorised_users() {
     let scene = ApiFixture::with(&[("node", MemberRole::Seed)]).await;
-    for (method, path, need) in ROUTES {
+    for (method, path, need) in &routes() {
+        let method = method.as_str();
         let uri = path
             .replace("{id}", "node")
             .replace("{name}", "nobody")
@@ -379,7 +401,9 @@ async fn accounts_are_managed_by_administrators() {
 async fn pages_name_what_they_show_and_load_nothing_from_elsewhere() {
     let scene = ApiFixture::with(&[("seed", MemberRole::Seed), ("m", MemberRole::Mirror)]).await;
     let browser = Browser::of(&scene, "admin").await;
-    let pages = ROUTES.iter().filter(|(method, ..)| *method == "GET");
+    let pages = routes()
+        .into_iter()
+        .filter(|(method, ..)| method == Method::GET);
     for (_, path, _) in pages.filter(|(_, path, _)| !path.contains('.')) {
         let uri = path
             .replace("{id}", "seed")

@@ -111,11 +111,24 @@ async fn errors_are_problem_documents() {
     assert_eq!(problem["detail"], "the request is longer than 64 KiB");
 }
 
+/// The method, path, requirement and description of every route.
+fn operations() -> Vec<(String, String, AccessRequirement, Value)> {
+    let mut all = Vec::new();
+    for (need, routes) in routes_by_access() {
+        for (path, item) in routes.into_iter().flat_map(|(_, paths, _)| paths.paths) {
+            for (method, operation) in json!(item).as_object().unwrap() {
+                all.push((method.to_uppercase(), path.clone(), need, operation.clone()));
+            }
+        }
+    }
+    all
+}
+
 /// Every route accepts the roles that it is for and refuses the others, whatever the request.
 #[tokio::test]
 async fn every_route_refuses_unauthorised_callers() {
     let scene = ApiFixture::with(&[]).await;
-    for (method, path, need) in ROUTES {
+    for (method, path, need, _) in &operations() {
         let uri = path
             .replace("{name}", "nobody")
             .replace("{id}", "none")
@@ -151,29 +164,32 @@ async fn every_route_refuses_unauthorised_callers() {
     }
 }
 
-/// The OpenAPI description, the router and the table of routes agree.
+/// A route in the wrong group must not go unnoticed.
 #[test]
-fn every_route_has_an_access_rule() {
-    let document = serde_json::to_value(document()).unwrap();
-    let mut described = BTreeSet::new();
-    for (path, methods) in document["paths"].as_object().unwrap() {
-        for (method, operation) in methods.as_object().unwrap() {
-            described.insert((method.to_uppercase(), path.clone()));
-            let public = operation["security"] == json!([{}]);
-            let need = access::need(ROUTES, &method.to_uppercase().parse().unwrap(), path);
-            assert_eq!(
-                public,
-                need == Some(AccessRequirement::Nothing),
-                "{method} {path}"
-            );
+fn public_routes_are_described_so_and_viewers_change_only_their_own_access() {
+    let mut of_viewers = BTreeSet::new();
+    for (method, path, need, operation) in operations() {
+        let public = operation["security"] == json!([{}]);
+        assert_eq!(
+            public,
+            need == AccessRequirement::Nothing,
+            "{method} {path}"
+        );
+        if method != "GET" && need == AccessRequirement::Role(Role::Viewer) {
+            of_viewers.insert(path);
         }
     }
-    let ruled: BTreeSet<_> = ROUTES
-        .iter()
-        .map(|(method, path, _)| ((*method).to_owned(), (*path).to_owned()))
-        .filter(|(_, path)| path != "/api/openapi.json")
-        .collect();
-    assert_eq!(described, ruled);
+    let own = ["me/password", "session", "tokens", "tokens/{id}"];
+    assert_eq!(of_viewers, own.map(|path| format!("/api/v1/{path}")).into());
+}
+
+#[tokio::test]
+async fn the_description_is_public() {
+    let scene = ApiFixture::with(&[]).await;
+    let (_, served) = scene
+        .ask("GET", "/api/openapi.json", &[], Value::Null)
+        .await;
+    assert_eq!(served, json!(document()));
 }
 
 /// To regenerate it: `DARNER_WRITE_REFERENCE=1 cargo test -p darner-manager the_description`.
