@@ -4,7 +4,7 @@
 use axum::extract::rejection::{JsonRejection, QueryRejection};
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -71,33 +71,4 @@ pub(crate) fn versioned(status: StatusCode, body: impl Serialize, version: i64) 
         response.headers_mut().insert(header::ETAG, tag);
     }
     response
-}
-
-/// The version in `If-Match`, which is required; `None` for any (`*`).
-pub(crate) fn expected_version(headers: &HeaderMap) -> Result<Option<i64>, Problem> {
-    if !headers.contains_key(header::IF_MATCH) {
-        let why = "If-Match: is missing; give the ETag of what is to be changed, or *";
-        return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, why));
-    }
-    Ok(given_version(headers))
-}
-
-/// The version in `If-Match`, if given.
-pub(crate) fn given_version(headers: &HeaderMap) -> Option<i64> {
-    let given = headers.get(header::IF_MATCH)?;
-    if given == "*" {
-        return None;
-    }
-    let version = given.to_str().ok().and_then(|text| {
-        let version = text.strip_prefix('"')?.strip_suffix('"')?;
-        version.parse().ok()
-    });
-    // Not an ETag of ours, so it matches no version.
-    Some(version.unwrap_or(-1))
-}
-
-/// The response if the version does not match.
-pub(crate) fn stale() -> Problem {
-    let why = "it has changed in the meantime; read it again";
-    Problem::new(StatusCode::PRECONDITION_FAILED, why)
 }

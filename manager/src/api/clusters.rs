@@ -1,15 +1,15 @@
 //! Clusters: groups of hosts with schedulers, seeds and rules of their own.
 
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as Answer};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::Api;
-use super::body::{Json, Query, expected_version, given_version, versioned};
-use super::named::{change, check_outcome, name_in_path};
+use super::body::{Json, Query, versioned};
+use super::named::{ResourceChange, name_in_path};
 use super::page::{List, Page};
 use super::problem::{Problem, ProblemDocument};
 use crate::clusters::passwords::{GivenPasswords, RegistryPasswords};
@@ -97,8 +97,9 @@ pub(crate) async fn create(
         members,
         rules,
     };
-    make(&api, &caller, (&name, &settings), passwords.into()).await?;
-    shown(&api, &name, StatusCode::CREATED).await
+    let change = ResourceChange::new(&caller, name);
+    make(&api, &change, &settings, passwords.into()).await?;
+    respond(&api, &change.name, StatusCode::CREATED).await
 }
 
 /// A cluster
@@ -109,7 +110,7 @@ pub(crate) async fn show(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Response, Problem> {
-    shown(&api, &name_in_path(&name)?, StatusCode::OK).await
+    respond(&api, &name_in_path(&name)?, StatusCode::OK).await
 }
 
 /// Change a cluster
@@ -119,13 +120,9 @@ pub(crate) async fn show(
     responses((status = 200, body = StoredCluster), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn replace(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
+    change: ResourceChange,
     Json(changed_to): Json<ChangedCluster>,
 ) -> Result<Response, Problem> {
-    let name = name_in_path(&name)?;
-    let expected = expected_version(&headers)?;
     let ChangedCluster {
         position,
         members,
@@ -137,9 +134,8 @@ pub(crate) async fn replace(
         members,
         rules,
     };
-    let (of, passwords) = ((&name, expected), passwords.into());
-    put(&api, &caller, of, (&settings, passwords)).await?;
-    shown(&api, &name, StatusCode::OK).await
+    put(&api, &change, &settings, passwords.into()).await?;
+    respond(&api, &change.name, StatusCode::OK).await
 }
 
 /// Remove a cluster; its hosts join the next one that they match. `default` stays, without settings
@@ -149,47 +145,35 @@ pub(crate) async fn replace(
     responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn remove(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
+    change: ResourceChange,
 ) -> Result<StatusCode, Problem> {
-    let name = name_in_path(&name)?;
-    delete(&api, &caller, (name, given_version(&headers))).await?;
+    let outcome = api.clusters.remove(change.for_database()).await?;
+    change.check("cluster", outcome)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(crate) async fn make(
     api: &Api,
-    caller: &ApiCaller,
-    (name, settings): (&Name, &ClusterSettings),
+    change: &ResourceChange,
+    settings: &ClusterSettings,
     passwords: RegistryPasswords,
 ) -> Result<(), Problem> {
-    let actor = caller.actor();
-    let change = change(&actor, name, None);
-    let made = api.clusters.create(change, settings, passwords).await?;
-    check_outcome(made, "cluster", name)
+    let outcome = api
+        .clusters
+        .create(change.for_database(), settings, passwords);
+    change.check("cluster", outcome.await?)
 }
 
 async fn put(
     api: &Api,
-    caller: &ApiCaller,
-    (name, expected): (&Name, Option<i64>),
-    (settings, passwords): (&ClusterSettings, RegistryPasswords),
+    change: &ResourceChange,
+    settings: &ClusterSettings,
+    passwords: RegistryPasswords,
 ) -> Result<(), Problem> {
-    let actor = caller.actor();
-    let change = change(&actor, name, expected);
-    let made = api.clusters.change(change, settings, passwords).await?;
-    check_outcome(made, "cluster", name)
-}
-
-pub(crate) async fn delete(
-    api: &Api,
-    caller: &ApiCaller,
-    (name, expected): (Name, Option<i64>),
-) -> Result<(), Problem> {
-    let actor = caller.actor();
-    let removed = api.clusters.remove(change(&actor, &name, expected));
-    check_outcome(removed.await?, "cluster", &name)
+    let outcome = api
+        .clusters
+        .change(change.for_database(), settings, passwords);
+    change.check("cluster", outcome.await?)
 }
 
 pub(crate) async fn found(api: &Api, name: &Name) -> Result<StoredCluster, Problem> {
@@ -197,20 +181,18 @@ pub(crate) async fn found(api: &Api, name: &Name) -> Result<StoredCluster, Probl
     found.ok_or_else(|| Problem::not_found(name.as_str()))
 }
 
-/// Changes a part of a cluster if it has this version.
+/// Changes a part of a cluster.
 pub(crate) async fn edit(
     api: &Api,
-    caller: &ApiCaller,
-    (name, version): (Name, i64),
-    change: impl FnOnce(&mut ClusterSettings) -> Result<RegistryPasswords, Problem>,
+    change: &ResourceChange,
+    edit: impl FnOnce(&mut ClusterSettings) -> Result<RegistryPasswords, Problem>,
 ) -> Result<(), Problem> {
-    let mut settings = found(api, &name).await?.settings;
-    let passwords = change(&mut settings)?;
-    let of = (&name, Some(version));
-    put(api, caller, of, (&settings, passwords)).await
+    let mut settings = found(api, &change.name).await?.settings;
+    let passwords = edit(&mut settings)?;
+    put(api, change, &settings, passwords).await
 }
 
-async fn shown(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
+async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
     let found = found(api, name).await?;
     let version = found.version;
     Ok(versioned(status, found, version))

@@ -1,7 +1,7 @@
 //! Accounts.
 
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as Answer};
 use darner_service::secret::Secret;
@@ -9,7 +9,8 @@ use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::Api;
-use super::body::{Json, Query, expected_version, given_version, stale, versioned};
+use super::body::{Json, Query, versioned};
+use super::named::{ResourceChange, name_in_path, stale};
 use super::page::{List, Page};
 use super::problem::{Problem, ProblemDocument};
 use crate::users::accounts::{self, Account, AccountChange, AccountOutcome};
@@ -93,10 +94,7 @@ pub(crate) async fn create(
         }
         made => made?,
     }
-    let account = accounts::get(&api.database, &new.name).await?;
-    let account = account.ok_or_else(|| absent(&new.name))?;
-    let version = account.version;
-    Ok(versioned(StatusCode::CREATED, account, version))
+    respond(&api, &new.name, StatusCode::CREATED).await
 }
 
 /// An account
@@ -107,11 +105,7 @@ pub(crate) async fn show(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Response, Problem> {
-    let name = parse(&name)?;
-    let account = accounts::get(&api.database, &name).await?;
-    let account = account.ok_or_else(|| absent(&name))?;
-    let version = account.version;
-    Ok(versioned(StatusCode::OK, account, version))
+    respond(&api, &name_in_path(&name)?, StatusCode::OK).await
 }
 
 /// Change an account; its sessions end
@@ -121,27 +115,25 @@ pub(crate) async fn show(
     responses((status = 200, body = Account), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn change(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
+    change: ResourceChange,
     Json(wanted): Json<ChangedUser>,
 ) -> Result<Response, Problem> {
-    let name = parse(&name)?;
-    let expected = expected_version(&headers)?;
     let password = match wanted.password {
         Some(password) => Some(api.passwords.hash(&Secret::new(password)).await?),
         None => None,
     };
+    let ResourceChange {
+        actor,
+        name,
+        expected,
+    } = change;
     let change = AccountChange {
         role: wanted.role,
         password,
     };
-    let changed = accounts::change(&api.database, &caller.actor(), &name, expected, change).await?;
+    let changed = accounts::change(&api.database, &actor, &name, expected, change).await?;
     check_account_outcome(changed, &name)?;
-    let account = accounts::get(&api.database, &name).await?;
-    let account = account.ok_or_else(|| absent(&name))?;
-    let version = account.version;
-    Ok(versioned(StatusCode::OK, account, version))
+    respond(&api, &name, StatusCode::OK).await
 }
 
 /// Remove an account, with its tokens and sessions
@@ -151,30 +143,33 @@ pub(crate) async fn change(
     responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn remove(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
+    change: ResourceChange,
 ) -> Result<StatusCode, Problem> {
-    let name = parse(&name)?;
-    let expected = given_version(&headers);
-    let removed = accounts::remove(&api.database, &caller.actor(), &name, expected).await?;
+    let ResourceChange {
+        actor,
+        name,
+        expected,
+    } = change;
+    let removed = accounts::remove(&api.database, &actor, &name, expected).await?;
     check_account_outcome(removed, &name)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Parses a name in a path. An invalid name is not found.
-fn parse(name: &str) -> Result<Name, Problem> {
-    name.parse().map_err(|_| Problem::not_found(name))
+pub(crate) async fn found(api: &Api, name: &Name) -> Result<Account, Problem> {
+    let found = accounts::get(&api.database, name).await?;
+    found.ok_or_else(|| Problem::not_found(name.as_str()))
 }
 
-fn absent(name: &Name) -> Problem {
-    Problem::not_found(name.as_str())
+async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
+    let account = found(api, name).await?;
+    let version = account.version;
+    Ok(versioned(status, account, version))
 }
 
 fn check_account_outcome(changed: AccountOutcome, name: &Name) -> Result<(), Problem> {
     match changed {
         AccountOutcome::Yes => Ok(()),
-        AccountOutcome::Absent => Err(absent(name)),
+        AccountOutcome::Absent => Err(Problem::not_found(name.as_str())),
         AccountOutcome::Stale => Err(stale()),
         AccountOutcome::LastAdmin => Err(Problem::conflict(
             "this is the last administrator: create another one first",

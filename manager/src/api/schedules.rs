@@ -1,15 +1,15 @@
 //! Schedules, which create jobs at certain times.
 
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as Answer};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::Api;
-use super::body::{Json, Query, expected_version, given_version, versioned};
-use super::named::{change, check_outcome, name_in_path};
+use super::body::{Json, Query, versioned};
+use super::named::{ResourceChange, name_in_path};
 use super::page::{List, Page};
 use super::problem::{Problem, ProblemDocument};
 use crate::jobs::plan::JobPlan;
@@ -64,13 +64,11 @@ pub(crate) async fn create(
     Extension(caller): Extension<ApiCaller>,
     Json(new): Json<NewSchedule>,
 ) -> Result<Response, Problem> {
-    let timed = timed(&new.cron, new.job)?;
-    let actor = caller.actor();
-    let made = api
-        .schedules
-        .create(change(&actor, &new.name, None), &timed);
-    check_outcome(made.await?, "schedule", &new.name)?;
-    shown(&api, &new.name, StatusCode::CREATED).await
+    let settings = parse_settings(&new.cron, new.job)?;
+    let change = ResourceChange::new(&caller, new.name);
+    let outcome = api.schedules.create(change.for_database(), &settings);
+    change.check("schedule", outcome.await?)?;
+    respond(&api, &change.name, StatusCode::CREATED).await
 }
 
 /// A schedule and its last result
@@ -81,7 +79,7 @@ pub(crate) async fn show(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Response, Problem> {
-    shown(&api, &name_in_path(&name)?, StatusCode::OK).await
+    respond(&api, &name_in_path(&name)?, StatusCode::OK).await
 }
 
 /// Change a schedule
@@ -91,20 +89,13 @@ pub(crate) async fn show(
     responses((status = 200, body = Schedule), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn replace(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
+    change: ResourceChange,
     Json(wanted): Json<ChangedSchedule>,
 ) -> Result<Response, Problem> {
-    let name = name_in_path(&name)?;
-    let expected = expected_version(&headers)?;
-    let timed = timed(&wanted.cron, wanted.job)?;
-    let actor = caller.actor();
-    let made = api
-        .schedules
-        .change(change(&actor, &name, expected), &timed);
-    check_outcome(made.await?, "schedule", &name)?;
-    shown(&api, &name, StatusCode::OK).await
+    let settings = parse_settings(&wanted.cron, wanted.job)?;
+    let outcome = api.schedules.change(change.for_database(), &settings);
+    change.check("schedule", outcome.await?)?;
+    respond(&api, &change.name, StatusCode::OK).await
 }
 
 /// Remove a schedule; its jobs stay
@@ -114,26 +105,21 @@ pub(crate) async fn replace(
     responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn remove(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
+    change: ResourceChange,
 ) -> Result<StatusCode, Problem> {
-    let name = name_in_path(&name)?;
-    let expected = given_version(&headers);
-    let actor = caller.actor();
-    let removed = api.schedules.remove(change(&actor, &name, expected));
-    check_outcome(removed.await?, "schedule", &name)?;
+    let outcome = api.schedules.remove(change.for_database()).await?;
+    change.check("schedule", outcome)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn shown(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
+async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
     let found = api.schedules.get(name).await?;
     let found = found.ok_or_else(|| Problem::not_found(name.as_str()))?;
     let version = found.version;
     Ok(versioned(status, found, version))
 }
 
-fn timed(cron: &str, plan: JobPlan) -> Result<ScheduleSettings, Problem> {
+fn parse_settings(cron: &str, plan: JobPlan) -> Result<ScheduleSettings, Problem> {
     let refused = |error: darner_proto::invalid::Invalid| Problem::bad_request(error.to_string());
     plan.request().map_err(refused)?;
     let cron = cron.parse().map_err(refused)?;

@@ -2,15 +2,15 @@
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as Answer};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Api;
-use super::body::{Json, Query, expected_version, given_version, versioned};
-use super::named::{change, check_outcome, name_in_path};
+use super::body::{Json, Query, versioned};
+use super::named::{ResourceChange, name_in_path};
 use super::page::{List, Page};
 use super::problem::{Problem, ProblemDocument};
 use crate::hooks::push::RegistryKind;
@@ -66,11 +66,10 @@ pub(crate) async fn create(
 
 pub(crate) async fn make(api: &Api, caller: &ApiCaller, new: NewHook) -> Result<MadeHook, Problem> {
     new.hook.check().map_err(refused)?;
-    let actor = caller.actor();
-    let made = api.hooks.create(change(&actor, &new.name, None), &new.hook);
-    let (made, secret) = made.await?;
-    check_outcome(made, "webhook", &new.name)?;
-    let hook = found(api, &new.name).await?;
+    let change = ResourceChange::new(caller, new.name);
+    let (outcome, secret) = api.hooks.create(change.for_database(), &new.hook).await?;
+    change.check("webhook", outcome)?;
+    let hook = found(api, &change.name).await?;
     let path = format!("/api/v1/webhooks/{}", hook.name);
     Ok(MadeHook { hook, path, secret })
 }
@@ -83,9 +82,7 @@ pub(crate) async fn show(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Response, Problem> {
-    let hook = found(&api, &name_in_path(&name)?).await?;
-    let version = hook.version;
-    Ok(versioned(StatusCode::OK, hook, version))
+    respond(&api, &name_in_path(&name)?).await
 }
 
 /// Change a webhook; its kind and its secret stay
@@ -95,25 +92,18 @@ pub(crate) async fn show(
     responses((status = 200, body = Hook), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn replace(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
+    change: ResourceChange,
     Json(wiring): Json<WebhookSettings>,
 ) -> Result<Response, Problem> {
-    let name = name_in_path(&name)?;
-    let expected = expected_version(&headers)?;
     wiring.check().map_err(refused)?;
-    let kind: RegistryKind = found(&api, &name).await?.wiring.kind;
+    let kind: RegistryKind = found(&api, &change.name).await?.wiring.kind;
     if kind != wiring.kind {
         let why = "kind: cannot be changed; create another webhook";
         return Err(Problem::bad_request(why));
     }
-    let actor = caller.actor();
-    let made = api.hooks.change(change(&actor, &name, expected), &wiring);
-    check_outcome(made.await?, "webhook", &name)?;
-    let hook = found(&api, &name).await?;
-    let version = hook.version;
-    Ok(versioned(StatusCode::OK, hook, version))
+    let outcome = api.hooks.change(change.for_database(), &wiring).await?;
+    change.check("webhook", outcome)?;
+    respond(&api, &change.name).await
 }
 
 /// Remove a webhook; its jobs stay
@@ -123,15 +113,10 @@ pub(crate) async fn replace(
     responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn remove(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
+    change: ResourceChange,
 ) -> Result<StatusCode, Problem> {
-    let name = name_in_path(&name)?;
-    let expected = given_version(&headers);
-    let actor = caller.actor();
-    let removed = api.hooks.remove(change(&actor, &name, expected));
-    check_outcome(removed.await?, "webhook", &name)?;
+    let outcome = api.hooks.remove(change.for_database()).await?;
+    change.check("webhook", outcome)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -163,6 +148,12 @@ async fn whole(body: Body) -> Result<axum::body::Bytes, Problem> {
 async fn found(api: &Api, name: &Name) -> Result<Hook, Problem> {
     let found = api.hooks.get(name).await?;
     found.ok_or_else(|| Problem::not_found(name.as_str()))
+}
+
+async fn respond(api: &Api, name: &Name) -> Result<Response, Problem> {
+    let hook = found(api, name).await?;
+    let version = hook.version;
+    Ok(versioned(StatusCode::OK, hook, version))
 }
 
 fn refused(error: darner_proto::invalid::Invalid) -> Problem {

@@ -16,7 +16,7 @@ use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see, table};
 use super::text;
 use crate::api::Api;
 use crate::api::clusters::{self as api_clusters, edit};
-use crate::api::named::name_in_path;
+use crate::api::named::{ResourceChange, name_in_path};
 use crate::api::problem::Problem;
 use crate::clusters::StoredCluster;
 use crate::clusters::passwords::RegistryPasswords;
@@ -414,8 +414,9 @@ pub(super) async fn create(
             ..ClusterSettings::default()
         };
         let none = RegistryPasswords::default();
-        api_clusters::make(&api, &visit.caller, (&name, &settings), none).await?;
-        Ok(name)
+        let change = ResourceChange::new(&visit.caller, name);
+        api_clusters::make(&api, &change, &settings, none).await?;
+        Ok(change.name)
     };
     match made.await {
         Ok(name) => see(&format!("{AT}/{name}")),
@@ -499,11 +500,9 @@ async fn change(
 ) -> Response {
     let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let changed = async {
-        let of = (name_in_path(&name)?, filled.number("version")?);
-        edit(&api, &visit.caller, of, |cluster| {
-            part.change(&filled, cluster)
-        })
-        .await
+        let change =
+            ResourceChange::in_path(&visit.caller, &name, Some(filled.number("version")?))?;
+        edit(&api, &change, |cluster| part.change(&filled, cluster)).await
     };
     let Err(problem) = changed.await else {
         return see(&format!("{AT}/{name}"));
@@ -554,11 +553,9 @@ pub(super) async fn remove(
 ) -> Response {
     let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let removed = async {
-        let of = (name_in_path(&name)?, Some(filled.number("version")?));
-        api_clusters::delete(&api, &visit.caller, of).await
+        let change =
+            ResourceChange::in_path(&visit.caller, &name, Some(filled.number("version")?))?;
+        api_clusters::remove(State(api), change).await
     };
-    match removed.await {
-        Ok(()) => see(AT),
-        Err(problem) => visit.problem(&problem),
-    }
+    visit.redirect(removed.await, AT)
 }

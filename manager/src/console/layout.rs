@@ -126,6 +126,11 @@ impl PageVisit {
         self::problem(Some(&self.caller), problem)
     }
 
+    /// Redirects to `path` after a change, or shows why it failed.
+    pub(super) fn redirect<T>(&self, changed: Result<T, Problem>, path: &str) -> Response {
+        changed.map_or_else(|problem| self.problem(&problem), |_| see(path))
+    }
+
     /// Serves the page of a form again, with what was typed, and why it was rejected.
     pub(super) fn rejected(&self, problem: &Problem, page: ConsolePage) -> Response {
         // The form is for an earlier version of what it changes.

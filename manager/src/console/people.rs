@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
@@ -14,11 +14,12 @@ use super::search::{Filter, FilterKind, ListQuery};
 use super::text;
 use crate::api::Api;
 use crate::api::body::{Json, Query};
+use crate::api::named::{ResourceChange, name_in_path};
 use crate::api::page::List;
 use crate::api::people::{self as api_people, ChangedUser, NewUser, UserQuery};
 use crate::api::problem::Problem;
 use crate::users::Role;
-use crate::users::accounts::{self, Account};
+use crate::users::accounts::Account;
 use crate::users::credentials::ApiCaller;
 
 const FILTERS: &[Filter] = &[Filter {
@@ -127,9 +128,7 @@ async fn page_of(
     name: &str,
     filled: &SubmittedForm,
 ) -> Result<ConsolePage, Problem> {
-    let absent = || Problem::not_found(name);
-    let found = accounts::get(&api.database, &name.parse().map_err(|_| absent())?).await?;
-    let user = found.ok_or_else(absent)?;
+    let user = api_people::found(api, &name_in_path(name)?).await?;
     let form = ConsoleForm::new(format!("/users/{name}"), "Save")
         .hidden("version", user.version)
         .with([role(user.role), password("New password")]);
@@ -164,17 +163,13 @@ pub(super) async fn change(
 ) -> Response {
     let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let changed = async {
-        let version: u64 = filled.number("version")?;
-        let mut headers = HeaderMap::new();
-        if let Ok(tag) = HeaderValue::try_from(format!("\"{version}\"")) {
-            headers.insert(header::IF_MATCH, tag);
-        }
+        let change =
+            ResourceChange::in_path(&visit.caller, &name, Some(filled.number("version")?))?;
         let wanted = ChangedUser {
             role: Some(filled.parse("role")?),
             password: Some(filled.raw("password")).filter(|password| !password.is_empty()),
         };
-        let (state, at) = (State(api.clone()), Path(name.clone()));
-        api_people::change(state, visit.extension(), at, headers, Json(wanted)).await
+        api_people::change(State(api.clone()), change, Json(wanted)).await
     };
     let Err(problem) = changed.await else {
         return see("/users");
@@ -191,9 +186,9 @@ pub(super) async fn remove(
     Path(name): Path<String>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
-    let headers = HeaderMap::new();
-    match api_people::remove(State(api), visit.extension(), Path(name), headers).await {
-        Ok(_) => see("/users"),
-        Err(problem) => visit.problem(&problem),
-    }
+    let removed = async {
+        let change = ResourceChange::in_path(&visit.caller, &name, None)?;
+        api_people::remove(State(api), change).await
+    };
+    visit.redirect(removed.await, "/users")
 }

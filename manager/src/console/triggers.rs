@@ -14,6 +14,7 @@ use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, second_action
 use super::text;
 use crate::api::Api;
 use crate::api::body::{Json, Query};
+use crate::api::named::ResourceChange;
 use crate::api::page::Page as Which;
 use crate::api::problem::Problem;
 use crate::api::schedules::{self as api_schedules, NewSchedule};
@@ -105,7 +106,7 @@ fn hooked(visit: &PageVisit, hooks: &[Hook]) -> Markup {
             removing(visit, Role::Admin, "/webhooks", &hook.name),
         ]
     });
-    let empty = html! { "With a webhook, a registry tells of each push, and nodes load the new image at once." };
+    let empty = html! { "With a webhook, a registry reports each push, and nodes load the new image at once." };
     table("Webhooks", columns, rows, &empty)
 }
 
@@ -229,9 +230,11 @@ pub(super) async fn remove_schedule(
     Path(name): Path<String>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
-    let (extension, headers) = (visit.extension(), HeaderMap::new());
-    let removed = api_schedules::remove(State(api), extension, Path(name), headers).await;
-    after(&visit, removed.map(drop))
+    let removed = async {
+        let change = ResourceChange::in_path(&visit.caller, &name, None)?;
+        api_schedules::remove(State(api), change).await
+    };
+    visit.redirect(removed.await, "/schedules")
 }
 
 pub(super) async fn remove_hook(
@@ -240,14 +243,9 @@ pub(super) async fn remove_hook(
     Path(name): Path<String>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
-    let (extension, headers) = (visit.extension(), HeaderMap::new());
-    let removed = api_webhooks::remove(State(api), extension, Path(name), headers).await;
-    after(&visit, removed.map(drop))
-}
-
-fn after(visit: &PageVisit, changed: Result<(), Problem>) -> Response {
-    match changed {
-        Ok(()) => see("/schedules"),
-        Err(problem) => visit.problem(&problem),
-    }
+    let removed = async {
+        let change = ResourceChange::in_path(&visit.caller, &name, None)?;
+        api_webhooks::remove(State(api), change).await
+    };
+    visit.redirect(removed.await, "/schedules")
 }
