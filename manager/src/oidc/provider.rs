@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use darner_service::secret::Secret;
+use jsonwebtoken::jwk::JwkSet;
 use parking_lot::Mutex;
 use reqwest::header::ACCEPT;
 use reqwest::{Client, RequestBuilder, redirect};
@@ -12,8 +13,6 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
-
-use super::token::JsonWebKeys;
 
 /// Timeout of a request: a user is waiting for the page.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +37,7 @@ pub(super) struct Provider {
 struct CachedProvider {
     when: Instant,
     about: ProviderEndpoints,
-    keys: JsonWebKeys,
+    keys: JwkSet,
 }
 
 #[derive(Debug, Clone)]
@@ -77,7 +76,7 @@ pub enum ProviderError {
     Http(#[source] reqwest::Error),
     /// It does not respond.
     #[error("the provider does not answer at {0}")]
-    Away(&'static str, #[source] reqwest::Error),
+    Unreachable(&'static str, #[source] reqwest::Error),
     /// It responds with an error.
     #[error("the provider responded with {status} at {what}")]
     Refused {
@@ -87,7 +86,7 @@ pub enum ProviderError {
     },
     /// The response is invalid.
     #[error("the provider's response at {what} is invalid: {why}")]
-    Nonsense {
+    Invalid {
         /// The requested endpoint.
         what: &'static str,
         why: String,
@@ -120,12 +119,12 @@ impl Provider {
     }
 
     /// The cached signing keys.
-    pub(super) async fn keys(&self) -> Result<JsonWebKeys, ProviderError> {
+    pub(super) async fn keys(&self) -> Result<JwkSet, ProviderError> {
         Ok(self.known(CACHE_TIME).await?.keys)
     }
 
     /// The signing keys, reloaded if they are not fresh: for a key that is not in the cache.
-    pub(super) async fn newer_keys(&self) -> Result<JsonWebKeys, ProviderError> {
+    pub(super) async fn newer_keys(&self) -> Result<JwkSet, ProviderError> {
         Ok(self.known(MIN_RELOAD_PAUSE).await?.keys)
     }
 
@@ -192,26 +191,30 @@ impl Provider {
     async fn about(&self) -> Result<ProviderEndpoints, ProviderError> {
         let what = "/.well-known/openid-configuration";
         let url = format!("{}{what}", self.issuer.trim_end_matches('/'));
-        let said: DiscoveryDocument = answer(what, self.http.get(url)).await?;
-        let nonsense = |why: String| ProviderError::Nonsense { what, why };
-        if said.issuer != self.issuer {
-            let told = &said.issuer;
-            let why = format!("its issuer is {told:?}, not what [oidc] issuer says");
-            return Err(nonsense(why));
+        let document: DiscoveryDocument = answer(what, self.http.get(url)).await?;
+        let invalid = |why: String| ProviderError::Invalid { what, why };
+        if document.issuer != self.issuer {
+            let issuer = &document.issuer;
+            let why = format!("its issuer is {issuer:?}, not what [oidc] issuer says");
+            return Err(invalid(why));
         }
         // If the issuer uses TLS, so must the endpoints.
         let secure = self.issuer.starts_with("https:");
         let place = |text: &str| match Url::parse(text) {
             Ok(url) if url.scheme() == "https" || !secure => Ok(url),
-            _ => Err(nonsense(format!("{text:?} is no https URL"))),
+            _ => Err(invalid(format!("{text:?} is no https URL"))),
         };
-        let methods = &said.token_endpoint_auth_methods_supported;
+        let methods = &document.token_endpoint_auth_methods_supported;
         let takes = |wanted: &str| methods.iter().any(|method| method == wanted);
         Ok(ProviderEndpoints {
-            authorization_endpoint: place(&said.authorization_endpoint)?,
-            token_endpoint: place(&said.token_endpoint)?,
-            jwks_uri: place(&said.jwks_uri)?,
-            userinfo_endpoint: said.userinfo_endpoint.as_deref().map(place).transpose()?,
+            authorization_endpoint: place(&document.authorization_endpoint)?,
+            token_endpoint: place(&document.token_endpoint)?,
+            jwks_uri: place(&document.jwks_uri)?,
+            userinfo_endpoint: document
+                .userinfo_endpoint
+                .as_deref()
+                .map(place)
+                .transpose()?,
             secret_in_form: takes("client_secret_post") && !takes("client_secret_basic"),
         })
     }
@@ -232,26 +235,26 @@ async fn answer<T: DeserializeOwned>(
     request: RequestBuilder,
 ) -> Result<T, ProviderError> {
     // The URL may contain a secret.
-    let away = |error: reqwest::Error| ProviderError::Away(what, error.without_url());
+    let unreachable = |error: reqwest::Error| ProviderError::Unreachable(what, error.without_url());
     let mut answer = request
         .header(ACCEPT, "application/json")
         .send()
         .await
-        .map_err(away)?;
+        .map_err(unreachable)?;
     let status = answer.status();
     if !status.is_success() {
         let status = status.as_u16();
         return Err(ProviderError::Refused { what, status });
     }
     let mut body = Vec::new();
-    while let Some(chunk) = answer.chunk().await.map_err(away)? {
+    while let Some(chunk) = answer.chunk().await.map_err(unreachable)? {
         body.extend_from_slice(&chunk);
         if body.len() > MAX_ANSWER {
             let why = format!("it is longer than {MAX_ANSWER} bytes");
-            return Err(ProviderError::Nonsense { what, why });
+            return Err(ProviderError::Invalid { what, why });
         }
     }
-    serde_json::from_slice(&body).map_err(|error| ProviderError::Nonsense {
+    serde_json::from_slice(&body).map_err(|error| ProviderError::Invalid {
         what,
         why: error.to_string(),
     })

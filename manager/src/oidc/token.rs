@@ -6,13 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use aws_lc_rs::signature::{
-    self, ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RsaParameters,
-    RsaPublicKeyComponents, UnparsedPublicKey,
-};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use serde::Deserialize;
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::jwk::{Jwk, JwkSet, PublicKeyUse};
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, Header, Validation};
 use serde_json::Value;
 
 /// Accepted difference between two hosts' clocks, in seconds.
@@ -23,32 +21,6 @@ const MAX_AGE: i64 = 600;
 const MAX_LENGTH: usize = 64 << 10;
 /// Maximum number of groups that are read.
 const MAX_GROUPS: usize = 4096;
-
-/// The provider's signing keys (RFC 7517).
-#[derive(Debug, Clone, Default, Deserialize)]
-pub(super) struct JsonWebKeys {
-    keys: Vec<JsonWebKey>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct JsonWebKey {
-    kty: String,
-    r#use: Option<String>,
-    kid: Option<String>,
-    alg: Option<String>,
-    crv: String,
-    n: String,
-    e: String,
-    x: String,
-    y: String,
-}
-
-#[derive(Deserialize)]
-struct JwtHeader {
-    alg: String,
-    kid: Option<String>,
-}
 
 /// The claims that a token must have for this login.
 #[derive(Debug)]
@@ -82,7 +54,7 @@ pub enum TokenError {
     #[error("its claim {0} is missing or wrong")]
     Claim(&'static str),
     /// The UserInfo endpoint describes another user.
-    #[error("its UserInfo endpoint tells of another user")]
+    #[error("its UserInfo endpoint describes another user")]
     OtherUser,
     /// It has expired or is not valid yet.
     #[error("it has expired or is not valid yet: check that the clocks agree")]
@@ -92,7 +64,7 @@ pub enum TokenError {
 /// Verifies `token` and returns its claims.
 pub(super) fn verified(
     token: &str,
-    keys: &JsonWebKeys,
+    keys: &JwkSet,
     expected: &ExpectedClaims<'_>,
 ) -> Result<IdTokenClaims, TokenError> {
     let claims = signed(token, keys)?;
@@ -121,12 +93,16 @@ pub(super) fn verified(
         return Err(TokenError::Claim("sub"));
     }
     let time = |name: &str| claims[name].as_f64().map(|seconds| seconds as i64);
-    let (Some(over), Some(made)) = (time("exp"), time("iat")) else {
+    let (Some(expires), Some(issued)) = (time("exp"), time("iat")) else {
         return Err(TokenError::Time);
     };
     let now = expected.now;
-    let begun = time("nbf").unwrap_or(made);
-    if over + SKEW <= now || begun - SKEW > now || made - SKEW > now || made + MAX_AGE < now {
+    let not_before = time("nbf").unwrap_or(issued);
+    if expires + SKEW <= now
+        || not_before - SKEW > now
+        || issued - SKEW > now
+        || issued + MAX_AGE < now
+    {
         return Err(TokenError::Time);
     }
     Ok(IdTokenClaims(claims))
@@ -138,90 +114,51 @@ fn is_same(given: &str, expected: &str) -> bool {
         && aws_lc_rs::constant_time::verify_slices_are_equal(given, expected).is_ok()
 }
 
-fn signed(token: &str, keys: &JsonWebKeys) -> Result<Value, TokenError> {
+/// The claims of `token`, if one of `keys` has signed it.
+fn signed(token: &str, keys: &JwkSet) -> Result<Value, TokenError> {
     if token.len() > MAX_LENGTH {
         return Err(TokenError::Form);
     }
-    let (message, signature) = token.rsplit_once('.').ok_or(TokenError::Form)?;
-    let (head, body) = message.split_once('.').ok_or(TokenError::Form)?;
-    let decoded = |text: &str| BASE64.decode(text).map_err(|_| TokenError::Form);
-    let (head, body, signature) = (decoded(head)?, decoded(body)?, decoded(signature)?);
-    let head: JwtHeader = serde_json::from_slice(&head).map_err(|_| TokenError::Form)?;
-    let algorithm = Algorithm::named(&head.alg).ok_or(TokenError::Algorithm(head.alg.clone()))?;
-    let fits = |key: &&JsonWebKey| {
-        let named = head.kid.is_none() || key.kid == head.kid;
-        let meant = key.r#use.as_deref().is_none_or(|meant| meant == "sig");
-        let for_it = key.alg.as_ref().is_none_or(|alg| *alg == head.alg);
-        named && meant && for_it && algorithm.is_for(key)
+    let header = jsonwebtoken::decode_header(token).ok();
+    let header = header.filter(|header| header.alg.family() != AlgorithmFamily::Hmac);
+    let header = header.ok_or_else(|| header_error(token))?;
+    // The caller checks the claims: the library knows neither `azp`, `nonce` and `iat` nor the caller's clock.
+    let mut signature_only = Validation::new(header.alg);
+    signature_only.required_spec_claims.clear();
+    (signature_only.validate_exp, signature_only.validate_aud) = (false, false);
+    let mut error = TokenError::UnknownKey;
+    for key in keys.keys.iter().filter_map(|key| key_for(&header, key)) {
+        match jsonwebtoken::decode(token, &key, &signature_only) {
+            Ok(decoded) => return Ok(decoded.claims),
+            Err(failed) if *failed.kind() == ErrorKind::InvalidSignature => {
+                error = TokenError::Signature
+            }
+            Err(_) => error = TokenError::Form,
+        }
+    }
+    Err(error)
+}
+
+/// `key`, if a token with this header can be signed with it.
+fn key_for(header: &Header, key: &Jwk) -> Option<DecodingKey> {
+    let about = &key.common;
+    let fits = (header.kid.is_none() || about.key_id == header.kid)
+        && matches!(about.public_key_use, None | Some(PublicKeyUse::Signature))
+        && about
+            .key_algorithm
+            .is_none_or(|alg| alg == header.alg.into());
+    let key = DecodingKey::from_jwk(key).ok()?;
+    (fits && key.family() == header.alg.family()).then_some(key)
+}
+
+/// Why the header of `token` is refused. The operator needs the name of the algorithm, which the library's error lacks.
+fn header_error(token: &str) -> TokenError {
+    let name = || {
+        let (header, _) = token.rsplit_once('.')?.0.split_once('.')?;
+        let header: Value = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
+        header["alg"].as_str().map(str::to_owned)
     };
-    let mut keys = keys.keys.iter().filter(fits).peekable();
-    keys.peek().ok_or(TokenError::UnknownKey)?;
-    let verifies = |key: &JsonWebKey| algorithm.verify(key, message.as_bytes(), &signature);
-    match keys.any(|key| verifies(key).is_some()) {
-        true => serde_json::from_slice(&body).map_err(|_| TokenError::Form),
-        false => Err(TokenError::Signature),
-    }
-}
-
-#[derive(Clone, Copy)]
-enum Algorithm {
-    Rsa(&'static RsaParameters),
-    Ecdsa(
-        &'static str,
-        &'static signature::EcdsaVerificationAlgorithm,
-        usize,
-    ),
-    Ed25519,
-}
-
-impl Algorithm {
-    fn named(name: &str) -> Option<Self> {
-        Some(match name {
-            "RS256" => Self::Rsa(&signature::RSA_PKCS1_2048_8192_SHA256),
-            "RS384" => Self::Rsa(&signature::RSA_PKCS1_2048_8192_SHA384),
-            "RS512" => Self::Rsa(&signature::RSA_PKCS1_2048_8192_SHA512),
-            "PS256" => Self::Rsa(&signature::RSA_PSS_2048_8192_SHA256),
-            "PS384" => Self::Rsa(&signature::RSA_PSS_2048_8192_SHA384),
-            "PS512" => Self::Rsa(&signature::RSA_PSS_2048_8192_SHA512),
-            "ES256" => Self::Ecdsa("P-256", &ECDSA_P256_SHA256_FIXED, 32),
-            "ES384" => Self::Ecdsa("P-384", &ECDSA_P384_SHA384_FIXED, 48),
-            "EdDSA" => Self::Ed25519,
-            _ => return None,
-        })
-    }
-
-    fn is_for(self, key: &JsonWebKey) -> bool {
-        match self {
-            Self::Rsa(_) => key.kty == "RSA",
-            Self::Ecdsa(curve, ..) => key.kty == "EC" && key.crv == curve,
-            Self::Ed25519 => key.kty == "OKP" && key.crv == "Ed25519",
-        }
-    }
-
-    fn verify(self, key: &JsonWebKey, message: &[u8], signature: &[u8]) -> Option<()> {
-        let part = |text: &str| BASE64.decode(text).ok();
-        match self {
-            Self::Rsa(parameters) => {
-                let (n, e) = (part(&key.n)?, part(&key.e)?);
-                let key = RsaPublicKeyComponents { n, e };
-                key.verify(parameters, message, signature).ok()
-            }
-            Self::Ecdsa(_, algorithm, length) => {
-                let (x, y) = (part(&key.x)?, part(&key.y)?);
-                if x.len() != length || y.len() != length {
-                    return None;
-                }
-                // An uncompressed point (SEC 1, section 2.3.3).
-                let point = [&[4], x.as_slice(), y.as_slice()].concat();
-                let key = UnparsedPublicKey::new(algorithm, point);
-                key.verify(message, signature).ok()
-            }
-            Self::Ed25519 => {
-                let key = UnparsedPublicKey::new(&ED25519, part(&key.x)?);
-                key.verify(message, signature).ok()
-            }
-        }
-    }
+    name().map_or(TokenError::Form, TokenError::Algorithm)
 }
 
 impl IdTokenClaims {
@@ -274,6 +211,7 @@ pub(super) mod tests {
     use aws_lc_rs::rand::SystemRandom;
     use aws_lc_rs::signature::{
         ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _,
+        RSA_PKCS1_SHA256, RSA_PSS_SHA512, RsaKeyPair,
     };
     use serde_json::json;
 
@@ -309,7 +247,7 @@ pub(super) mod tests {
         }
     }
 
-    fn keys(value: Value) -> JsonWebKeys {
+    fn keys(value: Value) -> JwkSet {
         serde_json::from_value(value).unwrap()
     }
 
@@ -334,27 +272,30 @@ pub(super) mod tests {
         let signer = Signer::new();
         let keys = keys(signer.keys());
         let token = signer.sign(&head(), &claims());
-        let told = verified(&token, &keys, &EXPECTED).unwrap();
-        assert_eq!(told.subject(), "7");
-        assert_eq!(told.names("groups"), ["a", "b"].map(str::to_owned).into());
-        assert!(told.names("roles").is_empty());
+        let accepted = verified(&token, &keys, &EXPECTED).unwrap();
+        assert_eq!(accepted.subject(), "7");
+        assert_eq!(
+            accepted.names("groups"),
+            ["a", "b"].map(str::to_owned).into()
+        );
+        assert!(accepted.names("roles").is_empty());
         let mut several = claims();
         several["aud"] = json!(["other", "darner"]);
         several["azp"] = json!("darner");
         several["groups"] = json!("a");
         let token = signer.sign(&json!({ "alg": "ES256" }), &several);
-        let told = verified(&token, &keys, &EXPECTED).unwrap();
-        assert_eq!(told.names("groups"), ["a".to_owned()].into());
+        let accepted = verified(&token, &keys, &EXPECTED).unwrap();
+        assert_eq!(accepted.names("groups"), ["a".to_owned()].into());
     }
 
     #[test]
     fn any_other_token_is_refused() {
         let signer = Signer::new();
-        let shown = keys(signer.keys());
+        let published = keys(signer.keys());
         let refused = |name: &str, value: Value| {
             let mut claims = claims();
             claims[name] = value;
-            verified(&signer.sign(&head(), &claims), &shown, &EXPECTED).unwrap_err()
+            verified(&signer.sign(&head(), &claims), &published, &EXPECTED).unwrap_err()
         };
         for (name, value) in [
             ("iss", json!("https://id.test/")),
@@ -386,16 +327,15 @@ pub(super) mod tests {
     #[test]
     fn signatures_are_checked_by_the_right_kind_of_key() {
         let signer = Signer::new();
-        let shown = keys(signer.keys());
+        let published = keys(signer.keys());
         let good = signer.sign(&head(), &claims());
         let other = keys(Signer::new().keys());
-        let checked =
-            |token: &str, keys: &JsonWebKeys| verified(token, keys, &EXPECTED).unwrap_err();
+        let checked = |token: &str, keys: &JwkSet| verified(token, keys, &EXPECTED).unwrap_err();
         assert_eq!(checked(&good, &other), TokenError::Signature);
         for alg in ["none", "None", "HS256", "", "ES256K"] {
             let token = signer.sign(&json!({ "alg": alg, "kid": "one" }), &claims());
             assert_eq!(
-                checked(&token, &shown),
+                checked(&token, &published),
                 TokenError::Algorithm(alg.to_owned())
             );
         }
@@ -404,11 +344,11 @@ pub(super) mod tests {
             json!({ "alg": "ES256", "kid": "two" }),
         ] {
             let token = signer.sign(&head, &claims());
-            assert_eq!(checked(&token, &shown), TokenError::UnknownKey);
+            assert_eq!(checked(&token, &published), TokenError::UnknownKey);
         }
         let (message, _) = good.rsplit_once('.').unwrap();
         assert_eq!(
-            checked(&format!("{message}."), &shown),
+            checked(&format!("{message}."), &published),
             TokenError::Signature
         );
         for bad in [
@@ -420,8 +360,38 @@ pub(super) mod tests {
             message,
             &good.replace('.', ""),
         ] {
-            let refused = checked(bad, &shown);
+            let refused = checked(bad, &published);
             assert!(matches!(refused, TokenError::Form), "{bad}: {refused:?}");
+        }
+    }
+
+    #[test]
+    fn rsa_is_supported_beside_keys_for_other_purposes() {
+        let key = RsaKeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).unwrap();
+        // The modulus in the DER of a public key of 2048 bits.
+        let n = BASE64.encode(&key.public_key().as_ref()[9..265]);
+        let published = |purpose: &str| {
+            keys(json!({ "keys": [
+                { "kty": "AKP", "alg": "ML-DSA-44", "pub": "AA" },
+                { "kty": "EC", "crv": "secp256k1", "x": "AA", "y": "AA" },
+                { "kty": "RSA", "use": purpose, "n": n, "e": "AQAB" },
+            ]}))
+        };
+        for (alg, padding) in [("RS256", &RSA_PKCS1_SHA256), ("PS512", &RSA_PSS_SHA512)] {
+            let part = |value: &Value| BASE64.encode(value.to_string());
+            let message = format!("{}.{}", part(&json!({ "alg": alg })), part(&claims()));
+            let mut signature = [0; 256];
+            key.sign(
+                padding,
+                &SystemRandom::new(),
+                message.as_bytes(),
+                &mut signature,
+            )
+            .unwrap();
+            let token = format!("{message}.{}", BASE64.encode(signature));
+            verified(&token, &published("sig"), &EXPECTED).unwrap();
+            let refused = verified(&token, &published("enc"), &EXPECTED).unwrap_err();
+            assert_eq!(refused, TokenError::UnknownKey);
         }
     }
 
@@ -429,10 +399,10 @@ pub(super) mod tests {
     fn edwards_curves_are_supported() {
         let key = Ed25519KeyPair::generate().unwrap();
         let x = BASE64.encode(key.public_key().as_ref());
-        let shown = keys(json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "x": x }] }));
+        let published = keys(json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "x": x }] }));
         let part = |value: &Value| BASE64.encode(value.to_string());
         let message = format!("{}.{}", part(&json!({ "alg": "EdDSA" })), part(&claims()));
         let signature = BASE64.encode(key.sign(message.as_bytes()).as_ref());
-        verified(&format!("{message}.{signature}"), &shown, &EXPECTED).unwrap();
+        verified(&format!("{message}.{signature}"), &published, &EXPECTED).unwrap();
     }
 }
