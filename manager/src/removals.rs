@@ -27,6 +27,8 @@ mod tests;
 
 /// Interval between reads of the database and checks for nodes that have left.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The same without other managers: then only this process adds removals.
+const SOLE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// How long removals are kept; a node that is away for longer misses them.
 pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Maximum number of active removals; more are refused. A new node receives all of them.
@@ -45,6 +47,8 @@ pub struct Removals {
 #[derive(Debug)]
 struct RemovalsShared {
     board: Mutex<RemovalBoard>,
+    /// Held while the database is read, so that an older list never replaces a newer one.
+    reading: tokio::sync::Mutex<()>,
     database: ManagerDatabase,
     members: Members,
 }
@@ -141,6 +145,7 @@ impl Removals {
         Self {
             shared: Arc::new(RemovalsShared {
                 board: Mutex::default(),
+                reading: tokio::sync::Mutex::default(),
                 database,
                 members,
             }),
@@ -210,10 +215,15 @@ impl Removals {
     pub async fn run(self, shutdown: ProcessShutdown) {
         let trouble = "removals cannot be read; the known ones stay in use";
         let database = &self.shared.database;
-        poll_every(database, POLL_INTERVAL, &shutdown, trouble, || self.look()).await;
+        let interval = match database.is_shared() {
+            true => POLL_INTERVAL,
+            false => SOLE_POLL_INTERVAL,
+        };
+        poll_every(database, interval, &shutdown, trouble, || self.look()).await;
     }
 
     async fn look(&self) -> Result<(), DatabaseError> {
+        let _reading = self.shared.reading.lock().await;
         let since = now().saturating_sub(rows::life_ms());
         let standing = rows::read(&self.shared.database, since).await?;
         let present = self.present();

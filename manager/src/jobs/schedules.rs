@@ -6,6 +6,7 @@
 //! does not create it twice. If no manager ran at the due time, the schedule fires once afterwards.
 //! It does not fire while its last job is running.
 
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use darner_service::shutdown::ProcessShutdown;
@@ -25,6 +26,9 @@ use crate::users::{Name, now};
 
 /// Interval between checks for due schedules.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const MINUTE_MS: i64 = 60_000;
+/// A schedule that was being written when a minute began is in the database this much later.
+const COMMIT_MS: i64 = 2000;
 const TABLE: NamedTable = NamedTable {
     name: "schedule",
     // More than people can keep track of.
@@ -156,12 +160,30 @@ impl Schedules {
     /// Creates the jobs of due schedules until the process drains.
     pub async fn run(self, shutdown: ProcessShutdown) {
         let trouble = "schedules cannot be read; those that are due fire later";
-        let look = || self.fire(now());
+        let finished_minute = AtomicI64::new(0);
+        let look = || self.check(now(), &finished_minute);
         poll_every(&self.database, POLL_INTERVAL, &shutdown, trouble, look).await;
     }
 
-    /// Creates the jobs of schedules that are due at `now`.
-    pub(super) async fn fire(&self, now: i64) -> Result<(), DatabaseError> {
+    /// Schedules become due only when a minute begins. So once none is due, the database is not read for the rest of
+    /// that minute.
+    pub(super) async fn check(
+        &self,
+        now: i64,
+        finished_minute: &AtomicI64,
+    ) -> Result<(), DatabaseError> {
+        let minute = now / MINUTE_MS;
+        if finished_minute.load(Ordering::Relaxed) != minute
+            && self.fire(now).await? == 0
+            && now % MINUTE_MS >= COMMIT_MS
+        {
+            finished_minute.store(minute, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Creates the jobs of schedules that are due at `now`; returns how many were due.
+    pub(super) async fn fire(&self, now: i64) -> Result<usize, DatabaseError> {
         let sql = "SELECT * FROM schedule WHERE next <= $1 ORDER BY next LIMIT $2";
         let mut connection = self.database.read().await?;
         let rows = sqlx::query(sql)
@@ -170,14 +192,15 @@ impl Schedules {
             .fetch_all(&mut *connection)
             .await;
         drop(connection);
-        for schedule in self.schedules(rows)? {
-            match self.begin(&schedule).await? {
+        let due = self.schedules(rows)?;
+        for schedule in &due {
+            match self.begin(schedule).await? {
                 ScheduleOutcome::Later => {}
-                ScheduleOutcome::CreatedJob(job) => self.note(now, &schedule, Ok(&job)).await?,
-                ScheduleOutcome::Refused(why) => self.note(now, &schedule, Err(&why)).await?,
+                ScheduleOutcome::CreatedJob(job) => self.note(now, schedule, Ok(&job)).await?,
+                ScheduleOutcome::Refused(why) => self.note(now, schedule, Err(&why)).await?,
             }
         }
-        Ok(())
+        Ok(due.len())
     }
 
     async fn begin(&self, schedule: &Schedule) -> Result<ScheduleOutcome, DatabaseError> {

@@ -30,6 +30,25 @@ fn timed(cron: &str) -> ScheduleSettings {
 
 const DAY: i64 = 24 * 3_600_000;
 
+#[tokio::test]
+async fn the_database_is_read_only_until_nothing_is_due_in_this_minute() {
+    let place = TestDatabase::file();
+    let database = place.open().await;
+    let schedules = Schedules::new(database.clone(), Jobs::new(database.clone(), members()));
+    let name: Name = "often".parse().unwrap();
+    let often = timed("* * * * *");
+    schedules.create(change(&name), &often).await.unwrap();
+    let stored = async || schedules.get(&name).await.unwrap().unwrap();
+    let (due, finished) = (stored().await.next_ms, Default::default());
+    for now in [due - 1, due + 500, due + 2500] {
+        schedules.check(now, &finished).await.unwrap();
+    }
+    assert_eq!(stored().await.last_ms, Some(due));
+    database.close().await;
+    assert!(schedules.check(due + 59_999, &finished).await.is_ok());
+    assert!(schedules.check(due + 60_000, &finished).await.is_err());
+}
+
 /// Two managers over one database, and one that died between its two steps.
 #[tokio::test]
 async fn a_schedule_fires_once_for_all_managers_and_once_for_all_it_missed() {
