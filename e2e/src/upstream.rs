@@ -288,6 +288,10 @@ async fn forward(
             response = response.header(name, value);
         }
     }
+    if let Some(InjectedFault::Quota(remaining)) = fault {
+        let quota = format!("limit=100, remaining={remaining}, reset=3600");
+        response = response.header("ratelimit", quota);
+    }
     if request.method() == Method::HEAD {
         return Ok(response.body(Body::empty())?);
     }

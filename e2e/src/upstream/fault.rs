@@ -20,6 +20,8 @@ pub enum InjectedFault {
     Late(u64),
     /// Never answers.
     Silent,
+    /// Adds headers which say that this many of 100 requests are left, for an hour.
+    Quota(u64),
 }
 
 /// The requests that a fault applies to.

@@ -1,8 +1,8 @@
 //! The console in a real browser: from the first-start link to a preheat and a token, at every width and in both colour
-//! schemes, with requests to the manager only.
+//! schemes, with requests to the manager only; and what it shows when registries and nodes fail.
 //!
-//! The pictures in the documentation are made by it: `DARNER_WRITE_SCREENSHOTS=1 cargo test -p darner-e2e
-//! --test e2e console::`.
+//! These tests make the pictures in the documentation:
+//! `DARNER_WRITE_SCREENSHOTS=1 e2e/alone cargo test --workspace --test e2e console::`.
 
 use std::path::Path;
 
@@ -15,14 +15,23 @@ use darner_e2e::image::TestImage;
 use darner_e2e::operator::{PASSWORD, setup_link};
 use darner_e2e::place;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::json;
 
 /// Slow enough to observe the download.
 const SLOW: u64 = 1 << 20;
-/// Pictures in the documentation.
-const DOCUMENTED: &[&str] = &["overview", "image", "task", "swarm"];
+/// With a seed, these are the nodes of the cluster with traffic.
+const MIRRORS: usize = 4;
+const NODES: usize = MIRRORS + 1;
+/// Pictures in the documentation, with their heights.
+const DOCUMENTED: &[(&str, u64)] = &[
+    ("overview", 1180),
+    ("image", 800),
+    ("task", 800),
+    ("swarm", 800),
+    ("registries", 640),
+];
 const PAGES: &[&str] = &[
     "/",
     "/nodes",
@@ -59,6 +68,46 @@ fn figure(name: &str) -> String {
     )
 }
 
+/// The text of a cell in the table row whose head starts with `row`.
+fn cell(row: &str, column: &str) -> String {
+    format!(
+        "[...document.querySelectorAll('tbody tr')].find((one) => one.firstChild.textContent.startsWith('{row}'))?.querySelector('[data-label=\"{column}\"]').textContent"
+    )
+}
+
+/// The texts of the elements that `selector` finds.
+async fn texts(browser: &mut Browser, selector: &str) -> Result<Vec<String>> {
+    let all = format!("[...document.querySelectorAll({selector:?})].map((one) => one.textContent)");
+    Ok(serde_json::from_value(browser.evaluate(&all).await?)?)
+}
+
+/// Fails unless the script's value is `true`.
+async fn check(browser: &mut Browser, what: &str, script: &str) -> Result<()> {
+    let value = browser.evaluate(script).await?;
+    ensure!(value == true, "not so: {what} ({value})");
+    Ok(())
+}
+
+async fn resize(browser: &mut Browser, width: u64, height: u64) -> Result<()> {
+    let screen =
+        json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+    browser
+        .call("Emulation.setDeviceMetricsOverride", screen)
+        .await?;
+    Ok(())
+}
+
+/// Waits until the health line on the overview says `state`, and `cause` after it.
+async fn health_is(browser: &mut Browser, site: &str, state: &str, cause: &str) -> Result<()> {
+    browser.open(site).await?;
+    let line = format!(
+        "document.querySelector('.health strong').textContent === '{state}' && document.querySelector('.health span').textContent.includes('{cause}')"
+    );
+    let seen = browser.until(&format!("{state}: {cause}"), &line).await;
+    let line = texts(browser, ".health").await?;
+    seen.with_context(|| format!("it says {line:?}")).map(drop)
+}
+
 /// A page that has been loaded once and lives.
 async fn is_live(browser: &mut Browser) -> Result<()> {
     let live =
@@ -88,33 +137,129 @@ async fn log_in(browser: &mut Browser, cluster: &TestCluster) -> Result<String> 
     Ok(site.to_owned())
 }
 
+/// Before any traffic, lists say what to do next.
+async fn look_at_empty_lists(browser: &mut Browser, site: &str) -> Result<()> {
+    for page in [
+        "/images",
+        "/jobs",
+        "/tasks",
+        "/upstreams",
+        "/tokens",
+        "/schedules",
+        "/removals",
+    ] {
+        browser.open(&format!("{site}{page}")).await?;
+        let link = "document.querySelector('.nothing a') !== null";
+        browser
+            .until(&format!("a next step on {page}"), link)
+            .await?;
+    }
+    shoot(browser, "empty").await
+}
+
+/// The overview of a cluster that has preheated an image, while its nodes pull that one and another.
 async fn watch_a_pull(
     browser: &mut Browser,
+    site: &str,
     cluster: &TestCluster,
     upstream: &TestUpstream,
 ) -> Result<()> {
-    let image = &upstream.images.big;
+    health_is(browser, site, "OK", "").await?;
     is_live(browser).await?;
-    let up = format!("{} === '2 of 2'", figure("Nodes up"));
-    browser.until("both nodes to be up", &up).await?;
-    let health = "document.querySelector('.health strong').textContent === 'OK'";
-    browser.until("the cluster to be well", health).await?;
-    upstream.throttle(Some(SLOW));
-    let client = TestClient::new(&cluster.mirrors[0], NAME)?;
+    let up = format!("{} === '{NODES} of {NODES}'", figure("Nodes up"));
+    browser.until("all nodes to be up", &up).await?;
+    let saved = format!("parseFloat({}) > 70", figure("Cache hit ratio"));
+    browser
+        .until("the preheat to have saved bytes", &saved)
+        .await?;
+    let figures = texts(browser, ".figures dt").await?;
+    let expected = [
+        "Bytes saved",
+        "Cache hit ratio",
+        "Throughput now",
+        "Nodes up",
+    ];
+    ensure!(figures == expected, "{figures:?}");
+    cluster.pull_everywhere(&upstream.images.middle).await?;
+    upstream.throttle(Some(2 * SLOW));
     let still = format!("{} === '0 B/s'", figure("Throughput now"));
     let moving = async {
-        let moves =
-            format!("!({still}) && document.querySelector('th a[href^=\"/tasks/\"]') && true");
+        let moves = format!(
+            "!({still}) && [...document.querySelectorAll('td progress')].some((one) => one.value > 30)"
+        );
         browser.until("the pull to be seen", &moves).await?;
+        let parts = texts(browser, "main :is(h2, caption)").await?;
+        ensure!(
+            parts[..4] == ["Running now", "Downloads", "Needs attention", "Traffic"],
+            "{parts:?}"
+        );
         shoot(browser, "overview").await?;
         upstream.throttle(None);
         anyhow::Ok(())
     };
-    let (pulled, moved) = tokio::join!(client.pull(image), moving);
-    pulled?;
+    let (pulled, moved) = tokio::join!(cluster.pull_everywhere(&upstream.images.big), moving);
     moved?;
+    pulled?;
     browser.until("the pull to be over", &still).await?;
     was_not_loaded_again(browser).await
+}
+
+/// The cluster, a node and a registry each have a chart, whose time axis spans the chosen range.
+async fn look_at_the_charts(browser: &mut Browser, site: &str) -> Result<()> {
+    for page in ["/", "/nodes/seed-1", "/upstreams"] {
+        browser.open(&format!("{site}{page}")).await?;
+        for (range, step) in [("24 hours", 480), ("6 hours", 120), ("30 minutes", 10)] {
+            let link = format!(
+                "[...document.querySelectorAll('.spans a')].find((one) => one.textContent === '{range}').href"
+            );
+            let link = browser.evaluate(&link).await?;
+            browser.open(link.as_str().context("no link")?).await?;
+            ensure!(texts(browser, ".spans [aria-current]").await? == [range]);
+            let times = texts(browser, ".times li").await?;
+            let minutes = times.iter().filter_map(|time| {
+                let (hour, minute) = time.split_once(':')?;
+                Some(hour.parse::<i64>().ok()? * 60 + minute.parse::<i64>().ok()?)
+            });
+            let minutes: Vec<_> = minutes.collect();
+            let steps = minutes
+                .windows(2)
+                .map(|pair| (pair[1] - pair[0]).rem_euclid(24 * 60));
+            ensure!(steps.eq([step; 3]), "{page}, {range}: {times:?}");
+        }
+        let marks = texts(browser, ".marks li").await?;
+        ensure!(
+            marks[0].ends_with("iB/s") && marks[marks.len() - 1] == "0",
+            "{page}: {marks:?}"
+        );
+        let data = texts(browser, ".chart td").await?;
+        ensure!(
+            data.iter().any(|rate| rate.ends_with("iB/s")),
+            "{page}: {data:?}"
+        );
+    }
+    Ok(())
+}
+
+/// The list of nodes stands for all tables: they have one frame.
+async fn use_a_table(browser: &mut Browser, site: &str) -> Result<()> {
+    resize(browser, 1280, 900).await?;
+    browser.open(&format!("{site}/nodes")).await?;
+    let one_row = "new Set([...document.querySelectorAll('.filters :is(input, select, button)')].map((one) => Math.round(one.getBoundingClientRect().bottom))).size === 1";
+    check(browser, "the filters are in one row", one_row).await?;
+    let right = "getComputedStyle(document.querySelector('td.number')).textAlign === 'right'";
+    check(browser, "numbers are aligned to the right", right).await?;
+    let time = format!(
+        "/^(\\d+ s ago|in 0 s)$/.test({}) && document.querySelector('td time').getClientRects().length === 1",
+        cell("seed-1", "Last heard")
+    );
+    check(browser, "times are relative and take one line", &time).await?;
+    browser.fill("#id", "seed").await?;
+    browser.press("Filter").await?;
+    let rows = texts(browser, "tbody th").await?;
+    ensure!(rows == ["seed-1"], "{rows:?}");
+    resize(browser, 375, 900).await?;
+    let cards = "getComputedStyle(document.querySelector('tbody tr')).display === 'block' && getComputedStyle(document.querySelector('td'), '::before').content === '\"State\"'";
+    check(browser, "rows are cards with labels on a phone", cards).await
 }
 
 async fn preheat(
@@ -132,8 +277,10 @@ async fn preheat(
     let some = "(() => { const bar = document.querySelector('progress'); return bar.value > 0 && bar.value < 100 && bar.value; })()";
     browser.until("progress", some).await?;
     upstream.throttle(None);
-    let done = "document.getElementById('state').textContent === 'Live' && document.querySelectorAll('g.done').length === 2";
-    browser.until("both nodes to hold the image", done).await?;
+    let done = format!(
+        "document.getElementById('state').textContent === 'Live' && document.querySelectorAll('g.done').length === {NODES}"
+    );
+    browser.until("all nodes to hold the image", &done).await?;
     let phase = browser
         .evaluate("document.querySelector('.facts dd').textContent")
         .await?;
@@ -153,9 +300,11 @@ async fn look_at_an_image(browser: &mut Browser, site: &str, image: &TestImage) 
     let page = link.as_str().context("no link")?.to_owned();
     browser.open(&format!("{site}{page}")).await?;
     is_live(browser).await?;
-    let whole = "document.querySelector('svg.heat').getAttribute('aria-label').includes('2 of 2 have all of it')";
+    let whole = format!(
+        "document.querySelector('svg.heat').getAttribute('aria-label').includes('{NODES} of {NODES} have all of it')"
+    );
     browser
-        .until("both nodes to have all layers", whole)
+        .until("all nodes to have all layers", &whole)
         .await?;
     let digest = browser
         .evaluate("document.querySelector('.facts code').textContent")
@@ -173,13 +322,15 @@ async fn remove_it_everywhere(
     browser.open(&format!("{site}{page}")).await?;
     let name = format!("{NAME}/{}:{}", image.repository, image.tag);
     browser.press(&format!("Remove everywhere {name}")).await?;
+    let red = "(([red, green, blue]) => red > 2 * green && red > 2 * blue)(getComputedStyle(document.querySelector('main button')).backgroundColor.match(/\\d+/g))";
+    check(browser, "the button that confirms it is red", red).await?;
     shoot(browser, "question").await?;
     browser
         .press(&format!("Remove the image {name} from every node"))
         .await?;
     is_live(browser).await?;
-    let all = "document.querySelector('.facts progress')?.value === 2";
-    browser.until("both nodes to have removed it", all).await?;
+    let all = format!("document.querySelector('.facts progress')?.value === {NODES}");
+    browser.until("all nodes to have removed it", &all).await?;
     let page = browser.evaluate("location.pathname").await?;
     Ok(page.as_str().context("no page")?.to_owned())
 }
@@ -191,31 +342,31 @@ async fn watch_a_task(
     (cluster, upstream): (&TestCluster, &TestUpstream),
 ) -> Result<()> {
     let axe = axe()?;
-    upstream.throttle(Some(SLOW));
-    let client = TestClient::new(&cluster.mirrors[0], NAME)?;
+    upstream.throttle(Some(SLOW / 2));
     let watching = async {
         browser.open(&format!("{site}/tasks")).await?;
-        let link = "document.querySelector('th a[href^=\"/tasks/\"]')?.getAttribute('href')";
+        let link = "[...document.querySelectorAll('tbody tr')].find((one) => parseFloat(one.querySelector('[data-label=Size]').textContent) > 3 && one.querySelector('[data-label=Size]').textContent.endsWith('MiB'))?.querySelector('a').getAttribute('href')";
         let link = browser.until("a task", link).await?;
         let link = link.as_str().context("no link")?;
         browser.open(&format!("{site}{link}")).await?;
         is_live(browser).await?;
-        let some = "[...document.querySelectorAll('svg.pieces')].some((one) => /has [1-9][0-9]? %/.test(one.getAttribute('aria-label')))";
-        browser.until("some of the pieces on a node", some).await?;
-        accessible(browser, &axe, "the page of a task").await?;
+        let some = "[...document.querySelectorAll('svg.pieces')].filter((one) => /has [1-9][0-9] %/.test(one.getAttribute('aria-label'))).length > 1";
+        browser.until("some of the pieces on nodes", some).await?;
         shoot(browser, "task").await?;
+        accessible(browser, &axe, "the page of a task").await?;
         browser.open(&format!("{site}/swarm")).await?;
         is_live(browser).await?;
         let fed = "document.querySelector('svg.topology .seed') && document.querySelector('svg.topology .mirror') && true";
         browser.until("a node that feeds another", fed).await?;
-        accessible(browser, &axe, "the swarm").await?;
         shoot(browser, "swarm").await?;
+        accessible(browser, &axe, "the swarm").await?;
         upstream.throttle(None);
         anyhow::Ok(())
     };
-    let (pulled, watched) = tokio::join!(client.pull(&upstream.images.middle), watching);
-    pulled?;
-    watched
+    let (pulled, watched) =
+        tokio::join!(cluster.pull_everywhere(&upstream.images.middle), watching);
+    watched?;
+    pulled.map(drop)
 }
 
 fn axe() -> Result<String> {
@@ -228,23 +379,18 @@ async fn shoot(browser: &mut Browser, name: &str) -> Result<()> {
     if std::env::var_os("DARNER_WRITE_SCREENSHOTS").is_none() {
         return Ok(());
     }
-    let documented = place::workspace().join("docs/how-to/console");
-    if DOCUMENTED.contains(&name) {
-        picture(
-            browser,
-            (1280, 800, "light"),
-            &documented.join(format!("{name}.png")),
-        )
-        .await?;
+    if let Some((_, height)) = DOCUMENTED.iter().find(|(known, _)| *known == name) {
+        let file = place::workspace().join(format!("docs/how-to/console/{name}.png"));
+        picture(browser, (1280, *height, "light"), &file).await?;
     }
     let design = place::workspace().join("target/console");
-    for colours in ["light", "dark"] {
-        for (width, height) in [(1280, 1600), (375, 1600)] {
+    for colours in ["dark", "light"] {
+        for width in [375, 1280] {
             let file = design.join(format!("{name}-{width}-{colours}.png"));
-            picture(browser, (width, height, colours), &file).await?;
+            picture(browser, (width, 1200, colours), &file).await?;
         }
     }
-    prefer(browser, "light").await
+    Ok(())
 }
 
 async fn picture(
@@ -253,11 +399,7 @@ async fn picture(
     file: &Path,
 ) -> Result<()> {
     prefer(browser, colours).await?;
-    let screen =
-        json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-    browser
-        .call("Emulation.setDeviceMetricsOverride", screen)
-        .await?;
+    resize(browser, width, height).await?;
     let shot = browser
         .call("Page.captureScreenshot", json!({ "format": "png" }))
         .await?;
@@ -299,11 +441,21 @@ async fn make_and_revoke_a_token(browser: &mut Browser, site: &str) -> Result<()
 /// Fails on any finding of axe-core.
 async fn accessible(browser: &mut Browser, axe: &str, page: &str) -> Result<()> {
     browser.evaluate(axe).await?;
-    let run = "axe.run(document).then((told) => [told.passes.length, told.violations.map((one) => `${one.id}: ${one.nodes.map((node) => node.html + ' ' + node.failureSummary).join(' | ')}`)])";
+    let run = "axe.run(document).then((result) => [result.passes.length, result.violations.map((one) => `${one.id}: ${one.nodes.map((node) => node.html + ' ' + node.failureSummary).join(' | ')}`)])";
     let found = browser.evaluate(run).await?;
     ensure!(found[0].as_u64() > Some(10), "{page}: it looked at nothing");
     let found = &found[1];
     ensure!(*found == json!([]), "{page}: {found:#}");
+    Ok(())
+}
+
+/// Neither the page nor a table scrolls sideways, on a phone or on a laptop.
+async fn fits(browser: &mut Browser, page: &str) -> Result<()> {
+    for width in [320, 375, 1280] {
+        resize(browser, width, 900).await?;
+        let fits = "[document.documentElement, ...document.querySelectorAll('.scroll')].every((one) => one.scrollWidth <= one.clientWidth)";
+        check(browser, &format!("{page} fits {width} px"), fits).await?;
+    }
     Ok(())
 }
 
@@ -313,19 +465,7 @@ async fn look_at_every_page(browser: &mut Browser, site: &str, others: &[&str]) 
         prefer(browser, colours).await?;
         for page in PAGES.iter().chain(others) {
             browser.open(&format!("{site}{page}")).await?;
-            for width in [320, 1280] {
-                let screen = json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });
-                browser
-                    .call("Emulation.setDeviceMetricsOverride", screen)
-                    .await?;
-                let wide = browser
-                    .evaluate("document.documentElement.scrollWidth")
-                    .await?;
-                ensure!(
-                    wide.as_u64() <= Some(width),
-                    "{page}: {wide} wide at {width}"
-                );
-            }
+            fits(browser, page).await?;
             accessible(browser, &axe, &format!("{page} ({colours})")).await?;
             if colours == "light" {
                 let name = page.trim_matches('/').replace('/', "-");
@@ -338,17 +478,23 @@ async fn look_at_every_page(browser: &mut Browser, site: &str, others: &[&str]) 
 
 /// On a phone the menu is behind a button, which works without scripts of the page.
 async fn open_the_menu(browser: &mut Browser, site: &str) -> Result<()> {
-    let phone = json!({ "width": 375, "height": 800, "deviceScaleFactor": 1, "mobile": false });
-    browser
-        .call("Emulation.setDeviceMetricsOverride", phone)
-        .await?;
+    resize(browser, 375, 800).await?;
     browser.open(&format!("{site}/nodes")).await?;
-    let shown = "document.getElementById('menu').checkVisibility()";
-    ensure!(browser.evaluate(shown).await? == false, "it is always open");
+    let visible = "document.getElementById('menu').checkVisibility()";
+    ensure!(
+        browser.evaluate(visible).await? == false,
+        "it is always open"
+    );
     browser
         .evaluate("document.querySelector('button.menu').click()")
         .await?;
-    browser.until("the menu", shown).await?;
+    browser.until("the menu", visible).await?;
+    let first = texts(browser, "#menu ul:first-of-type a").await?;
+    ensure!(
+        first == ["Overview", "Nodes", "Images", "Downloads", "Jobs"],
+        "{first:?}"
+    );
+    ensure!(texts(browser, "#menu .group").await? == ["Configuration", "Access"]);
     accessible(browser, &axe()?, "the menu").await?;
     shoot(browser, "menu").await
 }
@@ -361,13 +507,13 @@ async fn without_scripts(browser: &mut Browser, site: &str) -> Result<()> {
             json!({ "value": true }),
         )
         .await?;
-    let told = text_of(browser, &format!("{site}/nodes")).await?;
+    let text = text_of(browser, &format!("{site}/nodes")).await?;
     ensure!(
-        told.contains("seed-1") && told.contains("mirror-1"),
-        "{told}"
+        text.contains("seed-1") && text.contains("mirror-1"),
+        "{text}"
     );
     let state = "As of when the page was loaded";
-    ensure!(told.contains(state), "{told}");
+    ensure!(text.contains(state), "{text}");
     browser
         .call(
             "Emulation.setScriptExecutionDisabled",
@@ -394,13 +540,16 @@ async fn text_of(browser: &mut Browser, url: &str) -> Result<String> {
 fn the_console_works_end_to_end_in_a_browser() {
     scene::run("console", async |scene: &Scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(MIRRORS)).await?;
         let mut browser = Browser::start(scene).await?;
         let site = log_in(&mut browser, &cluster).await?;
-        watch_a_pull(&mut browser, &cluster, &upstream).await?;
+        look_at_empty_lists(&mut browser, &site).await?;
         preheat(&mut browser, &site, &upstream.images.middle, &upstream).await?;
         let job = browser.evaluate("location.pathname").await?;
         let job = job.as_str().context("no job")?.to_owned();
+        watch_a_pull(&mut browser, &site, &cluster, &upstream).await?;
+        look_at_the_charts(&mut browser, &site).await?;
+        use_a_table(&mut browser, &site).await?;
         let image = look_at_an_image(&mut browser, &site, &upstream.images.middle).await?;
         shoot(&mut browser, "image").await?;
         let removed = (&*image, &upstream.images.middle);
@@ -424,5 +573,109 @@ fn the_console_works_end_to_end_in_a_browser() {
         ensure!(elsewhere.is_empty(), "asked of others: {elsewhere:?}");
         ensure!(browser.complaints.is_empty(), "{:#?}", browser.complaints);
         Ok(())
+    });
+}
+
+/// The registry's rate limit, and what the health line says when it is used up.
+async fn watch_a_rate_limit(
+    browser: &mut Browser,
+    site: &str,
+    client: &TestClient,
+    upstream: &TestUpstream,
+) -> Result<()> {
+    let limit = |left| {
+        upstream.clear_rules();
+        upstream.rule(InjectionRule::new("/v2/", InjectedFault::Quota(left)));
+    };
+    limit(0);
+    client.get("test/tiny/manifests/missing").await?;
+    health_is(browser, site, "Degraded", "is used up until").await?;
+    limit(76);
+    client.pull(&upstream.images.middle).await?;
+    health_is(browser, site, "OK", "").await?;
+    browser.open(&format!("{site}/upstreams")).await?;
+    let left = format!("{} === '76 of 100'", cell(NAME, "Rate limit left"));
+    browser.until("the rest of the limit", &left).await?;
+    let resets = format!("/^in 5\\d min$/.test({})", cell(NAME, "Resets"));
+    browser.until("the time of the reset", &resets).await?;
+    let reachable = format!("{} === 'reachable'", cell(NAME, "State"));
+    check(browser, "the registry is reachable", &reachable).await
+}
+
+/// The health line names a registry that refuses connections, and leads to the error, which stays when it is back.
+async fn watch_an_outage(
+    browser: &mut Browser,
+    site: &str,
+    client: &TestClient,
+    upstream: &mut TestUpstream,
+) -> Result<()> {
+    upstream.off();
+    let mut number = 0;
+    let mut ask = async || {
+        number += 1;
+        client.get(&format!("test/tiny/manifests/v{number}")).await
+    };
+    browser.open(site).await?;
+    let failing = wait::until("the registry to be named", async || {
+        ask().await.ok()?;
+        let line = texts(browser, ".health").await.ok()?.concat();
+        (line.starts_with("Degraded") && line.contains(NAME)).then_some(())
+    });
+    failing.await?;
+    shoot(browser, "degraded").await?;
+    let link = browser
+        .evaluate("document.querySelector('.health a').href")
+        .await?;
+    browser.open(link.as_str().context("no link")?).await?;
+    let state = format!("{}.startsWith('reads fail')", cell(NAME, "State"));
+    check(browser, "the registry is marked", &state).await?;
+    let error = format!(
+        "/s ago on (seed|mirror)-1.*Connection refused/.test({})",
+        cell(NAME, "Last error")
+    );
+    browser.until("the last error", &error).await?;
+    fits(browser, "a registry's error").await?;
+    accessible(browser, &axe()?, "a registry's error").await?;
+    shoot(browser, "registries").await?;
+    upstream.on().await?;
+    let reachable = format!("{} === 'reachable'", cell(NAME, "State"));
+    let back = wait::until("the registry to be back", async || {
+        let _ = client.pull(&upstream.images.tiny).await;
+        (browser.evaluate(&reachable).await.ok()? == true).then_some(())
+    });
+    back.await?;
+    let error = format!(
+        "{}.includes('Connection refused')",
+        cell(NAME, "Last error")
+    );
+    check(browser, "the last error stays", &error).await
+}
+
+#[test]
+fn the_console_shows_registries_and_nodes_that_fail() {
+    scene::run("console_failures", async |scene: &Scene| {
+        let mut upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        let mut browser = Browser::start(scene).await?;
+        let site = log_in(&mut browser, &cluster).await?;
+        let client = TestClient::new(&cluster.mirrors[0], NAME)?;
+        watch_a_rate_limit(&mut browser, &site, &client, &upstream).await?;
+        watch_an_outage(&mut browser, &site, &client, &mut upstream).await?;
+
+        cluster.mirrors[0].kill()?;
+        health_is(&mut browser, &site, "Degraded", "mirror-1 is down").await?;
+        browser.open(&format!("{site}/nodes")).await?;
+        ensure!(texts(&mut browser, "tbody .badge.bad").await? == ["down"]);
+        let dead = format!("{} === 'down'", cell("mirror-1", "State"));
+        check(&mut browser, "the dead node is kept and marked", &dead).await?;
+        shoot(&mut browser, "dead-node").await?;
+
+        cluster.seeds[0].kill()?;
+        cluster.scheduler.kill()?;
+        health_is(&mut browser, &site, "Down", "no node is up").await?;
+        let unknown = "document.querySelector('.nothing p').textContent.startsWith('Not known')";
+        browser.until("downloads to be unknown", unknown).await?;
+        accessible(&mut browser, &axe()?, "a cluster that is down").await?;
+        shoot(&mut browser, "down").await
     });
 }

@@ -102,7 +102,9 @@ pub(super) fn downloads(caption: &str, tasks: &TaskList) -> Markup {
             "Not known: none of " (text::count(schedulers, "scheduler", "schedulers")) " answers. "
             a href="/nodes" { "See the nodes" }
         },
-        _ => html! { "No node is downloading anything." },
+        _ => {
+            html! { "No node is downloading anything. Pull an image through a mirror, or " a href="/new/job" { "preheat one" } "." }
+        }
     };
     table(caption, columns, rows, &empty)
 }

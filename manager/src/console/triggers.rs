@@ -81,7 +81,7 @@ fn scheduled(visit: &PageVisit, schedules: &[Schedule]) -> Markup {
             removing(visit, Role::Operator, "/schedules", &schedule.name),
         ]
     });
-    let empty = html! { "A schedule loads images onto nodes at times of the day, such as each night before work begins." };
+    let empty = html! { "A schedule loads images onto nodes at times of the day, such as each night before work begins. " a href="/new/schedule" { "Create one" } "." };
     table("Schedules", columns, rows, &empty)
 }
 
@@ -106,7 +106,7 @@ fn hooked(visit: &PageVisit, hooks: &[Hook]) -> Markup {
             removing(visit, Role::Admin, "/webhooks", &hook.name),
         ]
     });
-    let empty = html! { "With a webhook, a registry reports each push, and nodes load the new image at once." };
+    let empty = html! { "With a webhook, a registry reports each push, and nodes load the new image at once. " a href="/new/webhook" { "Create one" } "." };
     table("Webhooks", columns, rows, &empty)
 }
 
