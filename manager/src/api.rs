@@ -90,7 +90,7 @@ pub struct Api {
     pub schedules: Schedules,
     /// Webhooks that create jobs.
     pub hooks: Hooks,
-    pub tallies: NodeCounterTracker,
+    pub counters: NodeCounterTracker,
     pub images: ImageCatalogHandle,
     pub removals: Removals,
     /// Running downloads between nodes.
@@ -118,7 +118,7 @@ pub struct ApiParts {
     pub jobs: Jobs,
     /// Webhooks that create jobs.
     pub hooks: Hooks,
-    pub tallies: NodeCounterTracker,
+    pub counters: NodeCounterTracker,
     pub images: ImageCatalogHandle,
     pub removals: Removals,
     /// Running downloads between nodes.
@@ -157,7 +157,7 @@ impl Api {
             clusters,
             jobs,
             hooks,
-            tallies,
+            counters,
             images,
             removals,
             swarms,
@@ -172,7 +172,7 @@ impl Api {
             schedules: Schedules::new(database.clone(), jobs.clone()),
             jobs,
             hooks,
-            tallies,
+            counters,
             images,
             removals,
             swarms,

@@ -158,12 +158,12 @@ impl Authority {
         }
         let token = JoinToken::generate(role).map_err(|_| ClusterAuthorityError::Busy)?;
         let now = unix_now();
-        let uses_told = uses.map_or("any number of".to_owned(), |uses| uses.to_string());
+        let uses_text = uses.map_or("any number of".to_owned(), |uses| uses.to_string());
         let entry = AuditEntry {
             actor: by,
             action: "join-token.create",
             object: token.number(),
-            detail: &format!("{role}, {uses_told} uses"),
+            detail: &format!("{role}, {uses_text} uses"),
         };
         let add = |state: &mut AuthorityState| Ok(state.add_token(&token, uses, now, expires)?);
         self.change(Some(entry), add).await?;
@@ -319,13 +319,18 @@ impl Authority {
     }
 
     /// Renews the certificate of an authenticated process.
-    async fn renew(&self, shown: &Peer, key: &[u8]) -> Result<IssuedChain, ClusterAuthorityError> {
+    async fn renew(
+        &self,
+        peer_certificate: &Peer,
+        key: &[u8],
+    ) -> Result<IssuedChain, ClusterAuthorityError> {
         // Read from the database: this manager may not know of a recent revocation yet.
         let trust = self.state().await?.trust();
-        if trust.is_revoked(&shown.id, shown.not_before) {
+        if trust.is_revoked(&peer_certificate.id, peer_certificate.not_before) {
             return Err(AuthorityRefusal::Revoked.into());
         }
-        self.issue(shown.role, &shown.id, key).await
+        self.issue(peer_certificate.role, &peer_certificate.id, key)
+            .await
     }
 
     async fn issue(

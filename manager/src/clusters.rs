@@ -117,7 +117,7 @@ impl Clusters {
     /// # Errors
     /// The database cannot be read.
     pub async fn list(&self, after: &str, most: i64) -> Result<Vec<StoredCluster>, DatabaseError> {
-        TABLE.list(&self.database, after, most, kept).await
+        TABLE.list(&self.database, after, most, stored).await
     }
 
     /// Lists all clusters.
@@ -133,7 +133,7 @@ impl Clusters {
     /// # Errors
     /// The database cannot be read.
     pub async fn get(&self, name: &Name) -> Result<Option<StoredCluster>, DatabaseError> {
-        TABLE.get(&self.database, name, kept).await
+        TABLE.get(&self.database, name, stored).await
     }
 
     /// Creates a cluster.
@@ -177,8 +177,8 @@ impl Clusters {
         let Some(before) = self.get(change.name).await? else {
             return Ok(ChangeOutcome::Absent);
         };
-        let kept = self.decrypt_passwords(&before)?;
-        let passwords = passwords.or_kept(&settings.rules, (&before.settings.rules, &kept));
+        let stored = self.decrypt_passwords(&before)?;
+        let passwords = passwords.or_kept(&settings.rules, (&before.settings.rules, &stored));
         let (document, sealed) = self.encode(change.name, settings, &passwords)?;
         // Expect the version that the kept passwords were read from.
         let change = NamedChange {
@@ -222,12 +222,15 @@ impl Clusters {
     /// The database cannot be read or a password cannot be decrypted; nothing is changed then.
     pub async fn reload(&self) -> Result<(), ClusterError> {
         let mut clusters = Vec::new();
-        for kept in self.all().await? {
-            match CompiledCluster::new(&kept.name, &kept.settings, &self.decrypt_passwords(&kept)?)
-            {
+        for stored in self.all().await? {
+            match CompiledCluster::new(
+                &stored.name,
+                &stored.settings,
+                &self.decrypt_passwords(&stored)?,
+            ) {
                 Ok(cluster) => clusters.push(cluster),
                 Err(error) => {
-                    tracing::warn!(name = kept.name, %error, "a stored cluster is invalid and is ignored")
+                    tracing::warn!(name = stored.name, %error, "a stored cluster is invalid and is ignored")
                 }
             }
         }
@@ -252,8 +255,8 @@ impl Clusters {
         TABLE.change(&self.database, change, document, update).await
     }
 
-    fn decrypt_passwords(&self, kept: &StoredCluster) -> Result<RegistryPasswords, ClusterError> {
-        RegistryPasswords::open(&kept.name, &kept.passwords, self.seal.as_ref())
+    fn decrypt_passwords(&self, stored: &StoredCluster) -> Result<RegistryPasswords, ClusterError> {
+        RegistryPasswords::open(&stored.name, &stored.passwords, self.seal.as_ref())
     }
 
     /// Validates a cluster; returns its document and its encrypted passwords for the database.
@@ -269,7 +272,7 @@ impl Clusters {
     }
 }
 
-fn kept(row: &AnyRow) -> Result<StoredCluster, sqlx::Error> {
+fn stored(row: &AnyRow) -> Result<StoredCluster, sqlx::Error> {
     let document: String = row.try_get("document")?;
     let settings = serde_json::from_str(&document);
     Ok(StoredCluster {

@@ -164,9 +164,9 @@ impl ManagerDatabase {
             DatabaseLocation::File(_) => "BEGIN IMMEDIATE",
             DatabaseLocation::Postgres(_) => "BEGIN",
         };
-        let begun = pool.begin_with(statement).await;
+        let started = pool.begin_with(statement).await;
         Ok(WriteTransaction {
-            transaction: begun.map_err(|error| self.failed(error))?,
+            transaction: started.map_err(|error| self.failed(error))?,
             generation,
         })
     }
@@ -206,9 +206,9 @@ impl ManagerDatabase {
                 what: what.to_string(),
             };
         }
-        let said = source.as_database_error().map(|error| error.kind());
+        let error_kind = source.as_database_error().map(|error| error.kind());
         // Other kinds mean that the statement was wrong, not the database.
-        if said.is_none_or(|kind| matches!(kind, ErrorKind::Other)) {
+        if error_kind.is_none_or(|kind| matches!(kind, ErrorKind::Other)) {
             self.shared.failed.notify_one();
         }
         DatabaseError::Failed {

@@ -210,17 +210,20 @@ impl Hooks {
         wiring: &WebhookSettings,
     ) -> Result<(ChangeOutcome, String), HookError> {
         let secret = format!("{PREFIX}{}", random::hexadecimal::<32>());
-        let StoredSecret(kept) = StoredSecret::of(wiring.kind, &secret);
+        let StoredSecret(stored_secret) = StoredSecret::of(wiring.kind, &secret);
         let seal = self
             .seal
             .as_ref()
             .filter(|_| StoredSecret::is_secret(wiring.kind));
-        let (kept, sealed) = match seal {
+        let (stored_secret, sealed) = match seal {
             Some(seal) => {
                 let bound = bound(change.name);
-                (seal.seal(&bound, &kept).map_err(HookError::Seal)?, 1)
+                (
+                    seal.seal(&bound, &stored_secret).map_err(HookError::Seal)?,
+                    1,
+                )
             }
-            None => (kept, 0),
+            None => (stored_secret, 0),
         };
         let insert = async |step: &mut WriteTransaction| {
             let sql = "INSERT INTO webhook (name, wiring, secret, sealed, version, made_by)
@@ -228,7 +231,7 @@ impl Hooks {
             let query = sqlx::query(sql)
                 .bind(change.name.as_str().to_owned())
                 .bind(json(wiring)?)
-                .bind(kept)
+                .bind(stored_secret)
                 .bind(i64::from(sealed))
                 .bind(change.actor.to_owned());
             query.execute(&mut **step).await.map(drop)
@@ -276,9 +279,12 @@ impl Hooks {
         body: &[u8],
     ) -> Result<NotificationResult, HookError> {
         let name: Name = name.parse().map_err(|_| HookError::Unauthenticated)?;
-        let (hook, kept) = self.kept(&name).await?.ok_or(HookError::Unauthenticated)?;
+        let (hook, stored_secret) = self
+            .stored_secret(&name)
+            .await?
+            .ok_or(HookError::Unauthenticated)?;
         let wiring = &hook.wiring;
-        if !kept.authenticates(wiring.kind, headers, body) {
+        if !stored_secret.authenticates(wiring.kind, headers, body) {
             return Err(HookError::Unauthenticated);
         }
         let pushes = wiring.kind.pushes(body)?;
@@ -302,26 +308,28 @@ impl Hooks {
         Ok(NotificationResult { jobs, ignored })
     }
 
-    async fn kept(&self, name: &Name) -> Result<Option<(Hook, StoredSecret)>, HookError> {
+    async fn stored_secret(&self, name: &Name) -> Result<Option<(Hook, StoredSecret)>, HookError> {
         let mut connection = self.database.read().await?;
         let read = async {
             let Some(row) = TABLE.row(&mut connection, name).await? else {
                 return Ok(None);
             };
-            let kept: Vec<u8> = row.try_get("secret")?;
+            let stored_secret: Vec<u8> = row.try_get("secret")?;
             let sealed: i64 = row.try_get("sealed")?;
-            Ok(Some((hook(&row)?, kept, sealed == 1)))
+            Ok(Some((hook(&row)?, stored_secret, sealed == 1)))
         };
         let read = read.await.map_err(|error| self.database.failed(error))?;
-        let Some((hook, kept, sealed)) = read else {
+        let Some((hook, stored_secret, sealed)) = read else {
             return Ok(None);
         };
-        let kept = match (sealed, &self.seal) {
-            (false, _) => kept,
+        let stored_secret = match (sealed, &self.seal) {
+            (false, _) => stored_secret,
             (true, None) => return Err(HookError::Seal(SealError::Sealed)),
-            (true, Some(seal)) => seal.open(&bound(name), &kept).map_err(HookError::Seal)?,
+            (true, Some(seal)) => seal
+                .open(&bound(name), &stored_secret)
+                .map_err(HookError::Seal)?,
         };
-        Ok(Some((hook, StoredSecret(kept))))
+        Ok(Some((hook, StoredSecret(stored_secret))))
     }
 }
 

@@ -343,19 +343,19 @@ impl MembershipState {
             at: now.up,
         };
         let deadline = now.up + self.timing.report;
-        let mut news = false;
+        let mut has_changed = false;
         for (key, record) in others.hosts.iter() {
             let of_role = self.members.entry(key.role).or_default();
             match of_role.get_mut(&key.id) {
                 // Our own keep-alives are newer than the database.
                 Some(member) if !member.remote => {}
                 Some(member) => {
-                    news |= member.record.host != record.host;
+                    has_changed |= member.record.host != record.host;
                     member.record = record.clone();
                     member.deadline = deadline;
                 }
                 None => {
-                    news = true;
+                    has_changed = true;
                     let member = TrackedMember {
                         record: record.clone(),
                         deadline,
@@ -365,7 +365,11 @@ impl MembershipState {
                 }
             }
         }
-        if news { self.changed(now) } else { Vec::new() }
+        if has_changed {
+            self.changed(now)
+        } else {
+            Vec::new()
+        }
     }
 
     fn set_clusters(&mut self, now: EventTime, clusters: ClusterSet) -> Vec<MembershipAction> {

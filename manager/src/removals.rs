@@ -111,18 +111,18 @@ impl RemovalBoard {
     fn keep_alive(&mut self, key: &MemberKey, done: u64, now: i64) -> Vec<Removal> {
         self.done.insert(key.clone(), done);
         let beyond = self.standing.iter().filter(|asked| asked.number > done);
-        let told = beyond.take(MAX_REMOVALS).map(|asked| Removal {
+        let selected = beyond.take(MAX_REMOVALS).map(|asked| Removal {
             number: asked.number,
             key: asked.key,
             age: Duration::from_millis((now - asked.asked_ms).max(0).unsigned_abs()),
         });
-        told.collect()
+        selected.collect()
     }
 
     /// The highest number that any node has carried out.
     fn above(&self) -> u64 {
-        let told = self.done.values().filter(|done| **done < MAX_NUMBER);
-        told.max().copied().unwrap_or(0)
+        let selected = self.done.values().filter(|done| **done < MAX_NUMBER);
+        selected.max().copied().unwrap_or(0)
     }
 
     fn progress(&self, number: u64, present: &BTreeSet<MemberKey>) -> RemovalProgress {

@@ -65,7 +65,7 @@ const MEMBERS: &[PeerRole] = &[
 struct ManagerService {
     members: Members,
     jobs: Jobs,
-    tallies: NodeCounterTracker,
+    counters: NodeCounterTracker,
     images: ImageCatalogHandle,
     removals: Removals,
     watchers: Arc<Semaphore>,
@@ -82,7 +82,7 @@ pub(crate) struct RpcParts {
     pub(crate) members: Members,
     pub(crate) jobs: Jobs,
     pub(crate) removals: Removals,
-    pub(crate) tallies: NodeCounterTracker,
+    pub(crate) counters: NodeCounterTracker,
     pub(crate) images: ImageCatalogHandle,
     pub(crate) metrics: ManagerMetrics,
 }
@@ -95,7 +95,7 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
         members,
         jobs,
         removals,
-        tallies,
+        counters,
         images,
         metrics,
     } = parts;
@@ -111,7 +111,7 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
     let rpc = ManagerService {
         members,
         jobs,
-        tallies,
+        counters,
         images,
         removals,
         watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
@@ -145,7 +145,7 @@ impl ManagerService {
     /// Takes in a member's counters. Invalid ones are ignored; the member stays.
     fn count(&self, key: MemberKey, told: wire::Figures) {
         match Figures::try_from(told) {
-            Ok(figures) => self.tallies.report(key, figures),
+            Ok(figures) => self.counters.report(key, figures),
             Err(error) => tracing::debug!(host = %key.id, %error, "invalid counters from a member"),
         }
     }
@@ -196,7 +196,7 @@ impl Manager for ManagerService {
         }
         if known {
             let shortcomings = shortcoming::from_wire(request.shortcomings);
-            self.tallies.report_shortcomings(key.clone(), shortcomings);
+            self.counters.report_shortcomings(key.clone(), shortcomings);
         }
         let removals = match known {
             true => self.removals.keep_alive(&key, request.removed),
@@ -225,7 +225,7 @@ impl Manager for ManagerService {
         let key = key(&request.id, request.role())?;
         caller.require_member(key.role, &key.id)?;
         tracing::info!(host = %key.id, role = %key.role, "deregistered");
-        self.tallies.stops(&key);
+        self.counters.stops(&key);
         self.members.deregister(key);
         Ok(Response::new(wire::DeregisterReply {}))
     }

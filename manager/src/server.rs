@@ -48,7 +48,7 @@ pub struct ManagerInstance {
     identity: ProcessIdentity,
     authority: Option<Authority>,
     jobs: Jobs,
-    tallies: NodeCounterTracker,
+    counters: NodeCounterTracker,
     images: ImageCatalogHandle,
     removals: Removals,
     served: Api,
@@ -155,14 +155,14 @@ impl ManagerInstance {
         let jobs = Jobs::new(database.clone(), members.clone());
         let oidc = settings.oidc.clone();
         let oidc = oidc.map(|oidc| OidcLogin::new(oidc, database.clone()));
-        let (tallies, images) = (NodeCounterTracker::default(), ImageCatalogHandle::default());
+        let (counters, images) = (NodeCounterTracker::default(), ImageCatalogHandle::default());
         let removals = Removals::new(database.clone(), members.clone());
         let parts = ApiParts {
             members: members.clone(),
             clusters,
             jobs: jobs.clone(),
             hooks: Hooks::new(database.clone(), jobs.clone(), seal),
-            tallies: tallies.clone(),
+            counters: counters.clone(),
             images: images.clone(),
             removals: removals.clone(),
             swarms: SwarmsCache::new(members.clone(), identity.clone()),
@@ -181,7 +181,7 @@ impl ManagerInstance {
             identity,
             authority,
             jobs,
-            tallies,
+            counters,
             images,
             removals,
             members_writer: MembersWriter::new(database, remembered, health.part("database")),
@@ -224,7 +224,7 @@ impl ManagerInstance {
             identity,
             authority,
             jobs,
-            tallies,
+            counters,
             images,
             removals,
             served,
@@ -243,7 +243,7 @@ impl ManagerInstance {
             members: members.clone(),
             jobs: jobs.clone(),
             removals: removals.clone(),
-            tallies: tallies.clone(),
+            counters: counters.clone(),
             images: images.clone(),
             metrics,
         };
@@ -270,7 +270,7 @@ impl ManagerInstance {
         };
         shutdown.spawn(members.clone().keep_time(shutdown.clone()));
         shutdown.spawn(jobs.run(shutdown.clone()));
-        shutdown.spawn(tallies.run(members.clone(), shutdown.clone()));
+        shutdown.spawn(counters.run(members.clone(), shutdown.clone()));
         shutdown.spawn(images.run(members.clone(), shutdown.clone()));
         shutdown.spawn(removals.run(shutdown.clone()));
         shutdown.spawn(members_writer.run(members, served_all, shutdown.clone()));

@@ -83,10 +83,10 @@ impl SwarmsCache {
             state.all = before;
             return seen;
         }
-        let (asked, told) = self.ask(&mut state, Vec::new()).await;
+        let (asked, replies) = self.ask(&mut state, Vec::new()).await;
         let before = before.as_ref().filter(|(at, _)| at.elapsed() < STALE);
         let before = before.map(|(at, seen)| (at.elapsed(), &**seen));
-        let seen = Arc::new(SwarmsView::of(asked, told, before));
+        let seen = Arc::new(SwarmsView::of(asked, replies, before));
         state.all = Some((Instant::now(), seen.clone()));
         seen
     }
@@ -102,10 +102,10 @@ impl SwarmsCache {
             state.tasks.extend(before.map(|before| (*id, before)));
             return Some(seen);
         }
-        let (_, told) = self.ask(&mut state, id.to_wire()).await;
+        let (_, replies) = self.ask(&mut state, id.to_wire()).await;
         let before = before.as_ref().filter(|(at, _)| at.elapsed() < STALE);
         let before = before.map(|(at, seen)| (at.elapsed(), &**seen));
-        let seen = Arc::new(RunningTaskDetails::of(id, told, before)?);
+        let seen = Arc::new(RunningTaskDetails::of(id, replies, before)?);
         state.tasks.retain(|_, (at, _)| at.elapsed() < STALE);
         if state.tasks.len() < MAX_WATCHED {
             state.tasks.insert(*id, (Instant::now(), seen.clone()));
@@ -128,8 +128,8 @@ impl SwarmsCache {
             Some(look(way, task.clone()))
         });
         let asking: Vec<_> = asking.collect();
-        let told = join_all(asking).await;
-        (schedulers.len(), told.into_iter().flatten().collect())
+        let replies = join_all(asking).await;
+        (schedulers.len(), replies.into_iter().flatten().collect())
     }
 
     fn client(
@@ -158,15 +158,15 @@ impl SwarmsCache {
 
 async fn look(mut way: SchedulerClient, task: Vec<u8>) -> Option<SchedulerReply> {
     let request = wire::SwarmsRequest { task: task.into() };
-    let told = match timeout(SCHEDULER_TIMEOUT, way.client.look(request)).await {
+    let replies = match timeout(SCHEDULER_TIMEOUT, way.client.look(request)).await {
         Ok(Ok(reply)) => {
             SchedulerReply::try_from(reply.into_inner()).map_err(|error| error.to_string())
         }
         Ok(Err(status)) => Err(format!("{:?}: {}", status.code(), status.message())),
         Err(_) => Err("it timed out".to_owned()),
     };
-    match told {
-        Ok(told) => Some(told),
+    match replies {
+        Ok(replies) => Some(replies),
         Err(error) => {
             tracing::debug!(
                 scheduler = way.address,

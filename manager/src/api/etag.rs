@@ -57,10 +57,10 @@ fn of(bytes: &[u8]) -> HeaderValue {
 
 /// Whether `If-None-Match` contains the tag, weak or strong.
 fn is_known(asked: &HeaderMap, tag: &HeaderValue) -> bool {
-    let shown = asked.get_all(header::IF_NONE_MATCH).iter();
-    let shown = shown.filter_map(|value| value.to_str().ok());
-    let mut shown = shown.flat_map(|text| text.split(',').map(str::trim));
-    shown.any(|one| one == "*" || one.strip_prefix("W/").unwrap_or(one).as_bytes() == tag)
+    let sent_tags = asked.get_all(header::IF_NONE_MATCH).iter();
+    let sent_tags = sent_tags.filter_map(|value| value.to_str().ok());
+    let mut sent_tags = sent_tags.flat_map(|text| text.split(',').map(str::trim));
+    sent_tags.any(|one| one == "*" || one.strip_prefix("W/").unwrap_or(one).as_bytes() == tag)
 }
 
 #[cfg(test)]
@@ -71,12 +71,12 @@ mod tests {
     fn weak_and_strong_etags_match() {
         let tag = of(b"{}");
         let text = tag.to_str().unwrap();
-        let known = |shown: &[String]| {
-            let shown = shown.iter().map(|one| {
+        let known = |sent_tags: &[String]| {
+            let sent_tags = sent_tags.iter().map(|one| {
                 let value = HeaderValue::try_from(one.as_str()).unwrap();
                 (header::IF_NONE_MATCH, value)
             });
-            is_known(&shown.collect(), &tag)
+            is_known(&sent_tags.collect(), &tag)
         };
         assert!(known(&[text.to_owned()]));
         assert!(known(&[format!("\"a\", W/{text}")]));

@@ -214,7 +214,10 @@ pub(crate) async fn nodes(
         .filter(|one| after.is_empty() || place(one).as_str() > after);
     let rest = rest.take(limit + 1).collect();
     let List { items, next } = List::of(rest, limit, place);
-    let items = items.iter().map(|one| shown(one, &image)).collect();
+    let items = items
+        .iter()
+        .map(|one| describe_holder(one, &image))
+        .collect();
     Ok(Json(List { items, next }))
 }
 
@@ -250,7 +253,7 @@ fn place(holder: &CatalogHolderView) -> String {
     format!("{}:{role}", holder.node)
 }
 
-fn shown(holder: &CatalogHolderView, image: &CatalogImageView) -> ImageHolder {
+fn describe_holder(holder: &CatalogHolderView, image: &CatalogImageView) -> ImageHolder {
     let sizes = image.blobs.iter().map(|blob| blob.blob.size);
     let held = sizes.zip(&holder.share).filter(|(_, held)| **held);
     ImageHolder {

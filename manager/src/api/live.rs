@@ -56,8 +56,8 @@ impl LiveState {
     }
 
     /// A state with one part, as JSON.
-    pub(crate) fn json(name: &'static str, told: &impl Serialize) -> Self {
-        Self::of(name, serde_json::to_string(told).unwrap_or_default())
+    pub(crate) fn json(name: &'static str, sent: &impl Serialize) -> Self {
+        Self::of(name, serde_json::to_string(sent).unwrap_or_default())
     }
 }
 
@@ -89,7 +89,7 @@ impl EventStreams {
             look,
             ticks,
             pending: Vec::new(),
-            told: BTreeMap::new(),
+            sent: BTreeMap::new(),
             ended: false,
             until: Instant::now() + LIFE,
             shutdown: self.shutdown.clone(),
@@ -109,7 +109,7 @@ struct EventStream<L> {
     ticks: tokio::time::Interval,
     /// Events to send, the next one last.
     pending: Vec<Event>,
-    told: BTreeMap<&'static str, String>,
+    sent: BTreeMap<&'static str, String>,
     ended: bool,
     until: Instant,
     shutdown: ProcessShutdown,
@@ -125,12 +125,12 @@ impl<L: FnMut() -> F, F: Future<Output = Result<LiveState, Problem>>> EventStrea
     fn take(&mut self, now: LiveState) {
         self.ended |= now.ended;
         for (name, data) in now.parts {
-            if self.told.get(name) != Some(&data) {
+            if self.sent.get(name) != Some(&data) {
                 // A carriage return would end the line.
                 let lines = data.replace('\r', " ");
                 let event = Event::default().event(name).data(lines).retry(RETRY);
                 self.pending.push(event);
-                self.told.insert(name, data);
+                self.sent.insert(name, data);
             }
         }
         if now.ended {

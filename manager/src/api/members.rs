@@ -172,13 +172,13 @@ pub(crate) async fn schedulers(
 #[utoipa::path(get, path = "/api/v1/configuration", tag = "cluster",
     responses((status = 200, body = ConfigurationInfo), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn configuration(State(api): State<Api>) -> Json<ConfigurationInfo> {
-    let told = api
+    let reported = api
         .members
         .look(|membership| membership.published().clone());
     Json(ConfigurationInfo {
-        version: told.version,
-        schedulers: told.schedulers.len(),
-        seeds: told.seeds.len(),
+        version: reported.version,
+        schedulers: reported.schedulers.len(),
+        seeds: reported.seeds.len(),
         insecure: api.authority.is_none(),
     })
 }
@@ -204,7 +204,7 @@ fn list(api: &Api, roles: &[Role], which: &MemberQuery) -> Result<Json<List<Memb
     }
     let key = |record: &MemberRecord| format!("{}:{}", record.host.role, record.host.id);
     let List { items, next } = List::of(records, limit, key);
-    let items = api.tallies.look(|board| {
+    let items = api.counters.look(|board| {
         let items = items.iter();
         let items = items.map(|record| MemberInfo::new(record, &clusters, board));
         items.collect()
@@ -302,7 +302,7 @@ impl MemberInfo {
             signing_key: signing_key.map(|key| format!("{key:?}")),
             upload_slots: *upload_slots,
             last_seen_ms: record.last_seen,
-            version: board.node(&key).map(|told| told.version.clone()),
+            version: board.node(&key).map(|reported| reported.version.clone()),
             degraded: degraded
                 .map(|Shortcoming { part, reason }| Degraded {
                     part: part.clone(),

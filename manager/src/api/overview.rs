@@ -276,7 +276,7 @@ pub(crate) async fn past(
     State(api): State<Api>,
     Query(PastQuery { span }): Query<PastQuery>,
 ) -> Json<Past> {
-    let points = api.tallies.look(|board| board.past(span.into()));
+    let points = api.counters.look(|board| board.past(span.into()));
     let items = points.into_iter().map(PastPoint::from).collect();
     Json(Past { items })
 }
@@ -286,7 +286,7 @@ pub(crate) async fn past(
     responses((status = 200, body = UpstreamList), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn upstreams(State(api): State<Api>) -> Json<UpstreamList> {
     Json(UpstreamList {
-        items: api.tallies.look(upstreams_of),
+        items: api.counters.look(upstreams_of),
     })
 }
 
@@ -313,7 +313,7 @@ pub(crate) async fn node(
         })
     });
     let (record, clusters) = found.ok_or_else(absent)?;
-    let node = api.tallies.look(|board| NodeDetails {
+    let node = api.counters.look(|board| NodeDetails {
         member: MemberInfo::new(&record, &clusters, board),
         counted: board
             .node(&MemberKey::of(&record.host))
@@ -335,7 +335,7 @@ fn look(api: &Api) -> Overview {
         )
     });
     let nodes = nodes(api, now);
-    api.tallies.look(|board| {
+    api.counters.look(|board| {
         let (totals, present) = (board.totals(), board.present());
         let (needed, upstream_bytes) = (totals.needed_bytes(), totals.upstream_bytes());
         let saved_bytes = needed.saturating_sub(upstream_bytes);
@@ -391,7 +391,7 @@ fn look(api: &Api) -> Overview {
 /// The nodes that are up, and those that vanished.
 pub(crate) fn nodes(api: &Api, now: i64) -> NodeCount {
     let membership = api.members.clone();
-    let gone = api.tallies.look(CounterBoard::gone);
+    let gone = api.counters.look(CounterBoard::gone);
     membership.look(|membership| NodeCount::new(membership, gone, now))
 }
 

@@ -102,8 +102,11 @@ pub(crate) async fn log_in(
     let LogIn { name, password } = log_in;
     may_try(&api, name.as_str(), visitor)?;
     let found = accounts::with_password(&api.database, &name).await?;
-    let (account, kept) = found.unzip();
-    let right = api.passwords.verify(&Secret::new(password), kept).await;
+    let (account, stored_hash) = found.unzip();
+    let right = api
+        .passwords
+        .verify(&Secret::new(password), stored_hash)
+        .await;
     match account.filter(|_| right) {
         Some(account) => {
             succeeded(&api, name.as_str(), visitor);
@@ -164,14 +167,14 @@ pub(crate) async fn set_password(
 ) -> Result<Response, Problem> {
     let name = &caller.account;
     let found = accounts::with_password(&api.database, name).await?;
-    let (account, kept) = found.ok_or_else(|| {
+    let (account, stored_hash) = found.ok_or_else(|| {
         let why = "this account has no password here: it belongs to the identity provider";
         Problem::conflict(why)
     })?;
     may_try(&api, name.as_str(), visitor)?;
     if !api
         .passwords
-        .verify(&Secret::new(current), Some(kept))
+        .verify(&Secret::new(current), Some(stored_hash))
         .await
     {
         return Err(Problem::forbidden("the current password is wrong"));

@@ -40,7 +40,7 @@ fn api(members: Members, database: ManagerDatabase, passwords: PasswordHasher) -
     let parts = ApiParts {
         hooks: Hooks::new(database.clone(), jobs.clone(), None),
         jobs,
-        tallies: NodeCounterTracker::default(),
+        counters: NodeCounterTracker::default(),
         images: ImageCatalogHandle::default(),
         removals: Removals::new(database.clone(), members.clone()),
         swarms: SwarmsCache::new(members.clone(), plain()),

@@ -64,8 +64,8 @@ struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
 impl ResolvesServerCert for CurrentCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let shown = self.0.read();
-        Some(shown.clone())
+        let current = self.0.read();
+        Some(current.clone())
     }
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct TlsListener {
 pub(crate) struct Tls {
     files: TlsFiles,
     held: PemTexts,
-    shown: Arc<CurrentCertificate>,
+    current: Arc<CurrentCertificate>,
     config: Arc<ServerConfig>,
 }
 
@@ -95,18 +95,18 @@ impl Tls {
     /// Why the files cannot be used.
     pub(crate) fn open(files: TlsFiles) -> Result<Self, TlsError> {
         let held = read(&files)?;
-        let shown = Arc::new(CurrentCertificate(RwLock::new(parse(&files, &held)?)));
+        let current = Arc::new(CurrentCertificate(RwLock::new(parse(&files, &held)?)));
         let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(TlsError::Tls)?;
         let mut config = config
             .with_no_client_auth()
-            .with_cert_resolver(shown.clone());
+            .with_cert_resolver(current.clone());
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Self {
             files,
             held,
-            shown,
+            current,
             config: Arc::new(config),
         })
     }
@@ -154,7 +154,7 @@ impl Tls {
             return Ok(());
         }
         let key = parse(&self.files, &found)?;
-        *self.shown.0.write() = key;
+        *self.current.0.write() = key;
         self.held = found;
         tracing::info!("the API uses its new certificate");
         Ok(())
@@ -265,15 +265,15 @@ mod tests {
         assert!(is_no_pair(Tls::open(files.clone()).map(drop)));
         write(&files, &certificate, &key);
         let mut tls = Tls::open(files.clone()).unwrap();
-        let shown = |tls: &Tls| tls.shown.0.read().cert[0].to_vec();
-        let first = shown(&tls);
+        let current = |tls: &Tls| tls.current.0.read().cert[0].to_vec();
+        let first = current(&tls);
         // A renewal: first between its two files, then complete.
         write(&files, &newer, &key);
         let half = read(&files).unwrap();
         assert!(is_no_pair(tls.take(half)));
-        assert_eq!(shown(&tls), first);
+        assert_eq!(current(&tls), first);
         write(&files, &newer, &newer_key);
         tls.take(read(&files).unwrap()).unwrap();
-        assert_eq!(shown(&tls), other.cert.der().to_vec());
+        assert_eq!(current(&tls), other.cert.der().to_vec());
     }
 }

@@ -59,7 +59,7 @@ impl RegistryPasswords {
     /// Changing the URL requires the password again, so that a user cannot redirect a stored one to another server.
     #[must_use]
     pub fn or_kept(mut self, rules: &NodeRules, before: (&NodeRules, &Self)) -> Self {
-        let (rules_before, kept) = before;
+        let (rules_before, stored) = before;
         for rule in &rules.upstreams {
             let same = rules_before.upstreams.iter().find(|was| {
                 let place = |rule: &RegistryRule| {
@@ -72,7 +72,7 @@ impl RegistryPasswords {
                 rule.username.is_some() && place(was) == place(rule)
             });
             if same.is_some()
-                && let Some(password) = kept.get(&rule.registry)
+                && let Some(password) = stored.get(&rule.registry)
             {
                 let own = self.0.entry(rule.registry.clone());
                 own.or_insert_with(|| password.clone());
@@ -106,13 +106,13 @@ impl RegistryPasswords {
     /// The key is missing or wrong.
     pub(super) fn open(
         cluster: &str,
-        kept: &str,
+        stored: &str,
         seal: Option<&Arc<Seal>>,
     ) -> Result<Self, ClusterError> {
-        let kept: BTreeMap<String, String> =
-            serde_json::from_str(kept).map_err(|error| super::no_cluster(&error))?;
+        let stored: BTreeMap<String, String> =
+            serde_json::from_str(stored).map_err(|error| super::no_cluster(&error))?;
         let mut passwords = BTreeMap::new();
-        for (registry, sealed) in kept {
+        for (registry, sealed) in stored {
             let sealed_by = |error| ClusterError::Sealed {
                 cluster: cluster.to_owned(),
                 registry: registry.clone(),
@@ -151,16 +151,16 @@ mod tests {
     fn sealed_passwords_open_only_with_the_same_key_and_cluster() {
         let some = passwords(&[("r.example", "canary")]);
         let key = seal("7");
-        let kept = some.seal("west", Some(&key)).unwrap();
-        assert!(!kept.contains("canary"), "{kept}");
-        let opened = RegistryPasswords::open("west", &kept, Some(&key)).unwrap();
+        let stored = some.seal("west", Some(&key)).unwrap();
+        assert!(!stored.contains("canary"), "{stored}");
+        let opened = RegistryPasswords::open("west", &stored, Some(&key)).unwrap();
         assert_eq!(opened.get("r.example").unwrap().reveal(), "canary");
         for (cluster, key) in [
             ("east", Some(&key)),
             ("west", Some(&seal("8"))),
             ("west", None),
         ] {
-            let error = RegistryPasswords::open(cluster, &kept, key).unwrap_err();
+            let error = RegistryPasswords::open(cluster, &stored, key).unwrap_err();
             assert!(error.to_string().contains("r.example"), "{error}");
         }
         assert!(matches!(some.seal("west", None), Err(ClusterError::NoSeal)));
@@ -181,9 +181,9 @@ mod tests {
             ..NodeRules::default()
         };
         let before = at("https://r.example", Some("ann"));
-        let kept = passwords(&[("r.example", "old")]);
+        let stored = passwords(&[("r.example", "old")]);
         let after = |rules: &NodeRules, given: RegistryPasswords| {
-            let all = given.or_kept(rules, (&before, &kept));
+            let all = given.or_kept(rules, (&before, &stored));
             all.get("r.example")
                 .map(|secret| secret.reveal().to_owned())
         };

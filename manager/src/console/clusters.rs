@@ -151,7 +151,7 @@ fn registries(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettin
                         visit,
                         (&format!("{AT}/{}/registries/remove", of.0), "Remove", &rule.registry),
                         &html! {
-                            (shown(of.1))
+                            (version_field(of.1))
                             input type="hidden" name="registry" value=(rule.registry);
                         },
                     ))
@@ -191,7 +191,7 @@ fn or_dash(parts: Vec<String>) -> String {
 }
 
 /// The hidden field with the version that a form is for.
-fn shown(version: i64) -> Markup {
+fn version_field(version: i64) -> Markup {
     html! { input type="hidden" name="version" value=(version); }
 }
 
@@ -201,7 +201,7 @@ fn removing(visit: &PageVisit, (name, version): ClusterVersion<'_>) -> Markup {
         _ => "Remove the cluster",
     };
     let path = format!("{AT}/{name}/remove");
-    danger_with(visit, (&path, button, name), &shown(version))
+    danger_with(visit, (&path, button, name), &version_field(version))
 }
 
 fn forms(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Markup {

@@ -224,23 +224,23 @@ pub(super) async fn show(
     let visit = PageVisit::new(caller, "/jobs", &headers);
     visit
         .live(&api, id, move |api, visit, id| async move {
-            let shown = api_jobs::show(State(api), Path(id)).await?.0;
+            let details = api_jobs::show(State(api), Path(id)).await?.0;
             Ok(ConsolePage {
-                title: format!("Job {}", shown.job.id),
-                main: one(&visit, &shown),
+                title: format!("Job {}", details.job.id),
+                main: one(&visit, &details),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn one(visit: &PageVisit, shown: &ShownJob) -> Markup {
-    let job = &shown.job;
+fn one(visit: &PageVisit, details: &ShownJob) -> Markup {
+    let job = &details.job;
     let summary = job.summary();
     let platform = job.platform.as_deref().unwrap_or("each node's own");
     html! {
         dl.facts {
-            div { dt { "State" } dd { (phase(shown.phase)) } }
+            div { dt { "State" } dd { (phase(details.phase)) } }
             div { dt { "Done" } dd { (summary.done) " of " (summary.items) } }
             div { dt { "Failed" } dd { (summary.failed) } }
             div { dt { "Bytes" } dd { (progress(&summary)) } }
@@ -253,22 +253,22 @@ fn one(visit: &PageVisit, shown: &ShownJob) -> Markup {
             div { dt { "By" } dd { (job.by) } }
             div { dt { "Created" } dd { (text::time(job.created_ms)) } }
         }
-        (changing(visit, shown))
-        (picture::grid("Images and files on nodes", &squares(shown)))
-        (items(shown))
+        (changing(visit, details))
+        (picture::grid("Images and files on nodes", &squares(details)))
+        (items(details))
     }
 }
 
 /// The buttons for what can be done with the job now.
-fn changing(visit: &PageVisit, shown: &ShownJob) -> Markup {
-    let (verb, says) = match shown.phase {
+fn changing(visit: &PageVisit, details: &ShownJob) -> Markup {
+    let (verb, says) = match details.phase {
         JobPhase::Running => ("cancel", "Cancel what is not done"),
         JobPhase::Failed | JobPhase::Cancelled => ("retry", "Retry what is not done"),
         JobPhase::Done => return html! {},
     };
     html! {
         @if visit.may(Role::Operator) {
-            form method="post" action={ "/jobs/" (shown.job.id) "/" (verb) } {
+            form method="post" action={ "/jobs/" (details.job.id) "/" (verb) } {
                 (visit.csrf())
                 button.quiet { (says) }
             }
@@ -276,9 +276,9 @@ fn changing(visit: &PageVisit, shown: &ShownJob) -> Markup {
     }
 }
 
-fn squares(shown: &ShownJob) -> Vec<(String, Vec<Square>)> {
+fn squares(details: &ShownJob) -> Vec<(String, Vec<Square>)> {
     let mut rows: BTreeMap<u32, Vec<Square>> = BTreeMap::new();
-    for item in shown.job.items.iter().take(SQUARES) {
+    for item in details.job.items.iter().take(SQUARES) {
         rows.entry(item.image).or_default().push(Square {
             name: format!("{}: {}", item.node, stage(item)),
             state: stage(item),
@@ -290,12 +290,12 @@ fn squares(shown: &ShownJob) -> Vec<(String, Vec<Square>)> {
     }
     let named = rows
         .into_iter()
-        .map(|(image, squares)| (image_of(shown, image), squares));
+        .map(|(image, squares)| (image_of(details, image), squares));
     named.collect()
 }
 
-fn items(shown: &ShownJob) -> Markup {
-    let mut items: Vec<&JobItem> = shown.job.items.iter().collect();
+fn items(details: &ShownJob) -> Markup {
+    let mut items: Vec<&JobItem> = details.job.items.iter().collect();
     items.sort_by_key(|item| match item.state {
         ItemState::Running => 0,
         ItemState::Failed { .. } => 1,
@@ -322,7 +322,7 @@ fn items(shown: &ShownJob) -> Markup {
             },
             html! { (item.held.blobs) " of " (item.held.total_blobs) },
             html! { (item.attempt) " of " (item.last_attempt) },
-            what(shown, item.image),
+            what(details, item.image),
             html! { (why(item)) },
         ]
     });
@@ -349,13 +349,13 @@ fn coming(item: &JobItem) -> Markup {
     }
 }
 
-fn image_of(shown: &ShownJob, image: u32) -> String {
-    shown.job.name(image).to_owned()
+fn image_of(details: &ShownJob, image: u32) -> String {
+    details.job.name(image).to_owned()
 }
 
-fn what(shown: &ShownJob, image: u32) -> Markup {
-    let digest = usize::try_from(image).map(|at| shown.job.digests.get(at));
-    named(shown.job.name(image), digest.ok().flatten())
+fn what(details: &ShownJob, image: u32) -> Markup {
+    let digest = usize::try_from(image).map(|at| details.job.digests.get(at));
+    named(details.job.name(image), digest.ok().flatten())
 }
 
 fn stage(item: &JobItem) -> &'static str {
@@ -429,7 +429,7 @@ pub(super) async fn retry(
 
 fn after(visit: &PageVisit, changed: Result<axum::Json<ShownJob>, Problem>) -> Response {
     match changed {
-        Ok(shown) => see(&format!("/jobs/{}", shown.0.job.id)),
+        Ok(details) => see(&format!("/jobs/{}", details.0.job.id)),
         Err(problem) => visit.problem(&problem),
     }
 }
@@ -441,9 +441,9 @@ mod tests {
     #[test]
     fn a_tag_is_shown_with_its_digest() {
         let digest = Some(format!("sha256:{}", "ab".repeat(32)));
-        let shown = named("r.test/a:b", Some(&digest)).into_string();
+        let details = named("r.test/a:b", Some(&digest)).into_string();
         let whole = format!("title=\"{}\"", digest.clone().unwrap());
-        assert!(shown.starts_with("r.test/a:b ") && shown.contains(&whole));
+        assert!(details.starts_with("r.test/a:b ") && details.contains(&whole));
         for known in [None, Some(&None)] {
             assert_eq!(named("r.test/a:b", known).into_string(), "r.test/a:b");
         }

@@ -79,18 +79,18 @@ pub(super) struct PageVisit {
     pub(super) caller: ApiCaller,
     /// The current entry in the navigation.
     pub(super) at: &'static str,
-    goes_on: bool,
+    is_stream: bool,
 }
 
 impl PageVisit {
     pub(super) fn new(caller: ApiCaller, at: &'static str, headers: &HeaderMap) -> Self {
         let accept = headers.get(header::ACCEPT);
         let accept = accept.and_then(|accept| accept.to_str().ok());
-        let goes_on = accept.is_some_and(|accept| accept.contains("text/event-stream"));
+        let is_stream = accept.is_some_and(|accept| accept.contains("text/event-stream"));
         Self {
             caller,
             at,
-            goes_on,
+            is_stream,
         }
     }
 
@@ -156,7 +156,7 @@ impl PageVisit {
         W: Clone + Send + 'static,
         F: Future<Output = Result<ConsolePage, Problem>> + Send,
     {
-        if !self.goes_on {
+        if !self.is_stream {
             return match make(api.clone(), self.clone(), of).await {
                 Ok(page) => document(Some(&self), &page, true, StatusCode::OK),
                 Err(problem) => self.problem(&problem),
@@ -216,7 +216,7 @@ pub(super) fn problem(caller: Option<&ApiCaller>, problem: &Problem) -> Response
     let visit = caller.map(|caller| PageVisit {
         caller: caller.clone(),
         at: "",
-        goes_on: false,
+        is_stream: false,
     });
     document(visit.as_ref(), &page, false, status)
 }

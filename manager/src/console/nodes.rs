@@ -227,7 +227,7 @@ fn one(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
             role,
             id: id.clone(),
         });
-        api.tallies.look(|board| {
+        api.counters.look(|board| {
             let mut pasts = keys.iter().map(|key| board.past_of(key, span.into()));
             pasts.find(|past| !past.is_empty())
         })
@@ -273,7 +273,7 @@ fn counters(id: &str, counted: &NodeCounters, (span, past): (PastSpan, &[Point<3
 
 fn of_former(api: &Api, node: &FormerMember, span: PastSpan) -> Markup {
     let past = api
-        .tallies
+        .counters
         .look(|board| board.past_of(&node.key, span.into()));
     html! {
         p { (badge(BadgeTone::Bad, "down")) " since " (text::time(node.since_ms.unsigned_abs())) }

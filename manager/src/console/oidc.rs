@@ -39,18 +39,18 @@ pub(super) async fn begin(
     further: Result<Query<OidcLoginParams>, Problem>,
 ) -> Response {
     let Query(further) = further.unwrap_or(Query(OidcLoginParams::default()));
-    let begun = async {
+    let started = async {
         let to = super::account::here(&further.to);
         Ok::<_, Problem>(way(&api)?.begin(to).await?)
     };
-    match begun.await {
-        Ok(begun) => {
+    match started.await {
+        Ok(started) => {
             let life = LOGIN_TIMEOUT.as_secs();
             let cookie = format!(
                 "{COOKIE}={}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={life}",
-                begun.browser
+                started.browser
             );
-            with_cookie(see(&begun.url), &cookie)
+            with_cookie(see(&started.url), &cookie)
         }
         Err(problem) => layout::problem(None, &problem),
     }

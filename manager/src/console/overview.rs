@@ -52,7 +52,7 @@ pub(super) async fn show(
                 ..JobQuery::default()
             };
             let jobs = api_jobs::list(State(api.clone()), Query(wanted)).await?.0;
-            let past = api.tallies.look(|board| board.past(span.into()));
+            let past = api.counters.look(|board| board.past(span.into()));
             Ok(ConsolePage {
                 title: "Overview".to_owned(),
                 actions: html! { @if visit.may(Role::Operator) { (action("/new/job", "Preheat images")) } },

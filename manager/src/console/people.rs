@@ -42,7 +42,7 @@ pub(super) async fn list(
             title: "Users".to_owned(),
             actions: action("/new/user", "Create an account"),
             filters: asked.filters(FILTERS),
-            main: shown(&users, &asked.path()),
+            main: account_table(&users, &asked.path()),
             ..ConsolePage::default()
         })
     };
@@ -52,7 +52,7 @@ pub(super) async fn list(
     }
 }
 
-fn shown(users: &List<Account>, path: &str) -> Markup {
+fn account_table(users: &List<Account>, path: &str) -> Markup {
     let columns = [
         ConsoleColumn::Text("Name"),
         ConsoleColumn::Text("Role"),

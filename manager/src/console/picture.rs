@@ -36,13 +36,13 @@ pub(super) fn bar(name: &str, parts: &[BarPart]) -> Markup {
         sum += u128::from(*value);
         pieces.push((at, from, place(sum) - from));
     }
-    let said = parts.iter().zip(&shares);
-    let said = said.map(|(part, share)| format!("{} {share} %", part.name));
-    let said = said.collect::<Vec<_>>().join(", ");
+    let summaries = parts.iter().zip(&shares);
+    let summaries = summaries.map(|(part, share)| format!("{} {share} %", part.name));
+    let summaries = summaries.collect::<Vec<_>>().join(", ");
     html! {
         figure {
             figcaption { (name) }
-            svg.bar role="img" aria-label={ (name) ": " (said) } viewBox={ "0 0 " (WIDTH) " 24" }
+            svg.bar role="img" aria-label={ (name) ": " (summaries) } viewBox={ "0 0 " (WIDTH) " 24" }
                 preserveAspectRatio="none" {
                 rect.empty width=(WIDTH) height="24" {}
                 @for (at, from, width) in pieces {
@@ -261,10 +261,10 @@ fn tally(squares: &[Square]) -> String {
     let states = ["done", "running", "waiting", "failed", "cancelled"];
     let counts = states.map(|state| (state, count(state)));
     let counts = counts.iter().filter(|(_, count)| *count > 0);
-    let said: Vec<_> = counts
+    let summaries: Vec<_> = counts
         .map(|(state, count)| format!("{count} {state}"))
         .collect();
-    format!("{} of {} nodes", said.join(", "), squares.len())
+    format!("{} of {} nodes", summaries.join(", "), squares.len())
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub(super) struct ListQuery<T> {
     /// The query for the API, for one page of the list.
     pub(super) which: T,
     at: String,
-    said: Vec<(String, String)>,
+    parameters: Vec<(String, String)>,
 }
 
 /// A filter of a list.
@@ -41,25 +41,29 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for ListQue
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let query = parts.uri.query().unwrap_or_default();
-        let said: Vec<_> = form_urlencoded::parse(query.as_bytes())
+        let parameters: Vec<_> = form_urlencoded::parse(query.as_bytes())
             .into_owned()
             .filter(|(name, value)| !value.is_empty() && name != "limit")
             .collect();
         let at = parts.uri.path().to_owned();
-        let mut asked = said.clone();
+        let mut asked = parameters.clone();
         asked.push(("limit".to_owned(), ROWS.to_string()));
         let uri = address(&at, &asked).parse();
         parts.uri = uri.map_err(|_| Problem::bad_request("the address is too long"))?;
         let Query(which) = Query::from_request_parts(parts, state).await?;
-        Ok(Self { which, at, said })
+        Ok(Self {
+            which,
+            at,
+            parameters,
+        })
     }
 }
 
 impl<T> ListQuery<T> {
     /// The address of the first page of this search.
     pub(super) fn path(&self) -> String {
-        let said = self.said.iter().filter(|(name, _)| name != "after");
-        address(&self.at, said)
+        let parameters = self.parameters.iter().filter(|(name, _)| name != "after");
+        address(&self.at, parameters)
     }
 
     /// The filters in one row, filled in with the current search.
@@ -67,16 +71,16 @@ impl<T> ListQuery<T> {
         html! {
             form.filters method="get" action=(self.at) role="search" {
                 @for Filter { name, label, kind } in fields {
-                    @let said = self.said(name);
+                    @let parameters = self.parameters(name);
                     div {
                         label for=(name) { (label) }
                         @match kind {
-                            FilterKind::Text(example) => { input id=(name) name=(name) maxlength="512" value=(said) placeholder=(example); }
+                            FilterKind::Text(example) => { input id=(name) name=(name) maxlength="512" value=(parameters) placeholder=(example); }
                             FilterKind::OneOf(choices) => {
                                 select id=(name) name=(name) {
                                     option value="" { "any" }
                                     @for choice in *choices {
-                                        option value=(choice) selected[*choice == said] { (choice) }
+                                        option value=(choice) selected[*choice == parameters] { (choice) }
                                     }
                                 }
                             }
@@ -91,24 +95,25 @@ impl<T> ListQuery<T> {
 
     /// Whether a filter is set, so that an empty list does not mean that there are no items.
     pub(super) fn is_narrowed(&self) -> bool {
-        self.said.iter().any(|(name, _)| name != "after")
+        self.parameters.iter().any(|(name, _)| name != "after")
     }
 
     /// Whether this is the first page of the list.
     pub(super) fn is_first(&self) -> bool {
-        self.said("after").is_empty()
+        self.parameters("after").is_empty()
     }
 
-    fn said(&self, field: &str) -> &str {
-        let mut said = self.said.iter();
-        said.find(|(name, _)| name == field)
+    fn parameters(&self, field: &str) -> &str {
+        let mut parameters = self.parameters.iter();
+        parameters
+            .find(|(name, _)| name == field)
             .map_or("", |(_, value)| value)
     }
 }
 
-fn address<'a>(at: &str, said: impl IntoIterator<Item = &'a (String, String)>) -> String {
+fn address<'a>(at: &str, parameters: impl IntoIterator<Item = &'a (String, String)>) -> String {
     let mut query = form_urlencoded::Serializer::new(String::new());
-    query.extend_pairs(said.into_iter().map(|(name, value)| (name, value)));
+    query.extend_pairs(parameters.into_iter().map(|(name, value)| (name, value)));
     match query.finish() {
         query if query.is_empty() => at.to_owned(),
         query => format!("{at}?{query}"),

@@ -17,8 +17,8 @@ pub(super) async fn show(
 ) -> Response {
     let visit = PageVisit::new(caller, "/settings", &HeaderMap::new());
     let database = api.database.name();
-    let told = members::configuration(State(api)).await.0;
-    let between = match told.insecure {
+    let published = members::configuration(State(api)).await.0;
+    let between = match published.insecure {
         true => "plain text: [identity] insecure = true",
         false => "mutual TLS 1.3",
     };
@@ -27,9 +27,9 @@ pub(super) async fn show(
         main: html! {
             p { "Settings are in files and the environment of each process; " code { "darner config check" } " tells what is wrong with them." }
             dl.facts {
-                div { dt { "Configuration told to members" } dd { (told.version) } }
-                div { dt { "Schedulers in it" } dd { (told.schedulers) } }
-                div { dt { "Seeds in it" } dd { (told.seeds) } }
+                div { dt { "Configuration told to members" } dd { (published.version) } }
+                div { dt { "Schedulers in it" } dd { (published.schedulers) } }
+                div { dt { "Seeds in it" } dd { (published.seeds) } }
                 div { dt { "Between processes" } dd { (between) } }
                 div { dt { "Database" } dd { (database) } }
                 div { dt { "Version" } dd { (env!("CARGO_PKG_VERSION")) } }

@@ -269,7 +269,7 @@ async fn a_degraded_node_is_marked_with_what_to_do() {
         part: "runtime".to_owned(),
         reason: "containerd reads no host files".to_owned(),
     };
-    scene.api.tallies.report_shortcomings(key, vec![lacking]);
+    scene.api.counters.report_shortcomings(key, vec![lacking]);
     let browser = Browser::of(&scene, "viewer").await;
     for uri in ["/nodes", "/nodes/node", "/"] {
         let page = browser.page(uri).await;
@@ -630,12 +630,12 @@ async fn a_node_that_vanished_stays_in_the_list_and_is_marked() {
         id: id.parse().unwrap(),
     };
     for node in ["m", "n"] {
-        scene.api.tallies.report(key(node), Default::default());
+        scene.api.counters.report(key(node), Default::default());
     }
     scene.api.members.deregister(key("m"));
     scene
         .api
-        .tallies
+        .counters
         .step(crate::users::now(), &scene.api.members);
     let browser = Browser::of(&scene, "viewer").await;
     for (page, told) in [

@@ -79,12 +79,12 @@ pub(super) fn short(digest: &str) -> &str {
 pub(super) fn time(ms: u64) -> Markup {
     let now = crate::users::now().unsigned_abs();
     let seconds = now.abs_diff(ms) / 1000;
-    let shown = match ms > now {
+    let relative = match ms > now {
         true => format!("in {}", duration(seconds)),
         false => format!("{} ago", duration(seconds)),
     };
     let (written, exact) = exactly(ms);
-    html! { time datetime=(written) title=(exact) { (shown) } }
+    html! { time datetime=(written) title=(exact) { (relative) } }
 }
 
 /// A unix time in ms, to the second.

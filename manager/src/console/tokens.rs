@@ -43,14 +43,14 @@ pub(super) async fn list(
         Ok(tokens) => visit.page(&ConsolePage {
             title: "Tokens".to_owned(),
             actions: action("/new/token", "Create a token"),
-            main: shown(&visit, &tokens.0),
+            main: token_table(&visit, &tokens.0),
             ..ConsolePage::default()
         }),
         Err(problem) => visit.problem(&problem),
     }
 }
 
-fn shown(visit: &PageVisit, tokens: &List<TokenInfo>) -> Markup {
+fn token_table(visit: &PageVisit, tokens: &List<TokenInfo>) -> Markup {
     let columns = [
         ConsoleColumn::Text("Token"),
         ConsoleColumn::Text("Account"),

@@ -129,7 +129,7 @@ fn charts(api: &Api, mut upstreams: Vec<UpstreamInfo>, span: PastSpan) -> Markup
         let registry = upstream.registry.parse().ok()?;
         let look =
             |board: &crate::figures::CounterBoard| board.past_of_registry(&registry, span.into());
-        Some((&upstream.registry, api.tallies.look(look)))
+        Some((&upstream.registry, api.counters.look(look)))
     });
     html! {
         h2 { "Traffic" }

@@ -77,7 +77,7 @@ impl DatabaseError {
         let Self::Failed { source, .. } = self else {
             return false;
         };
-        let said = source.as_database_error();
-        said.is_some_and(sqlx::error::DatabaseError::is_unique_violation)
+        let reported = source.as_database_error();
+        reported.is_some_and(sqlx::error::DatabaseError::is_unique_violation)
     }
 }

@@ -36,7 +36,7 @@ pub struct MembersWriter {
     part: HealthPart,
     failing: bool,
     /// A statement has failed, here or in another task: test the database before trusting it.
-    doubted: bool,
+    needs_probe: bool,
 }
 
 impl MembersWriter {
@@ -48,7 +48,7 @@ impl MembersWriter {
             remembered,
             part,
             failing: false,
-            doubted: false,
+            needs_probe: false,
         }
     }
 
@@ -61,12 +61,12 @@ impl MembersWriter {
         shutdown: ProcessShutdown,
     ) {
         let cancelled = shutdown.cancellation();
-        let kept = cancelled.run_until_cancelled(async {
+        let finished = cancelled.run_until_cancelled(async {
             served.run_until_cancelled(self.follow(&members)).await;
             self.write(&members).await;
             self.database.close().await;
         });
-        if kept.await.is_none() {
+        if finished.await.is_none() {
             tracing::warn!(
                 "the process ended before the last changes were written to the database"
             );
@@ -85,7 +85,7 @@ impl MembersWriter {
             };
             tokio::select! {
                 _ = changes.changed() => {}
-                () = self.database.failure() => self.doubted = true,
+                () = self.database.failure() => self.needs_probe = true,
                 // No member changed, but keep-alives have.
                 () = sleep(pause) => {}
             }
@@ -120,7 +120,7 @@ impl MembersWriter {
         if self.failing || self.database.shortcoming().await.is_some() {
             self.database.improve().await?;
         }
-        if self.doubted {
+        if self.needs_probe {
             self.database.probe_write().await?;
         }
         let wanted = members.snapshot();
@@ -136,7 +136,7 @@ impl MembersWriter {
             let name = self.database.name();
             tracing::info!(name, "database works again");
         }
-        (self.failing, self.doubted) = (false, false);
+        (self.failing, self.needs_probe) = (false, false);
         match self.database.shortcoming().await {
             Some(shortcoming) => self.part.degraded(shortcoming),
             None => self.part.ready(),
@@ -152,7 +152,7 @@ impl MembersWriter {
                 "the database cannot be used; the manager runs from memory"
             );
         }
-        (self.failing, self.doubted) = (true, true);
+        (self.failing, self.needs_probe) = (true, true);
         self.part.degraded(error);
         false
     }

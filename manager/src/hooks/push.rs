@@ -51,12 +51,12 @@ impl RegistryKind {
     /// # Errors
     /// It is not a notification of this kind.
     pub fn pushes(self, body: &[u8]) -> Result<Vec<Push>, Invalid> {
-        let told: Value = serde_json::from_slice(body)
+        let notification: Value = serde_json::from_slice(body)
             .map_err(|error| Invalid::new("body", format!("is no JSON: {error}")))?;
         let mut pushes = match self {
-            Self::Harbor => harbor(&told),
-            Self::Distribution => distribution(&told),
-            Self::Github => github(&told),
+            Self::Harbor => harbor(&notification),
+            Self::Distribution => distribution(&notification),
+            Self::Github => github(&notification),
         }?;
         pushes.sort();
         pushes.dedup();
@@ -74,11 +74,11 @@ impl std::str::FromStr for RegistryKind {
     }
 }
 
-fn harbor(told: &Value) -> Result<Vec<Push>, Invalid> {
-    let kind = text(told, "/type");
+fn harbor(notification: &Value) -> Result<Vec<Push>, Invalid> {
+    let kind = text(notification, "/type");
     let data = match kind {
-        "PUSH_ARTIFACT" => &told["event_data"],
-        "harbor.artifact.pushed" => &told["data"],
+        "PUSH_ARTIFACT" => &notification["event_data"],
+        "harbor.artifact.pushed" => &notification["data"],
         "" => return Err(Invalid::new("body", "has no type")),
         _ => return Ok(Vec::new()),
     };
@@ -89,8 +89,8 @@ fn harbor(told: &Value) -> Result<Vec<Push>, Invalid> {
     Ok(pushes.collect())
 }
 
-fn distribution(told: &Value) -> Result<Vec<Push>, Invalid> {
-    let events = list(told, "/events")?.iter().take(MAX_PUSHES);
+fn distribution(notification: &Value) -> Result<Vec<Push>, Invalid> {
+    let events = list(notification, "/events")?.iter().take(MAX_PUSHES);
     let pushes = events.filter(|event| text(event, "/action") == "push");
     let pushes = pushes.filter_map(|event| {
         push(
@@ -102,19 +102,19 @@ fn distribution(told: &Value) -> Result<Vec<Push>, Invalid> {
     Ok(pushes.collect())
 }
 
-fn github(told: &Value) -> Result<Vec<Push>, Invalid> {
+fn github(notification: &Value) -> Result<Vec<Push>, Invalid> {
     let package = ["package", "registry_package"]
         .into_iter()
-        .map(|name| &told[name])
+        .map(|name| &notification[name])
         .find(|package| package.is_object());
     let Some(package) = package else {
         // GitHub's "ping" event, which tests the connection.
-        return match told["zen"].is_string() {
+        return match notification["zen"].is_string() {
             true => Ok(Vec::new()),
             false => Err(Invalid::new("body", "tells of no package")),
         };
     };
-    let published = ["published", "updated"].contains(&text(told, "/action"));
+    let published = ["published", "updated"].contains(&text(notification, "/action"));
     let kind = text(package, "/package_type");
     if !published || !kind.eq_ignore_ascii_case("container") {
         return Ok(Vec::new());

@@ -86,30 +86,30 @@ mod tests {
     #[test]
     fn a_secret_authenticates_as_it_is() {
         for kind in [RegistryKind::Harbor, RegistryKind::Distribution] {
-            let kept = StoredSecret::of(kind, "s3cret");
-            assert_ne!(kept.0, b"s3cret");
+            let stored = StoredSecret::of(kind, "s3cret");
+            assert_ne!(stored.0, b"s3cret");
             for good in ["s3cret", "Bearer s3cret"] {
-                assert!(kept.authenticates(kind, &headers("authorization", good), b""));
+                assert!(stored.authenticates(kind, &headers("authorization", good), b""));
             }
             for bad in ["", "s3cre", "Basic s3cret", "Bearer"] {
-                assert!(!kept.authenticates(kind, &headers("authorization", bad), b""));
+                assert!(!stored.authenticates(kind, &headers("authorization", bad), b""));
             }
-            assert!(!kept.authenticates(kind, &HeaderMap::new(), b""));
+            assert!(!stored.authenticates(kind, &HeaderMap::new(), b""));
         }
     }
 
     /// The example from GitHub's documentation.
     #[test]
     fn a_body_is_signed() {
-        let kept = StoredSecret::of(RegistryKind::Github, "It's a Secret to Everybody");
+        let stored = StoredSecret::of(RegistryKind::Github, "It's a Secret to Everybody");
         let signature = "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17";
         let given = headers(SIGNATURE, signature);
-        assert!(kept.authenticates(RegistryKind::Github, &given, b"Hello, World!"));
-        assert!(!kept.authenticates(RegistryKind::Github, &given, b"Hello, World?"));
+        assert!(stored.authenticates(RegistryKind::Github, &given, b"Hello, World!"));
+        assert!(!stored.authenticates(RegistryKind::Github, &given, b"Hello, World?"));
         let other = StoredSecret::of(RegistryKind::Github, "another");
         assert!(!other.authenticates(RegistryKind::Github, &given, b"Hello, World!"));
         for bad in ["", "sha256=", "sha256=zz", "sha1=757107"] {
-            assert!(!kept.authenticates(
+            assert!(!stored.authenticates(
                 RegistryKind::Github,
                 &headers(SIGNATURE, bad),
                 b"Hello, World!"

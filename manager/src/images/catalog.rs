@@ -240,15 +240,15 @@ impl Catalog {
             self.by_name.insert((source.clone(), image.key), id);
         }
         let known = image.names.entry(source.clone()).or_default();
-        for told in tags {
+        for reported in tags {
             let new = CatalogTagTarget {
-                named: told.named,
-                checked_ms: told.checked_ms,
+                named: reported.named,
+                checked_ms: reported.checked_ms,
             };
-            let is_full = known.len() >= MAX_TAGS && !known.contains_key(&told.tag);
+            let is_full = known.len() >= MAX_TAGS && !known.contains_key(&reported.tag);
             if !is_full {
-                later(known.entry(told.tag.clone()).or_insert(new), new);
-                let key = (source.clone(), told.tag.clone());
+                later(known.entry(reported.tag.clone()).or_insert(new), new);
+                let key = (source.clone(), reported.tag.clone());
                 later(self.tags.entry(key).or_insert(new), new);
             }
         }

@@ -349,14 +349,14 @@ impl Job {
 
     /// Notes the digest that a node found for an image. The first one decides for all nodes;
     /// returns `false` for a different one.
-    pub fn learn(&mut self, image: u32, told: &Digest) -> bool {
+    pub fn learn(&mut self, image: u32, reported: &Digest) -> bool {
         let at = usize::try_from(image).unwrap_or(usize::MAX);
         if at >= self.images.len() {
             return true;
         }
         self.digests.resize(self.images.len(), None);
-        let told = told.to_string();
-        *self.digests[at].get_or_insert_with(|| told.clone()) == told
+        let reported = reported.to_string();
+        *self.digests[at].get_or_insert_with(|| reported.clone()) == reported
     }
 
     /// The name of an item's image or file, without secrets.

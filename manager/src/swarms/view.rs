@@ -54,14 +54,14 @@ impl SwarmsView {
     /// Merges the answers `told`. `before` is an earlier view and its age.
     pub fn of(
         schedulers: usize,
-        told: Vec<SchedulerReply>,
+        replies: Vec<SchedulerReply>,
         before: Option<(Duration, &Self)>,
     ) -> Self {
-        let answering = told.len();
-        let tasks = told.iter().map(|one| u64::from(one.tasks)).sum();
+        let answering = replies.len();
+        let tasks = replies.iter().map(|one| u64::from(one.tasks)).sum();
         let mut views: BTreeMap<TaskId, TaskView> = BTreeMap::new();
         let mut links: BTreeMap<(HostId, HostId), u32> = BTreeMap::new();
-        for one in told {
+        for one in replies {
             for view in one.views {
                 // A task that moves between schedulers is known to both.
                 let known = views.get(&view.task);
@@ -100,10 +100,10 @@ impl RunningTaskDetails {
     /// Finds the task, if any scheduler knows it.
     pub fn of(
         id: &TaskId,
-        told: Vec<SchedulerReply>,
+        replies: Vec<SchedulerReply>,
         before: Option<(Duration, &Self)>,
     ) -> Option<Self> {
-        let views = told.into_iter().flat_map(|one| one.views);
+        let views = replies.into_iter().flat_map(|one| one.views);
         let views = views.filter(|view| view.task == *id);
         let view = views.max_by_key(|view| view.participants)?;
         let mut rates = BTreeMap::new();

@@ -277,8 +277,8 @@ pub async fn begin(
     account: &Name,
 ) -> Result<NewSession, DatabaseError> {
     let mut step = database.begin().await?;
-    let begun = insert_session(&mut step, account).await;
-    let session = begun.map_err(|error| database.failed(error))?;
+    let started = insert_session(&mut step, account).await;
+    let session = started.map_err(|error| database.failed(error))?;
     step.commit(database).await?;
     Ok(session)
 }

@@ -58,7 +58,7 @@ pub async fn begin(
     pending: &PendingLogin,
 ) -> Result<(), DatabaseError> {
     let mut step = database.begin().await?;
-    let begun = async {
+    let started = async {
         let sql = "DELETE FROM oidc_login WHERE expires < $1 OR state NOT IN
             (SELECT state FROM oidc_login ORDER BY expires DESC LIMIT $2)";
         sqlx::query(sql)
@@ -78,7 +78,7 @@ pub async fn begin(
         .execute(&mut *step)
         .await
     };
-    begun.await.map_err(|error| database.failed(error))?;
+    started.await.map_err(|error| database.failed(error))?;
     step.commit(database).await
 }
 

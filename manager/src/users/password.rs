@@ -67,16 +67,16 @@ impl PasswordHasher {
 
     /// Whether `password` matches the hash `kept`. Without a hash the answer is `false` after the
     /// same time.
-    pub async fn verify(&self, password: &Secret, kept: Option<String>) -> bool {
-        let exists = kept.is_some();
-        let kept = kept.unwrap_or_else(|| self.nobody.to_string());
+    pub async fn verify(&self, password: &Secret, stored: Option<String>) -> bool {
+        let exists = stored.is_some();
+        let stored = stored.unwrap_or_else(|| self.nobody.to_string());
         let password = password.clone();
         if letters(&password) > MAX_LENGTH {
             return false;
         }
-        let matches = self.work(move || match PasswordHash::new(&kept) {
-            Ok(kept) => argon2().is_ok_and(|argon2| {
-                let tried = argon2.verify_password(password.reveal().as_bytes(), &kept);
+        let matches = self.work(move || match PasswordHash::new(&stored) {
+            Ok(stored) => argon2().is_ok_and(|argon2| {
+                let tried = argon2.verify_password(password.reveal().as_bytes(), &stored);
                 tried.is_ok()
             }),
             Err(_) => false,
@@ -130,8 +130,8 @@ mod tests {
             let password = Secret::new(password);
             let hashed = passwords.hash(&password).await;
             assert_eq!(hashed.is_ok(), fits);
-            if let Ok(kept) = hashed {
-                assert!(passwords.verify(&password, Some(kept)).await);
+            if let Ok(stored) = hashed {
+                assert!(passwords.verify(&password, Some(stored)).await);
             }
         }
     }

@@ -47,14 +47,14 @@ async fn get(scene: &ApiFixture, uri: &str) -> Value {
 #[tokio::test]
 async fn the_overview_adds_up_what_nodes_count() {
     let scene = ApiFixture::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
-    let tallies = &scene.api.tallies;
-    tallies.report(key("m", MemberRole::Mirror), reported_figures(60, 0));
-    tallies.report(key("seed", MemberRole::Seed), reported_figures(20, 20));
+    let counters = &scene.api.counters;
+    counters.report(key("m", MemberRole::Mirror), reported_figures(60, 0));
+    counters.report(key("seed", MemberRole::Seed), reported_figures(20, 20));
     let lacking = Shortcoming {
         part: "runtime".to_owned(),
         reason: "no host file".to_owned(),
     };
-    tallies.report_shortcomings(key("m", MemberRole::Mirror), vec![lacking]);
+    counters.report_shortcomings(key("m", MemberRole::Mirror), vec![lacking]);
     let overview = get(&scene, "/api/v1/overview").await;
     let part = |key: &str| overview[key].clone();
     assert_eq!((part("mirrors"), part("seeds")), (json!(1), json!(1)));
@@ -128,10 +128,10 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
     let s = key("s", MemberRole::Scheduler);
     let step = |at: i64| {
         let members = scene.api.members.clone();
-        scene.api.tallies.step(at, &members);
+        scene.api.counters.step(at, &members);
     };
     for member in [&m, &n, &s] {
-        scene.api.tallies.report(member.clone(), failing(0));
+        scene.api.counters.report(member.clone(), failing(0));
     }
     let now = crate::users::now();
     step(now);
@@ -139,7 +139,7 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
     let well = overview().await;
     assert_eq!((&well["health"], &well["gone"]), (&json!("ok"), &json!([])));
 
-    scene.api.tallies.report(m.clone(), failing(3));
+    scene.api.counters.report(m.clone(), failing(3));
     step(now);
     let told = overview().await;
     assert_eq!(told["health"], "degraded");
@@ -161,7 +161,7 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
     assert!(error["message"] == "it rains" && error["node"] == "m");
 
     // One node shuts down, the other vanishes.
-    scene.api.tallies.stops(&n);
+    scene.api.counters.stops(&n);
     scene.api.members.deregister(n);
     scene.api.members.deregister(m);
     step(now);
@@ -251,7 +251,7 @@ async fn changes_are_streamed_and_streams_are_limited() {
     assert_eq!((name.as_str(), &first["running"]), ("overview", &json!(0)));
     scene
         .api
-        .tallies
+        .counters
         .report(key("m", MemberRole::Mirror), reported_figures(1, 0));
     let (_, second) = heard.next().await.unwrap();
     assert_eq!(second["running"], 1);

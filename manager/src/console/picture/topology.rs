@@ -42,7 +42,7 @@ pub(in crate::console) fn topology(
 
 fn drawn(name: &str, nodes: &[TopologyNode], links: &[TopologyLink]) -> Markup {
     let places = places(nodes);
-    let said = format!("{name}: {} nodes, {} links", nodes.len(), links.len());
+    let summary = format!("{name}: {} nodes, {} links", nodes.len(), links.len());
     let lines: String = links
         .iter()
         .filter_map(|link| {
@@ -56,7 +56,7 @@ fn drawn(name: &str, nodes: &[TopologyNode], links: &[TopologyLink]) -> Markup {
     html! {
         figure {
             figcaption { (name) }
-            svg.topology role="img" aria-label=(said) viewBox={ "0 0 " (SIDE) " " (SIDE) } {
+            svg.topology role="img" aria-label=(summary) viewBox={ "0 0 " (SIDE) " " (SIDE) } {
                 path.link d=(lines) {}
                 @for node in nodes {
                     @if let Some((x, y)) = places.get(&*node.name) {
