@@ -70,8 +70,7 @@ fn token_table(visit: &PageVisit, tokens: &List<TokenInfo>) -> Markup {
             danger(visit, &revoke, "Revoke", &token.label),
         ]
     });
-    let empty =
-        html! { "With a token, programs such as CI jobs use the API and the command line as you." };
+    let empty = html! { "With a token, programs such as CI jobs use the API and the command line as you. " a href="/new/token" { "Create one" } "." };
     html! {
         (table("Tokens for programs", columns, rows, &empty))
         (layout::further("/tokens", tokens.next.as_deref()))
