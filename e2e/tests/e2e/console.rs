@@ -26,11 +26,11 @@ const MIRRORS: usize = 4;
 const NODES: usize = MIRRORS + 1;
 /// Pictures in the documentation, with their heights.
 const DOCUMENTED: &[(&str, u64)] = &[
-    ("overview", 1180),
+    ("overview", 1220),
     ("image", 800),
-    ("task", 800),
-    ("swarm", 800),
-    ("registries", 640),
+    ("task", 720),
+    ("swarm", 770),
+    ("registries", 760),
 ];
 const PAGES: &[&str] = &[
     "/",
@@ -453,19 +453,24 @@ async fn accessible(browser: &mut Browser, axe: &str, page: &str) -> Result<()> 
 async fn fits(browser: &mut Browser, page: &str) -> Result<()> {
     for width in [320, 375, 1280] {
         resize(browser, width, 900).await?;
-        let fits = "[document.documentElement, ...document.querySelectorAll('.scroll')].every((one) => one.scrollWidth <= one.clientWidth)";
-        check(browser, &format!("{page} fits {width} px"), fits).await?;
+        let too_wide = "[document.documentElement, ...document.querySelectorAll('.scroll')].filter((one) => one.scrollWidth > one.clientWidth).map((one) => one.ariaLabel ?? 'the page').join()";
+        let too_wide = browser.evaluate(too_wide).await?;
+        ensure!(
+            too_wide == "",
+            "{page} at {width} px: {too_wide} is too wide"
+        );
     }
     Ok(())
 }
 
 async fn look_at_every_page(browser: &mut Browser, site: &str, others: &[&str]) -> Result<()> {
     let axe = axe()?;
+    let mut too_wide = Vec::new();
     for colours in ["light", "dark"] {
         prefer(browser, colours).await?;
         for page in PAGES.iter().chain(others) {
             browser.open(&format!("{site}{page}")).await?;
-            fits(browser, page).await?;
+            too_wide.extend(fits(browser, page).await.err().map(|why| why.to_string()));
             accessible(browser, &axe, &format!("{page} ({colours})")).await?;
             if colours == "light" {
                 let name = page.trim_matches('/').replace('/', "-");
@@ -473,6 +478,7 @@ async fn look_at_every_page(browser: &mut Browser, site: &str, others: &[&str]) 
             }
         }
     }
+    ensure!(too_wide.is_empty(), "{too_wide:#?}");
     Ok(())
 }
 
@@ -576,21 +582,14 @@ fn the_console_works_end_to_end_in_a_browser() {
     });
 }
 
-/// The registry's rate limit, and what the health line says when it is used up.
+/// What is left of the registry's rate limit, and when it resets.
 async fn watch_a_rate_limit(
     browser: &mut Browser,
     site: &str,
     client: &TestClient,
     upstream: &TestUpstream,
 ) -> Result<()> {
-    let limit = |left| {
-        upstream.clear_rules();
-        upstream.rule(InjectionRule::new("/v2/", InjectedFault::Quota(left)));
-    };
-    limit(0);
-    client.get("test/tiny/manifests/missing").await?;
-    health_is(browser, site, "Degraded", "is used up until").await?;
-    limit(76);
+    upstream.rule(InjectionRule::new("/v2/", InjectedFault::Quota(76)));
     client.pull(&upstream.images.middle).await?;
     health_is(browser, site, "OK", "").await?;
     browser.open(&format!("{site}/upstreams")).await?;
@@ -661,6 +660,12 @@ fn the_console_shows_registries_and_nodes_that_fail() {
         let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         watch_a_rate_limit(&mut browser, &site, &client, &upstream).await?;
         watch_an_outage(&mut browser, &site, &client, &mut upstream).await?;
+
+        // Last of what needs the registry: nodes now back off from it for a minute.
+        upstream.clear_rules();
+        upstream.rule(InjectionRule::new("/v2/", InjectedFault::Quota(0)));
+        client.get("test/tiny/manifests/missing").await?;
+        health_is(&mut browser, &site, "Degraded", "limits requests").await?;
 
         cluster.mirrors[0].kill()?;
         health_is(&mut browser, &site, "Degraded", "mirror-1 is down").await?;

@@ -66,9 +66,9 @@ fn main(lines: &List<AuditLine>, path: &str) -> Markup {
     let rows = lines.items.iter().map(|line| {
         [
             html! { (line.action) },
-            html! { (line.object) },
+            html! { div.long { (line.object) } },
             html! { (line.actor) },
-            html! { (line.detail) },
+            html! { div.long { (line.detail) } },
             text::exact_time(line.at_ms.unsigned_abs()),
         ]
     });
