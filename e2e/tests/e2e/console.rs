@@ -513,11 +513,8 @@ async fn without_scripts(browser: &mut Browser, site: &str) -> Result<()> {
             json!({ "value": true }),
         )
         .await?;
-    let text = text_of(browser, &format!("{site}/nodes")).await?;
-    ensure!(
-        text.contains("seed-1") && text.contains("mirror-1"),
-        "{text}"
-    );
+    let text = text_of(browser, &format!("{site}/nodes"), "seed-1").await?;
+    ensure!(text.contains("mirror-1"), "{text}");
     let state = "As of when the page was loaded";
     ensure!(text.contains(state), "{text}");
     browser
@@ -529,15 +526,16 @@ async fn without_scripts(browser: &mut Browser, site: &str) -> Result<()> {
     Ok(())
 }
 
-/// The text of a page on which no script runs, not even the test's.
-async fn text_of(browser: &mut Browser, url: &str) -> Result<String> {
+/// The text of a page on which no script runs, not even the test's. The browser closes the tags of a page that is
+/// still loading, so this waits for `last`, a text near its end.
+async fn text_of(browser: &mut Browser, url: &str, last: &str) -> Result<String> {
     browser.call("Page.navigate", json!({ "url": url })).await?;
     let text = wait::until("the page without scripts", async || {
         let tree = browser.call("DOM.getDocument", json!({})).await.ok()?;
         let outer = json!({ "nodeId": tree["root"]["nodeId"] });
         let html = browser.call("DOM.getOuterHTML", outer).await.ok()?;
         let html = html["outerHTML"].as_str()?;
-        html.contains("</main>").then(|| html.to_owned())
+        html.contains(last).then(|| html.to_owned())
     });
     text.await
 }
