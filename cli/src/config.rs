@@ -7,13 +7,14 @@ use std::process::ExitCode;
 use clap::{Subcommand, ValueEnum};
 use darner_proto::id::Role as Member;
 use darner_service::access::check_directory;
-use darner_service::config::{self, ProcessCommand, StartFault};
+use darner_service::config::{self, ProcessCommand, SettingFault, StartFault};
 use darner_service::directory::Directory;
 use darner_service::identity::ProcessIdentity;
 use darner_service::listener::try_bind;
 use darner_service::settings::Settings;
+use serde_json::json;
 
-use crate::run::{self, RoleArgs};
+use crate::run::{self, OutputFormat, RoleArgs};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigCommand {
@@ -37,6 +38,9 @@ struct Check {
     command: ConfigRoleArg,
     #[command(flatten)]
     args: RoleArgs,
+    /// Output format
+    #[arg(long, short, value_name = "FORM", default_value = "text")]
+    output: OutputFormat,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -48,20 +52,44 @@ enum ConfigRoleArg {
 }
 
 impl ConfigCommand {
-    /// Prints success to standard output, or the faults to standard error.
+    /// As text, faults go to standard error.
     pub(crate) fn run(self) -> ExitCode {
-        let ConfigSubcommand::Check(Check { command, args }) = self.what;
+        let ConfigSubcommand::Check(Check {
+            command,
+            args,
+            output,
+        }) = self.what;
         let command = match command {
             ConfigRoleArg::Up => ProcessCommand::Up,
             ConfigRoleArg::Mirror => ProcessCommand::Mirror,
             ConfigRoleArg::Scheduler => ProcessCommand::Scheduler,
             ConfigRoleArg::Manager => ProcessCommand::Manager,
         };
-        match run::startable_settings(command, args) {
-            Ok(_) => run::result(format_args!("nothing is wrong with these settings\n")),
-            Err(status) => status,
-        }
+        let checked = run::check_start(command, args);
+        let printed = match (output, &checked) {
+            (OutputFormat::Text, Ok(())) => {
+                run::result(format_args!("nothing is wrong with these settings\n"))
+            }
+            (OutputFormat::Text, Err(error)) => {
+                run::say(format_args!("{error}"));
+                ExitCode::SUCCESS
+            }
+            (OutputFormat::Json, _) => {
+                let faults = checked
+                    .as_ref()
+                    .err()
+                    .into_iter()
+                    .flat_map(|error| &error.faults);
+                let faults: Vec<_> = faults.map(fault_as_json).collect();
+                run::result(format_args!("{}\n", json!({ "faults": faults })))
+            }
+        };
+        checked.map_or(ExitCode::from(run::USAGE), |()| printed)
     }
+}
+
+fn fault_as_json(fault: &SettingFault) -> serde_json::Value {
+    json!({ "origin": fault.origin.to_string(), "setting": fault.setting, "message": fault.message })
 }
 
 /// An address that cannot be bound.

@@ -30,7 +30,7 @@ mod tls;
 mod upstreams;
 
 use crate::pull::PullImageName;
-use crate::run::{self, RoleArgs};
+use crate::run::{self, OutputFormat, RoleArgs};
 use crate::setup::prove::{self, MirrorProbeError};
 use crate::setup::{HostRoot, RuntimeFamily};
 use crate::up::reachable;
@@ -41,16 +41,16 @@ use finding::{Finding, Level};
     after_help = "Exit status: 0 nothing is broken, 1 something is, 2 wrong usage or settings."
 )]
 pub(crate) struct Doctor {
-    /// What runs here, or is to run here
+    /// The command that runs the mirror on this host
     #[arg(default_value = "up")]
     role: DoctorRoleArg,
-    /// An image that has to come through, such as a private one; may be repeated [default:
+    /// An image to test the pull with, such as a private one; may be repeated [default:
     /// hello-world of Docker Hub]
     #[arg(long, value_name = "IMAGE")]
     image: Vec<PullImageName>,
-    /// How the findings are told
+    /// Output format
     #[arg(long, short, value_name = "FORM", default_value = "text")]
-    output: Output,
+    output: OutputFormat,
     /// Ask no registry
     #[arg(long)]
     offline: bool,
@@ -67,12 +67,6 @@ enum DoctorRoleArg {
     Mirror,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Output {
-    Text,
-    Json,
-}
-
 /// Runs the checks and prints the findings.
 pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     let command = match doctor.role {
@@ -85,8 +79,8 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     };
     let findings = doctor.look(command, &settings).await;
     let text = match doctor.output {
-        Output::Text => findings.iter().map(Finding::to_string).collect(),
-        Output::Json => format!("{}\n", finding::json(&findings)),
+        OutputFormat::Text => findings.iter().map(Finding::to_string).collect(),
+        OutputFormat::Json => format!("{}\n", finding::json(&findings)),
     };
     let shown = run::result(format_args!("{text}"));
     let broken = findings

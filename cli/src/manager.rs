@@ -1,6 +1,5 @@
 //! `darner manager`: runs the manager (membership and API), or backs up its database.
 
-use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -9,10 +8,11 @@ use darner_manager::database::DatabaseLocation;
 use darner_manager::database::backup::backup;
 use darner_manager::server::ManagerInstance;
 use darner_service::config::ProcessCommand;
+use serde_json::json;
 
 mod authority;
 
-use crate::run::{self, RoleArgs, RoleProcess};
+use crate::run::{self, OutputFormat, RoleArgs, RoleProcess};
 
 // What to run, or what to do with the manager's data.
 #[derive(Debug, clap::Args)]
@@ -33,6 +33,9 @@ enum ManagerSubcommand {
         /// The copy; this file must not exist yet
         #[arg(value_name = "FILE")]
         to: PathBuf,
+        /// Output format
+        #[arg(long, short, value_name = "FORM", default_value = "text")]
+        output: OutputFormat,
     },
     /// Create, list and remove join tokens
     #[command(subcommand)]
@@ -47,7 +50,11 @@ enum ManagerSubcommand {
 pub(crate) async fn run(manage: Manage) -> ExitCode {
     match manage.task {
         None => serve(manage.run).await,
-        Some(ManagerSubcommand::Backup { settings, to }) => copy(settings, to).await,
+        Some(ManagerSubcommand::Backup {
+            settings,
+            to,
+            output,
+        }) => copy(settings, to, output).await,
         Some(ManagerSubcommand::Token(token)) => authority::token(token).await,
         Some(ManagerSubcommand::Revoke(revoke)) => authority::revoke(revoke).await,
         Some(ManagerSubcommand::RotateAuthority(rotate)) => authority::rotate(rotate).await,
@@ -83,16 +90,19 @@ pub(crate) fn print_setup_link(manager: &ManagerInstance) {
     }
 }
 
-async fn copy(args: RoleArgs, to: PathBuf) -> ExitCode {
+async fn copy(args: RoleArgs, to: PathBuf, output: OutputFormat) -> ExitCode {
     let settings = match run::settings(ProcessCommand::Manager, args) {
         Ok(settings) => settings,
         Err(ended) => return ended,
     };
     match backup(&DatabaseLocation::of(&settings), &to).await {
-        Ok(bytes) => {
-            let _ = writeln!(std::io::stdout(), "{}: {bytes} bytes", to.display());
-            ExitCode::SUCCESS
-        }
+        Ok(bytes) => match output {
+            OutputFormat::Text => run::result(format_args!("{}: {bytes} bytes\n", to.display())),
+            OutputFormat::Json => {
+                let copy = json!({ "file": to.to_string_lossy(), "bytes": bytes });
+                run::result(format_args!("{copy}\n"))
+            }
+        },
         Err(error) => {
             run::say(format_args!("error: {:#}", anyhow::Error::from(error)));
             ExitCode::FAILURE

@@ -14,10 +14,11 @@ use darner_proto::digest::Digest;
 use futures_util::stream;
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::{StatusCode, Url};
+use serde_json::json;
 
 use crate::get::{GetError, blocking, path, progress::FileProgress, shown};
 use crate::pull::client::parse_mirror;
-use crate::run::{result, say};
+use crate::run::{OutputFormat, result, say};
 
 /// Read and sent at once.
 const CHUNK: usize = 1 << 20;
@@ -41,12 +42,15 @@ pub(crate) struct PutArgs {
     /// The mirror that receives it
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = parse_mirror)]
     via: Box<Url>,
+    /// Output format
+    #[arg(long, short, value_name = "FORM", default_value = "text")]
+    output: OutputFormat,
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     match ttl.as_secs() {
-        0 => Err("less than a second is no time".to_owned()),
+        0 => Err("must be at least one second".to_owned()),
         _ => Ok(ttl),
     }
 }
@@ -54,7 +58,13 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 /// Uploads the file and returns the exit status.
 pub(crate) async fn run(args: PutArgs) -> ExitCode {
     match put(&args).await {
-        Ok(digest) => result(format_args!("{digest}\n")),
+        Ok(digest) => match args.output {
+            OutputFormat::Text => result(format_args!("{digest}\n")),
+            OutputFormat::Json => result(format_args!(
+                "{}\n",
+                json!({ "digest": digest.to_string() })
+            )),
+        },
         Err(error) => {
             say(format_args!("error: {}", error.in_full()));
             ExitCode::from(error.exit_status())

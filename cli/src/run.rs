@@ -27,7 +27,15 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::config::start_faults;
 
 /// Wrong usage or settings.
-const USAGE: u8 = 2;
+pub(crate) const USAGE: u8 = 2;
+
+/// The values of `--output` for commands that do not use the manager's API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum OutputFormat {
+    #[value(alias = "table")]
+    Text,
+    Json,
+}
 /// As shells report a process that SIGINT ended.
 pub(crate) const INTERRUPTED: u8 = 130;
 /// Short, because a process that failed to start has no clients.
@@ -49,10 +57,10 @@ pub(crate) struct RoleArgs {
     /// runs by itself]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// What is logged, such as info or info,darner_mirror=debug
+    /// Log filter, such as info or info,darner_mirror=debug
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
-    /// How long what is being served may go on after SIGINT or SIGTERM [default: 30s]
+    /// How long running requests may continue after SIGINT or SIGTERM [default: 30s]
     #[arg(long, value_name = "TIME")]
     grace: Option<String>,
     /// Any setting, such as registry.listen=127.0.0.1:5000, which the variable
@@ -346,13 +354,13 @@ pub(crate) fn settings(
     load(command, &args.sources(), |_| Vec::new())
 }
 
-/// Like [`settings`], but also reports faults that would prevent a start.
-pub(crate) fn startable_settings(
+/// Finds the faults in the settings, and those that would prevent a start.
+pub(crate) fn check_start(
     command: config::ProcessCommand,
     args: RoleArgs,
-) -> Result<Settings, ExitCode> {
+) -> Result<(), config::ConfigError> {
     let start = |settings: &_| start_faults(command, settings);
-    load(command, &args.sources(), start)
+    config::check(command, &args.sources(), start).map(drop)
 }
 
 fn load(

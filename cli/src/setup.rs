@@ -25,7 +25,6 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::ValueEnum;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::RegistryName;
 use darner_service::telemetry::with_causes;
@@ -54,7 +53,7 @@ mod tests;
 pub(crate) mod watch;
 
 use crate::pull::PullImageName;
-use crate::run::{result, say};
+use crate::run::{OutputFormat, result, say};
 use error::SetupError;
 use report::SetupReport;
 use runtimes::RuntimeChoice;
@@ -136,7 +135,7 @@ pub(crate) struct TeardownArgs {
 
 #[derive(Debug, clap::Args)]
 struct SetupRunArgs {
-    /// The runtimes to configure
+    /// The container runtimes
     #[arg(default_value = "all")]
     runtime: Vec<RuntimeChoice>,
     /// Show the changes without making them
@@ -144,18 +143,12 @@ struct SetupRunArgs {
     dry_run: bool,
     /// Output format
     #[arg(long, short, value_name = "FORM", default_value = "text")]
-    output: SetupOutputFormat,
+    output: OutputFormat,
     /// The host's root directory. For another directory than /, such as an image that is being
-    /// built, runtimes are neither asked for their version nor reloaded, and nothing is tested
+    /// built, runtimes are neither asked for their version nor reloaded, and `setup` tests no pull
     /// without --probe
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum SetupOutputFormat {
-    Text,
-    Json,
 }
 
 pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
@@ -229,12 +222,12 @@ impl SetupRunArgs {
     }
 }
 
-fn tell(output: SetupOutputFormat, done: Result<SetupReport, SetupError>) -> ExitCode {
+fn tell(output: OutputFormat, done: Result<SetupReport, SetupError>) -> ExitCode {
     match done {
         Ok(report) => {
             let shown = match output {
-                SetupOutputFormat::Text => result(format_args!("{report}")),
-                SetupOutputFormat::Json => result(format_args!("{}\n", report.json())),
+                OutputFormat::Text => result(format_args!("{report}")),
+                OutputFormat::Json => result(format_args!("{}\n", report.json())),
             };
             if let Some(refused) = report.refusal() {
                 say(format_args!(

@@ -24,9 +24,9 @@ use crate::run::{self, say};
 pub(crate) struct SimulateArgs {
     #[command(flatten)]
     scenario: SimScenario,
-    /// Form of the result
+    /// Output format
     #[arg(long, short, value_enum, default_value = "table")]
-    output: Output,
+    output: SimulateOutputFormat,
     /// Draw the share of nodes that are done over time into this file
     #[arg(long, value_name = "FILE.svg")]
     plot: Option<PathBuf>,
@@ -34,7 +34,7 @@ pub(crate) struct SimulateArgs {
 
 /// How a result is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Output {
+enum SimulateOutputFormat {
     Table,
     Json,
 }
@@ -61,8 +61,8 @@ pub(crate) fn run(args: &SimulateArgs) -> ExitCode {
 
 fn show(args: &SimulateArgs, report: &SimReport) -> anyhow::Result<()> {
     match args.output {
-        Output::Table => run::show(format_args!("{report}")),
-        Output::Json => {
+        SimulateOutputFormat::Table => run::show(format_args!("{report}")),
+        SimulateOutputFormat::Json => {
             let json = serde_json::to_string_pretty(report)?;
             run::show(format_args!("{json}\n"))
         }

@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
-use clap::ValueEnum;
 use darner_proto::digest::Digest;
 use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
@@ -16,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::pull::progress::{FOREIGN, PullEvent, PullObserver};
 use crate::pull::{self, PlatformChoice, PullImageName, PullPlatform, Pulled, client};
-use crate::run::{result, say, temporary_directory};
+use crate::run::{OutputFormat, result, say, temporary_directory};
 
 /// A scheduler answers within a second, but gets several requests at once.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,14 +43,7 @@ pub(crate) struct VerifyArgs {
     all_platforms: bool,
     /// Output format
     #[arg(long, short = 'o', value_name = "FORMAT", default_value = "text")]
-    output: VerifyOutputFormat,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum VerifyOutputFormat {
-    #[value(alias = "table")]
-    Text,
-    Json,
+    output: OutputFormat,
 }
 
 /// Verifies the image and prints the report.
@@ -82,8 +74,8 @@ pub(crate) async fn run(args: VerifyArgs) -> ExitCode {
             let mut report = observer.into_report(&args.image, &pulled, started.elapsed());
             report.ask_for_holders(&args.via).await;
             match args.output {
-                VerifyOutputFormat::Text => result(format_args!("{report}")),
-                VerifyOutputFormat::Json => result(format_args!("{}\n", report.json())),
+                OutputFormat::Text => result(format_args!("{report}")),
+                OutputFormat::Json => result(format_args!("{}\n", report.json())),
             }
         }
         Err(error) => {

@@ -64,7 +64,7 @@ pub struct SimScenario {
     /// A client on every node reads its layers from the first byte on
     #[arg(long)]
     pub(crate) in_order: bool,
-    /// Nodes start at random moments within this time [default: all at once]
+    /// Nodes start at random moments within this time
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = fault::parse_time)]
     pub(crate) join: Duration,
     /// A fault, from the list below; may be given several times

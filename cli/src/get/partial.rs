@@ -209,7 +209,7 @@ impl PartialGetFile {
             opened = options.open(&beside.path);
             scratch = Some(made);
         }
-        let file = opened.map_err(GetError::file(&beside.path, "opened"))?;
+        let file = opened.map_err(GetError::file(&output, "written to"))?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(GetError::InUse(output)),

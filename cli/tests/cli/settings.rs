@@ -51,6 +51,29 @@ fn every_error_is_reported_with_its_location() {
 }
 
 #[test]
+fn config_check_lists_faults_as_json() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("up.toml");
+    let check = |text: &str, status| {
+        fs::write(&file, text).unwrap();
+        let mut darner = darner(directory.path());
+        let check = darner.args(["config", "check", "up", "-o", "json", "--config"]);
+        let output = check.arg(&file).assert().code(status).stderr("");
+        serde_json::from_slice::<serde_json::Value>(&output.get_output().stdout).unwrap()
+    };
+    assert_eq!(check("", 0), serde_json::json!({ "faults": [] }));
+    let fault = serde_json::json!({
+        "origin": format!("{}:2", file.display()),
+        "setting": "[store] data_dir",
+        "message": "no such setting in this section; data_dir belongs at the top level",
+    });
+    assert_eq!(
+        check("[store]\ndata_dir = \"data\"\n", 2),
+        serde_json::json!({ "faults": [fault] })
+    );
+}
+
+#[test]
 fn roles_refuse_plain_text_unless_configured() {
     let state = tempfile::tempdir().unwrap();
     for role in ["scheduler", "mirror"] {

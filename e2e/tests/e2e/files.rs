@@ -319,6 +319,11 @@ fn a_file_put_on_one_node_can_be_read_on_another() {
         put.arg("--via").arg(cluster.mirrors[0].url("registry")?);
         let digest = printed(&run(put).await?);
         ensure!(digest == Digest::sha256(&bytes).to_string(), "{digest}");
+        let mut put = darner::command()?;
+        put.args(["put", "-o", "json"]).arg(&source);
+        put.arg("--via").arg(cluster.mirrors[0].url("registry")?);
+        let json: serde_json::Value = serde_json::from_str(&printed(&run(put).await?))?;
+        ensure!(json["digest"] == digest, "{json}");
         for node in cluster.mirrors.iter().chain(&cluster.seeds) {
             let output = scene.path(format!("got-{}", node.name()));
             run(get(node, &digest, &output)?).await?;

@@ -124,10 +124,12 @@ fn a_backup_of_a_running_manager_can_be_restored() {
         std::fs::create_dir(&data)?;
         let copy = data.join("manager.db");
         let mut command = darner::command()?;
-        command.args(["manager", "backup", "--config"]);
+        command.args(["manager", "backup", "-o", "json", "--config"]);
         command.arg(scene.path("manager.toml")).arg(&copy);
         let copied = command.output()?;
         ensure!(copied.status.success(), "{copied:?}");
+        let json: serde_json::Value = serde_json::from_slice(&copied.stdout)?;
+        ensure!(json["bytes"] == copy.metadata()?.len(), "{json}");
         manager.stop().await?;
 
         let other = Darner::start(scene, "copy", "manager", &settings(scene, "copy")).await?;

@@ -157,6 +157,9 @@ impl SettingsReader {
             _ => self.alike(section, key),
         };
         let message = match suggestion {
+            Some(meant) if meant == key && matches!(origin, SettingOrigin::File { .. }) => {
+                format!("no such setting in this section; {key} belongs at the top level")
+            }
             Some(meant) => format!("no such setting; did you mean {}?", spelled(&meant, origin)),
             None => "no such setting".to_owned(),
         };
