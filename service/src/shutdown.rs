@@ -6,6 +6,7 @@
 //! outlives the process part that started it.
 
 use std::future::Future;
+use std::pin::Pin;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -30,10 +31,10 @@ impl ProcessShutdown {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        tokio::spawn(
-            self.tracker
-                .track_future(TraceParent::current().scope(task)),
-        )
+        // Boxed, because tokio's code for a task is otherwise compiled again for each caller's future.
+        let task: Pin<Box<dyn Future<Output = F::Output> + Send>> = Box::pin(task);
+        let task = TraceParent::current().scope(task);
+        tokio::spawn(self.tracker.track_future(task))
     }
 
     /// Completes once the process accepts no new work, and from then on at once.

@@ -1,0 +1,167 @@
+//! `darner`: one program for every part of the cluster. Each subcommand has a file of its own; what
+//! the roles do is in their crates, and only put together here.
+//!
+//! Exit status: 0 done, 1 failed, 2 wrong usage or settings, 3 the cluster is unhealthy, 4 not
+//! reachable, 5 denied, 6 something would change, 130 interrupted (a role: a second time).
+
+use std::pin::Pin;
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+
+mod cluster;
+mod completion;
+mod config;
+mod demo;
+mod doctor;
+mod get;
+mod made;
+mod manager;
+mod manual;
+mod mirror;
+mod pull;
+mod put;
+mod run;
+mod scheduler;
+mod setup;
+mod simulate;
+mod up;
+mod verify;
+
+/// A peer-to-peer pull-through mirror for OCI registries: each layer leaves the registry once per
+/// cluster
+#[derive(Debug, Parser)]
+#[command(
+    version,
+    arg_required_else_help = true,
+    subcommand_required = true,
+    after_help = "To start: `darner up` runs a mirror, and `sudo darner setup` makes container runtimes use it.\n\
+                  For the options of a command: `darner help COMMAND`.\n\n\
+                  Exit status: 0 done, 1 failed, 2 wrong usage or settings, 3 the cluster is unhealthy, \
+                  4 not reachable, 5 denied, 6 something would change, 130 interrupted."
+)]
+struct Cli {
+    #[command(subcommand)]
+    command: DarnerCommand,
+}
+
+// `defer` builds only the arguments of the subcommand that is run.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+enum DarnerCommand {
+    /// Run a complete mirror for this host, in one process
+    Up(run::RoleArgs),
+    /// Run a mirror, or a seed
+    Mirror(run::RoleArgs),
+    /// Run a scheduler, which tells nodes where to get each layer
+    Scheduler(run::RoleArgs),
+    /// Run the manager, which admits nodes and serves the console
+    Manager(manager::Manage),
+    /// Show how a small cluster on this machine pulls an image
+    Demo(demo::DemoArgs),
+    /// Pull an image through a mirror into an OCI image layout
+    Pull(pull::PullArgs),
+    /// Download a file through a mirror, from a URL or from the cluster
+    Get(Box<get::GetArgs>),
+    /// Put a file into the cluster
+    Put(put::PutArgs),
+    /// Read an image through a mirror, and show where each layer comes from
+    Verify(verify::VerifyArgs),
+    /// Simulate how fast a cluster of any size pulls an image
+    Simulate(simulate::SimulateArgs),
+    /// Configure this host's container runtimes to use its mirror
+    Setup(Box<setup::SetupArgs>),
+    /// Undo `darner setup`
+    Teardown(setup::TeardownArgs),
+    /// Find out why pulls on this host fail or bypass the mirror
+    Doctor(Box<doctor::Doctor>),
+    /// Log in to the manager
+    Login(cluster::LoginArgs),
+    #[command(flatten)]
+    Api(cluster::ClusterCommand),
+    /// Check settings without starting anything
+    Config(config::ConfigCommand),
+    /// Print the tab completion script for a shell
+    Completion(completion::CompletionArgs),
+    /// Print the completions of a command line, for those scripts
+    #[command(hide = true)]
+    Complete(completion::CompleteArgs),
+    /// Write a manual page for each command
+    #[command(hide = true)]
+    Manual(manual::Manual),
+}
+
+/// Raises the limit on open files: each connection and open blob needs one. The default of about a thousand protects
+/// programs that use `select`, which Darner does not.
+fn raise_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.map_or(MAX_FILES, |maximum| maximum.min(MAX_FILES));
+    if current.is_some_and(|current| current < wanted) {
+        let raised = Rlimit {
+            current: Some(wanted),
+            maximum,
+        };
+        // A lower limit works too: excess connections are refused.
+        let _ = setrlimit(Resource::Nofile, raised);
+    }
+}
+
+/// More than all that listeners and stores ever hold open.
+const MAX_FILES: u64 = 1 << 18;
+
+/// Runs the command that the process's arguments name.
+pub fn main() -> ExitCode {
+    let command = Cli::parse().command;
+    // With pages of 2 MiB an idle process holds a third more memory, mostly unused. Simulations use all of theirs.
+    if !matches!(command, DarnerCommand::Simulate(_)) {
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
+    // Memory holds clients' credentials: disable core dumps, and let only root attach.
+    let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+    raise_file_limit();
+    // Fails only if a provider is installed already, which cannot happen here.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+    {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            run::say(format_args!("error: no threads to run on: {error}"));
+            return ExitCode::FAILURE;
+        }
+    };
+    let status = runtime.block_on(run(command));
+    // Graceful shutdown is done. Do not wait for threads that hang in a system call.
+    runtime.shutdown_background();
+    status
+}
+
+/// Runs a command. The future is boxed, because the runtime would otherwise have a copy of each command's code for
+/// every way that it can block on one.
+fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
+    Box::pin(async {
+        match command {
+            DarnerCommand::Up(args) => up::run(args).await,
+            DarnerCommand::Mirror(args) => mirror::run(args).await,
+            DarnerCommand::Scheduler(args) => scheduler::run(args).await,
+            DarnerCommand::Manager(args) => manager::run(args).await,
+            DarnerCommand::Demo(args) => demo::run(args).await,
+            DarnerCommand::Pull(args) => run::interruptible(pull::run(args)).await,
+            DarnerCommand::Get(args) => run::interruptible(get::run(*args)).await,
+            DarnerCommand::Put(args) => put::run(args).await,
+            DarnerCommand::Verify(args) => verify::run(args).await,
+            DarnerCommand::Login(login) => login.run().await,
+            DarnerCommand::Api(command) => command.run().await,
+            DarnerCommand::Config(config) => config.run(),
+            DarnerCommand::Completion(completion) => completion.run(),
+            DarnerCommand::Complete(complete) => complete.run(),
+            DarnerCommand::Manual(manual) => manual.run(),
+            DarnerCommand::Simulate(args) => simulate::run(&args),
+            DarnerCommand::Doctor(args) => doctor::run(*args).await,
+            DarnerCommand::Setup(args) => setup::setup(*args).await,
+            DarnerCommand::Teardown(args) => setup::teardown(&args),
+        }
+    })
+}
