@@ -14,7 +14,7 @@ use darner_e2e::hub::{
     WEIGHTS,
 };
 use darner_e2e::image::TestBlob;
-use darner_e2e::operator::{ask, told};
+use darner_e2e::operator::{self, ask, told};
 use darner_e2e::preheating::{operated, sum};
 use darner_e2e::process::{finish, run};
 use darner_e2e::scene::{self, Scene};
@@ -347,6 +347,39 @@ fn a_model_is_preheated_on_every_node() {
             complete(&hub, download).await?;
         }
         Ok(())
+    });
+}
+
+#[test]
+fn a_gated_model_is_preheated_with_the_nodes_token() {
+    scene::run("models_preheat_gated", async |scene| {
+        let hub = ModelHub::start()?;
+        let upstream = TestUpstream::start(scene).await?;
+        let token = scene.path("hub.token");
+        std::fs::write(&token, TOKEN)?;
+        let settings = hub.known_to(up_settings(scene, &upstream)?);
+        let settings = settings.of_upstream("username", "darner");
+        let settings = settings.of_upstream("password_file", token.display().to_string());
+        let node = Darner::start(scene, "up", "up", &settings).await?;
+        operator::set_up(scene, &node)?;
+        let members = async || {
+            let nodes = told(scene, &["nodes"]).ok()?;
+            (nodes.as_array()?.len() == 2).then_some(())
+        };
+        wait::until("the node and its scheduler to be members", members).await?;
+        let job = told(scene, &["preheat", &format!("hf://{GATED}"), "--wait"])?;
+        ensure!(sum(&job, "bytes") == hub.size(), "{job}");
+        let file = format!(
+            "{}{PATH}/{GATED}/resolve/main/config.json",
+            node.url("registry")?
+        );
+        let client = reqwest::Client::builder().no_proxy().build()?;
+        let refused = client.get(file).send().await?;
+        ensure!(refused.status() == 401, "{refused:?}");
+        let mut download = snapshot(scene, &node, CLIENTS[1], GATED)?;
+        download.env("HF_TOKEN", TOKEN);
+        complete(&hub, download).await?;
+        hub.read_once()
     });
 }
 

@@ -29,6 +29,8 @@ use crate::sources::upstream::hub::listing::HubListing;
 #[derive(Debug)]
 pub(super) struct PreheatContent {
     pub(super) sources: Vec<ContentOrigin>,
+    /// The manifest of a branch on the hub. It is public even if the model is gated, and so may be in another store.
+    branch: Option<Digest>,
     pub(super) manifests: Vec<Digest>,
     pub(super) blobs: BTreeMap<Digest, u64>,
     pub(super) tasks: Downloads,
@@ -78,7 +80,7 @@ impl Preheater {
                 reference: Reference::Tag(TAG.parse().map_err(|_| PreheatError::Manifest)?),
             };
             let mut wanted = Box::pin(self.image(&commit, None, None)).await?;
-            wanted.manifests.insert(0, found.digest);
+            wanted.branch = Some(found.digest);
             return Ok(wanted);
         }
         let mut manifests = vec![found.digest];
@@ -102,6 +104,7 @@ impl Preheater {
             .map_or(&self.tasks, PrivatePreheatReader::tasks);
         Ok(PreheatContent {
             sources: vec![source.clone().into()],
+            branch: None,
             manifests,
             blobs,
             tasks: tasks.clone(),
@@ -137,6 +140,7 @@ impl Preheater {
         };
         Ok(PreheatContent {
             sources,
+            branch: None,
             manifests: Vec::new(),
             blobs,
             tasks: self.tasks.clone(),
@@ -240,7 +244,7 @@ impl PreheatContent {
             blobs: count(here.len()),
             total_blobs: count(self.blobs.len()),
             coming,
-            manifest: self.manifests.first().copied(),
+            manifest: self.branch.or(self.manifests.first().copied()),
         }
     }
 }
