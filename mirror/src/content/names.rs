@@ -45,7 +45,7 @@ pub(crate) use freshness::{STRETCHED_FOR, now_ms};
 use plan::{LookupPlan, LookupStep};
 use records::{RecordLifetimes, Records, StalenessLimit};
 
-use crate::cache::{LazyCache, expiring_cache};
+use crate::cache::LazyCache;
 use crate::content::store::ContentStore;
 use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::{Upstreams, written_type};
@@ -127,7 +127,7 @@ impl Resolver {
                 swarm: swarm.clone(),
                 peers,
                 flights: Flights::new(shutdown),
-                missing: expiring_cache(MISSING, MISSING_FOR),
+                missing: LazyCache::expiring(MISSING, MISSING_FOR),
                 out_of_order: outage_probe::out_of_order(),
                 started: Instant::now(),
                 shutdown: shutdown.clone(),

@@ -33,12 +33,11 @@ use darner_service::listener;
 use darner_service::settings::RouteTo;
 use darner_service::shutdown::ProcessShutdown;
 use hyper::body::Incoming;
-use moka::future::Cache;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout_at};
 use url::Url;
 
-use crate::cache::{LazyCache, expiring_cache, lazy_cache};
+use crate::cache::LazyCache;
 use crate::content::access::grants::AccessStep;
 use crate::content::access::proof;
 use crate::content::names::LookupAnswer;
@@ -160,14 +159,12 @@ pub(crate) fn is_ours(path: &str) -> bool {
 impl Default for ModelsFront {
     fn default() -> Self {
         Self {
-            known: lazy_cache(|| {
-                let weight = |_: &_, known: &KnownRevision| {
-                    u32::try_from(known.manifest.len()).unwrap_or(u32::MAX)
-                };
-                let cache = Cache::builder().max_capacity(MAX_KEPT).weigher(weight);
-                cache.time_to_live(KEPT_FOR).build()
-            }),
-            not_public: expiring_cache(10_000, NOT_PUBLIC_FOR),
+            known: LazyCache::sized(
+                MAX_KEPT,
+                |_, known: &KnownRevision| known.manifest.len(),
+                Some(KEPT_FOR),
+            ),
+            not_public: LazyCache::expiring(10_000, NOT_PUBLIC_FOR),
         }
     }
 }

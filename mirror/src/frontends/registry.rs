@@ -48,7 +48,7 @@ use darner_service::shutdown::ProcessShutdown;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use crate::cache::expiring_cache;
+use crate::cache::LazyCache;
 use crate::content::access::RandomKeyError;
 use crate::content::blocked::Blocklist;
 use crate::content::downloads::Downloads;
@@ -200,7 +200,7 @@ impl RegistryListener {
             files,
             on_this_machine: address.ip().is_loopback(),
             tls,
-            not_public: expiring_cache(NOT_PUBLIC, NOT_PUBLIC_FOR),
+            not_public: LazyCache::expiring(NOT_PUBLIC, NOT_PUBLIC_FOR),
             models: ModelsFront::default(),
         };
         Ok(Self {

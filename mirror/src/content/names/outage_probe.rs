@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::Resolver;
 use super::answer::LookupAnswer;
 use super::freshness::{self, PUBLIC_FOR, RecordFreshness, STRETCHED_FOR};
-use crate::cache::{LazyCache, expiring_cache};
+use crate::cache::LazyCache;
 
 /// A registry that has just answered also answers the probe quickly, unless it has an outage.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,7 +25,7 @@ const MAX_OUT_OF_ORDER: u64 = 1000;
 pub(super) type RegistryOutages = LazyCache<RegistryName, ()>;
 
 pub(super) fn out_of_order() -> RegistryOutages {
-    expiring_cache(MAX_OUT_OF_ORDER, OUT_OF_ORDER_FOR)
+    LazyCache::expiring(MAX_OUT_OF_ORDER, OUT_OF_ORDER_FOR)
 }
 
 impl Resolver {
@@ -58,14 +58,14 @@ impl Resolver {
         let refused = async {
             let asked = upstream.lets_in(&witness.repository);
             if timeout(PROBE_TIMEOUT, asked).await == Ok(true) {
-                return None;
+                return Err(());
             }
             tracing::warn!(%registry, %source, %witness, "the registry refuses access to public repositories, and is taken for out of order");
-            Some(())
+            Ok(())
         };
         let out_of_order = &self.inner.out_of_order;
-        let refused = out_of_order.optionally_get_with(registry.clone(), refused);
-        refused.await.is_some()
+        let refused = out_of_order.try_get_with(registry.clone(), refused);
+        refused.await.is_ok()
     }
 }
 

@@ -17,7 +17,7 @@ use tokio_rustls::TlsAcceptor;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::cache::{LazyCache, expiring_cache};
+use crate::cache::LazyCache;
 
 /// Host names with cached certificates; issuing one takes a millisecond.
 const KEPT: u64 = 1024;
@@ -80,7 +80,7 @@ impl Interceptor {
             key: KeyPair::generate()?,
             authority,
             permitted,
-            made: expiring_cache(KEPT, KEPT_FOR),
+            made: LazyCache::expiring(KEPT, KEPT_FOR),
         }));
         // Detects a key that does not belong to the certificate.
         interceptor.config("probe.invalid")?;
@@ -94,7 +94,7 @@ impl Interceptor {
 
     /// Accepts TLS connections as `host`.
     pub(super) async fn acceptor(&self, host: &str) -> Result<TlsAcceptor, InterceptError> {
-        if let Some(made) = self.0.made.get(host).await {
+        if let Some(made) = self.0.made.get(&host.to_owned()).await {
             return Ok(made.into());
         }
         let config = self.config(host)?;

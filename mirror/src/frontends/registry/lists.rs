@@ -6,13 +6,12 @@
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use darner_proto::name::Source;
-use moka::future::Cache;
 use tokio::time::Instant;
 
 use super::refusal::RegistryRefusal;
 use super::request::RequestedObject;
 use super::serve::{RegistryCall, RegistryFront, RegistryReply, STALE};
-use crate::cache::{LazyCache, lazy_cache};
+use crate::cache::LazyCache;
 
 /// Memory for all lists together.
 const MAX_HELD: u64 = 32 << 20;
@@ -40,15 +39,12 @@ pub(super) struct PublicListCache(LazyCache<ListKey, CachedList>);
 
 impl Default for PublicListCache {
     fn default() -> Self {
-        let weight = |key: &ListKey, cached: &CachedList| {
+        let size = |key: &ListKey, cached: &CachedList| {
             let names = key.path.len() + key.query.as_ref().map_or(0, String::len);
             // The headers and the cache entry take about 1 KiB.
-            u32::try_from(1024 + names + cached.list.len()).unwrap_or(u32::MAX)
+            1024 + names + cached.list.len()
         };
-        Self(lazy_cache(move || {
-            let lists = Cache::builder().weigher(weight).max_capacity(MAX_HELD);
-            lists.support_invalidation_closures().build()
-        }))
+        Self(LazyCache::sized(MAX_HELD, size, None))
     }
 }
 
@@ -56,12 +52,7 @@ impl PublicListCache {
     /// Drops the lists of a repository that is no longer public.
     pub(super) fn forget(&self, source: &Source) {
         let source = source.clone();
-        let forgotten = self
-            .0
-            .invalidate_entries_if(move |key, _| key.source == source);
-        if let Err(error) = forgotten {
-            tracing::error!(%error, "cannot drop cached lists");
-        }
+        self.0.invalidate_keys(move |key| key.source == source);
     }
 }
 

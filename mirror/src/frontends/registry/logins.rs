@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::refusal::{OciErrorCode, RegistryRefusal, refusal_of};
 use super::request;
-use crate::cache::{LazyCache, expiring_cache};
+use crate::cache::LazyCache;
 use crate::content::access::{RandomKeyError, is_basic};
 use crate::sources::upstream::{RegistryAccount, UpstreamErrorKind, Upstreams};
 
@@ -94,7 +94,7 @@ impl Logins {
             seal: seal.map_err(|Unspecified| RandomKeyError)?,
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             began: Instant::now(),
-            opened: expiring_cache(10_000, KEPT_FOR),
+            opened: LazyCache::expiring(10_000, KEPT_FOR),
         }))
     }
 

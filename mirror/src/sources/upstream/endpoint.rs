@@ -8,7 +8,6 @@ use darner_proto::name::{Reference, RepositoryName};
 use darner_service::telemetry::with_causes;
 use http::header::{ACCEPT, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use moka::future::Cache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -19,7 +18,7 @@ use super::health::EndpointHealth;
 use super::metrics::UpstreamRequestKind;
 use super::timeouts::UpstreamRetryPolicy;
 use super::{Access, FetchedManifest, ManifestHead};
-use crate::cache::{LazyCache, expiring_cache, lazy_cache};
+use crate::cache::LazyCache;
 
 /// Every form of a manifest that a client may want, so that upstream converts nothing.
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
@@ -55,15 +54,13 @@ impl Endpoint {
         Self {
             asker,
             health: Mutex::default(),
-            known: lazy_cache(|| {
-                let weight = |_: &_, manifest: &FetchedManifest| {
-                    u32::try_from(manifest.bytes.len()).unwrap_or(u32::MAX)
-                };
-                let cache = Cache::builder().max_capacity(MAX_READ).weigher(weight);
-                cache.time_to_live(READ_FOR).build()
-            }),
-            types: expiring_cache(MAX_TYPES, TYPES_FOR),
-            warnings: expiring_cache(MAX_WARNINGS, WARNED_FOR),
+            known: LazyCache::sized(
+                MAX_READ,
+                |_, manifest: &FetchedManifest| manifest.bytes.len(),
+                Some(READ_FOR),
+            ),
+            types: LazyCache::expiring(MAX_TYPES, TYPES_FOR),
+            warnings: LazyCache::expiring(MAX_WARNINGS, WARNED_FOR),
         }
     }
 

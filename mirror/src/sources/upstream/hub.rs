@@ -35,7 +35,7 @@ use url::Url;
 use super::answer::CONTENT_DIGEST;
 use super::sign_in::RegistryAccount;
 use super::{MAX_MANIFEST, Upstream};
-use crate::cache::{LazyCache, expiring_cache};
+use crate::cache::LazyCache;
 use listing::{HubListing, MANIFEST};
 
 /// The size of a file that is redirected to.
@@ -112,7 +112,7 @@ impl Hub {
         base.set_path(&format!("{place}/"));
         Some(Self {
             base,
-            known: expiring_cache(MAX_KEPT, KEPT_FOR),
+            known: LazyCache::expiring(MAX_KEPT, KEPT_FOR),
         })
     }
 
@@ -223,7 +223,7 @@ impl Hub {
         limit: Duration,
     ) -> Result<HubManifest, HubFailure> {
         let key = (name.to_owned(), caller.authorization.clone());
-        let place = self.known.get_with(key, async { Arc::default() }).await;
+        let place = self.known.get_or_default(key).await;
         let mut place = place.lock().await;
         let known = place.as_ref();
         if let Some(known) = known.filter(|known| known.made.elapsed() < limit) {

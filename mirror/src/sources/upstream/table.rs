@@ -17,7 +17,7 @@ use super::metrics::{PerRegistryMetrics, UpstreamMetrics};
 use super::setup::{Authorities, UpstreamSetup};
 use super::wildcard::Wildcard;
 use super::{MAX_PUBLIC, PUBLIC_FOR, RegistryClient};
-use crate::cache::expiring_cache;
+use crate::cache::LazyCache;
 
 /// The registries, and the operator's routes to other hosts.
 #[derive(Debug, Clone, Default)]
@@ -155,7 +155,7 @@ impl RegistryClientFactory {
             name: name.clone(),
             registry: endpoint(&setup)?,
             mirrors: mirrors.collect::<Result<_, _>>()?,
-            public: expiring_cache(MAX_PUBLIC, PUBLIC_FOR),
+            public: LazyCache::expiring(MAX_PUBLIC, PUBLIC_FOR),
             setup,
         })
     }

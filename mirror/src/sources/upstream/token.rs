@@ -6,14 +6,12 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_service::secret::Secret;
 use darner_service::telemetry::with_causes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method};
-use moka::Expiry;
-use moka::future::Cache;
 use reqwest::Request;
 use serde::Deserialize;
 use serde_json::Value;
@@ -29,7 +27,7 @@ use super::error::UpstreamFault;
 use super::metrics::UpstreamRequestKind;
 use super::sign_in::SignedIn;
 use super::wire::{RedirectTargetToken, RegistryTransport};
-use crate::cache::{LazyCache, expiring_cache, lazy_cache};
+use crate::cache::LazyCache;
 
 /// Repositories of one registry whose tokens are kept.
 const MAX_TOKENS: u64 = 10_000;
@@ -62,19 +60,6 @@ struct CachedAuthHeader {
     login: u64,
 }
 
-struct TokenExpiry;
-
-impl Expiry<TokenCacheKey, CachedAuthHeader> for TokenExpiry {
-    fn expire_after_create(
-        &self,
-        _: &TokenCacheKey,
-        grant: &CachedAuthHeader,
-        _: Instant,
-    ) -> Option<Duration> {
-        Some(grant.life)
-    }
-}
-
 /// The token cache of one registry.
 #[derive(Debug)]
 pub(super) struct Tokens {
@@ -92,12 +77,9 @@ impl Tokens {
     pub(super) fn new(keyring: Keyring, stop: CancellationToken) -> Self {
         Self {
             keyring,
-            cache: lazy_cache(|| {
-                let cache = Cache::builder().max_capacity(MAX_TOKENS);
-                cache.expire_after(TokenExpiry).build()
-            }),
-            guests: expiring_cache(MAX_TOKENS, DEFAULT_LIFE),
-            refused: expiring_cache(MAX_TOKENS, REFUSED_FOR),
+            cache: LazyCache::expiring_by(MAX_TOKENS, |grant: &CachedAuthHeader| grant.life),
+            guests: LazyCache::expiring(MAX_TOKENS, DEFAULT_LIFE),
+            refused: LazyCache::expiring(MAX_TOKENS, REFUSED_FOR),
             marks: RandomState::new(),
             stop,
         }
@@ -207,7 +189,7 @@ impl Tokens {
         challenge: &Challenge,
     ) -> Result<Option<HeaderValue>, UpstreamFault> {
         let grant = self.grant(wire, key, challenge);
-        let granted = self.cache.try_get_with_by_ref(key, grant).await;
+        let granted = self.cache.try_get_with(key.clone(), grant).await;
         match granted {
             Ok(grant) => Ok(Some(grant.header)),
             Err(fault) if matches!(*fault, UpstreamFault::NoCredentials) => Ok(None),
