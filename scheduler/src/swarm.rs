@@ -16,7 +16,8 @@
 //! - [`inventory`]: which node holds which content.
 //! - [`tasks`]: downloads and their participants.
 //! - [`leases`]: which node reads upstream.
-//! - [`parents`]: parent assignment, scored in [`selection`] and scheduled by [`turns`].
+//! - [`overlay`]: which nodes of a task are neighbours.
+//! - [`parents`]: sends children their neighbours as parents.
 //! - [`search`]: queries to nodes whose inventory is incomplete.
 //! - [`reputation`]: failure reports and bans.
 //! - [`numbers`]: compact ids for hosts and tasks.
@@ -27,12 +28,11 @@ mod hosts;
 mod inventory;
 mod leases;
 mod numbers;
+mod overlay;
 mod parents;
 mod reputation;
 mod search;
-mod selection;
 mod tasks;
-mod turns;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,10 +44,10 @@ use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
 use hosts::{ConnectedNode, Hosts};
 use inventory::HolderIndex;
 use numbers::Digests;
+use parents::ParentUpdates;
 use reputation::Reputation;
 use search::HolderSearches;
 use tasks::ScheduledTask;
-use turns::EvaluationSchedule;
 
 /// The interval between ticks, and so the resolution of all timers.
 pub const TICK: Duration = Duration::from_millis(100);
@@ -78,7 +78,7 @@ pub enum SchedulerEvent {
     Closed(SessionId),
     /// Messages wait this long in the driver's queue.
     Lagged(Duration),
-    /// No other event has arrived, and children are waiting for parent evaluation.
+    /// No other event has arrived, and children are waiting for their parents.
     Turn,
     /// Time has passed.
     Tick,
@@ -175,7 +175,7 @@ pub struct SchedulerState {
     numbers: Digests,
     searches: HolderSearches,
     reputation: Reputation,
-    turns: EvaluationSchedule,
+    updates: ParentUpdates,
     next_lease: u64,
     out: Vec<SchedulerAction>,
 }
@@ -195,7 +195,7 @@ impl SchedulerState {
             numbers: Digests::default(),
             searches: HolderSearches::default(),
             reputation: Reputation::default(),
-            turns: EvaluationSchedule::default(),
+            updates: ParentUpdates::default(),
             next_lease: options.first_lease,
             options,
             out: Vec::new(),
@@ -205,16 +205,15 @@ impl SchedulerState {
     /// Processes one event and returns the actions to carry out.
     pub fn apply(&mut self, now: Duration, event: SchedulerEvent) -> Vec<SchedulerAction> {
         self.now = self.now.max(now);
-        let is_tick = event == SchedulerEvent::Tick;
         match event {
             SchedulerEvent::Message(session, NodeMessage::Hello(host)) => self.hello(session, host),
-            SchedulerEvent::Message(session, message) => self.heard(session, message),
-            SchedulerEvent::Closed(session) => self.gone(session),
+            SchedulerEvent::Message(session, message) => self.handle_message(session, message),
+            SchedulerEvent::Closed(session) => self.remove_session(session),
             SchedulerEvent::Lagged(lag) => self.lag = self.lag.max(lag).min(MAX_LAG),
             SchedulerEvent::Turn => {}
             SchedulerEvent::Tick => self.tick(),
         }
-        self.run_evaluations(is_tick);
+        self.run_updates();
         std::mem::take(&mut self.out)
     }
 
@@ -223,9 +222,9 @@ impl SchedulerState {
         self.tasks.is_empty() && self.searches.is_empty()
     }
 
-    /// Whether children are waiting to be assigned parents or to be sent their new ones.
+    /// Whether children are waiting to be sent their parents.
     pub fn is_behind(&self) -> bool {
-        self.turns.is_behind()
+        !self.updates.is_empty()
     }
 
     pub fn census(&self) -> SchedulerTotals {
@@ -263,8 +262,8 @@ impl SchedulerState {
         }
         let reputation = &self.reputation;
         let number = self.hosts.number(&host.id, |one| reputation.knows(one));
-        let attendant = ConnectedNode::new(session, host, number, self.now);
-        self.hosts.insert(attendant);
+        let node = ConnectedNode::new(session, host, number, self.now);
+        self.hosts.insert(node);
         let scheduler = self.options.scheduler.clone();
         self.send(session, SchedulerMessage::Welcome { scheduler });
         if !self.members_changed() {
@@ -274,17 +273,20 @@ impl SchedulerState {
         self.ask_newcomer(session);
     }
 
-    fn heard(&mut self, session: SessionId, message: NodeMessage) {
+    fn handle_message(&mut self, session: SessionId, message: NodeMessage) {
         let now = self.now;
-        match self.hosts.get_mut(session).map(|node| node.heard(now)) {
+        match self
+            .hosts
+            .get_mut(session)
+            .map(|node| node.admit_message(now))
+        {
             None => return self.close(session, CloseReason::Protocol),
             Some(false) => return self.close(session, CloseReason::Flooding),
             Some(true) => {}
         }
         match message {
-            // `apply` handles Hello; a heartbeat only resets the keep-alive timer.
-            NodeMessage::Hello(_) | NodeMessage::Heartbeat => {}
-            NodeMessage::Load(load) => self.hosts.loaded(session, now, load),
+            // `apply` handles Hello; a heartbeat, with or without a load, only resets the keep-alive timer.
+            NodeMessage::Hello(_) | NodeMessage::Heartbeat | NodeMessage::Load(_) => {}
             NodeMessage::Inventory { keys, listed } => self.holds(session, &keys, listed),
             NodeMessage::Withdraw(keys) => self.withdrawn(session, &keys),
             NodeMessage::Join(join) => self.join(session, join),
@@ -302,8 +304,8 @@ impl SchedulerState {
         }
     }
 
-    fn gone(&mut self, session: SessionId) {
-        let Some(attendant) = self.hosts.remove(session) else {
+    fn remove_session(&mut self, session: SessionId) {
+        let Some(node) = self.hosts.remove(session) else {
             return;
         };
         self.searches.forget(session);
@@ -312,20 +314,18 @@ impl SchedulerState {
         let held = self
             .inventory
             .forget(session, |key| tasks.contains_key(key));
-        let part = self.numbers.of(attendant.tasks.iter().copied());
-        let serves = attendant.serves().iter().map(|(task, _)| *task);
-        let serves = self.numbers.of(serves);
-        for task in &serves {
-            self.parent_lost(task, attendant.number);
+        let part = self.numbers.of(node.tasks.iter().copied());
+        for task in part.iter().chain(&held) {
+            self.unlink(task, node.place);
         }
         for task in &part {
             self.drop_participant(task, session);
         }
-        for task in &attendant.leases {
+        for task in &node.leases {
             self.orphan(task, session);
         }
-        let mut touched: BTreeSet<_> = part.into_iter().chain(serves).chain(held).collect();
-        touched.extend(attendant.leases);
+        let mut touched: BTreeSet<_> = part.into_iter().chain(held).collect();
+        touched.extend(node.leases);
         for task in &touched {
             self.wait_for_return(task);
         }
@@ -338,7 +338,7 @@ impl SchedulerState {
     /// Ends a session from this side.
     fn close(&mut self, session: SessionId, reason: CloseReason) {
         self.out.push(SchedulerAction::Close(session, reason));
-        self.gone(session);
+        self.remove_session(session);
     }
 
     fn tick(&mut self) {
@@ -367,9 +367,13 @@ impl SchedulerState {
         }
         self.owners = owners;
         let message = SchedulerMessage::Members(self.owner_hosts());
-        let everybody: Vec<_> = self.hosts.sessions().collect();
-        for session in everybody {
+        let sessions: Vec<_> = self.hosts.sessions().collect();
+        for session in sessions {
             self.send(session, message.clone());
+        }
+        // The trusted signers have changed with the seeds.
+        for task in self.tasks.keys().copied().collect::<Vec<_>>() {
+            self.queue_all(&task);
         }
         true
     }

@@ -31,7 +31,7 @@ const PIECES: u32 = 2000;
 /// downloaded, excluding two bytes per piece.
 const PER_HOLDING: usize = 16;
 const PER_DOWNLOAD: usize = 300;
-const PER_CONTENT: usize = 2000;
+const PER_CONTENT: usize = 2400;
 
 struct Fleet {
     swarm: SchedulerState,

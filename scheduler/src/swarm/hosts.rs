@@ -1,6 +1,4 @@
-//! Connected nodes: keep-alives, message rate limits, load and throughput ([`rates`]), and repository owners.
-
-mod rates;
+//! Connected nodes: keep-alives, message rate limits and repository owners.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -9,11 +7,10 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId, Role, TaskId};
 use darner_proto::rendezvous;
-use darner_proto::scheduler::Load;
 
 use super::numbers::{HostNumber, NumberMap, TaskNumber};
+use super::overlay::OverlayNode;
 use super::{MAX_HOSTS, SessionId};
-use rates::{ClusterAverageRates, HostUploadRates};
 
 /// A node's base rate limit. It may fetch fifty small files a second, and sends four messages for each: join, progress,
 /// leave and inventory.
@@ -35,36 +32,30 @@ const MAX_NAMES: usize = 4 * MAX_HOSTS;
 pub(super) struct ConnectedNode {
     pub(super) host: Host,
     pub(super) number: HostNumber,
+    pub(super) place: OverlayNode,
     pub(super) since: Duration,
     session: SessionId,
-    last_heard: Duration,
+    last_message_at: Duration,
     /// Tasks it takes part in, ascending.
     pub(super) tasks: Vec<TaskNumber>,
     /// Tasks it holds a lease of.
     pub(super) leases: BTreeSet<TaskId>,
-    /// Its number of children in each task, sorted by task. Tasks without children are left out.
-    serves: Vec<(TaskNumber, u32)>,
-    /// The sum of `serves`.
-    pub(super) children: u32,
     /// The rate limiter's tokens, in thousandths of a message.
     allowance: u64,
-    pub(super) rates: HostUploadRates,
 }
 
 impl ConnectedNode {
     pub(super) fn new(session: SessionId, host: Host, number: HostNumber, now: Duration) -> Self {
         Self {
+            place: OverlayNode::new(&host, number),
             host,
             number,
             since: now,
             session,
-            last_heard: now,
+            last_message_at: now,
             tasks: Vec::new(),
             leases: BTreeSet::new(),
-            serves: Vec::new(),
-            children: 0,
             allowance: MESSAGE_BURST * 1000,
-            rates: HostUploadRates::default(),
         }
     }
 
@@ -73,9 +64,9 @@ impl ConnectedNode {
     }
 
     /// Records a message for the keep-alive and the rate limit. Returns `false` if the node exceeds the limit.
-    pub(super) fn heard(&mut self, now: Duration) -> bool {
+    pub(super) fn admit_message(&mut self, now: Duration) -> bool {
         let rate = MESSAGES_PER_SECOND + MESSAGES_PER_TASK * self.tasks.len() as u64;
-        let passed = now.saturating_sub(self.last_heard).as_micros();
+        let passed = now.saturating_sub(self.last_message_at).as_micros();
         // Messages per second times microseconds gives millionths of a message; tokens are thousandths.
         let earned = u64::try_from(passed)
             .unwrap_or(u64::MAX)
@@ -85,7 +76,7 @@ impl ConnectedNode {
             .allowance
             .saturating_add(earned)
             .min(MESSAGE_BURST * 1000);
-        self.last_heard = now;
+        self.last_message_at = now;
         match self.allowance.checked_sub(1000) {
             Some(left) => {
                 self.allowance = left;
@@ -106,36 +97,6 @@ impl ConnectedNode {
             self.tasks.remove(at);
         }
     }
-
-    pub(super) fn children_in(&self, task: TaskNumber) -> u32 {
-        self.place(task).map_or(0, |at| self.serves[at].1)
-    }
-
-    /// The tasks in which it is a parent, and its number of children in each.
-    pub(super) fn serves(&self) -> &[(TaskNumber, u32)] {
-        &self.serves
-    }
-
-    pub(super) fn child_gained(&mut self, task: TaskNumber) {
-        self.children += 1;
-        match self.place(task) {
-            Ok(at) => self.serves[at].1 += 1,
-            Err(at) => self.serves.insert(at, (task, 1)),
-        }
-    }
-
-    pub(super) fn child_lost(&mut self, task: TaskNumber) {
-        let Ok(at) = self.place(task) else { return };
-        self.children -= 1;
-        self.serves[at].1 -= 1;
-        if self.serves[at].1 == 0 {
-            self.serves.remove(at);
-        }
-    }
-
-    fn place(&self, task: TaskNumber) -> Result<usize, usize> {
-        self.serves.binary_search_by_key(&task, |(task, _)| *task)
-    }
 }
 
 /// All live sessions.
@@ -153,7 +114,6 @@ pub(super) struct Hosts {
     seeds: BTreeSet<Ranked>,
     mirrors: BTreeSet<Ranked>,
     unlisted: BTreeSet<SessionId>,
-    usual: ClusterAverageRates,
 }
 
 /// Sorts by rendezvous rank, which stays stable when other hosts join or leave.
@@ -170,18 +130,14 @@ impl Hosts {
     }
 
     pub(super) fn get_mut(&mut self, session: SessionId) -> Option<&mut ConnectedNode> {
-        of_session(&self.index, &mut self.slots, session)
+        let slot = self.index.get(&session)?;
+        self.slots.get_mut(*slot as usize)?.as_mut()
     }
 
     /// The live host of this number.
     pub(super) fn numbered(&self, number: HostNumber) -> Option<&ConnectedNode> {
         let slot = self.by_number.get(&number)?;
         self.slots.get(*slot as usize)?.as_ref()
-    }
-
-    pub(super) fn numbered_mut(&mut self, number: HostNumber) -> Option<&mut ConnectedNode> {
-        let slot = self.by_number.get(&number)?;
-        self.slots.get_mut(*slot as usize)?.as_mut()
     }
 
     pub(super) fn session_of(&self, id: &HostId) -> Option<SessionId> {
@@ -215,7 +171,7 @@ impl Hosts {
 
     /// Live sessions, in an order that is the same in every run.
     pub(super) fn sessions(&self) -> impl Iterator<Item = SessionId> + '_ {
-        self.live().map(|attendant| attendant.session)
+        self.live().map(|node| node.session)
     }
 
     fn live(&self) -> impl Iterator<Item = &ConnectedNode> {
@@ -240,11 +196,11 @@ impl Hosts {
             .collect()
     }
 
-    pub(super) fn insert(&mut self, attendant: ConnectedNode) {
-        let session = attendant.session;
-        self.by_id.insert(attendant.host.id.clone(), session);
-        self.of_role(attendant.host.role)
-            .insert(ranked(session, &attendant.host));
+    pub(super) fn insert(&mut self, node: ConnectedNode) {
+        let session = node.session;
+        self.by_id.insert(node.host.id.clone(), session);
+        self.of_role(node.host.role)
+            .insert(ranked(session, &node.host));
         self.unlisted.insert(session);
         let slot = match self.free.pop() {
             Some(slot) => slot,
@@ -255,20 +211,20 @@ impl Hosts {
             }
         };
         self.index.insert(session, slot);
-        self.by_number.insert(attendant.number, slot);
-        self.slots[slot as usize] = Some(attendant);
+        self.by_number.insert(node.number, slot);
+        self.slots[slot as usize] = Some(node);
     }
 
     pub(super) fn remove(&mut self, session: SessionId) -> Option<ConnectedNode> {
         let slot = self.index.remove(&session)?;
-        let attendant = self.slots[slot as usize].take()?;
+        let node = self.slots[slot as usize].take()?;
         self.free.push(slot);
-        self.by_id.remove(&attendant.host.id);
-        self.by_number.remove(&attendant.number);
-        self.of_role(attendant.host.role)
-            .remove(&ranked(session, &attendant.host));
+        self.by_id.remove(&node.host.id);
+        self.by_number.remove(&node.number);
+        self.of_role(node.host.role)
+            .remove(&ranked(session, &node.host));
         self.unlisted.remove(&session);
-        Some(attendant)
+        Some(node)
     }
 
     fn of_role(&mut self, role: Role) -> &mut BTreeSet<Ranked> {
@@ -287,42 +243,6 @@ impl Hosts {
         self.unlisted.remove(&session);
     }
 
-    /// Records the load that a host reports.
-    pub(super) fn loaded(&mut self, session: SessionId, now: Duration, load: Load) {
-        let Self {
-            index,
-            slots,
-            usual,
-            ..
-        } = self;
-        if let Some(one) = of_session(index, slots, session) {
-            one.rates.loaded(now, load, one.host.upload_slots, usual);
-        }
-    }
-
-    /// Records a host's throughput as a child measured it.
-    pub(super) fn seen(&mut self, session: SessionId, now: Duration, rate: u64) {
-        let Self {
-            index,
-            slots,
-            usual,
-            ..
-        } = self;
-        if let Some(one) = of_session(index, slots, session) {
-            one.rates.seen(now, rate, usual);
-        }
-    }
-
-    /// Whether its self-reported throughput is less than half the cluster average.
-    pub(super) fn is_slow(&self, attendant: &ConnectedNode) -> bool {
-        attendant.rates.is_slow(&self.usual)
-    }
-
-    /// Its throughput as children measure it, in percent of the cluster average.
-    pub(super) fn pace(&self, attendant: &ConnectedNode, now: Duration) -> u32 {
-        attendant.rates.pace(now, &self.usual)
-    }
-
     /// The seeds, or without seeds a few mirrors.
     pub(super) fn owners(&self) -> Vec<SessionId> {
         let (ranked, limit) = if self.seeds.is_empty() {
@@ -338,23 +258,15 @@ impl Hosts {
     }
 
     pub(super) fn silent_since(&self, limit: Duration) -> Vec<SessionId> {
-        let silent = self.live().filter(|one| one.last_heard < limit);
-        silent.map(|attendant| attendant.session).collect()
+        let silent = self.live().filter(|one| one.last_message_at < limit);
+        silent.map(|node| node.session).collect()
     }
 
     pub(super) fn reset_keep_alives(&mut self, now: Duration) {
-        for attendant in self.slots.iter_mut().flatten() {
-            attendant.last_heard = now;
+        for node in self.slots.iter_mut().flatten() {
+            node.last_message_at = now;
         }
     }
-}
-
-fn of_session<'a>(
-    index: &NumberMap<SessionId, u32>,
-    slots: &'a mut [Option<ConnectedNode>],
-    session: SessionId,
-) -> Option<&'a mut ConnectedNode> {
-    slots.get_mut(*index.get(&session)? as usize)?.as_mut()
 }
 
 fn ranked(session: SessionId, host: &Host) -> Ranked {

@@ -69,16 +69,17 @@ impl<'a> KeyHolders<'a> {
         self.slots.iter().map(|slot| sessions[*slot as usize].id)
     }
 
-    /// At most `count` holders, from index `start` on.
-    pub(super) fn window(
+    /// At most `count` consecutive holders, from a place that `random` selects.
+    pub(super) fn sample(
         &self,
-        start: usize,
+        random: u64,
         count: usize,
     ) -> impl Iterator<Item = SessionId> + use<'a> {
         let sessions = &self.inventory.sessions;
-        let from = &self.slots[start.min(self.slots.len())..];
-        let window = &from[..count.min(from.len())];
-        window.iter().map(|slot| sessions[*slot as usize].id)
+        let start = random % self.slots.len().max(1) as u64;
+        let (before, after) = self.slots.split_at(start as usize);
+        let sample = after.iter().chain(before).take(count);
+        sample.map(|slot| sessions[*slot as usize].id)
     }
 }
 
@@ -264,7 +265,7 @@ impl SchedulerState {
         self.answer_finds(key);
         if self.tasks.contains_key(key) {
             self.finish_lease(key, session);
-            self.source_appeared(key, session);
+            self.holder_appeared(key, session);
             // For example, a restarted seed is back: nodes that read upstream in its place can fetch from it again.
             if self.has_holder(key) {
                 self.revoke_all(key);
@@ -275,14 +276,14 @@ impl SchedulerState {
 
     /// The host of `session` has removed these keys, or answers a query that it does not hold them.
     pub(super) fn withdrawn(&mut self, session: SessionId, keys: &[Digest]) {
-        let Some(number) = self.hosts.get(session).map(|node| node.number) else {
+        let Some(place) = self.hosts.get(session).map(|node| node.place) else {
             return;
         };
         for key in keys {
             self.searches.answered(session, key);
             if self.inventory.remove(session, key) && self.tasks.contains_key(key) {
                 if !self.takes_part(session, key) {
-                    self.parent_lost(key, number);
+                    self.unlink(key, place);
                 }
                 self.maintain_task(key);
             }

@@ -113,8 +113,7 @@ impl SchedulerState {
     fn grant(&mut self, id: &TaskId, reader: SessionId, granted: PieceSet) {
         let number = self.next_lease;
         let deadline = self.now + EXPIRY;
-        let (Some(task), Some(attendant)) = (self.tasks.get_mut(id), self.hosts.get_mut(reader))
-        else {
+        let (Some(task), Some(node)) = (self.tasks.get_mut(id), self.hosts.get_mut(reader)) else {
             return;
         };
         self.next_lease += 1;
@@ -122,8 +121,8 @@ impl SchedulerState {
         if let Some(participant) = task.participants.get(&reader) {
             missing.subtract(&participant.held);
         }
-        let signer = attendant.host.signing_key;
-        let host = attendant.host.id.clone();
+        let signer = node.host.signing_key;
+        let host = node.host.id.clone();
         if let Some(key) = signer
             && !task.readers.iter().any(|(reader, _)| *reader == host)
         {
@@ -132,8 +131,8 @@ impl SchedulerState {
             }
             task.readers.push((host.clone(), key));
         }
-        attendant.leases.insert(*id);
-        let role = attendant.host.role;
+        node.leases.insert(*id);
+        let role = node.host.role;
         task.leases.push(GrantedLease {
             number,
             holder: reader,
@@ -144,7 +143,8 @@ impl SchedulerState {
             state: GrantedLeaseState::Reading { deadline },
         });
         self.searches.close(id);
-        self.mark_due(id);
+        // The reader is a trusted signer now.
+        self.queue_all(id);
         self.count(SchedulerMetricEvent::LeaseGranted(role));
         self.send_lease(id, reader);
     }

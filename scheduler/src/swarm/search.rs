@@ -159,29 +159,23 @@ impl SchedulerState {
     /// Live holders of `key`, nearest first. Ties are ordered differently for each `session`, to spread the load over
     /// all holders.
     fn found(&self, key: &Digest, session: SessionId) -> Vec<Host> {
-        let Some(asker) = self.hosts.get(session).map(|node| &node.host) else {
+        let Some(asker) = self.hosts.get(session).map(|node| node.place) else {
             return Vec::new();
         };
         let holders = self.inventory.holders(key);
-        let skip = match holders.len() {
-            count if count > MAX_CONSIDERED => {
-                usize::try_from(mix(session.0, 0) % (count - MAX_CONSIDERED) as u64).unwrap_or(0)
-            }
-            _ => 0,
-        };
         let mut holders: Vec<_> = holders
-            .window(skip, MAX_CONSIDERED)
+            .sample(mix(session.0, 0), MAX_CONSIDERED)
             .filter(|holder| *holder != session && !self.is_banned(*holder))
-            .filter_map(|holder| Some((holder, &self.hosts.get(holder)?.host)))
+            .filter_map(|holder| Some((holder, self.hosts.get(holder)?)))
             .collect();
-        holders.sort_by_key(|(holder, host)| {
+        holders.sort_by_key(|(holder, node)| {
             (
-                Reverse(super::selection::nearness(asker, host)),
+                Reverse(asker.nearness(&node.place)),
                 mix(session.0, holder.0),
             )
         });
         let nearest = holders.into_iter().take(MAX_FOUND);
-        nearest.map(|(_, host)| host.clone()).collect()
+        nearest.map(|(_, node)| node.host.clone()).collect()
     }
 
     /// Answers the pending lookups for `key`.

@@ -17,6 +17,7 @@ use darner_proto::scheduler::{
 
 use super::leases::{GrantedLease, Sourcing};
 use super::numbers::{HostNumber, TaskNumber};
+use super::overlay::Overlay;
 use super::{SchedulerState, SessionId};
 use availability::PieceCopyCounts;
 pub(super) use participant::Participant;
@@ -36,6 +37,7 @@ pub(super) struct ScheduledTask {
     pub(super) participants: BTreeMap<SessionId, Box<Participant>>,
     /// The participants in the order they joined.
     pub(super) order: Vec<SessionId>,
+    pub(super) overlay: Overlay,
     pub(super) leases: Vec<GrantedLease>,
     pub(super) sourcing: Sourcing,
     /// Whether upstream takes ranges, once a reader has said so.
@@ -43,17 +45,15 @@ pub(super) struct ScheduledTask {
     /// Hosts that have read under a lease. Their signatures stay trusted after they leave.
     pub(super) readers: Vec<(HostId, SigningKey)>,
     /// Sessions whose pieces do not count, because no other participant can get them.
-    pub(super) shunned: BTreeSet<SessionId>,
-    /// Incremented when all children's parents need re-evaluation.
-    pub(super) news: u32,
+    pub(super) excluded: BTreeSet<SessionId>,
     /// How many seeds have been invited to replicate the content.
     pub(super) seeds_invited: usize,
     availability: PieceCopyCounts,
-    dissent: ConflictingSizes,
+    size_disputes: ConflictingSizes,
 }
 
 impl ScheduledTask {
-    fn new(number: TaskNumber, size: u64) -> Self {
+    fn new(id: &TaskId, number: TaskNumber, size: u64) -> Self {
         let pieces = Geometry::of(size).pieces();
         Self {
             number,
@@ -65,11 +65,11 @@ impl ScheduledTask {
             sourcing: Sourcing::default(),
             ranged: None,
             readers: Vec::new(),
-            shunned: BTreeSet::new(),
-            news: 0,
+            excluded: BTreeSet::new(),
+            overlay: Overlay::new(id),
             seeds_invited: 0,
             availability: PieceCopyCounts::new(pieces),
-            dissent: ConflictingSizes::new(),
+            size_disputes: ConflictingSizes::new(),
         }
     }
 
@@ -77,7 +77,7 @@ impl ScheduledTask {
         self.availability.unheld.pieces()
     }
 
-    /// Whether every piece is held by a participant that is not shunned.
+    /// Whether every piece is held by a participant that is not excluded.
     pub(super) fn is_all_held(&self) -> bool {
         self.availability.unheld.is_empty()
     }
@@ -104,7 +104,7 @@ impl ScheduledTask {
 
     /// The copies that `session` holds no longer count.
     pub(super) fn discount(&mut self, session: SessionId) {
-        if self.shunned.insert(session)
+        if self.excluded.insert(session)
             && let Some(participant) = self.participants.get(&session)
         {
             self.availability.remove(&participant.held);
@@ -113,7 +113,7 @@ impl ScheduledTask {
 
     /// What a participant holds is now `held`.
     fn set_held(&mut self, session: SessionId, held: PieceSet) {
-        let counts = !self.shunned.contains(&session);
+        let counts = !self.excluded.contains(&session);
         let Some(participant) = self.participants.get_mut(&session) else {
             return;
         };
@@ -142,7 +142,7 @@ impl SchedulerState {
         if !self.agrees_on_size(session, &join) {
             return self.no_source(session, &id, ReturnReason::Refused);
         }
-        let shunned = self.is_useless(&id, session);
+        let excluded = self.is_useless(&id, session);
         let moved = !self.tasks.contains_key(&id) && !join.held.is_empty();
         // A node that misses pieces is not a holder, whatever it announced before.
         if !join.held.is_full() {
@@ -152,9 +152,9 @@ impl SchedulerState {
         let task = self
             .tasks
             .entry(id)
-            .or_insert_with(|| ScheduledTask::new(numbers.take(id), join.size));
+            .or_insert_with(|| ScheduledTask::new(&id, numbers.take(id), join.size));
         let new_sources = task.learn_sources(join.sources);
-        if shunned {
+        if excluded {
             task.discount(session);
         }
         let known = task.participants.contains_key(&session);
@@ -166,8 +166,8 @@ impl SchedulerState {
             task.order.push(session);
         }
         task.set_held(session, join.held);
-        if let Some(attendant) = self.hosts.get_mut(session) {
-            attendant.joined(task.number);
+        if let Some(node) = self.hosts.get_mut(session) {
+            node.joined(task.number);
         }
         if moved {
             // The task has moved from another scheduler, so its other participants will join soon.
@@ -180,9 +180,8 @@ impl SchedulerState {
         }
         self.maintain_task(&id);
         if !known {
-            self.refresh(&id, session);
+            self.participant_joined(&id, session);
         }
-        self.source_appeared(&id, session);
         self.invite_seeds(&id);
     }
 
@@ -203,7 +202,7 @@ impl SchedulerState {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
-        let counts = !task.shunned.contains(&session);
+        let counts = !task.excluded.contains(&session);
         let Some(participant) = task.participants.get_mut(&session) else {
             return;
         };
@@ -216,10 +215,6 @@ impl SchedulerState {
                 }
             }
         }
-        if participant.held.is_full() {
-            self.unassign(id, session);
-        }
-        self.parents_seen(session, progress);
         self.reader_progressed(id, session, progress, gained);
         self.maintain_task(id);
     }
@@ -242,7 +237,6 @@ impl SchedulerState {
     }
 
     pub(super) fn drop_participant(&mut self, id: &TaskId, session: SessionId) {
-        self.unassign(id, session);
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
@@ -250,17 +244,17 @@ impl SchedulerState {
             return;
         };
         task.order.retain(|other| *other != session);
-        if !task.shunned.contains(&session) {
+        if !task.excluded.contains(&session) {
             task.availability.remove(&participant.held);
         }
         // If the node has disconnected, its children have been updated already.
-        let Some(attendant) = self.hosts.get_mut(session) else {
+        let Some(node) = self.hosts.get_mut(session) else {
             return;
         };
-        attendant.left(task.number);
-        let number = attendant.number;
+        node.left(task.number);
+        let place = node.place;
         if !self.inventory.holds(session, id) {
-            self.parent_lost(id, number);
+            self.unlink(id, place);
         }
     }
 
@@ -286,15 +280,13 @@ impl SchedulerState {
     }
 
     /// Stops using this host as a parent or reader for the task.
-    pub(super) fn shun(&mut self, id: &TaskId, session: SessionId) {
+    pub(super) fn exclude(&mut self, id: &TaskId, session: SessionId) {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
         task.discount(session);
         self.revoke(id, session);
-        if let Some(number) = self.hosts.get(session).map(|node| node.number) {
-            self.parent_lost(id, number);
-        }
+        self.queue_all(id);
     }
 
     /// Leases missing pieces, and removes the task once it is unused.
@@ -336,7 +328,7 @@ impl SchedulerState {
         self.inventory
             .holders(id)
             .iter()
-            .any(|holder| !task.shunned.contains(&holder) && !self.is_useless(id, holder))
+            .any(|holder| !task.excluded.contains(&holder) && !self.is_useless(id, holder))
     }
 
     /// Whether the host is banned or has failed all participants. Reconnecting does not reset this.
@@ -349,6 +341,6 @@ impl SchedulerState {
     pub(super) fn is_seed(&self, session: SessionId) -> bool {
         self.hosts
             .get(session)
-            .is_some_and(|attendant| attendant.host.role == Role::Seed)
+            .is_some_and(|node| node.host.role == Role::Seed)
     }
 }

@@ -9,7 +9,7 @@ use darner_proto::id::{Host, SigningKey};
 use darner_proto::name::Source;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{
-    FailureKind, Join, Lease, LeaseClaim, Outcome, ParentRate, Progress, ReturnReason,
+    FailureKind, Join, Lease, LeaseClaim, Outcome, Progress, ReturnReason,
 };
 
 use super::*;
@@ -22,7 +22,6 @@ mod reading;
 mod simulation;
 mod view;
 
-const MIB: u64 = 1 << 20;
 const FIRST_LEASE: u64 = 1000;
 
 /// A scheduler with connected nodes, and the messages that it sent to each.
@@ -165,13 +164,14 @@ impl Cluster {
     }
 
     fn attend(&mut self, name: &str, role: Role) {
+        self.connect(host(name, role));
+    }
+
+    fn connect(&mut self, host: Host) {
         let session = SessionId(self.next);
         self.next += 1;
-        self.nodes.insert(name.to_owned(), session);
-        self.apply(SchedulerEvent::Message(
-            session,
-            NodeMessage::Hello(host(name, role)),
-        ));
+        self.nodes.insert(host.id.to_string(), session);
+        self.apply(SchedulerEvent::Message(session, NodeMessage::Hello(host)));
     }
 
     fn say(&mut self, name: &str, message: NodeMessage) {
@@ -227,6 +227,14 @@ impl Cluster {
         }
     }
 
+    /// Lets the scheduler send all queued updates of parents, without any message from a node.
+    fn flush(&mut self) {
+        while self.swarm.is_behind() {
+            self.now += TURN;
+            self.apply(SchedulerEvent::Turn);
+        }
+    }
+
     /// Takes the messages sent to a node since the last call.
     fn heard(&mut self, name: &str) -> Vec<SchedulerMessage> {
         self.heard.remove(&self.nodes[name]).unwrap_or_default()
@@ -253,6 +261,7 @@ impl Cluster {
 
     /// The parents last sent to a node.
     fn parents(&mut self, name: &str) -> Option<Vec<String>> {
+        self.flush();
         self.heard(name)
             .into_iter()
             .rev()

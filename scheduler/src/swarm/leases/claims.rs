@@ -85,7 +85,7 @@ impl SchedulerState {
         if let Some(participant) = task.participants.get(&session) {
             missing.subtract(&participant.held);
         }
-        if missing.is_empty() || task.shunned.contains(&session) {
+        if missing.is_empty() || task.excluded.contains(&session) {
             self.count(SchedulerMetricEvent::LeaseRevoked);
             let revoked = SchedulerMessage::LeaseRevoked {
                 task: *id,
@@ -97,8 +97,8 @@ impl SchedulerState {
     }
 
     fn note_lease(&mut self, id: &TaskId, session: SessionId) {
-        if let Some(attendant) = self.hosts.get_mut(session) {
-            attendant.leases.insert(*id);
+        if let Some(node) = self.hosts.get_mut(session) {
+            node.leases.insert(*id);
         }
     }
 }

@@ -83,8 +83,8 @@ impl SchedulerState {
         if let Some(lease) = task.leases.iter_mut().find(|one| one.holder == session) {
             lease.orphan(now);
         }
-        if let Some(attendant) = self.hosts.get_mut(session) {
-            attendant.leases.remove(id);
+        if let Some(node) = self.hosts.get_mut(session) {
+            node.leases.remove(id);
         }
         if task.participants.is_empty() {
             task.leases.retain(|lease| !lease.is_orphaned());
@@ -115,10 +115,9 @@ impl SchedulerState {
         let task = self.tasks.get_mut(id)?;
         let at = task.leases.iter().position(|one| one.holder == session)?;
         let lease = task.leases.remove(at);
-        if let Some(attendant) = self.hosts.get_mut(session) {
-            attendant.leases.remove(id);
+        if let Some(node) = self.hosts.get_mut(session) {
+            node.leases.remove(id);
         }
-        self.mark_due(id);
         Some(lease)
     }
 

@@ -94,8 +94,6 @@ impl SchedulerState {
         self.send_lease(id, holder);
         for (other, share) in others.iter().zip(divide(&given, &weights)) {
             self.grant(id, *other, share);
-            // The seed may have joined already as a replica. Then nothing else announces it as a source.
-            self.source_appeared(id, *other);
         }
     }
 

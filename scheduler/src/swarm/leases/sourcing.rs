@@ -196,7 +196,7 @@ impl SchedulerState {
         let mirrors = task.order.iter().copied();
         let mut ranked: Vec<_> = seeds
             .chain(mirrors.filter(|session| !self.is_seed(*session)))
-            .filter(|session| !task.shunned.contains(session) && !self.is_useless(id, *session))
+            .filter(|session| !task.excluded.contains(session) && !self.is_useless(id, *session))
             .filter_map(|session| Some((&self.hosts.get(session)?.host.id, session)))
             // This also skips a host whose orphaned lease waits to be claimed.
             .filter(|(host, _)| task.leases.iter().all(|lease| lease.host != **host))

@@ -31,7 +31,7 @@ impl SchedulerState {
             .iter()
             .copied()
             .chain(task.order.iter().take(MAX_HOLDER_SIGNERS).copied())
-            .chain(self.inventory.holders(id).window(0, MAX_HOLDER_SIGNERS))
+            .chain(self.inventory.holders(id).sample(0, MAX_HOLDER_SIGNERS))
             .filter(|_| no_seed);
         let live = self.hosts.seeds().chain(members);
         let live = live.filter_map(|session| {

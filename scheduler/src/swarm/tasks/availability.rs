@@ -7,7 +7,7 @@ use super::super::MAX_HOSTS;
 /// A piece has no more copies than there are hosts.
 const _: () = assert!(MAX_HOSTS <= u16::MAX as usize);
 
-/// Copies of each piece among the participants that are not shunned.
+/// Copies of each piece among the participants that are not excluded.
 #[derive(Debug)]
 pub(super) struct PieceCopyCounts {
     copies: Box<[u16]>,

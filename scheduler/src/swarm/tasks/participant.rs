@@ -21,16 +21,11 @@ pub(in crate::swarm) struct Participant {
     not_before_micros: u64,
     /// The fingerprint of the last `Parents` message.
     pub(in crate::swarm) sent_fingerprint: u64,
-    /// The task's `news` at the last evaluation.
-    pub(in crate::swarm) seen: u32,
-    pub(in crate::swarm) evaluations: u32,
     /// How many of `given` are its parents.
     parents: u8,
     /// It joined because of a lease, and got the size from this scheduler.
     pub(super) invited: bool,
-    /// A parent was added to make a link mutual, and this node has not been notified yet.
-    pub(in crate::swarm) offered: bool,
-    /// It is in the queue for urgent evaluation.
+    /// An update of its parents is queued.
     pub(in crate::swarm) queued: bool,
 }
 
@@ -42,23 +37,22 @@ impl Participant {
             failed: Box::default(),
             not_before_micros: 0,
             sent_fingerprint: 0,
-            seen: 0,
-            evaluations: 0,
             parents: 0,
             invited,
-            offered: false,
             queued: false,
         }
     }
 
-    /// Delays the next `Parents` message until `time`.
-    pub(in crate::swarm) fn wait_until(&mut self, time: Duration) {
-        self.not_before_micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    /// Marks its parents as stale. Returns when the update is due, unless one is queued already.
+    pub(in crate::swarm) fn queue(&mut self, now: Duration) -> Option<Duration> {
+        let queued = std::mem::replace(&mut self.queued, true);
+        (!queued).then(|| now.max(Duration::from_micros(self.not_before_micros)))
     }
 
-    /// The earliest time for the next `Parents` message.
-    pub(in crate::swarm) fn not_before(&self) -> Duration {
-        Duration::from_micros(self.not_before_micros)
+    /// Records a `Parents` message, and delays the next one until `next`.
+    pub(in crate::swarm) fn sent(&mut self, fingerprint: u64, next: Duration) {
+        self.sent_fingerprint = fingerprint;
+        self.not_before_micros = u64::try_from(next.as_micros()).unwrap_or(u64::MAX);
     }
 
     /// Its parents, best first.

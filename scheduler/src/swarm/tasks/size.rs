@@ -9,7 +9,7 @@ use super::super::{SchedulerState, SessionId};
 use super::ScheduledTask;
 
 /// Conflicting sizes tracked per task.
-const MAX_DISSENT: usize = 4;
+const MAX_SIZE_DISPUTES: usize = 4;
 /// The hosts that claim each conflicting size.
 pub(super) type ConflictingSizes = BTreeMap<u64, BTreeSet<HostNumber>>;
 
@@ -34,10 +34,15 @@ impl SchedulerState {
         if task.size == join.size {
             return true;
         }
-        if task.dissent.len() < MAX_DISSENT || task.dissent.contains_key(&join.size) {
-            task.dissent.entry(join.size).or_default().insert(host);
+        if task.size_disputes.len() < MAX_SIZE_DISPUTES
+            || task.size_disputes.contains_key(&join.size)
+        {
+            task.size_disputes
+                .entry(join.size)
+                .or_default()
+                .insert(host);
         }
-        let against = task.dissent.get(&join.size).map_or(0, BTreeSet::len);
+        let against = task.size_disputes.get(&join.size).map_or(0, BTreeSet::len);
         tracing::warn!(task = %join.task, size = task.size, claimed = join.size, "nodes disagree on the size of content");
         if against <= task.backing() {
             return false;

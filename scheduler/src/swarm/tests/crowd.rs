@@ -1,62 +1,147 @@
-//! Many nodes pull the same content at once: the last gets as many parents as the first.
+//! The overlay of a task with many nodes.
 
-use super::super::selection::MAX_PARENTS;
+use std::collections::BTreeSet;
+
+use super::super::overlay::NEIGHBOURS;
 use super::*;
 
-const CROWD: usize = 200;
+const CROWD: usize = 300;
 
-fn crowd() -> (Cluster, Vec<String>) {
-    let names: Vec<_> = (0..CROWD).map(|number| format!("m{number}")).collect();
-    let mirrors: Vec<_> = names.iter().map(String::as_str).collect();
-    let mut cluster = Cluster::of(&["s"], &mirrors);
-    for name in &mirrors {
-        cluster.join(name, join(500, &[]));
+type ParentsByChild = BTreeMap<String, Vec<String>>;
+
+/// Connects mirrors `PREFIX-0` and so on, in three zones.
+fn mirrors(cluster: &mut Cluster, prefix: &str, count: usize, held: &[Digest]) -> Vec<String> {
+    let names: Vec<_> = (0..count).map(|n| format!("{prefix}-{n}")).collect();
+    for name in &names {
+        let mut host = host(name, Role::Mirror);
+        host.labels
+            .insert("zone".to_owned(), zone(name).to_string());
+        cluster.connect(host);
+        cluster.list(name, held);
     }
-    (cluster, names)
+    names
 }
 
-/// The number of mirror parents of each mirror.
-fn links(cluster: &Cluster) -> Vec<usize> {
-    let task = &cluster.swarm.tasks[&task()];
-    let mirrors = task.participants.iter().filter(|(session, _)| {
-        let node = cluster.swarm.hosts.get(**session);
-        node.is_some_and(|node| node.host.role == Role::Mirror)
-    });
-    let count = |me: &tasks::Participant| {
-        let parents = cluster.swarm.parents_of(me);
-        parents.filter(|one| !cluster.swarm.is_seed(*one)).count()
-    };
-    mirrors.map(|(_, me)| count(me)).collect()
+fn zone(name: &str) -> usize {
+    name[2..].parse::<usize>().expect("numbered") % 3
+}
+
+/// The parents of all children that were sent any since the last call.
+fn sent(cluster: &mut Cluster) -> ParentsByChild {
+    let names: Vec<_> = cluster.nodes.keys().cloned().collect();
+    let parents = |name: String| Some((name.clone(), cluster.parents(&name)?));
+    names.into_iter().filter_map(parents).collect()
+}
+
+/// A cold pull by `count` mirrors and the seed `s-0`.
+fn crowd(count: usize) -> Cluster {
+    let mut cluster = Cluster::of(&["s-0"], &[]);
+    for name in mirrors(&mut cluster, "m", count, &[]) {
+        cluster.join(&name, join(10, &[]));
+    }
+    cluster.join("s-0", claim(10, &[], FIRST_LEASE, 0..10));
+    cluster
 }
 
 #[test]
-fn the_last_of_a_crowd_has_all_its_parents_at_once() {
-    let (mut cluster, _) = crowd();
-    let told = cluster.parents(&format!("m{}", CROWD - 1));
-    let mirrors = told.into_iter().flatten().filter(|name| name != "s");
-    assert!(mirrors.count() >= MAX_PARENTS - 1);
-    let links = links(&cluster);
-    assert_eq!(links.len(), CROWD);
-    assert!(
-        links.iter().all(|count| *count >= MAX_PARENTS - 2),
-        "{links:?}"
+fn links_are_mutual_and_all_nodes_have_about_equally_many() {
+    let all = sent(&mut crowd(CROWD));
+    assert_eq!(all.len(), CROWD + 1);
+    for (child, parents) in &all {
+        assert!(
+            (NEIGHBOURS - 4..=NEIGHBOURS).contains(&parents.len()),
+            "{child}: {parents:?}"
+        );
+        assert!(parents.iter().all(|parent| all[parent].contains(child)));
+    }
+}
+
+#[test]
+fn in_a_small_swarm_all_nodes_are_linked() {
+    let all = sent(&mut crowd(NEIGHBOURS));
+    assert!(all.values().all(|parents| parents.len() == NEIGHBOURS));
+}
+
+#[test]
+fn every_node_is_a_few_hops_from_the_seed() {
+    let all = sent(&mut crowd(CROWD));
+    let mut reached = BTreeSet::from(["s-0"]);
+    for _ in 0..5 {
+        let children: Vec<_> = reached.iter().flat_map(|one| &all[*one]).collect();
+        reached.extend(children.into_iter().map(String::as_str));
+    }
+    assert_eq!(reached.len(), CROWD + 1);
+}
+
+#[test]
+fn most_links_stay_in_their_zone_and_some_leave_it() {
+    let all = sent(&mut crowd(CROWD));
+    let links = all
+        .iter()
+        .flat_map(|(child, parents)| parents.iter().map(|parent| zone(parent) == zone(child)));
+    let (near, far): (Vec<_>, Vec<_>) = links.partition(|near| *near);
+    let percent = 100 * far.len() / (near.len() + far.len());
+    assert!((5..20).contains(&percent), "{percent}");
+}
+
+#[test]
+fn a_node_that_leaves_concerns_only_its_neighbours() {
+    let mut cluster = crowd(CROWD);
+    let before = sent(&mut cluster);
+    cluster.die("m-7");
+    let after = sent(&mut cluster);
+    let neighbours: BTreeSet<_> = before["m-7"].iter().collect();
+    assert_eq!(after.keys().collect::<BTreeSet<_>>(), neighbours);
+    assert!(after.values().flatten().all(|parent| parent != "m-7"));
+}
+
+#[test]
+fn a_node_that_finishes_stays_a_parent() {
+    let mut cluster = crowd(CROWD);
+    sent(&mut cluster);
+    cluster.leave("m-7", Outcome::Complete);
+    assert_eq!(sent(&mut cluster), ParentsByChild::new());
+}
+
+#[test]
+fn a_failed_parent_is_replaced_and_a_slow_one_gets_help() {
+    for (kind, stays) in [(FailureKind::Unreachable, false), (FailureKind::Slow, true)] {
+        let mut cluster = crowd(CROWD);
+        let before = cluster.parents("m-7").expect("sent");
+        cluster.fail("m-7", &before[0], kind);
+        let after = cluster.parents("m-7").expect("sent");
+        assert_eq!(after.contains(&before[0]), stays);
+        assert!(after.iter().any(|parent| !before.contains(parent)));
+    }
+}
+
+#[test]
+fn changes_that_come_at_once_are_sent_in_one_message() {
+    let mut cluster = crowd(CROWD);
+    cluster.flush();
+    let messages = cluster.heard("m-0").into_iter();
+    let parents = messages.filter(|message| matches!(message, SchedulerMessage::Parents { .. }));
+    assert_eq!(
+        parents.count(),
+        2,
+        "one for its join, and one for all others"
     );
 }
 
 #[test]
-fn all_children_get_parents_without_further_messages() {
-    let (mut cluster, names) = crowd();
-    cluster.pass(100);
-    let mut turns = 0;
-    while cluster.swarm.is_behind() && turns < 1000 {
-        cluster.now += TURN;
-        cluster.apply(SchedulerEvent::Turn);
-        turns += 1;
+fn a_lone_child_gets_holders_of_its_zone_and_others_when_those_fail() {
+    let mut cluster = Cluster::of(&[], &[]);
+    mirrors(&mut cluster, "h", CROWD, &[task()]);
+    mirrors(&mut cluster, "m", 1, &[]);
+    cluster.join("m-0", join(10, &[]));
+    let first = cluster.parents("m-0").expect("sent");
+    assert_eq!(first.len(), NEIGHBOURS);
+    assert!(first.iter().all(|parent| zone(parent) == 0), "{first:?}");
+    assert_eq!(cluster.swarm.tasks[&task()].overlay.len(), NEIGHBOURS + 1);
+    for parent in &first {
+        cluster.fail("m-0", parent, FailureKind::Unreachable);
     }
-    assert!((1..1000).contains(&turns), "{turns} turns");
-    let few = names.iter().filter(|name| {
-        let told = cluster.parents(name).unwrap_or_default();
-        told.len() < MAX_PARENTS - 2
-    });
-    assert_eq!(few.count(), 0);
+    let next = cluster.parents("m-0").expect("sent");
+    assert!(next.len() >= NEIGHBOURS / 2, "{next:?}");
+    assert!(next.iter().all(|parent| !first.contains(parent)));
 }

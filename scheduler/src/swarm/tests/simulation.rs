@@ -312,7 +312,7 @@ impl World {
             SchedulerMessage::Parents { task, parents, .. } => {
                 let me = &self.sessions[&session];
                 let parents: Vec<_> = parents.into_iter().map(|one| one.host.id).collect();
-                assert!(parents.len() <= selection::MAX_PARENTS + selection::EXTRA_SEEDS);
+                assert!(parents.len() <= 2 * overlay::NEIGHBOURS);
                 let distinct: BTreeSet<_> = parents.iter().collect();
                 assert_eq!(distinct.len(), parents.len(), "a parent twice");
                 for parent in &parents {
@@ -356,7 +356,7 @@ impl World {
             }
         }
         self.check_nodes();
-        self.check_load();
+        self.check_overlays();
     }
 
     /// From the nodes' point of view, too, no piece has two readers.
@@ -376,27 +376,21 @@ impl World {
         }
     }
 
-    /// The cached child counts are correct and within their limits.
-    fn check_load(&self) {
-        let mut children: HashMap<(SessionId, TaskId), u32> = HashMap::new();
+    /// An overlay contains all participants, and beside them only holders.
+    fn check_overlays(&self) {
         for (id, task) in &self.swarm.tasks {
-            for me in task.participants.values() {
-                for parent in me.parents() {
-                    let parent = self.swarm.hosts.numbered(*parent).expect("live");
-                    *children.entry((parent.session(), *id)).or_default() += 1;
-                }
+            let mut members = 0;
+            for session in self.swarm.hosts.sessions() {
+                let node = self.swarm.hosts.get(session).expect("live");
+                let is_member = task.overlay.contains(&node.place);
+                let takes_part = task.participants.contains_key(&session);
+                assert!(
+                    is_member == takes_part
+                        || (is_member && self.swarm.inventory.holds(session, id))
+                );
+                members += usize::from(is_member);
             }
-        }
-        for session in self.swarm.hosts.sessions() {
-            let node = self.swarm.hosts.get(session).expect("live");
-            let mut sum = 0;
-            for (task, count) in node.serves() {
-                let task = self.swarm.numbers.get(*task);
-                assert_eq!(children.get(&(session, task)), Some(count));
-                assert!(*count <= parents::most_children(node.host.upload_slots));
-                sum += count;
-            }
-            assert_eq!(sum, node.children);
+            assert_eq!(task.overlay.len(), members, "a disconnected node is left");
         }
     }
 }

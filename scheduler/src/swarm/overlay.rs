@@ -1,0 +1,149 @@
+//! The overlay of one task: six rings that each pass through all its nodes, in different random orders.
+//!
+//! A node's parents are its two neighbours in every ring. So all nodes have equally many parents and children, links
+//! are mutual, and a node that joins or leaves concerns twelve others, however large the swarm is. Such a graph is
+//! connected and only a few hops deep (Law and Siu, INFOCOM 2003).
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use darner_proto::id::{Host, Role, TaskId};
+
+use super::mix;
+use super::numbers::HostNumber;
+
+/// The labels that say where a node is, from coarse to fine.
+const LABELS: [&str; 2] = ["zone", "rack"];
+/// By how many of the labels each ring groups nodes. One ring ignores them, so that every node has links to other zones.
+const RINGS: [usize; 6] = [0, 1, 1, 1, 2, 2];
+/// Two neighbours in each ring.
+pub(super) const NEIGHBOURS: usize = 2 * RINGS.len();
+
+/// What determines a node's positions in the rings.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OverlayNode {
+    number: HostNumber,
+    is_seed: bool,
+    /// Hashes of its values of [`LABELS`].
+    location: [u64; LABELS.len()],
+}
+
+impl OverlayNode {
+    pub(super) fn new(host: &Host, number: HostNumber) -> Self {
+        Self {
+            number,
+            is_seed: host.role == Role::Seed,
+            location: LABELS.map(|label| {
+                let mut hasher = DefaultHasher::new();
+                host.labels.get(label).hash(&mut hasher);
+                hasher.finish()
+            }),
+        }
+    }
+
+    pub(super) fn number(&self) -> HostNumber {
+        self.number
+    }
+
+    /// How many labels it shares with `other`, from coarse to fine.
+    pub(super) fn nearness(&self, other: &Self) -> usize {
+        let labels = self.location.iter().zip(other.location);
+        labels.take_while(|(mine, theirs)| *mine == theirs).count()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RingEntry {
+    position: u32,
+    host: HostNumber,
+}
+
+/// The rings of one task, each sorted by position.
+#[derive(Debug)]
+pub(super) struct Overlay {
+    rings: [Vec<RingEntry>; RINGS.len()],
+    /// Differs from task to task.
+    salt: u64,
+}
+
+impl Overlay {
+    pub(super) fn new(task: &TaskId) -> Self {
+        Self {
+            rings: Default::default(),
+            salt: task
+                .hash()
+                .iter()
+                .fold(0, |salt, byte| mix(salt, u64::from(*byte))),
+        }
+    }
+
+    /// The node's entry in a ring: a byte for each label by which the ring groups, and random bits.
+    ///
+    /// A mirror has the same position in all tasks, so the layers of an image use the same connections. A seed has
+    /// another in each, so that it does not send all layers through the same few mirrors.
+    fn entry(&self, ring: usize, node: &OverlayNode) -> RingEntry {
+        let salt = if node.is_seed { self.salt } else { 0 };
+        let mut position = mix(mix(node.number.0.into(), ring as u64), salt) as u32;
+        for label in node.location[..RINGS[ring]].iter().rev() {
+            position = (mix(*label, ring as u64) as u32) << 24 | position >> 8;
+        }
+        RingEntry {
+            position,
+            host: node.number,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.rings[0].len()
+    }
+
+    pub(super) fn contains(&self, node: &OverlayNode) -> bool {
+        self.rings[0].binary_search(&self.entry(0, node)).is_ok()
+    }
+
+    pub(super) fn insert(&mut self, node: &OverlayNode) {
+        for ring in 0..RINGS.len() {
+            let entry = self.entry(ring, node);
+            if let Err(at) = self.rings[ring].binary_search(&entry) {
+                self.rings[ring].insert(at, entry);
+            }
+        }
+    }
+
+    pub(super) fn remove(&mut self, node: &OverlayNode) {
+        for ring in 0..RINGS.len() {
+            if let Ok(at) = self.rings[ring].binary_search(&self.entry(ring, node)) {
+                self.rings[ring].remove(at);
+            }
+        }
+    }
+
+    /// The nearest nodes that `accept` takes, on both sides of `node` in each ring. In a small swarm, all that it
+    /// takes.
+    pub(super) fn neighbours(
+        &self,
+        node: &OverlayNode,
+        accept: impl Fn(HostNumber) -> bool,
+    ) -> Vec<HostNumber> {
+        let mut neighbours = Vec::with_capacity(NEIGHBOURS);
+        for (index, ring) in self.rings.iter().enumerate() {
+            let me = self.entry(index, node);
+            let (before, after) = ring.split_at(ring.partition_point(|entry| *entry < me));
+            let around = after.iter().chain(before).map(|entry| entry.host);
+            let mut around = around.filter(|host| *host != me.host && accept(*host));
+            if self.is_small() {
+                return around.collect();
+            }
+            for host in [around.next(), around.next_back()].into_iter().flatten() {
+                if !neighbours.contains(&host) {
+                    neighbours.push(host);
+                }
+            }
+        }
+        neighbours
+    }
+
+    /// Whether there are so few nodes that each is the neighbour of every other.
+    pub(super) fn is_small(&self) -> bool {
+        self.len() <= NEIGHBOURS + 1
+    }
+}
