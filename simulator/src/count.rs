@@ -20,7 +20,7 @@ pub(crate) struct SimCounters {
     pub(crate) wrong_accepted: u64,
     /// Downloads whose whole digest did not match.
     pub(crate) mismatches: u64,
-    pub(crate) doubts: u64,
+    pub(crate) corruption_reports: u64,
     pub(crate) unvouched: u64,
     pub(crate) sessions_closed: u64,
     pub(crate) seeds_lost: u64,

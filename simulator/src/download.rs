@@ -6,7 +6,7 @@ use std::time::Duration;
 use darner_mirror::content::downloads::state::{
     DownloadAction, DownloadEvent as TaskEvent, DownloadState,
 };
-use darner_mirror::sources::swarm::sessions::{SessionInput, TaskEvent as Heard};
+use darner_mirror::sources::swarm::sessions::{SessionInput, TaskEvent as SessionTaskEvent};
 use darner_proto::id::{HostId, Role};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
@@ -115,7 +115,7 @@ impl World {
             let held = SessionInput::Held(vec![lease.task]);
             self.todo.push_back(SimPendingWork::Input(host, held));
         } else if node.downloads.contains_key(&content) {
-            let leased = TaskEvent::Scheduler(Heard::Lease(lease));
+            let leased = TaskEvent::Scheduler(SessionTaskEvent::Lease(lease));
             self.task_event(host, content, leased);
         } else {
             self.begin_download(host, content, Some((scheduler, lease)), false);
@@ -123,10 +123,12 @@ impl World {
     }
 
     /// Trusts the signers that the scheduler names; without a scheduler, the seeds that it named before.
-    pub(crate) fn note_signers(&mut self, host: u32, content: ContentId, event: &Heard) {
+    pub(crate) fn note_signers(&mut self, host: u32, content: ContentId, event: &SessionTaskEvent) {
         let named: Vec<_> = match event {
-            Heard::Parents { signers, .. } => signers.iter().map(|(id, _)| id).collect(),
-            Heard::Alone { owners, .. } => owners.iter().map(|owner| &owner.id).collect(),
+            SessionTaskEvent::Parents { signers, .. } => signers.iter().map(|(id, _)| id).collect(),
+            SessionTaskEvent::Alone { owners, .. } => {
+                owners.iter().map(|owner| &owner.id).collect()
+            }
             _ => return,
         };
         let named: Vec<_> = named
@@ -176,7 +178,6 @@ impl World {
                 request,
                 parent,
                 want,
-                at_once,
             } => {
                 let Some(parent) = self.number_of(&parent.id) else {
                     return;
@@ -187,7 +188,6 @@ impl World {
                     from_seed: sender.host.role == Role::Seed,
                     crosses: sender.zone != child.zone,
                     want,
-                    at_once,
                     ..self.exchange(host, content, request, 0..0)
                 };
                 let id = self.open_exchange(exchange);
@@ -202,9 +202,11 @@ impl World {
             DownloadAction::CancelFetch(number) | DownloadAction::CancelRead(number) => {
                 self.cancel(host, content, number);
             }
-            DownloadAction::Tell(input) => self.todo.push_back(SimPendingWork::Input(host, input)),
+            DownloadAction::Report(input) => {
+                self.todo.push_back(SimPendingWork::Input(host, input))
+            }
             // The model only counts doubts: a liar would not check its copy.
-            DownloadAction::Doubt(_) => self.counts.doubts += 1,
+            DownloadAction::ReportCorrupt(_) => self.counts.corruption_reports += 1,
             DownloadAction::Unvouch => self.counts.unvouched += 1,
             DownloadAction::Complete => self.complete(host, content),
             DownloadAction::Fail(_) => self.download_failed(host, content),
@@ -226,15 +228,13 @@ impl World {
             from_seed: false,
             crosses: false,
             want: Vec::new(),
-            at_once: false,
             piece: pieces.start,
             pieces,
             answered: None,
-            received: 0,
             got: 0,
             transfer: None,
             holds_slot: false,
-            heard: self.queue.now,
+            active_at: self.queue.now,
         }
     }
 

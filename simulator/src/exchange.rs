@@ -45,14 +45,10 @@ pub(crate) struct Exchange {
     /// The parent is in another zone.
     pub(crate) crosses: bool,
     pub(crate) want: Vec<(u32, Arc<PieceRun>)>,
-    /// The parent must serve it at once or refuse it, not queue it.
-    pub(crate) at_once: bool,
     /// What is sent.
     pub(crate) pieces: Range<u32>,
     /// When the answer began.
     pub(crate) answered: Option<Time>,
-    /// How many bytes have come.
-    pub(crate) received: u64,
     /// The piece that comes now, and how many of its bytes there are.
     pub(crate) piece: u32,
     pub(crate) got: u64,
@@ -60,7 +56,7 @@ pub(crate) struct Exchange {
     /// It has one of the parent's upload slots.
     pub(crate) holds_slot: bool,
     /// The time of its last activity.
-    pub(crate) heard: Time,
+    pub(crate) active_at: Time,
 }
 
 /// All requests.

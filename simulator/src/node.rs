@@ -41,8 +41,8 @@ pub(crate) struct SimContent {
 /// Availability frames that a host has received but not processed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    /// Until then its task does not act on frames from peers.
-    pub(crate) occupied_until: Time,
+    /// Its task would not act on a frame.
+    pub(crate) saturated: bool,
     pub(crate) deferred: Vec<(Time, Rc<SimAvailabilityFrame>)>,
 }
 
@@ -173,7 +173,7 @@ pub(crate) struct Download {
 pub(crate) struct SimFollowedParent {
     pub(crate) parent: u32,
     pub(crate) id: HostId,
-    pub(crate) heard: Time,
+    pub(crate) active_at: Time,
 }
 
 /// What a host announces to its children for one content.

@@ -29,7 +29,6 @@ pub(crate) struct SimAvailabilityFrame {
     boasts: bool,
     received: u64,
     complete: bool,
-    from_seed: bool,
     /// The parent has nothing new and is waiting for upstream's response.
     waits: bool,
 }
@@ -64,20 +63,20 @@ impl World {
     fn follows(&mut self, child: u32, parent: u32, content: ContentId) {
         if self.nodes[parent as usize].nature == SimBehaviour::Boaster {
             let pieces = self.contents[usize::from(content)].geometry.pieces();
-            let news = self.news(parent, content, vec![0..pieces]);
-            return self.send_news(child, parent, content, Rc::new(news));
+            let frame = self.new_frame(parent, content, vec![0..pieces]);
+            return self.send_frame(child, parent, content, Rc::new(frame));
         }
         self.upload_followed(parent, content, Some(child));
         self.followed(parent, content);
         let Some(offer) = self.nodes[parent as usize].offers.get(&content) else {
             return;
         };
-        let mut told = offer.held.clone();
-        let full = told.is_full();
+        let mut announced = offer.held.clone();
+        let full = announced.is_full();
         let mut owed = Vec::new();
         if let Some((withheld, until)) = self.withheld(parent, content, child) {
             owed = withheld.iter().collect();
-            told.subtract(&withheld);
+            announced.subtract(&withheld);
             self.frame_at(parent, content, until);
         }
         if let Some(offer) = self.nodes[parent as usize].offers.get_mut(&content)
@@ -85,26 +84,26 @@ impl World {
         {
             offer.children.push(Follower { child, owed });
         }
-        let news = Rc::new(SimAvailabilityFrame {
-            complete: told.is_full(),
-            ..self.news(parent, content, told.runs())
+        let frame = Rc::new(SimAvailabilityFrame {
+            complete: announced.is_full(),
+            ..self.new_frame(parent, content, announced.runs())
         });
-        self.send_news(child, parent, content, news);
+        self.send_frame(child, parent, content, frame);
     }
 
-    fn send_news(
+    fn send_frame(
         &mut self,
         child: u32,
         parent: u32,
         content: ContentId,
-        news: Rc<SimAvailabilityFrame>,
+        frame: Rc<SimAvailabilityFrame>,
     ) {
         let latency = self.latency(parent, child);
         self.queue
-            .after(latency, SimEvent::FrameArrived(child, content, news));
+            .after(latency, SimEvent::FrameArrived(child, content, frame));
     }
 
-    fn news(
+    fn new_frame(
         &self,
         parent: u32,
         content: ContentId,
@@ -116,7 +115,6 @@ impl World {
             boasts: node.nature == SimBehaviour::Boaster,
             received: node.downloads.get(&content).map_or(1, |one| one.received),
             complete: false,
-            from_seed: node.host.role == Role::Seed,
             waits: false,
             available,
         }
@@ -170,7 +168,7 @@ impl World {
         let common = Rc::new(SimAvailabilityFrame {
             complete: full,
             waits: heartbeat && self.waits_for_upstream(host, content),
-            ..self.news(host, content, runs(&fresh))
+            ..self.new_frame(host, content, runs(&fresh))
         });
         let mut stay = Vec::with_capacity(children.len());
         let mut next = Time::MAX;
@@ -179,34 +177,34 @@ impl World {
             let withheld = source.then(|| self.withheld(host, content, child));
             let withheld = withheld.flatten();
             let plain = withheld.is_none() && follower.owed.is_empty();
-            let news = if plain {
+            let frame = if plain {
                 common.clone()
             } else {
                 follower.owed.extend(&fresh);
-                let (told, owed, until) = part(follower.owed, withheld);
+                let (announced, owed, until) = part(follower.owed, withheld);
                 follower.owed = owed;
                 next = next.min(until);
                 let complete = full && follower.owed.is_empty();
                 Rc::new(SimAvailabilityFrame {
                     complete,
-                    ..self.news(host, content, runs(&told))
+                    ..self.new_frame(host, content, runs(&announced))
                 })
             };
-            if news.complete {
+            if frame.complete {
                 self.unwatch(host, content, child);
             } else {
                 stay.push(follower);
             }
-            let nothing = news.available.is_empty() && !heartbeat;
-            if !news.complete && (nothing || self.knows(child, content, &news)) {
+            let nothing = frame.available.is_empty() && !heartbeat;
+            if !frame.complete && (nothing || self.knows(child, content, &frame)) {
                 continue;
             }
             let longer = self.latency(host, child) - self.plan.latency.0;
             if longer == 0 {
-                self.deliver_frame(child, content, news);
+                self.deliver_frame(child, content, frame);
             } else {
-                let told = SimEvent::FrameArrived(child, content, news);
-                self.queue.after(longer, told);
+                let announced = SimEvent::FrameArrived(child, content, frame);
+                self.queue.after(longer, announced);
             }
         }
         if let Some(offer) = self.nodes[host as usize].offers.get_mut(&content) {
@@ -218,9 +216,9 @@ impl World {
     }
 
     /// Whether the child has all pieces of the frame, so that its task would ignore it.
-    fn knows(&self, child: u32, content: ContentId, news: &SimAvailabilityFrame) -> bool {
+    fn knows(&self, child: u32, content: ContentId, frame: &SimAvailabilityFrame) -> bool {
         let holders = &self.contents[usize::from(content)].holders;
-        !news.available.is_empty() && holders.has_all(child, &news.available)
+        !frame.available.is_empty() && holders.has_all(child, &frame.available)
     }
 
     /// Delivers a frame, or defers it while the child's task would not act on it. Visiting every child for every piece
@@ -229,20 +227,19 @@ impl World {
         &mut self,
         child: u32,
         content: ContentId,
-        news: Rc<SimAvailabilityFrame>,
+        frame: Rc<SimAvailabilityFrame>,
     ) {
         let now = self.queue.now;
         let inboxes = &mut self.contents[usize::from(content)].inboxes;
-        if !news.complete
-            && !news.from_seed
+        if !frame.complete
             && let Some(inbox) = inboxes.get_mut(child as usize)
-            && now < inbox.occupied_until
+            && inbox.saturated
         {
-            inbox.deferred.push((now, news));
+            inbox.deferred.push((now, frame));
             return;
         }
         self.catch_up(child, content);
-        self.process_frame(now, child, content, &news);
+        self.process_frame(now, child, content, &frame);
     }
 
     /// Processes the child's deferred frames. Called before any other event reaches it.
@@ -254,13 +251,13 @@ impl World {
         if inbox.deferred.is_empty() {
             return;
         }
-        let mut told = std::mem::take(&mut inbox.deferred);
+        let mut announced = std::mem::take(&mut inbox.deferred);
         let decided = self.todo.len();
-        for (at, news) in told.drain(..) {
-            self.process_frame(at, child, content, &news);
+        for (at, frame) in announced.drain(..) {
+            self.process_frame(at, child, content, &frame);
         }
         debug_assert_eq!(self.todo.len(), decided, "it was put aside and mattered");
-        self.contents[usize::from(content)].inboxes[child as usize].deferred = told;
+        self.contents[usize::from(content)].inboxes[child as usize].deferred = announced;
     }
 
     /// Processes a frame received at `now`, which may be in the past.
@@ -269,7 +266,7 @@ impl World {
         now: Time,
         child: u32,
         content: ContentId,
-        news: &SimAvailabilityFrame,
+        frame: &SimAvailabilityFrame,
     ) {
         if self.is_gone(child) {
             return;
@@ -278,10 +275,10 @@ impl World {
             return;
         };
         let parents = &mut download.parents;
-        let Some(at) = parents.iter().position(|one| one.parent == news.parent) else {
+        let Some(at) = parents.iter().position(|one| one.parent == frame.parent) else {
             return;
         };
-        parents[at].heard = now;
+        parents[at].active_at = now;
         let clock = download.clock(now);
         let Download {
             task,
@@ -290,16 +287,21 @@ impl World {
             ..
         } = download;
         let statements = &self.contents[usize::from(content)].statements;
-        let stated = news.available.iter().cloned().flatten();
-        let stated = stated.filter(|index| !news.boasts && !task.knows(*index));
+        let stated = frame.available.iter().cloned().flatten();
+        let stated = stated.filter(|index| !frame.boasts && !task.held().contains(*index));
         let runs = stated.filter_map(|index| statements[index as usize].as_ref());
         let runs = runs.map(|(signer, run)| (run.clone(), signers.contains(signer)));
         let runs: Vec<_> = runs.collect();
-        let parent = &parents[at].id;
-        let actions = task.hear(clock, parent, &news.available, runs, news.received);
-        let ended = news.complete.then(|| parents.swap_remove(at).id);
+        let offered = TaskEvent::Offered {
+            parent: parents[at].id.clone(),
+            available: frame.available.clone(),
+            runs,
+            received_bytes: frame.received,
+        };
+        let actions = task.apply(clock, offered);
+        let ended = frame.complete.then(|| parents.swap_remove(at).id);
         self.task_decided(child, content, actions);
-        if news.waits {
+        if frame.waits {
             self.task_event(child, content, TaskEvent::Waiting);
         }
         if let Some(parent) = ended {
@@ -309,13 +311,15 @@ impl World {
     }
 
     pub(crate) fn follow(&mut self, child: u32, parent: u32, content: ContentId) {
-        let heard = self.queue.now;
+        let active_at = self.queue.now;
         let id = self.nodes[parent as usize].host.id.clone();
         if let Some(download) = self.nodes[child as usize].downloads.get_mut(&content) {
             download.parents.retain(|one| one.parent != parent);
-            download
-                .parents
-                .push(SimFollowedParent { parent, id, heard });
+            download.parents.push(SimFollowedParent {
+                parent,
+                id,
+                active_at,
+            });
         }
         let subscribe = SimEvent::Subscribe {
             child,
@@ -381,13 +385,13 @@ impl World {
         let mut silent = Vec::new();
         for (content, download) in &node.downloads {
             // A frame with nothing new is a sign of life too.
-            let heard = |one: &SimFollowedParent| {
+            let active_at = |one: &SimFollowedParent| {
                 let offer = self.nodes[one.parent as usize].offers.get(content);
-                offer.map_or(one.heard, |offer| one.heard.max(offer.last_frame))
+                offer.map_or(one.active_at, |offer| one.active_at.max(offer.last_frame))
             };
             let parents = download.parents.iter();
             let dead = parents.filter(|one| {
-                now - heard(one) >= STREAM_TIMEOUT
+                now - active_at(one) >= STREAM_TIMEOUT
                     && self.nodes[one.parent as usize].nature != SimBehaviour::Boaster
             });
             silent.extend(dead.map(|one| (*content, one.parent)));
@@ -408,11 +412,11 @@ fn part(mut pieces: Vec<u32>, withheld: Option<(PieceSet, Time)>) -> (Vec<u32>, 
     let Some((withheld, until)) = withheld else {
         return (pieces, Vec::new(), Time::MAX);
     };
-    let (owed, told): (Vec<_>, Vec<_>) = pieces
+    let (owed, announced): (Vec<_>, Vec<_>) = pieces
         .into_iter()
         .partition(|index| withheld.contains(*index));
     let until = if owed.is_empty() { Time::MAX } else { until };
-    (told, owed, until)
+    (announced, owed, until)
 }
 
 /// Ascending indexes as runs.

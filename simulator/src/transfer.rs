@@ -2,11 +2,9 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use darner_mirror::content::downloads::state::{DownloadEvent as TaskEvent, RequestEnd};
 use darner_mirror::frontends::peers::uploads::UploadEvent as Upload;
-use darner_mirror::sources::swarm::sessions::SessionInput;
 use darner_proto::id::HostId;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
@@ -15,7 +13,7 @@ use crate::exchange::{Exchange, ExchangeId};
 use crate::network::TransferId;
 use crate::node::{ContentId, SimBehaviour, SimDeparture};
 use crate::queue::Time;
-use crate::world::{SimEvent, SimPendingWork, World};
+use crate::world::{SimEvent, World};
 
 /// A parent answers within this time, or it has failed.
 const ANSWER_TIMEOUT: Time = 3_000_000_000;
@@ -103,7 +101,7 @@ impl World {
             return;
         };
         exchange.answered = Some(now);
-        exchange.heard = now;
+        exchange.active_at = now;
         let (child, content) = (exchange.child, exchange.content);
         let chosen = TaskEvent::Chosen {
             request: exchange.number,
@@ -141,9 +139,8 @@ impl World {
         let Some(exchange) = self.exchanges.get_mut(id) else {
             return;
         };
-        exchange.heard = now;
+        exchange.active_at = now;
         exchange.got += u64::from(bytes);
-        exchange.received += u64::from(bytes);
         self.counts.bytes_arrived(exchange, u64::from(bytes));
         let (child, content, parent) = (exchange.child, exchange.content, exchange.parent);
         let geometry = self.contents[usize::from(content)].geometry;
@@ -257,7 +254,7 @@ impl World {
         let mut open = open.filter_map(|(_, id)| self.exchanges.get(*id));
         open.any(|one| {
             let waits = one.parent.is_none() && one.answered.is_none();
-            waits && self.queue.now - one.heard >= WAITING_EVERY
+            waits && self.queue.now - one.active_at >= WAITING_EVERY
         })
     }
 
@@ -335,23 +332,7 @@ impl World {
             let request = id.number();
             self.upload_event(parent, Upload::Gone { request });
         }
-        self.report_rate(&exchange);
         Some(exchange)
-    }
-
-    /// The scheduler is told how fast a parent was, as a node does.
-    fn report_rate(&mut self, exchange: &Exchange) {
-        let (Some(parent), Some(began)) = (exchange.parent, exchange.answered) else {
-            return;
-        };
-        let fetched = SessionInput::Fetched {
-            task: self.contents[usize::from(exchange.content)].task,
-            parent: self.nodes[parent as usize].host.id.clone(),
-            bytes: exchange.received,
-            took: Duration::from_nanos(self.queue.now - began),
-        };
-        self.todo
-            .push_back(SimPendingWork::Input(exchange.child, fetched));
     }
 
     /// Times out silent parents, and reports slow transfers and waiting reads to their tasks.
@@ -367,7 +348,7 @@ impl World {
             let quietly = one
                 .transfer
                 .map_or(0, |id| self.network.last_quiet_arrival(id));
-            let silent = now - one.heard.max(quietly.min(now));
+            let silent = now - one.active_at.max(quietly.min(now));
             match one.answered {
                 Some(_) if silent >= STALL_TIMEOUT => late.push(*id),
                 Some(at) if now - at >= PROGRESS_AFTER && silent < PROGRESS_AFTER => {

@@ -44,11 +44,6 @@ impl World {
             super::offer::extend(&mut want, *index);
         }
         let child = UploadChildId(u64::from(exchange.child));
-        let wait = if exchange.at_once {
-            Wait::Immediate
-        } else {
-            Wait::Queued
-        };
         let SimNode {
             uploader, offers, ..
         } = &mut self.nodes[parent as usize];
@@ -58,7 +53,7 @@ impl World {
         let asked = Upload::Asked {
             request: id.number(),
             child,
-            wait,
+            wait: Wait::Queued,
             holding: holding(&self.contents[usize::from(content)], offer),
             want: &want,
         };

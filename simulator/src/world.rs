@@ -135,8 +135,8 @@ impl World {
                 content,
             } => self.subscribed(child, parent, content),
             SimEvent::Frame(host, content) => self.frame(host, content, false),
-            SimEvent::FrameArrived(child, content, news) => {
-                self.deliver_frame(child, content, news)
+            SimEvent::FrameArrived(child, content, frame) => {
+                self.deliver_frame(child, content, frame)
             }
             SimEvent::Ended(child, parent, content, failure) => {
                 self.stream_ended(child, parent, content, failure);
@@ -195,12 +195,12 @@ impl World {
                 self.queue.at(wake, SimEvent::Wake(host, content));
             }
         }
-        let occupied = download.began + nanos(download.task.occupied_until());
+        let saturated = download.task.is_saturated();
         if let Some(inbox) = self.contents[usize::from(content)]
             .inboxes
             .get_mut(host as usize)
         {
-            inbox.occupied_until = occupied;
+            inbox.saturated = saturated;
         }
         let todo = actions.into_iter();
         self.todo

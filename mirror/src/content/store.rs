@@ -57,7 +57,7 @@ pub use error::StoreError;
 pub(crate) use hot::MAX_HOT;
 use index::{IndexChange, IndexTable};
 use inner::StoreInner;
-pub use partial::{PartialContent, WrittenPieces};
+pub use partial::{PartialContent, ReadablePiece, WrittenPieces};
 pub use removal::RecordsToRemove;
 pub(crate) use runtime::RuntimeFileOutcome;
 pub use scrub::ScrubSchedule;

@@ -417,8 +417,8 @@ impl ServedContent {
         match self {
             Self::Stored(_) => (PieceSet::full(self.geometry().pieces()), role == Role::Seed),
             Self::Running(shared) => {
-                let view = shared.view();
-                (view.held.clone(), role == Role::Seed || view.reads)
+                let held = shared.partial.held();
+                (held, role == Role::Seed || shared.view().reads)
             }
         }
     }

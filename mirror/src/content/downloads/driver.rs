@@ -69,7 +69,7 @@ pub(super) struct DownloadContext {
 }
 
 impl DownloadContext {
-    pub(super) async fn tell(&self, event: DownloadEvent) {
+    pub(super) async fn send(&self, event: DownloadEvent) {
         // The driver ends before its transfers only when the download does.
         let _ = self.events.send(event).await;
     }
@@ -87,13 +87,13 @@ impl DownloadContext {
         }
         self.count_received(bytes);
         let node = self.intake.received(bytes);
-        self.tell(DownloadEvent::ReadBytes { bytes, node }).await;
+        self.send(DownloadEvent::ReadBytes { bytes, node }).await;
     }
 
     /// Reports bytes of an incomplete piece received from a parent.
     pub(super) async fn coming(&self, bytes: u64) {
         self.count_received(bytes);
-        self.tell(DownloadEvent::Coming).await;
+        self.send(DownloadEvent::Coming).await;
     }
 
     fn count_received(&self, bytes: u64) {
@@ -109,7 +109,7 @@ impl DownloadContext {
             view.waiting = Some((waiting, Instant::now()));
             view.moves = true;
         });
-        self.tell(DownloadEvent::Waiting).await;
+        self.send(DownloadEvent::Waiting).await;
     }
 
     /// Waits for one of this node's own limits, and reports periodically that the download has not stalled.
@@ -120,7 +120,7 @@ impl DownloadContext {
                 return done;
             }
             self.waits(Waiting::Turn).await;
-            self.tell(DownloadEvent::Coming).await;
+            self.send(DownloadEvent::Coming).await;
         }
     }
 
@@ -132,12 +132,13 @@ impl DownloadContext {
     }
 
     /// Pieces have been verified and written.
-    pub(super) fn gained(&self, pieces: Vec<(u32, Arc<PieceRun>)>, from: ServedFrom) {
-        for (index, _) in &pieces {
+    pub(super) fn gained(&self, pieces: &[u32], from: ServedFrom) {
+        for index in pieces {
             let bytes = self.shared.geometry.bytes_of(*index);
             self.metrics.piece(from, bytes.end - bytes.start);
         }
-        self.shared.gain(pieces, from);
+        self.shared
+            .change(|view| view.awaited.retain(|index| !pieces.contains(index)));
     }
 
     pub(super) fn signers(&self) -> TrustedSigners {
@@ -247,7 +248,9 @@ async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
         }
     }
     shared.change(|view| view.phase = SharedDownloadPhase::Verified);
-    let runs = shared.runs_of(&PieceSet::full(shared.geometry.pieces()));
+    let runs = shared
+        .partial
+        .runs_of(&PieceSet::full(shared.geometry.pieces()));
     let runs = context
         .signer
         .join(&shared.task, shared.geometry.size(), runs);
@@ -271,7 +274,7 @@ async fn download(
     mut stops: mpsc::Receiver<DownloadFailure>,
 ) -> (Result<(), DownloadFailure>, Vec<ContentOrigin>) {
     let shared = context.shared.clone();
-    let held = shared.view().held.clone();
+    let held = shared.partial.held();
     if held.is_full() {
         return (Ok(()), beginning.sources);
     }
@@ -416,10 +419,8 @@ impl DownloadDriver {
                 request,
                 parent,
                 want,
-                at_once,
             } => {
                 let stop = self.stop_for(|driver| &mut driver.fetches, request);
-                let request = (request, at_once);
                 let trace = self.span_of(&parent);
                 self.spawn(
                     stop,
@@ -437,8 +438,8 @@ impl DownloadDriver {
                 self.spawn(stop, read::read(context, read, pieces, (sources, beside)));
             }
             DownloadAction::CancelRead(read) => cancel(&mut self.reads, &read),
-            DownloadAction::Tell(input) => context.swarm.tell(input).await,
-            DownloadAction::Doubt(parent) => {
+            DownloadAction::Report(input) => context.swarm.tell(input).await,
+            DownloadAction::ReportCorrupt(parent) => {
                 let task = context.shared.task;
                 let stop = context.shutdown.cancellation();
                 self.spawn(
@@ -447,7 +448,6 @@ impl DownloadDriver {
                 );
             }
             DownloadAction::Unvouch => {
-                context.shared.change(|view| view.unvouched = true);
                 if let Err(error) = context.shared.partial.unvouch().await {
                     tracing::warn!(%error, "cannot mark the download as using untrusted hashes");
                     return Some(Err(DownloadFailure::Store));
@@ -543,7 +543,7 @@ mod tests {
         let (digest, size) = (darner_proto::digest::Digest::sha256(b"x"), 64 << 20);
         let partial = tasks.parts().store.begin(&digest, size).await.unwrap();
         let (_, context, ..) = tasks.prepare(&digest, partial, TraceParent::default());
-        let held = context.shared.view().held.clone();
+        let held = context.shared.partial.held();
         let mut driver = DownloadDriver::new(context, held, Vec::new());
         for number in 0..3 {
             driver.stop_for(|driver| &mut driver.fetches, number);

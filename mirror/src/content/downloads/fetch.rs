@@ -22,7 +22,6 @@ use super::state::{DownloadEvent, RequestEnd};
 use super::{DownloadFailure, ServedFrom};
 use crate::sources::swarm::PeerError;
 use crate::sources::swarm::peers::PieceBody;
-use crate::sources::swarm::sessions::SessionInput;
 
 /// A parent that sends less than this in a window is slow: one at 1 KiB/s must not hold a pull up.
 const MIN_BYTES: usize = 64 << 10;
@@ -42,7 +41,7 @@ pub(super) async fn subscribe(context: DownloadContext, parent: Host, sources: V
         }
     };
     context
-        .tell(DownloadEvent::LinkClosed {
+        .send(DownloadEvent::LinkClosed {
             parent: parent.id,
             failure,
         })
@@ -67,7 +66,7 @@ async fn follow(
             context.moves();
         }
         if frame.waiting.is_some() {
-            context.tell(DownloadEvent::Waiting).await;
+            context.send(DownloadEvent::Waiting).await;
         }
         if frame.size != size {
             return Err(darner_proto::invalid::Invalid::new("size", "is not the content's").into());
@@ -82,7 +81,7 @@ async fn follow(
                 runs: some.map(|run| check_trust(context, run)).collect(),
                 received_bytes: frame.received_bytes,
             };
-            context.tell(offered).await;
+            context.send(offered).await;
             if runs.peek().is_none() {
                 break;
             }
@@ -108,14 +107,14 @@ fn check_trust(context: &DownloadContext, run: PieceRun) -> (Arc<PieceRun>, bool
     (run, trusted)
 }
 
-/// Requests a run of pieces out of `want` from `parent`, immediately or queued, and receives it.
+/// Requests a run of pieces out of `want` from `parent`, and receives it.
 pub(super) async fn fetch(
     context: DownloadContext,
-    (request, at_once): (u64, bool),
+    request: u64,
     parent: Arc<Host>,
     want: Vec<(u32, Arc<PieceRun>)>,
 ) {
-    let end = match run_of_pieces(&context, (request, at_once), &parent, &want).await {
+    let end = match run_of_pieces(&context, request, &parent, &want).await {
         Ok(()) => RequestEnd::Done,
         Err(FetchError::Peer(PeerError::Busy { again })) => RequestEnd::Busy { again },
         Err(FetchError::Store) => return context.stop(DownloadFailure::Store).await,
@@ -128,7 +127,7 @@ pub(super) async fn fetch(
         }
     };
     context
-        .tell(DownloadEvent::RequestEnded { request, end })
+        .send(DownloadEvent::RequestEnded { request, end })
         .await;
 }
 
@@ -183,7 +182,7 @@ fn failure_of(error: &PeerError) -> FailureKind {
 
 async fn run_of_pieces(
     context: &DownloadContext,
-    (request, at_once): (u64, bool),
+    request: u64,
     parent: &Host,
     want: &[(u32, Arc<PieceRun>)],
 ) -> Result<(), FetchError> {
@@ -191,7 +190,6 @@ async fn run_of_pieces(
     let ranges = ranges_of(want);
     let peers = &context.peers;
     let wait = match context.urgency.is_awaited() {
-        true if at_once => Wait::Immediate,
         true => Wait::Queued,
         false => Wait::Background,
     };
@@ -205,27 +203,13 @@ async fn run_of_pieces(
         return Err(FetchError::WrongLength);
     }
     context
-        .tell(DownloadEvent::Chosen {
+        .send(DownloadEvent::Chosen {
             request,
             pieces: pieces.clone(),
         })
         .await;
     let from = ServedFrom::of(parent);
-    let mut incoming = IncomingPieces {
-        body,
-        context,
-        received: 0,
-    };
-    let began = Instant::now();
-    let taken = receive_pieces(&mut incoming, pieces, want, from).await;
-    let fetched = SessionInput::Fetched {
-        task: shared.task,
-        parent: parent.id.clone(),
-        bytes: incoming.received,
-        took: began.elapsed(),
-    };
-    context.swarm.tell(fetched).await;
-    taken
+    receive_pieces(&mut IncomingPieces { body, context }, pieces, want, from).await
 }
 
 /// Receives, verifies and writes `pieces` in order.
@@ -256,8 +240,6 @@ async fn receive_pieces(
 struct IncomingPieces<'a> {
     body: PieceBody,
     context: &'a DownloadContext,
-    /// Total bytes received.
-    received: u64,
 }
 
 impl IncomingPieces<'_> {
@@ -289,7 +271,6 @@ impl IncomingPieces<'_> {
         let mut watched = MinThroughputGuard::begin();
         while piece.len() < length {
             let read = watched.read(&mut self.body, piece.room(length)).await?;
-            self.received += read as u64;
             let came = Instant::now();
             let limits = async {
                 context.bandwidth.download.take(read as u64).await;

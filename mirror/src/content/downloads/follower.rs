@@ -1,4 +1,4 @@
-//! A client's reader behind a download: bytes in order, as soon as they may be shown.
+//! A client's reader behind a download: bytes in order, as soon as they may be limit.
 //!
 //! Invariants: a byte is sent only after its piece was verified, unless this node reads it from upstream itself and the
 //! client waits for its first byte. The last 64 KiB are sent only after the whole digest matched, unless the client
@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
 use super::state::DownloadEvent;
 use super::{ServedFrom, TaskError};
-use crate::content::store::{FileSpan, MAX_SPAN};
+use crate::content::store::{FileSpan, MAX_SPAN, ReadablePiece};
 
 /// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
 /// wrong blob. A client that starts within them, as readers of archives and lazily pulled layers do, does not get a
@@ -183,11 +183,14 @@ impl DownloadFollower {
     fn next(&self, range: Range<u64>) -> NextReadable {
         let view = self.shared.view();
         let size = self.shared.geometry.size();
-        let shown = match &view.phase {
+        let piece = self.shared.geometry.piece_at(range.start);
+        // Before `is_unvouched`, which is set before any untrusted piece is written.
+        let readable = self.shared.partial.readable(piece);
+        let limit = match &view.phase {
             SharedDownloadPhase::Stored(content) => return NextReadable::Stored(content.clone()),
             SharedDownloadPhase::Failed(ended) => return NextReadable::Failed(*ended),
             SharedDownloadPhase::Verified => size,
-            SharedDownloadPhase::Arriving if view.unvouched => 0,
+            SharedDownloadPhase::Arriving if self.shared.partial.is_unvouched() => 0,
             SharedDownloadPhase::Arriving => {
                 let held_back = size.saturating_sub(HELD_BACK);
                 match self.shared.task.is_of_content() && range.start <= held_back {
@@ -196,18 +199,12 @@ impl DownloadFollower {
                 }
             }
         };
-        let piece = self.shared.geometry.piece_at(range.start);
-        let (end, from) = match view.held.contains(piece) {
-            true => (
-                self.shared.geometry.bytes_of(piece).end,
-                view.from[piece as usize],
-            ),
-            false => {
-                let end = view.early.get(&piece).copied().unwrap_or(0);
-                (end, ServedFrom::Upstream)
-            }
+        let bytes = self.shared.geometry.bytes_of(piece);
+        let (end, from) = match readable {
+            ReadablePiece::Whole => (bytes.end, view.from[piece as usize]),
+            ReadablePiece::Start(length) => (bytes.start + length, ServedFrom::Upstream),
         };
-        let end = end.min(shown).min(range.end);
+        let end = end.min(limit).min(range.end);
         if range.start >= end {
             return NextReadable::NotYet { moving: view.moves };
         }

@@ -53,7 +53,7 @@ pub(super) async fn read(
         .iter()
         .map(|source| context.upstreams.has_room(source));
     if beside && !rooms.any(|room| room) {
-        return context.tell(DownloadEvent::NoRoom { read }).await;
+        return context.send(DownloadEvent::NoRoom { read }).await;
     }
     let _reading = context.intake.begin();
     let mut reader = UpstreamRangeReader::new(context, read, pieces);
@@ -86,7 +86,7 @@ pub(super) async fn read(
     }
     context.received(reader.unreported).await;
     context
-        .tell(DownloadEvent::ReadEnded { read, result })
+        .send(DownloadEvent::ReadEnded { read, result })
         .await;
 }
 
@@ -230,7 +230,7 @@ impl UpstreamRangeReader {
         if !self.start_reported || !body.ranged {
             self.start_reported = true;
             self.context
-                .tell(DownloadEvent::ReadBegun {
+                .send(DownloadEvent::ReadBegun {
                     read: self.read,
                     ranged: body.ranged,
                 })
@@ -385,7 +385,7 @@ impl UpstreamRangeReader {
             self.offset += now as u64;
             if now as u64 == left {
                 self.shown = 0;
-                let is_new = !self.context.shared.view().held.contains(index);
+                let is_new = !self.context.shared.partial.holds(index);
                 if is_new && !self.settling.take(index, piece.freeze()).await {
                     return Err(ReadError::Store);
                 }
@@ -419,10 +419,10 @@ impl UpstreamRangeReader {
         let old = usize::try_from(self.shown).unwrap_or(usize::MAX);
         let new = Bytes::copy_from_slice(&piece.as_ref()[old..]);
         let written = shared.partial.write_part(index, self.shown, new).await;
-        let shown = written.map_err(|_| ReadError::Store)?;
+        written.map_err(|_| ReadError::Store)?;
         self.shown = piece.len() as u64;
-        let end = shared.geometry.bytes_of(index).start + shown;
-        shared.change(|view| view.early.insert(index, end));
+        // Wakes the readers.
+        shared.change(|_| ());
         Ok(())
     }
 }

@@ -45,6 +45,9 @@ impl PieceWriteQueue {
         let settled = shutdown.spawn(async move {
             let mut pieces = Vec::with_capacity(most);
             while coming.recv_many(&mut pieces, most).await > 0 {
+                context
+                    .shared
+                    .note_source(pieces.iter().map(|(index, _)| *index), from);
                 let state = state.clone();
                 let state = move |index, piece: &[u8]| state(index, piece);
                 let written = context
@@ -52,7 +55,7 @@ impl PieceWriteQueue {
                     .partial
                     .write(std::mem::take(&mut pieces), state);
                 let written = written.await.map_err(|_| PieceWriteError::Store)?;
-                tell(&context, written.held, from).await;
+                announce(&context, written.held, from).await;
                 if let Some(refused) = written.refused {
                     return Err(refused);
                 }
@@ -76,16 +79,15 @@ impl PieceWriteQueue {
     }
 }
 
-async fn tell(context: &DownloadContext, held: Vec<(u32, Arc<PieceRun>)>, from: ServedFrom) {
-    let indexes: Vec<_> = held.iter().map(|(index, _)| *index).collect();
-    context.gained(held, from);
-    for index in indexes {
+async fn announce(context: &DownloadContext, held: Vec<u32>, from: ServedFrom) {
+    context.gained(&held, from);
+    for index in held {
         let event = match from {
             ServedFrom::Upstream => DownloadEvent::ReadPiece { index },
             ServedFrom::Store | ServedFrom::Peer | ServedFrom::Seed => {
                 DownloadEvent::Arrived { index }
             }
         };
-        context.tell(event).await;
+        context.send(event).await;
     }
 }

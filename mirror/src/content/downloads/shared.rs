@@ -1,16 +1,16 @@
 //! The progress of one download, shared by its readers, its children and its driver.
+//!
+//! What is held, with its signed hashes, is kept only by the [`PartialContent`]. Watchers read it there after each
+//! [`SharedDownload::change`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Instant;
 
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::TaskId;
 use darner_proto::peer::Waiting;
-use darner_proto::piece_map::PieceRun;
-use darner_proto::piece_set::PieceSet;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
@@ -37,16 +37,10 @@ pub struct SharedDownload {
 /// The current state of the download.
 #[derive(Debug)]
 pub struct DownloadView {
-    /// Verified pieces.
-    pub held: PieceSet,
-    /// The signed hash run of each held piece.
-    pub runs: Vec<Option<Arc<PieceRun>>>,
     /// Where each held piece came from.
     pub from: Vec<ServedFrom>,
     /// Pieces that a reader needs for its first byte.
     pub awaited: BTreeSet<u32>,
-    /// For each piece being read from upstream, the content offset up to which readers may have it early.
-    pub early: BTreeMap<u32, u64>,
     /// Whether this node reads some of it from upstream.
     pub reads: bool,
     /// The sources that this node has read from.
@@ -58,8 +52,6 @@ pub struct DownloadView {
     pub moves: bool,
     /// What this node's read last waited for, and when.
     pub waiting: Option<(Waiting, Instant)>,
-    /// Untrusted hashes are in use, so readers get no bytes before the whole digest has matched.
-    pub unvouched: bool,
     /// The download's phase.
     pub phase: SharedDownloadPhase,
 }
@@ -94,14 +86,8 @@ impl SharedDownload {
     /// A download into `partial`, with what that already holds.
     pub fn new(task: TaskId, partial: PartialContent) -> Self {
         let geometry = partial.geometry();
-        let (held, runs) = partial.restored();
+        let held = partial.held();
         let pieces = geometry.pieces() as usize;
-        let mut by_piece = vec![None; pieces];
-        for run in runs.into_iter().map(Arc::new) {
-            for index in run.indexes() {
-                by_piece[index as usize] = Some(run.clone());
-            }
-        }
         Self {
             task,
             geometry,
@@ -112,14 +98,10 @@ impl SharedDownload {
                     .sum(),
                 moves: false,
                 waiting: None,
-                held,
-                runs: by_piece,
                 from: vec![ServedFrom::Store; pieces],
                 awaited: BTreeSet::new(),
-                early: BTreeMap::new(),
                 reads: false,
                 read_at: Vec::new(),
-                unvouched: partial.is_unvouched(),
                 phase: SharedDownloadPhase::Arriving,
             }),
             partial,
@@ -135,8 +117,8 @@ impl SharedDownload {
 
     /// Bytes of the verified pieces.
     pub fn held_bytes(&self) -> u64 {
-        let view = self.view();
-        let pieces = view.held.iter();
+        let held = self.partial.held();
+        let pieces = held.iter();
         pieces
             .map(|index| length(&self.geometry.bytes_of(index)))
             .sum()
@@ -154,35 +136,13 @@ impl SharedDownload {
         self.version.subscribe()
     }
 
-    /// Pieces are verified and written.
-    pub fn gain(&self, pieces: Vec<(u32, Arc<PieceRun>)>, from: ServedFrom) {
-        self.change(|view| {
-            for (index, run) in pieces {
-                view.awaited.remove(&index);
-                view.early.remove(&index);
-                if view.held.insert(index) {
-                    view.runs[index as usize] = Some(run);
-                    view.from[index as usize] = from;
-                    view.reads |= from == ServedFrom::Upstream;
-                }
-            }
-        });
-    }
-
-    /// The signed hash runs that cover `set`, deduplicated.
-    pub fn runs_of(&self, set: &PieceSet) -> Vec<PieceRun> {
-        let view = self.view();
-        let mut runs: Vec<PieceRun> = Vec::new();
-        for index in set.iter() {
-            if let Some(run) = &view.runs[index as usize]
-                && runs
-                    .last()
-                    .is_none_or(|last| !last.indexes().contains(&index))
-            {
-                runs.push(run.as_ref().clone());
-            }
+    /// Records the source of pieces that are about to be written, so that it is known as soon as they are held.
+    pub(super) fn note_source(&self, pieces: impl Iterator<Item = u32>, from: ServedFrom) {
+        let mut view = self.view();
+        for index in pieces.filter(|index| !self.partial.holds(*index)) {
+            view.from[index as usize] = from;
+            view.reads |= from == ServedFrom::Upstream;
         }
-        runs
     }
 }
 

@@ -71,6 +71,14 @@ struct PartialState {
     unvouched: bool,
 }
 
+/// How much of a piece can be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadablePiece {
+    Whole,
+    /// This many bytes from its start, which have come from upstream and are not verified yet.
+    Start(u64),
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PartialStage {
     Open,
@@ -278,19 +286,44 @@ impl PartialContent {
         self.shared.geometry
     }
 
-    /// The pieces on disk with their signed hashes. After a restart, these are the pieces that
-    /// still match.
-    pub fn restored(&self) -> (PieceSet, Vec<PieceRun>) {
+    pub fn held(&self) -> PieceSet {
+        self.shared.state().held.clone()
+    }
+
+    pub fn holds(&self, index: u32) -> bool {
+        self.shared.state().held.contains(index)
+    }
+
+    pub fn readable(&self, index: u32) -> ReadablePiece {
+        let state = self.shared.state();
+        match state.held.contains(index) {
+            true => ReadablePiece::Whole,
+            false => ReadablePiece::Start(state.early.get(&index).copied().unwrap_or(0)),
+        }
+    }
+
+    /// The signed hash runs that cover the held pieces of `set`, deduplicated.
+    pub fn runs_of(&self, set: &PieceSet) -> Vec<PieceRun> {
         let state = self.shared.state();
         let mut runs: Vec<PieceRun> = Vec::new();
-        for index in state.held.iter() {
+        for index in set.iter() {
             if let Some(run) = state.runs.get(&index)
-                && runs.last().is_none_or(|last| last != run.as_ref())
+                && runs
+                    .last()
+                    .is_none_or(|last| !last.indexes().contains(&index))
             {
                 runs.push(run.as_ref().clone());
             }
         }
-        (state.held.clone(), runs)
+        runs
+    }
+
+    /// The pieces on disk with their signed hashes. After a restart, these are the pieces that
+    /// still match.
+    pub fn restored(&self) -> (PieceSet, Vec<PieceRun>) {
+        let held = self.held();
+        let runs = self.runs_of(&held);
+        (held, runs)
     }
 
     /// Reads all bytes of `range`; fails with [`StoreError::Missing`] unless all of its pieces are

@@ -115,14 +115,14 @@ pub(super) async fn follow_or_begin(
             begin(serving, task, size, supply).await?
         }
     };
-    let held = running.view().held.clone();
+    let held = running.partial.held();
     let stream = AvailabilityStream {
         watch: serving
             .upload_queue
             .watch(child, holding(serving, &running, &held)),
         serving: serving.clone(),
         changes: running.watch(),
-        told: PieceSet::empty(running.geometry.pieces()),
+        announced: PieceSet::empty(running.geometry.pieces()),
         shared: running,
         ended: false,
     };
@@ -203,7 +203,7 @@ struct AvailabilityStream {
     shared: Arc<SharedDownload>,
     watch: ContentFollower,
     changes: watch::Receiver<u64>,
-    told: PieceSet,
+    announced: PieceSet,
     ended: bool,
 }
 
@@ -240,7 +240,7 @@ impl AvailabilityStream {
         tokio::pin!(heartbeat);
         loop {
             self.changes.mark_unchanged();
-            let withheld = match self.news() {
+            let withheld = match self.update() {
                 StreamUpdate::Frame(frame) => return Some(frame),
                 StreamUpdate::End => return None,
                 StreamUpdate::Nothing { withheld } => withheld.unwrap_or(HEARTBEAT),
@@ -250,30 +250,28 @@ impl AvailabilityStream {
                 () = tokio::time::sleep(withheld) => {}
                 () = self.serving.shutdown.draining() => return None,
                 () = &mut heartbeat => {
-                    let nothing = PieceSet::empty(self.told.pieces());
+                    let nothing = PieceSet::empty(self.announced.pieces());
                     return Some(self.frame(&nothing, Vec::new()));
                 }
             }
         }
     }
 
-    fn news(&mut self) -> StreamUpdate {
-        let (held, phase) = {
-            let view = self.shared.view();
-            (view.held.clone(), view.phase.clone())
-        };
+    fn update(&mut self) -> StreamUpdate {
+        let phase = self.shared.view().phase.clone();
+        let held = self.shared.partial.held();
         if matches!(phase, SharedDownloadPhase::Failed(_)) {
             return StreamUpdate::End;
         }
         let holding = holding(&self.serving, &self.shared, &held);
         let (mut new, withheld) = self.watch.tellable(holding);
-        new.subtract(&self.told);
+        new.subtract(&self.announced);
         if new.is_empty() {
             return StreamUpdate::Nothing { withheld };
         }
         let (available, runs) = self.first_of(&new);
-        self.told.union(&available);
-        self.ended = self.told.is_full();
+        self.announced.union(&available);
+        self.ended = self.announced.is_full();
         StreamUpdate::Frame(self.frame(&available, runs))
     }
 
@@ -283,7 +281,7 @@ impl AvailabilityStream {
         for index in new.iter().take(RUNS_PER_FRAME) {
             available.insert(index);
         }
-        let runs = self.shared.runs_of(&available);
+        let runs = self.shared.partial.runs_of(&available);
         (available, runs)
     }
 

@@ -8,7 +8,7 @@
 //!   |-----(immediate, and no slot is free)---------> Busy
 //!   v
 //! queued --(a slot and a piece for it)--> sending --(Sent, Gone)--> over
-//!   |-----(a wanted piece is free now, or the wait was long)--> Busy: the child retries
+//!   |-----(a reservation has ended, or the wait was long)--> Busy: the child retries
 //!   +-----(Gone)--> over
 //! ```
 //!
@@ -40,17 +40,10 @@ pub use event::{Holding, UploadAction, UploadChildId, UploadEvent, Withheld};
 use pace::UploadPace;
 use spread::{ChosenRun, PieceSpread, RoundRobin};
 
-/// Requests that may wait in addition to one for each slot, if all of them are served in good time.
-/// Slots and these together are as many as a child has in progress in all, so there is room for
-/// every request when all children have as many. With less room, chance decides which child is
-/// served; with more, the queue holds requests that other parents could serve. On slow links the
-/// limit is [`LEAST_WAITING`].
+/// Requests that may wait in addition to one for each slot. Slots and these together are as many as a child has in
+/// progress in all. With less room, chance decides which child is served; with more, the queue holds requests that other
+/// parents could serve.
 const WAITING_BESIDE_SLOTS: usize = 28;
-/// The queue's minimum length, so that a free slot always finds a request, however slow the link.
-const LEAST_WAITING: usize = 8;
-/// The longest expected wait for which a request is queued: half of the time after which a child tries
-/// another parent.
-const MAX_EXPECTED_WAIT: Duration = Duration::from_millis(500);
 /// Queued requests of one child for one content: the second is ready when the first is served.
 const WAITING_PER_CHILD: usize = 2;
 /// A request that has waited this long is answered "busy", well before the child's own timeout.
@@ -62,20 +55,11 @@ const WAITED: Duration = Duration::from_secs(1);
 /// the length of the queue. All requests wait long there, and serving them in turn would send everything
 /// twice before each piece was sent once.
 const WAITED_TURNS: u32 = 24;
-/// The delay before a child repeats a request for a new piece, of which it is told over another connection
-/// at the same moment. It retries earlier if it has heard of the piece.
-const RETRY_DELAY: Duration = Duration::from_millis(5);
-/// During this time, no other child is told to request the same piece.
-const CALLED: Duration = Duration::from_millis(100);
 /// With fewer uploads than this in progress, the uplink may be idle. Then a source also sends
 /// pieces that it has sent before, and pieces reserved for another child: an idle uplink costs the
 /// swarm more than a second copy. With three seeds and one node, a source that sends nothing twice
 /// while new pieces arrive takes a seventh longer; with one seed it gains nothing.
 const KEEP_SENDING: usize = 2;
-/// Additional slots for pieces that a source has not sent yet. Children receive slowly while they
-/// receive from several parents, and the source's uplink is the bottleneck of the swarm. Other
-/// uploads lose nothing by it.
-const FRESH_SLOTS: usize = 4;
 /// Pieces of one request that are considered.
 const MAX_WANTED: usize = 64;
 /// Contents whose [`PieceSpread`] is kept; the least recently used is dropped first.
@@ -83,8 +67,6 @@ const MAX_TASKS: usize = 256;
 
 #[derive(Debug)]
 pub struct Uploads {
-    /// The configured limit on parallel uploads.
-    most: usize,
     pace: UploadPace,
     tasks: BTreeMap<TaskId, PieceSpread>,
     order: RoundRobin,
@@ -101,23 +83,19 @@ struct QueuedRequest {
     task: TaskId,
     want: Vec<u32>,
     asked_at: Duration,
-    /// Whether any wanted piece had not been sent yet when it was requested.
-    first: bool,
 }
 
 #[derive(Debug)]
 struct RunningUpload {
     child: UploadChildId,
-    kind: RunKind,
     bytes: u64,
-    begun_at: Duration,
+    started_at: Duration,
 }
 
 impl Uploads {
     /// At most `slots` runs are sent at the same time.
     pub fn new(slots: u32) -> Self {
         Self {
-            most: slots.max(1) as usize,
             pace: UploadPace::new(slots.max(1)),
             tasks: BTreeMap::new(),
             order: RoundRobin::default(),
@@ -145,13 +123,12 @@ impl Uploads {
                 wait,
                 holding,
                 want,
-            } => self.asked(now, (request, child, wait), &holding, want, &mut out),
-            UploadEvent::Sent { request } => self.over(now, request, true),
-            UploadEvent::Gone { request } => self.over(now, request, false),
+            } => self.asked(now, request, child, wait, &holding, want, &mut out),
+            UploadEvent::Sent { request } => self.upload_ended(now, request, true),
+            UploadEvent::Gone { request } => self.upload_ended(now, request, false),
             UploadEvent::Tick => self.tick(now, &mut out),
         }
         self.serve(now, &mut out);
-        self.call(now, &mut out);
         out
     }
 
@@ -166,7 +143,7 @@ impl Uploads {
         Some(due.fold(first, Duration::min))
     }
 
-    /// The pieces that `child` must not be told of yet, because another child is getting them and
+    /// The pieces that `child` must not be offered yet, because another child is getting them and
     /// will pass them on; `None` if there are none.
     pub fn withheld(&self, now: Duration, task: &TaskId, child: UploadChildId) -> Option<Withheld> {
         self.tasks.get(task)?.withheld(now, child)
@@ -193,7 +170,9 @@ impl Uploads {
     fn asked(
         &mut self,
         now: Duration,
-        (request, child, wait): (u64, UploadChildId, Wait),
+        request: u64,
+        child: UploadChildId,
+        wait: Wait,
         holding: &Holding<'_>,
         want: &[Range<u32>],
         out: &mut Vec<UploadAction>,
@@ -201,7 +180,6 @@ impl Uploads {
         let spread = self.spread(now, holding);
         let wanted = want.iter().cloned().flatten().take(MAX_WANTED);
         let want: Vec<_> = wanted.filter(|index| spread.holds(*index)).collect();
-        let first = want.iter().any(|index| spread.is_fresh(*index));
         if want.is_empty() {
             out.push(UploadAction::NotHeld { request });
             return;
@@ -213,7 +191,7 @@ impl Uploads {
         // An immediate request can use a free slot however long the queue is, but no other request
         // is dropped for it.
         let stays = wait == Wait::Queued;
-        let full = self.waiting.len() >= places && !(stays && self.make_place(out));
+        let full = self.waiting.len() >= places && !(stays && self.drop_background_request(out));
         if of_child >= WAITING_PER_CHILD || full {
             let again = self.pace.turn();
             out.push(UploadAction::Busy { request, again });
@@ -226,16 +204,16 @@ impl Uploads {
             task: holding.task,
             want,
             asked_at: now,
-            first,
         });
+        // Children of older versions send such requests.
         if wait == Wait::Immediate {
             self.serve(now, out);
-            self.turn_away(request, out);
+            self.refuse_if_queued(request, out);
         }
     }
 
     /// Refuses a request that was not served immediately.
-    fn turn_away(&mut self, request: u64, out: &mut Vec<UploadAction>) {
+    fn refuse_if_queued(&mut self, request: u64, out: &mut Vec<UploadAction>) {
         let before = self.waiting.len();
         self.waiting.retain(|one| one.request != request);
         if self.waiting.len() < before {
@@ -245,7 +223,7 @@ impl Uploads {
     }
 
     /// Drops the latest background request.
-    fn make_place(&mut self, out: &mut Vec<UploadAction>) -> bool {
+    fn drop_background_request(&mut self, out: &mut Vec<UploadAction>) -> bool {
         let last = self.waiting.iter().rposition(|one| !one.awaited);
         let Some(gone) = last.and_then(|at| self.waiting.remove(at)) else {
             return false;
@@ -257,10 +235,7 @@ impl Uploads {
 
     /// The length of the queue.
     fn places(&self) -> usize {
-        let served = MAX_EXPECTED_WAIT.as_micros() / self.pace.turn().as_micros().max(1);
-        let served = usize::try_from(served).unwrap_or(WAITING_BESIDE_SLOTS);
-        let beside = served.clamp(LEAST_WAITING, WAITING_BESIDE_SLOTS);
-        self.pace.slots() as usize + beside
+        self.pace.slots() as usize + WAITING_BESIDE_SLOTS
     }
 
     /// The spread of a content, updated to what is held now.
@@ -283,10 +258,10 @@ impl Uploads {
         spread
     }
 
-    fn over(&mut self, now: Duration, request: u64, sent: bool) {
+    fn upload_ended(&mut self, now: Duration, request: u64, sent: bool) {
         match self.sending.remove(&request) {
             Some(run) if sent => {
-                let took = now.saturating_sub(run.begun_at);
+                let took = now.saturating_sub(run.started_at);
                 let waits = !self.waiting.is_empty();
                 self.pace.sent(now, run.bytes, took, waits);
             }
@@ -327,7 +302,7 @@ impl Uploads {
 
     /// Starts uploads while there are slots and suitable requests.
     fn serve(&mut self, now: Duration, out: &mut Vec<UploadAction>) {
-        while let Some((at, kind, choice)) = self.next_to_serve(now) {
+        while let Some((at, choice)) = self.next_to_serve(now) {
             let Some(one) = self.waiting.remove(at) else {
                 return;
             };
@@ -335,7 +310,7 @@ impl Uploads {
                 return;
             };
             let pieces = choice.pieces;
-            let reaction = spread.begun(now, one.child, pieces.clone(), self.pace.relay());
+            let reaction = spread.started(now, one.child, pieces.clone(), self.pace.relay());
             if let Some(reaction) = reaction {
                 self.pace.reacted(reaction);
             }
@@ -343,9 +318,8 @@ impl Uploads {
                 one.request,
                 RunningUpload {
                     child: one.child,
-                    kind,
                     bytes: spread.bytes(&pieces),
-                    begun_at: now,
+                    started_at: now,
                 },
             );
             out.push(UploadAction::Send {
@@ -355,138 +329,62 @@ impl Uploads {
         }
     }
 
-    /// If a slot is free and this source holds an unsent piece that is newer than every queued
-    /// request for it, tells one child that may have the piece to send a new request.
-    fn call(&mut self, now: Duration, out: &mut Vec<UploadAction>) {
-        let free = self.free_slots(RunKind::Fresh);
-        if free == 0 {
-            return;
-        }
-        if self.waiting.is_empty() {
-            return;
-        }
-        self.tasks.values_mut().for_each(|spread| spread.look(now));
-        let mut called = 0;
-        let (tasks, until) = (&mut self.tasks, now + CALLED);
-        self.waiting.retain(|one| {
-            let spread = tasks.get_mut(&one.task).filter(|_| called < free);
-            // A request made when there were unsent pieces, none of which it wanted: the child has
-            // them from other nodes.
-            let since = (!one.first).then_some(one.asked_at);
-            let asked = (one.child, &one.want[..], since);
-            let calls = spread.is_some_and(|spread| spread.call(now, asked, until));
-            if calls {
-                called += 1;
-                let (request, again) = (one.request, RETRY_DELAY);
-                out.push(UploadAction::Busy { request, again });
-            }
-            !calls
-        });
-    }
-
     /// How long a child waits at a source for a piece that was sent before.
-    fn long(&self) -> Duration {
+    fn longest_deferral(&self) -> Duration {
         WAITED.max(self.pace.turn() * WAITED_TURNS)
     }
 
-    /// How many more runs of this kind may start.
-    fn free_slots(&self, kind: RunKind) -> usize {
-        let slots = self.pace.slots() as usize;
-        let all = self.sending.len();
-        let free = match kind {
-            RunKind::Any => {
-                let fresh = self
-                    .sending
-                    .values()
-                    .filter(|run| run.kind == RunKind::Fresh);
-                slots.saturating_sub(all - fresh.count())
-            }
-            RunKind::Fresh => (slots + FRESH_SLOTS).saturating_sub(all),
-            RunKind::Again => KEEP_SENDING.saturating_sub(all),
-        };
-        free.min(self.most.saturating_sub(all))
-    }
-
-    /// First come, first served; but background requests come last, and a source prefers pieces
-    /// that it has not sent yet.
-    fn next_to_serve(&self, now: Duration) -> Option<NextUpload> {
-        let idle = self.sending.len() < KEEP_SENDING;
-        let open = self.first_of(now, false);
-        open.or_else(|| idle.then(|| self.first_of(now, true)).flatten())
-    }
-
-    /// `shut` includes pieces that are reserved for another child.
-    fn first_of(&self, now: Duration, shut: bool) -> Option<NextUpload> {
-        let per_child = (self.pace.slots() / 2).max(2) as usize;
-        let has_slot =
-            [RunKind::Any, RunKind::Fresh, RunKind::Again].map(|kind| self.free_slots(kind) > 0);
-        let has_slot = |kind: RunKind| has_slot[kind as usize];
-        if !has_slot(RunKind::Any) && !has_slot(RunKind::Fresh) {
+    /// The queue position of the request to serve next, and what to send.
+    fn next_to_serve(&self, now: Duration) -> Option<(usize, ChosenRun)> {
+        if self.sending.len() >= self.pace.slots() as usize {
             return None;
         }
-        let mut best: Option<((bool, u32), NextUpload)> = None;
+        let unreserved = self.best_request(now, false);
+        unreserved.or_else(|| self.is_idle().then(|| self.best_request(now, true))?)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.sending.len() < KEEP_SENDING
+    }
+
+    /// First come, first served; but background requests come last, and a source sends a second copy only while its
+    /// uplink is idle.
+    fn best_request(&self, now: Duration, ignore_reservations: bool) -> Option<(usize, ChosenRun)> {
+        // A child that reads slowly must not occupy all slots.
+        let per_child = (self.pace.slots() / 2).max(2) as usize;
+        let mut best: Option<((bool, u32), usize, ChosenRun)> = None;
         for (at, one) in self.waiting.iter().enumerate() {
             let Some(spread) = self.tasks.get(&one.task) else {
                 continue;
             };
-            if !spread.is_source() && !has_slot(RunKind::Any) {
-                continue;
-            }
             let of_child = self.sending.values().filter(|run| run.child == one.child);
             if of_child.count() >= per_child {
                 continue;
             }
             let run = self.pace.run(spread.piece_length());
-            let asked_at = if shut { Duration::MAX } else { one.asked_at };
+            let asked_at = if ignore_reservations {
+                Duration::MAX
+            } else {
+                one.asked_at
+            };
             let Some(choice) = spread.choose(one.child, &one.want, asked_at, run) else {
                 continue;
             };
             let waited = now.saturating_sub(one.asked_at);
-            let kind = match RunKind::of(spread, choice.sent) {
-                RunKind::Again if waited >= self.long() => RunKind::Any,
-                kind => kind,
-            };
-            if !has_slot(kind) {
+            let defers_copies = spread.is_entering() && waited < self.longest_deferral();
+            let copies = if defers_copies { choice.sent } else { 0 };
+            if copies > 0 && !self.is_idle() {
                 continue;
             }
-            let sent = if kind == RunKind::Again {
-                choice.sent
-            } else {
-                0
-            };
-            let rank = (!one.awaited && waited < WAITED, sent);
+            let rank = (!one.awaited && waited < WAITED, copies);
             if best.as_ref().is_none_or(|(least, ..)| rank < *least) {
-                best = Some((rank, (at, kind, choice)));
+                best = Some((rank, at, choice));
             }
             if rank == (false, 0) {
                 break;
             }
         }
-        best.map(|(_, best)| best)
-    }
-}
-
-/// The request's position in the queue, and what to send.
-type NextUpload = (usize, RunKind, ChosenRun);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RunKind {
-    /// Other nodes have it, all of the content was sent once, or the child has waited for long.
-    Any,
-    /// A source sends it for the first time.
-    Fresh,
-    /// A source has sent it before, and has or expects unsent pieces.
-    Again,
-}
-
-impl RunKind {
-    /// The kind of a run that was sent `sent` times.
-    fn of(spread: &PieceSpread, sent: u32) -> Self {
-        match sent {
-            0 if spread.is_source() => Self::Fresh,
-            _ if spread.is_entering() => Self::Again,
-            _ => Self::Any,
-        }
+        best.map(|(_, at, choice)| (at, choice))
     }
 }
 

@@ -19,11 +19,9 @@
 mod finds;
 mod holdings;
 mod leases;
-mod rates;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId, SigningKey, TaskId};
@@ -35,7 +33,6 @@ use darner_proto::scheduler::{
 
 use finds::Finds;
 use holdings::{KEEPERS, KeyAnnouncer};
-use rates::ParentRateMeter;
 
 /// Nodes spread their announcements to a returning scheduler over this many turns: two seconds, as long as it waits
 /// before it grants a lease. It asks for keys that it needs earlier.
@@ -67,14 +64,6 @@ pub enum SessionInput {
     Join(Join),
     /// It has gained pieces, or read bytes.
     Gained(Progress),
-    /// A transfer from one of its parents has ended; its throughput is reported with the next progress.
-    Fetched {
-        task: TaskId,
-        parent: HostId,
-        bytes: u64,
-        /// From the start of the response to the last byte.
-        took: Duration,
-    },
     /// It has ended.
     Leave(TaskId, Outcome),
     /// One of its parents failed.
@@ -169,7 +158,6 @@ struct Registration {
     scheduler: Option<HostId>,
     /// Further schedulers that wait for this node's pieces, and the leases they gave.
     also: BTreeMap<HostId, LeaseClaim>,
-    rates: ParentRateMeter,
 }
 
 impl Sessions {
@@ -204,16 +192,6 @@ impl Sessions {
             }
             SessionInput::Join(join) => self.join(join, &mut out),
             SessionInput::Gained(progress) => self.gained(progress, &mut out),
-            SessionInput::Fetched {
-                task,
-                parent,
-                bytes,
-                took,
-            } => {
-                if let Some(registration) = self.tasks.get_mut(&task) {
-                    registration.rates.received(parent, bytes, took);
-                }
-            }
             SessionInput::Leave(task, outcome) => self.leave(task, outcome, &mut out),
             SessionInput::ParentFailed(task, parent, kind) => {
                 self.to_scheduler(
@@ -434,12 +412,11 @@ impl Sessions {
             join,
             scheduler: first,
             also: BTreeMap::new(),
-            rates: ParentRateMeter::default(),
         };
         self.tasks.insert(task, registration);
     }
 
-    fn gained(&mut self, mut progress: Progress, out: &mut Vec<SessionOutput>) {
+    fn gained(&mut self, progress: Progress, out: &mut Vec<SessionOutput>) {
         let Some(registration) = self.tasks.get_mut(&progress.task) else {
             return;
         };
@@ -451,7 +428,6 @@ impl Sessions {
             out.push(SessionOutput::Send(scheduler.clone(), message));
         }
         if let Some(scheduler) = registration.scheduler.clone() {
-            progress.rates = registration.rates.take();
             out.push(SessionOutput::Send(
                 scheduler,
                 NodeMessage::Progress(progress),

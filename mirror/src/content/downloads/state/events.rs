@@ -156,8 +156,6 @@ pub enum DownloadAction {
         parent: Arc<Host>,
         /// The acceptable pieces and their expected hashes.
         want: Vec<(u32, Arc<PieceRun>)>,
-        /// The parent must send at once or refuse: the pieces are already queued at another parent.
-        at_once: bool,
     },
     /// Stop a request.
     CancelFetch(u64),
@@ -174,10 +172,10 @@ pub enum DownloadAction {
     },
     /// Stop a read.
     CancelRead(u64),
-    /// Tell the scheduler.
-    Tell(SessionInput),
-    /// Tell a parent that its copy may be corrupt.
-    Doubt(Host),
+    /// Send to the scheduler.
+    Report(SessionInput),
+    /// Report to a parent that its copy may be corrupt.
+    ReportCorrupt(Host),
     /// Withhold all bytes from readers until the whole digest has matched.
     Unvouch,
     /// Every piece is held.

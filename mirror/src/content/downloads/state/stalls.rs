@@ -1,16 +1,14 @@
-//! Fallbacks for a stalled download: it accepts untrusted hashes, reads upstream without a lease from a scheduler, and
-//! finally fails. The event handlers decide what counts as progress.
+//! When a stalled download falls back: it accepts untrusted hashes, then reads upstream without a lease from a
+//! scheduler, and finally fails.
 
 use std::time::Duration;
 
-use darner_proto::id::Host;
+use darner_proto::id::{Host, HostId};
 
-use super::lease::LeaseExtent;
-use super::links::ParentLink;
-use super::{DownloadAction, DownloadState, REPORT_EVERY, SourceFailure};
+use super::DownloadCore;
 
 /// How long a task waits for a scheduler before it falls back.
-pub(super) const ALONE_GRACE: Duration = Duration::from_secs(1);
+const ALONE_GRACE: Duration = Duration::from_secs(1);
 /// How long an owner that is asked without a scheduler may go without progress.
 const OWNER_GRACE: Duration = Duration::from_secs(3);
 /// Without any progress this long, an untrusted piece map is better than none.
@@ -28,86 +26,132 @@ const WAITING_ELSEWHERE: Duration = Duration::from_secs(30);
 /// Without any progress this long the task fails.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
-impl DownloadState {
-    /// A read is waiting for the registry, or a parent is busy. That counts as progress. But local clients wait only a
-    /// limited time for another node, because the registry may admit this node sooner.
-    pub(super) fn waiting(&mut self, now: Duration) {
-        self.waits = self.lease.is_some();
+#[derive(Debug)]
+pub(super) struct StallTimers {
+    last_progress: Duration,
+    /// When waiting for the registry or a busy parent began; reset by every new piece.
+    waiting_since: Option<Duration>,
+    /// When the download last fell back to upstream.
+    fell_back_at: Duration,
+    /// A new parent gets time to make progress, because it may have just taken over the read from a dead node.
+    parent_added_at: Duration,
+}
+
+impl StallTimers {
+    pub(super) fn new(now: Duration) -> Self {
+        Self {
+            last_progress: now,
+            waiting_since: None,
+            fell_back_at: now,
+            parent_added_at: now,
+        }
+    }
+
+    pub(super) fn progressed(&mut self, now: Duration) {
+        self.last_progress = now;
+    }
+
+    pub(super) fn piece_gained(&mut self, now: Duration) {
+        self.last_progress = now;
+        self.waiting_since = None;
+    }
+
+    pub(super) fn parent_added(&mut self, now: Duration) {
+        self.parent_added_at = now;
+    }
+
+    /// Waiting counts as progress; if `limited`, only for [`WAITING_ELSEWHERE`].
+    pub(super) fn waiting(&mut self, now: Duration, limited: bool) {
         let since = *self.waiting_since.get_or_insert(now);
-        let too_long = now.saturating_sub(since) >= WAITING_ELSEWHERE;
-        if self.waits || !self.has_readers() || !too_long {
+        if !limited || now < since + WAITING_ELSEWHERE {
             self.last_progress = now;
         }
     }
 
-    pub(super) fn tick(&mut self, now: Duration, out: &mut Vec<DownloadAction>) {
-        let idle = now.saturating_sub(self.last_progress);
-        self.fall_back_without_scheduler(now, out);
-        self.retry_links(now, out);
-        self.return_unsupplied(now, out);
-        // Never for files: they have no digest that would catch wrong hashes.
-        let timeout = if self.geometry.size() <= SMALL && self.all_parents_announced() {
-            SMALL_UNVOUCHED_AFTER
-        } else {
-            UNVOUCHED_AFTER
+    pub(super) fn has_recent_progress(&self, now: Duration) -> bool {
+        now < self.last_progress + OWNER_GRACE
+    }
+
+    /// `all_announced` says that no parent is still likely to send trusted hashes. Without that condition a malicious
+    /// peer would be believed before the seed has its first byte from upstream.
+    pub(super) fn untrusted_hashes_are_due(
+        &self,
+        core: &DownloadCore,
+        all_announced: bool,
+    ) -> bool {
+        let timeout = match core.geometry.size() <= SMALL && all_announced {
+            true => SMALL_UNVOUCHED_AFTER,
+            false => UNVOUCHED_AFTER,
         };
-        if idle >= timeout
-            && self.id.is_of_content()
-            && !self.unvouched
-            && self.lease.is_none()
-            && self.requests.is_empty()
-        {
-            self.accept_untrusted_hashes(out);
+        core.now >= self.last_progress + timeout
+    }
+
+    /// Whether it is time to read upstream without a scheduler's lease. If so, the wait for the next time begins.
+    pub(super) fn take_fallback(&mut self, now: Duration) -> bool {
+        // A stream of new parents that deliver nothing delays the fallback only once.
+        let new_parent = self.parent_added_at.min(self.last_progress + STUCK_AFTER);
+        let is_due = now >= self.last_progress.max(self.fell_back_at).max(new_parent) + STUCK_AFTER;
+        if is_due {
+            self.fell_back_at = now;
         }
-        let tried = self
-            .last_fallback_at
-            .max(self.new_parent_at.min(self.last_progress + STUCK_AFTER));
-        let stuck = idle.min(now.saturating_sub(tried)) >= STUCK_AFTER;
-        if stuck && self.lease.is_none() && !self.cursors.is_empty() {
-            tracing::warn!(task = %self.id, "download stalled: reading upstream without a lease from a scheduler");
-            self.take_own_lease(LeaseExtent::UntilParentDelivers);
-            self.last_fallback_at = now;
-        }
-        if idle >= GIVE_UP_AFTER {
-            self.fail(SourceFailure::Stalled, out);
-        }
-        if now.saturating_sub(self.last_report) >= REPORT_EVERY {
-            self.report(now, out);
+        is_due
+    }
+
+    pub(super) fn has_failed(&self, now: Duration) -> bool {
+        now >= self.last_progress + GIVE_UP_AFTER
+    }
+}
+
+/// A download without a scheduler asks the seed that would own the task, then the next, then upstream.
+#[derive(Debug)]
+pub(super) struct NoSchedulerFallback {
+    owners: Vec<Host>,
+    /// The download waits until this time for a scheduler to return.
+    grace: Duration,
+    next_step_at: Duration,
+}
+
+#[derive(Debug)]
+pub(super) enum FallbackStep {
+    Wait,
+    AskOwner(Host),
+    ReadUpstream,
+}
+
+impl NoSchedulerFallback {
+    /// `expected` says that a scheduler may return soon.
+    pub(super) fn new(core: &DownloadCore, owners: Vec<Host>, expected: bool) -> Self {
+        let grace = match expected {
+            true => core.now + ALONE_GRACE,
+            false => core.now,
+        };
+        let owners = owners.into_iter().take_while(|owner| owner.id != core.me);
+        Self {
+            owners: owners.take(2).collect(),
+            grace,
+            next_step_at: grace,
         }
     }
 
-    /// Whether every connected parent has announced pieces, so that none is still likely to send trusted hashes.
-    /// Otherwise a malicious peer would be believed before the seed has its first byte from upstream.
-    fn all_parents_announced(&self) -> bool {
-        let mut connected = self.links.values().filter(|link| link.is_connected());
-        connected.all(|link| !link.has.is_empty())
+    /// Makes the next step due as soon as the wait for a scheduler is over.
+    pub(super) fn hurry(&mut self, now: Duration) {
+        self.next_step_at = self.grace.max(now);
     }
 
-    /// Without a scheduler: the seed that would own the task, then the next, then upstream.
-    pub(super) fn fall_back_without_scheduler(
+    /// Skips the owners that have already failed as parents.
+    pub(super) fn next_step(
         &mut self,
         now: Duration,
-        out: &mut Vec<DownloadAction>,
-    ) {
-        let Some(alone) = &mut self.alone else { return };
-        let idle = now.saturating_sub(self.last_progress);
-        let moves = idle < OWNER_GRACE && self.links.values().any(ParentLink::is_connected);
-        if now < alone.next_step || self.lease.is_some() || moves {
-            return;
+        has_failed: impl Fn(&HostId) -> bool,
+    ) -> FallbackStep {
+        if now < self.next_step_at {
+            return FallbackStep::Wait;
         }
-        alone.next_step = now + OWNER_GRACE;
-        // Skip owners that have already failed as parents.
-        let may_help = |owner: &Host| {
-            self.links
-                .get(&owner.id)
-                .is_none_or(ParentLink::is_connected)
-        };
-        alone.owners.retain(may_help);
-        if alone.owners.is_empty() {
-            self.take_own_lease(LeaseExtent::All);
-        } else {
-            let owner = alone.owners.remove(0);
-            self.add_parent(owner, out);
+        self.next_step_at = now + OWNER_GRACE;
+        self.owners.retain(|owner| !has_failed(&owner.id));
+        match self.owners.is_empty() {
+            true => FallbackStep::ReadUpstream,
+            false => FallbackStep::AskOwner(self.owners.remove(0)),
         }
     }
 }

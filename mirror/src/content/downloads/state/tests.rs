@@ -1,4 +1,4 @@
-mod elsewhere;
+mod files;
 mod giving_way;
 mod reading;
 mod seeds;
@@ -8,11 +8,11 @@ mod trust;
 use super::*;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MIN_PIECE_LENGTH as PIECE;
-use darner_proto::id::Role;
+use darner_proto::id::{Host, Role};
 use darner_proto::name::Source;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, Lease, Parent, ReturnReason};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -130,7 +130,7 @@ fn reads(actions: &[DownloadAction]) -> Vec<(u64, Range<u32>)> {
 
 fn reports_failure(actions: &[DownloadAction], kind: FailureKind) -> bool {
     actions.iter().any(
-        |action| matches!(action, DownloadAction::Tell(SessionInput::ParentFailed(_, _, told)) if *told == kind),
+        |action| matches!(action, DownloadAction::Report(SessionInput::ParentFailed(_, _, reported)) if *reported == kind),
     )
 }
 
@@ -245,7 +245,7 @@ fn a_wrong_byte_ends_a_parent_for_the_task() {
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
     let actions = task.apply(at(2), DownloadEvent::RequestEnded { request: 1, end });
     assert!(reports_failure(&actions, FailureKind::WrongBytes));
-    assert!(actions.contains(&DownloadAction::Doubt(host("liar", Role::Mirror))));
+    assert!(actions.contains(&DownloadAction::ReportCorrupt(host("liar", Role::Mirror))));
     assert!(fetches(&actions).is_empty());
     assert_eq!(fetches(&task.apply(at(3), offer("liar", 0..8, true))), []);
 }
@@ -287,14 +287,15 @@ fn a_late_request_is_hedged_at_another_parent_once() {
 }
 
 #[test]
-fn what_waits_at_one_parent_is_asked_of_another_that_is_idle() {
+fn what_waits_too_long_at_one_parent_is_asked_of_another_that_is_idle() {
     let mut task = task(1);
     task.apply(
         at(0),
         parents(&[("seed", Role::Seed), ("peer", Role::Mirror)]),
     );
     task.apply(at(1), offer("seed", 0..1, true));
-    let actions = task.apply(at(2), offer("peer", 0..1, true));
+    assert_eq!(task.apply(at(2), offer("peer", 0..1, true)), []);
+    let actions = task.apply(at(2001), DownloadEvent::Tick);
     assert!(
         actions.contains(&DownloadAction::CancelFetch(1)),
         "{actions:?}"
@@ -332,7 +333,7 @@ fn a_read_that_fails_gives_the_lease_back() {
     let actions = task.apply(at(1), DownloadEvent::ReadEnded { read: 1, result });
     let returned =
         SessionInput::LeaseReturn(Digest::sha256(b"content"), 7, ReturnReason::Unavailable);
-    assert_eq!(actions, [DownloadAction::Tell(returned)]);
+    assert_eq!(actions, [DownloadAction::Report(returned)]);
 }
 
 #[test]

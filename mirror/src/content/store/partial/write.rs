@@ -13,8 +13,8 @@ use super::{PartialContent, PartialShared, PartialStage};
 
 #[derive(Debug)]
 pub struct WrittenPieces<E> {
-    /// The written pieces with their signed hashes.
-    pub held: Vec<(u32, Arc<PieceRun>)>,
+    /// The written pieces.
+    pub held: Vec<u32>,
     /// Why the next piece was refused.
     pub refused: Option<E>,
 }
@@ -30,7 +30,7 @@ impl PartialShared {
             match state(index, &piece) {
                 Ok(run) => {
                     self.write(index, piece, &run)?;
-                    held.push((index, run));
+                    held.push(index);
                 }
                 Err(refused) => {
                     let refused = Some(refused);
@@ -121,7 +121,7 @@ impl PartialContent {
         state: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, E> + Send + 'static,
     ) -> Result<WrittenPieces<E>, StoreError> {
         let shared = self.shared.clone();
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let writing = tokio::task::spawn_blocking(move || {
             let written = shared.write_all(pieces, state);
             if written.is_err() {
@@ -131,12 +131,12 @@ impl PartialContent {
             }
             let some = written.as_ref().map_or(0, |written| written.held.len());
             // The caller may have been dropped.
-            let _ = tell.send(written);
+            let _ = sender.send(written);
             if some > 0 {
                 shared.hash_available();
             }
         });
-        match told.await {
+        match receiver.await {
             Ok(written) => written,
             // The thread has panicked, or was never started.
             Err(_) => done(writing.await).and(Err(StoreError::Stopping)),

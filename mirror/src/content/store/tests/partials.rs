@@ -119,7 +119,7 @@ async fn writing_ends_with_a_piece_that_is_refused() {
         index => Ok(Arc::new(runs[index as usize].clone())),
     };
     let written = partial.write(pieces, state).await.unwrap();
-    let held: Vec<_> = written.held.iter().map(|(index, _)| *index).collect();
+    let held: Vec<_> = written.held.clone();
     assert_eq!((held, written.refused), (vec![0], Some("not this one")));
     assert_eq!(partial.restored().0.iter().collect::<Vec<_>>(), [0]);
 }

@@ -31,8 +31,6 @@ pub(super) struct PieceSpread {
     closed: BTreeSet<u32>,
     /// The number of open availability streams, by child.
     watchers: BTreeMap<UploadChildId, u32>,
-    /// When the newest unsent piece was announced; see [`PieceSpread::look`].
-    newest: Duration,
     used_at: Duration,
 }
 
@@ -44,8 +42,6 @@ struct Reservation {
     open_at: Duration,
     /// When it was assigned to the owner.
     given_at: Duration,
-    /// Until then, no other child is told to request it.
-    called_until: Duration,
 }
 
 /// The number of children whose last turn is kept.
@@ -93,7 +89,6 @@ impl PieceSpread {
             turns: Vec::new(),
             closed: BTreeSet::new(),
             watchers: BTreeMap::new(),
-            newest: Duration::ZERO,
             used_at: Duration::ZERO,
         }
     }
@@ -134,65 +129,9 @@ impl PieceSpread {
         self.used_at
     }
 
-    pub(super) fn is_source(&self) -> bool {
-        self.source
-    }
-
     /// Whether this source has or expects pieces that it has not sent yet.
     pub(super) fn is_entering(&self) -> bool {
         self.source && !(self.held.is_full() && self.fresh.is_empty())
-    }
-
-    pub(super) fn is_fresh(&self, index: u32) -> bool {
-        self.fresh.contains(index)
-    }
-
-    /// Caches when the newest unsent piece was announced, so that [`PieceSpread::call`] can skip
-    /// requests made after that.
-    pub(super) fn look(&mut self, now: Duration) {
-        if !self.source {
-            return;
-        }
-        let told = |index| {
-            let turn = self.turn(index).filter(|turn| now >= turn.called_until)?;
-            let open = now >= turn.open_at;
-            Some(if open { turn.open_at } else { turn.given_at })
-        };
-        let newest = self.fresh.iter().filter_map(told).max();
-        self.newest = newest.unwrap_or_default();
-    }
-
-    /// Whether `child`, which wants other pieces, should request an unsent piece that is not
-    /// reserved for another child. With `since`, the piece must have been announced to it later
-    /// than that. No other child is told of the piece before `until`. Needs a preceding
-    /// [`PieceSpread::look`].
-    pub(super) fn call(
-        &mut self,
-        now: Duration,
-        (child, want, since): (UploadChildId, &[u32], Option<Duration>),
-        until: Duration,
-    ) -> bool {
-        let old = since.is_some_and(|since| self.newest <= since);
-        if !self.source || self.fresh.is_empty() || old {
-            return false;
-        }
-        self.turns.resize(self.sent.len(), Reservation::default());
-        let may = |index: &u32| self.is_fresh(*index) && self.is_open(child, *index, now);
-        if want.iter().any(may) {
-            return false;
-        }
-        let told = |one: &Reservation| match one.owner == Some(child) {
-            true => one.given_at,
-            false => one.open_at,
-        };
-        let new = |one: &Reservation| since.is_none_or(|since| told(one) > since);
-        let due = |one: &Reservation| now >= one.called_until && new(one);
-        let mut fresh = self.fresh.iter();
-        let lies = fresh.find(|index| self.turn(*index).is_some_and(due) && may(index));
-        let lies = lies.and_then(|index| self.turns.get_mut(index as usize));
-        let Some(turn) = lies else { return false };
-        turn.called_until = until;
-        true
     }
 
     /// Whether no piece is reserved.
@@ -356,7 +295,7 @@ impl PieceSpread {
 
     /// Records that the run is being sent to `child`, for which a source reserves it. Returns the
     /// time since the piece was assigned to this child.
-    pub(super) fn begun(
+    pub(super) fn started(
         &mut self,
         now: Duration,
         child: UploadChildId,

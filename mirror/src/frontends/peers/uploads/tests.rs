@@ -106,7 +106,7 @@ fn ask_for(
 }
 
 /// Advances the time until the action, which must be the next one.
-fn until_told(uploads: &mut Uploads, action: UploadAction) -> Duration {
+fn until_action(uploads: &mut Uploads, action: UploadAction) -> Duration {
     loop {
         let due = uploads.next().expect("a request is queued");
         let actions = uploads.apply(due, UploadEvent::Tick);
@@ -129,60 +129,12 @@ fn a_second_copy_waits_while_the_first_is_passed_on() {
     assert_eq!(ask(&mut uploads, 2, (3, 3), 0..2), []);
     let again = Duration::ZERO;
     let busy = UploadAction::Busy { request: 3, again };
-    let due = until_told(&mut uploads, busy);
+    let due = until_action(&mut uploads, busy);
     let later = due.as_millis() as u64 + 1;
     // The uplink is busy with pieces that no other node has.
     assert_eq!(ask(&mut uploads, later, (4, 3), 0..2), []);
     let sent = uploads.apply(at(later + 1), UploadEvent::Sent { request: 1 });
     assert_eq!(sent, [send(4, 0)]);
-}
-
-#[test]
-fn a_source_has_more_slots_for_what_it_has_not_sent() {
-    let mut uploads = Uploads::new(16);
-    let held = PieceSet::full(64);
-    let ask = |uploads: &mut Uploads, source, request: u64, piece| {
-        let asked = UploadEvent::Asked {
-            request,
-            child: UploadChildId(request),
-            wait: Wait::Queued,
-            holding: holding(&held, source),
-            want: &[piece..piece + 1],
-        };
-        !uploads.apply(at(request), asked).is_empty()
-    };
-    let sent = (0..32).filter(|at| ask(&mut uploads, true, *at, *at as u32));
-    assert_eq!(sent.count(), uploads.slots() as usize + FRESH_SLOTS);
-    let mut uploads = Uploads::new(16);
-    let sent = (0..32).filter(|at| ask(&mut uploads, false, *at, *at as u32));
-    assert_eq!(sent.count(), uploads.slots() as usize);
-    // Never more than the maximum.
-    let mut uploads = Uploads::new(5);
-    let sent = (0..32).filter(|at| ask(&mut uploads, true, *at, *at as u32));
-    assert_eq!(sent.count(), 5);
-}
-
-#[test]
-fn what_a_source_has_not_sent_takes_no_slot_from_other_content() {
-    let mut uploads = Uploads::new(16);
-    let held = PieceSet::full(64);
-    let ask = |uploads: &mut Uploads, request: u64, holding, piece| {
-        let asked = UploadEvent::Asked {
-            request,
-            child: UploadChildId(request),
-            wait: Wait::Queued,
-            holding,
-            want: &[piece..piece + 1],
-        };
-        !uploads.apply(at(request), asked).is_empty()
-    };
-    let sent = (0..16).filter(|at| ask(&mut uploads, *at, holding(&held, true), *at as u32));
-    assert_eq!(sent.count(), uploads.slots() as usize + FRESH_SLOTS);
-    let other = Holding {
-        task: Digest::sha256(b"other"),
-        ..holding(&held, false)
-    };
-    assert!(ask(&mut uploads, 20, other, 0));
 }
 
 #[test]
@@ -337,53 +289,4 @@ fn a_full_queue_drops_background_requests() {
     let awaited = ask(&mut uploads, 0, (next + 1, next + 1), 0..4);
     assert_eq!(busy(&awaited), last);
     assert_eq!(uploads.waiting() as u64, places);
-}
-
-/// A source with two children.
-fn source_of(uploads: &mut Uploads, held: &PieceSet) {
-    for child in [1, 2] {
-        let (child, holding) = (UploadChildId(child), holding(held, true));
-        uploads.apply(at(0), UploadEvent::Watched { child, holding });
-    }
-}
-
-fn ask_of(
-    uploads: &mut Uploads,
-    ms: u64,
-    (request, child): (u64, u64),
-    (held, want): (&PieceSet, Range<u32>),
-) -> Vec<UploadAction> {
-    let asked = UploadEvent::Asked {
-        request,
-        child: UploadChildId(child),
-        wait: Wait::Queued,
-        holding: holding(held, true),
-        want: &[want],
-    };
-    uploads.apply(at(ms), asked)
-}
-
-/// A request lists the pieces that were available at its time.
-#[test]
-fn a_queued_child_is_told_to_retry_for_a_new_piece() {
-    let mut uploads = Uploads::new(16);
-    let mut held = PieceSet::empty(16);
-    held.insert_range(0..2);
-    source_of(&mut uploads, &held);
-    for (request, child, piece) in [(1, 2, 0), (2, 3, 1)] {
-        let want = (&held, piece..piece + 1);
-        let sent = ask_of(&mut uploads, 0, (request, child), want);
-        assert!(matches!(sent[..], [UploadAction::Send { .. }]));
-    }
-    assert_eq!(ask_of(&mut uploads, 1, (3, 1), (&held, 0..2)), []);
-    held.insert(2);
-    let gained = UploadEvent::Has(holding(&held, true));
-    let (request, again) = (3, RETRY_DELAY);
-    let busy = UploadAction::Busy { request, again };
-    assert_eq!(uploads.apply(at(2), gained), [busy]);
-    let sent = ask_of(&mut uploads, 3, (4, 1), (&held, 0..3));
-    assert!(matches!(sent[..], [UploadAction::Send { request: 4, .. }]));
-    // No pieces were added since its request, so it waits, like a child that does not need the
-    // others.
-    assert_eq!(ask_of(&mut uploads, 4, (5, 1), (&held, 0..1)), []);
 }

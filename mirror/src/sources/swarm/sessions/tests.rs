@@ -1,7 +1,6 @@
 use super::*;
 use darner_proto::id::Role;
 use darner_proto::piece_set::PieceSet;
-use darner_proto::scheduler::ParentRate;
 
 mod leases;
 
@@ -177,42 +176,6 @@ fn a_reconnect_tells_everything_gained_and_the_lease() {
             ranges: vec![0..4]
         })
     );
-}
-
-#[test]
-fn what_parents_sent_is_told_with_the_next_progress_and_once() {
-    let mut sessions = two_schedulers();
-    up(&mut sessions, "s-1");
-    let join = join(b"content");
-    let task = join.task;
-    sessions.apply(SessionInput::Join(join));
-    let fetched = SessionInput::Fetched {
-        task,
-        parent: id("m-1"),
-        bytes: 3 << 20,
-        took: Duration::from_millis(1500),
-    };
-    assert!(sessions.apply(fetched).is_empty(), "it costs no message");
-    let mut gain = |piece| {
-        let gained = SessionInput::Gained(Progress {
-            task,
-            gained: vec![piece..piece + 1],
-            upstream_bytes: 0,
-            upstream_ranges: None,
-            rates: Vec::new(),
-            queued: false,
-        });
-        match sessions.apply(gained).pop() {
-            Some(SessionOutput::Send(_, NodeMessage::Progress(progress))) => progress.rates,
-            other => panic!("{other:?}"),
-        }
-    };
-    let rate = ParentRate {
-        parent: id("m-1"),
-        bytes_per_second: 2 << 20,
-    };
-    assert_eq!(gain(0), [rate]);
-    assert_eq!(gain(1), []);
 }
 
 #[test]

@@ -112,7 +112,10 @@ fn a_second_read_that_is_refused_does_not_end_the_first() {
     }
     let ended = task.apply(at(20_000), refused(1));
     let returned = |action: &DownloadAction| {
-        matches!(action, DownloadAction::Tell(SessionInput::LeaseReturn(..)))
+        matches!(
+            action,
+            DownloadAction::Report(SessionInput::LeaseReturn(..))
+        )
     };
     assert!(ended.iter().any(returned), "the last read ends the lease");
 }
@@ -155,7 +158,7 @@ fn a_read_queued_at_the_registry_is_not_stalled() {
         let now = at(second * 1000);
         let mut actions = task.apply(now, DownloadEvent::Waiting);
         actions.extend(task.apply(now + at(500), DownloadEvent::Tick));
-        let queued = |action: &DownloadAction| matches!(action, DownloadAction::Tell(SessionInput::Gained(told)) if told.queued);
+        let queued = |action: &DownloadAction| matches!(action, DownloadAction::Report(SessionInput::Gained(told)) if told.queued);
         told += actions.iter().filter(|action| queued(action)).count();
         let ended = actions
             .iter()

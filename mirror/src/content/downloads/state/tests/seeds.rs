@@ -36,20 +36,3 @@ fn a_seed_may_choose_among_many_pieces_and_a_peer_among_its_share() {
     );
     assert!(!share.is_empty());
 }
-
-#[test]
-fn a_busy_seed_is_asked_again_when_it_tells_of_more() {
-    let (mut task, actions) = task_with_seed();
-    let again = Some(at(400));
-    for (request, _, _) in fetches(&actions) {
-        let end = RequestEnd::Busy { again };
-        let actions = task.apply(at(2), DownloadEvent::RequestEnded { request, end });
-        assert!(fetches(&actions).is_empty());
-    }
-    assert!(
-        fetches(&at_seed(&mut task, 3, 0..24)).is_empty(),
-        "nothing is new"
-    );
-    let asked = fetches(&at_seed(&mut task, 4, 24..25));
-    assert!(asked.iter().any(|(_, parent, _)| parent == "seed"));
-}

@@ -48,7 +48,7 @@ fn a_trusted_hash_replaces_an_untrusted_one() {
 }
 
 #[test]
-fn a_mismatch_with_an_untrusted_hash_is_not_reported() {
+fn a_mismatch_with_an_untrusted_hash_is_reported_only_to_the_parent() {
     let mut task = misled();
     let peer = parents(&[("liar", Role::Mirror), ("peer", Role::Mirror)]);
     task.apply(at(1800), peer);
@@ -58,8 +58,7 @@ fn a_mismatch_with_an_untrusted_hash_is_not_reported() {
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
     let actions = task.apply(at(2010), DownloadEvent::RequestEnded { request, end });
     assert!(!reports_failure(&actions, FailureKind::WrongBytes));
-    let doubts = |action: &DownloadAction| matches!(action, DownloadAction::Doubt(_));
-    assert!(!actions.iter().any(doubts), "{actions:?}");
+    assert!(actions.contains(&DownloadAction::ReportCorrupt(host("peer", Role::Mirror))));
 }
 
 #[test]

@@ -28,10 +28,6 @@ impl ExpectedHashes {
         &self.known
     }
 
-    pub(super) fn contains(&self, index: u32) -> bool {
-        self.known.contains(index)
-    }
-
     pub(super) fn get(&self, index: u32) -> Option<&Arc<PieceRun>> {
         self.runs.get(index as usize)?.as_ref()
     }
@@ -52,7 +48,7 @@ impl ExpectedHashes {
     }
 
     /// Whether none of these pieces has an untrusted hash.
-    pub(super) fn are_vouched_for(&self, indexes: &[u32]) -> bool {
+    pub(super) fn are_trusted(&self, indexes: &[u32]) -> bool {
         !indexes.iter().any(|index| self.untrusted.contains(*index))
     }
 

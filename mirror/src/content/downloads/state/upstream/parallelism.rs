@@ -16,7 +16,7 @@ use std::time::Duration;
 use super::super::NodeUpstreamTotals;
 
 /// The most parallel reads: enough that a per-connection limit hardly matters.
-pub(in super::super) const MOST: usize = 4;
+pub(super) const MOST: usize = 4;
 /// Time for a connection to get up to speed before it is measured.
 const WARM_UP: Duration = Duration::from_millis(250);
 /// The length of a measurement.
@@ -27,7 +27,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The parallelism controller of one download.
 #[derive(Debug)]
-pub(in super::super) struct ReadParallelism {
+pub(super) struct ReadParallelism {
     allowed: usize,
     /// The baseline measurement, while one more read is being tried.
     before: Option<ReadThroughputSample>,
@@ -55,7 +55,7 @@ enum ReadParallelismPhase {
 }
 
 impl ReadParallelism {
-    pub(in super::super) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             allowed: 1,
             before: None,
@@ -65,17 +65,12 @@ impl ReadParallelism {
     }
 
     /// Reads that may be under way at once.
-    pub(in super::super) fn allowed(&self) -> usize {
+    pub(super) fn allowed(&self) -> usize {
         self.allowed
     }
 
     /// Bytes have come; `all` is whether as many reads as are allowed are under way.
-    pub(in super::super) fn received(
-        &mut self,
-        now: Duration,
-        node: NodeUpstreamTotals,
-        all: bool,
-    ) {
+    pub(super) fn received(&mut self, now: Duration, node: NodeUpstreamTotals, all: bool) {
         match &mut self.phase {
             ReadParallelismPhase::Idle => self.measure(now, node),
             ReadParallelismPhase::BackingOff { until } if now < *until => {}

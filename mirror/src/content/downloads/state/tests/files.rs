@@ -1,12 +1,7 @@
 //! Tests of file downloads: the URL comes from other nodes, and only trusted piece hashes can verify the bytes.
 
-use super::tests::{at, fetches, geometry_of, offer, parents};
 use super::*;
-use darner_proto::digest::Digest;
 use darner_proto::file::FileLocation;
-use darner_proto::id::Role;
-use darner_proto::scheduler::Lease;
-use std::sync::Arc;
 
 /// A file download that has no source yet.
 fn file_task() -> DownloadState {
@@ -29,7 +24,7 @@ fn lease_of_file(number: u64) -> DownloadEvent {
 
 fn returned(actions: &[DownloadAction]) -> Vec<u64> {
     let returned = actions.iter().filter_map(|action| match action {
-        DownloadAction::Tell(SessionInput::LeaseReturn(_, number, _)) => Some(*number),
+        DownloadAction::Report(SessionInput::LeaseReturn(_, number, _)) => Some(*number),
         _ => None,
     });
     returned.collect()

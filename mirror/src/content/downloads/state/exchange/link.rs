@@ -1,0 +1,202 @@
+//! What a download knows of one parent: its pieces, its speed and its failures.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_proto::id::{Host, Role};
+use darner_proto::piece_map::PieceRun;
+use darner_proto::piece_set::PieceSet;
+use darner_proto::scheduler::FailureKind;
+
+use super::super::{DownloadAction, DownloadCore, SessionInput};
+use super::{PER_PARENT, smoothed};
+
+/// An availability stream that ended early is opened again after this, doubling.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// A parent is dropped after this many failures. Wrong data drops it at once.
+const MAX_STRIKES: u32 = 4;
+/// A dropped parent is retried after this long, because it may have restarted.
+const DROPPED_FOR: Duration = Duration::from_secs(5);
+/// The backoff for a busy parent that names no delay: about the transfer time of one run. It doubles while the parent
+/// stays busy.
+const BUSY_PAUSE: Duration = Duration::from_millis(5);
+/// The longest backoff, whatever delay the parent names.
+const LONGEST_BUSY: Duration = Duration::from_millis(500);
+
+#[derive(Debug)]
+pub(super) struct ParentLink {
+    pub(super) host: Arc<Host>,
+    /// Its position in the scheduler's list.
+    pub(super) order: usize,
+    pub(super) stream: ParentStreamState,
+    /// The missing pieces that it has.
+    pub(super) has: PieceSet,
+    /// Piece hashes signed by hosts we do not trust.
+    pub(super) untrusted: BTreeMap<u32, Arc<PieceRun>>,
+    pub(super) received_bytes: u64,
+    pub(super) in_flight: u32,
+    pub(super) busy_until: Duration,
+    /// How often in a row it answered "busy".
+    busy: u32,
+    /// The smoothed time that requests spend in its queue.
+    queue_time: Duration,
+    /// A piece from it was late, and no request has completed since.
+    slow: bool,
+    strikes: u32,
+}
+
+/// The availability stream of a parent.
+#[derive(Debug, PartialEq)]
+pub(super) enum ParentStreamState {
+    Open,
+    /// The parent has announced all pieces.
+    Done,
+    Broken {
+        retry_at: Duration,
+    },
+    /// The parent is not used until `until`; if `None`, never again for this task.
+    Dropped {
+        until: Option<Duration>,
+    },
+}
+
+impl ParentLink {
+    pub(super) fn new(host: Host, order: usize, pieces: u32) -> Self {
+        Self {
+            host: Arc::new(host),
+            order,
+            stream: ParentStreamState::Open,
+            has: PieceSet::empty(pieces),
+            untrusted: BTreeMap::new(),
+            received_bytes: 0,
+            in_flight: 0,
+            busy_until: Duration::ZERO,
+            busy: 0,
+            queue_time: Duration::ZERO,
+            slow: false,
+            strikes: 0,
+        }
+    }
+
+    pub(super) fn is_seed(&self) -> bool {
+        self.host.role == Role::Seed
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        matches!(
+            self.stream,
+            ParentStreamState::Open | ParentStreamState::Done
+        )
+    }
+
+    pub(super) fn is_dropped(&self) -> bool {
+        matches!(self.stream, ParentStreamState::Dropped { .. })
+    }
+
+    pub(super) fn can_be_asked(&self, now: Duration) -> bool {
+        self.in_flight < PER_PARENT && now >= self.busy_until && !self.is_dropped()
+    }
+
+    /// The sort key for choosing a parent, lowest first. With equal requests in flight, the shorter queue time wins, in
+    /// steps of about one run. So a slow parent gets no more requests than it can serve.
+    pub(super) fn rank(&self) -> impl Ord + use<> {
+        let queue_time = self.queue_time.as_nanos() as u64 / BUSY_PAUSE.as_nanos() as u64;
+        (
+            self.slow,
+            self.in_flight,
+            self.is_seed(),
+            queue_time,
+            self.strikes,
+            self.order,
+        )
+    }
+
+    /// Opens its availability stream.
+    pub(super) fn subscribe(&mut self, core: &mut DownloadCore) {
+        self.stream = ParentStreamState::Open;
+        core.out
+            .push(DownloadAction::Subscribe(Host::clone(&self.host)));
+    }
+
+    pub(super) fn is_retry_due(&self, now: Duration) -> bool {
+        match self.stream {
+            ParentStreamState::Broken { retry_at } => now >= retry_at,
+            ParentStreamState::Dropped { until } => until.is_some_and(|until| now >= until),
+            ParentStreamState::Open | ParentStreamState::Done => false,
+        }
+    }
+
+    /// A request has left its queue after `waited`.
+    pub(super) fn dequeued(&mut self, waited: Duration) {
+        self.queue_time = smoothed(self.queue_time, waited);
+        self.busy = 0;
+    }
+
+    pub(super) fn request_done(&mut self) {
+        self.strikes = 0;
+        self.slow = false;
+    }
+
+    /// Honours the parent's delay the first time; then backs off, to avoid a busy loop.
+    pub(super) fn back_off(&mut self, now: Duration, again: Option<Duration>) {
+        let backoff = BUSY_PAUSE * 2u32.pow(self.busy.min(6));
+        let pause = match again {
+            Some(again) if self.busy == 0 => again,
+            again => again.unwrap_or_default().max(backoff),
+        };
+        self.busy += 1;
+        self.busy_until = now + pause.min(LONGEST_BUSY);
+    }
+
+    /// It is asked last from now on, and the scheduler adds another parent.
+    pub(super) fn mark_slow(&mut self, core: &mut DownloadCore) {
+        if !std::mem::replace(&mut self.slow, true) {
+            self.report(core, FailureKind::Slow);
+        }
+    }
+
+    pub(super) fn stream_failed(&mut self, core: &mut DownloadCore, kind: FailureKind) {
+        let retry_at = core.now + RETRY_PAUSE * 2u32.pow(self.strikes.min(MAX_STRIKES));
+        self.stream = ParentStreamState::Broken { retry_at };
+        self.strike(core, kind);
+    }
+
+    /// It cannot send pieces that it has announced.
+    pub(super) fn lacks(&mut self, core: &mut DownloadCore, pieces: &[u32]) {
+        for index in pieces {
+            self.has.remove(*index);
+        }
+        self.strike(core, FailureKind::NotHeld);
+    }
+
+    /// Counts a failure, drops the parent after too many, and reports it to the scheduler. A parent that sent wrong
+    /// data is dropped for good.
+    pub(super) fn strike(&mut self, core: &mut DownloadCore, kind: FailureKind) {
+        self.strikes += 1;
+        let wrong = matches!(kind, FailureKind::WrongBytes | FailureKind::WrongLength);
+        if kind == FailureKind::WrongBytes {
+            core.out
+                .push(DownloadAction::ReportCorrupt(Host::clone(&self.host)));
+        }
+        if wrong || self.strikes >= MAX_STRIKES {
+            let until = (!wrong).then_some(core.now + DROPPED_FOR);
+            self.stream = ParentStreamState::Dropped { until };
+            self.has = PieceSet::empty(self.has.pieces());
+            self.untrusted.clear();
+            core.out
+                .push(DownloadAction::Unsubscribe(self.host.id.clone()));
+        }
+        if wrong || self.strikes >= 2 {
+            self.report(core, kind);
+        }
+    }
+
+    fn report(&self, core: &mut DownloadCore, kind: FailureKind) {
+        core.report(SessionInput::ParentFailed(
+            core.id,
+            self.host.id.clone(),
+            kind,
+        ));
+    }
+}
