@@ -46,14 +46,33 @@ impl ParentUpdates {
 }
 
 impl SchedulerState {
-    /// Adds a new participant to the overlay, together with some holders, and sends it its parents.
-    pub(super) fn participant_joined(&mut self, id: &TaskId, session: SessionId) {
+    /// Adds a new participant to the overlay, together with some holders.
+    pub(super) fn link_participant(&mut self, id: &TaskId, session: SessionId) {
         self.link_holders(id, session, NEIGHBOURS);
         self.link(id, session);
-        if self.is_reading(id, session) {
-            self.queue_all(id);
-        }
+    }
+
+    /// Sends a new participant its parents at once. If it reads upstream, its children learn of it at once too, because
+    /// the first byte waits for that.
+    pub(super) fn participant_joined(&mut self, id: &TaskId, session: SessionId) {
         self.update(id, session);
+        let (Some(task), Some(node)) = (self.tasks.get(id), self.hosts.get(session)) else {
+            return;
+        };
+        if !self.is_reading(id, session) {
+            return;
+        }
+        let children = if task.participants.len() <= READER_FAN_OUT {
+            task.order.clone()
+        } else {
+            let neighbours = task.overlay.neighbours(&node.place, |_| true).into_iter();
+            neighbours
+                .filter_map(|one| Some(self.hosts.numbered(one)?.session()))
+                .collect()
+        };
+        for child in children {
+            self.update(id, child);
+        }
     }
 
     /// Adds a node that has announced the content. All children are updated, because they may trust its signatures.

@@ -169,6 +169,9 @@ impl SchedulerState {
         if let Some(node) = self.hosts.get_mut(session) {
             node.joined(task.number);
         }
+        if !known {
+            self.link_participant(&id, session);
+        }
         if moved {
             // The task has moved from another scheduler, so its other participants will join soon.
             self.wait_for_return(&id);

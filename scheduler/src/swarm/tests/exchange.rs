@@ -33,6 +33,11 @@ fn the_reader_becomes_everybodys_parent_when_it_has_begun() {
     let lease = cluster.lease("s-1").expect("leased");
     cluster.heard.clear();
     cluster.join("s-1", claim(10, &[], lease.lease, 0..10));
+    assert_eq!(
+        cluster.heard.len(),
+        3,
+        "all are sent their parents without a delay"
+    );
     for mirror in ["m-1", "m-2"] {
         assert!(
             cluster

@@ -322,7 +322,8 @@ fn a_request_tries_every_parent_before_retrying_a_silent_one() {
         asked.extend(fetches(&task.apply(at(tick * 100), DownloadEvent::Tick)));
     }
     let order: Vec<_> = asked.iter().map(|(_, parent, _)| parent.as_str()).collect();
-    assert_eq!(order, ["a", "b", "c", "a"]);
+    // `b` has kept the request for less time than `a`.
+    assert_eq!(order, ["a", "b", "c", "b"]);
 }
 
 #[test]
