@@ -24,7 +24,6 @@ use crate::{place, wait};
     clippy::all,
     clippy::allow_attributes_without_reason,
     clippy::excessive_nesting,
-    clippy::too_many_lines,
     reason = "generated code"
 )]
 mod cri {

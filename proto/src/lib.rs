@@ -38,7 +38,6 @@ pub mod trust;
     unreachable_pub,
     clippy::all,
     clippy::excessive_nesting,
-    clippy::too_many_lines,
     clippy::unwrap_used,
     clippy::unused_async,
     clippy::allow_attributes_without_reason,
