@@ -304,7 +304,7 @@ fn a_corrupt_file_reaches_no_client_and_is_reported() {
 
         let second = rig.empty_mirror("second").await?;
         TestClient::new(&second, NAME)?.pull(image).await?;
-        let reported = [unhashed];
+        let reported = [unhashed, hashed];
         let withdrawn: u64 = reported.iter().map(|blob| blob.size).sum();
         let intact = size(image) - withdrawn as f64;
         until_held(&warm, "it is withdrawn and fetched again", |own, shared| {
