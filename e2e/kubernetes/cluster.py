@@ -213,7 +213,8 @@ class Node:
             *("nsenter", f"--net=/run/netns/{self.name}", "unshare", *unshare),
             *(HERE / "node", self.name, self.address, self.clients),
             env=os.environ
-            | {"DISK": self.disk, "SETTINGS": self.settings, "KUBERNETES": TOOLS / "kubernetes", "DNS": CONTROL_PLANE},
+            | {"DISK": self.disk, "SETTINGS": self.settings, "KUBERNETES": TOOLS / "kubernetes", "DNS": CONTROL_PLANE}
+            | {"CRICTL": TOOLS / "bin/crictl"},
             preexec_fn=join,
         )
 
@@ -232,7 +233,7 @@ class Node:
 
     def crictl(self, *command, **options):
         endpoint = "--runtime-endpoint=unix:///run/containerd/containerd.sock"
-        return self.run(TOOLS / "bin/crictl", endpoint, *command, **options)
+        return self.run("crictl", endpoint, *command, **options)
 
     def pull(self, reference):
         self.crictl("pull", reference)
