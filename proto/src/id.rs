@@ -70,13 +70,6 @@ impl HostId {
     pub fn as_str(&self) -> &str {
         &self.0
     }
-
-    /// Whether the two share one string. Faster than comparing the text where most ids are clones;
-    /// `false` does not mean that they differ.
-    #[inline]
-    pub fn is_clone_of(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
 }
 
 impl FromStr for HostId {

@@ -99,7 +99,13 @@ pub struct Availability {
     pub received_bytes: u64,
     /// Why nothing arrives at the moment, if the peer knows that it is not stuck.
     pub waiting: Option<Waiting>,
+    /// The time since the node that waits has reported it. That node may be several hops away.
+    pub waiting_age: Duration,
 }
+
+/// How long a [`Waiting`] report is passed on from node to node. A hop takes up to a second, and four hops cross a swarm of
+/// thousands. Without this limit a report would circle in the swarm forever.
+pub const WAITING_REPORT_LIFETIME: Duration = Duration::from_secs(4);
 
 /// What a peer waits for while nothing arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -208,8 +214,8 @@ pub struct PrivateReply {
     pub ticket: Option<(String, Duration)>,
 }
 
-fn millis(quiet: Duration) -> u32 {
-    u32::try_from(quiet.as_millis()).unwrap_or(u32::MAX)
+fn millis(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }
 
 fn quiet(ms: u32) -> Duration {
@@ -231,6 +237,7 @@ impl From<&Availability> for wire::Availability {
                 Some(Waiting::Answer) => wire::Waiting::ForAnswer,
             }
             .into(),
+            waiting_age_ms: millis(frame.waiting_age),
         }
     }
 }
@@ -259,6 +266,7 @@ impl TryFrom<wire::Availability> for Availability {
             complete: frame.complete,
             received_bytes: frame.received_bytes,
             waiting,
+            waiting_age: Duration::from_millis(frame.waiting_age_ms.into()),
         })
     }
 }

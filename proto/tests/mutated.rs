@@ -128,6 +128,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         complete: false,
         received_bytes: 9,
         waiting: Some(Waiting::Turn),
+        waiting_age: std::time::Duration::from_millis(1500),
     };
     let good = [
         encoded::<wire::ResolveRequest>(&request),

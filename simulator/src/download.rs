@@ -86,6 +86,7 @@ impl World {
             tainted: false,
             received: 0,
             wake: Time::MAX,
+            waited_at: None,
         };
         node.downloads.insert(content, download);
         self.share(host);

@@ -166,6 +166,8 @@ pub(crate) struct Download {
     pub(crate) received: u64,
     /// When it is to be woken next.
     pub(crate) wake: Time,
+    /// The newest report from a parent that a read waits for upstream.
+    pub(crate) waited_at: Option<Time>,
 }
 
 /// A parent whose availability stream is open.

@@ -6,11 +6,12 @@ use std::rc::Rc;
 use darner_mirror::content::downloads::state::DownloadEvent as TaskEvent;
 use darner_mirror::frontends::peers::uploads::{UploadChildId, UploadEvent as Upload};
 use darner_proto::id::Role;
+use darner_proto::peer::WAITING_REPORT_LIFETIME;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
 
 use crate::node::{ContentId, Download, Follower, SimBehaviour, SimDeparture, SimFollowedParent};
-use crate::queue::Time;
+use crate::queue::{Time, nanos};
 use crate::world::{SimEvent, World};
 
 /// A child gets a frame at least this often.
@@ -29,8 +30,8 @@ pub(crate) struct SimAvailabilityFrame {
     boasts: bool,
     received: u64,
     complete: bool,
-    /// The parent has nothing new and is waiting for upstream's response.
-    waits: bool,
+    /// When the parent, or a node that it has heard of, last waited for upstream's response.
+    waited_at: Option<Time>,
 }
 
 impl World {
@@ -115,7 +116,7 @@ impl World {
             boasts: node.nature == SimBehaviour::Boaster,
             received: node.downloads.get(&content).map_or(1, |one| one.received),
             complete: false,
-            waits: false,
+            waited_at: None,
             available,
         }
     }
@@ -167,7 +168,7 @@ impl World {
         let source = offer.source;
         let common = Rc::new(SimAvailabilityFrame {
             complete: full,
-            waits: heartbeat && self.waits_for_upstream(host, content),
+            waited_at: self.waiting_report(host, content).filter(|_| heartbeat),
             ..self.new_frame(host, content, runs(&fresh))
         });
         let mut stay = Vec::with_capacity(children.len());
@@ -213,6 +214,18 @@ impl World {
         if next < Time::MAX {
             self.frame_at(host, content, next + self.plan.latency.0);
         }
+    }
+
+    /// The time of the newest report that the host passes on of a read that waits for upstream.
+    fn waiting_report(&self, host: u32, content: ContentId) -> Option<Time> {
+        if self.waits_for_upstream(host, content) {
+            return Some(self.queue.now);
+        }
+        let at = self.nodes[host as usize]
+            .downloads
+            .get(&content)?
+            .waited_at?;
+        (self.queue.now - at < nanos(WAITING_REPORT_LIFETIME)).then_some(at)
     }
 
     /// Whether the child has all pieces of the frame, so that its task would ignore it.
@@ -279,6 +292,7 @@ impl World {
             return;
         };
         parents[at].active_at = now;
+        download.waited_at = download.waited_at.max(frame.waited_at);
         let clock = download.clock(now);
         let Download {
             task,
@@ -301,7 +315,7 @@ impl World {
         let actions = task.apply(clock, offered);
         let ended = frame.complete.then(|| parents.swap_remove(at).id);
         self.task_decided(child, content, actions);
-        if frame.waits {
+        if frame.waited_at.is_some() {
             self.task_event(child, content, TaskEvent::Waiting);
         }
         if let Some(parent) = ended {

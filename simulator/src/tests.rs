@@ -151,7 +151,7 @@ fn an_upstream_that_begins_late_is_read_once() {
 /// The latency exceeds the time after which a download counts as stalled, and not all nodes are the seed's neighbours.
 #[test]
 fn waiting_clients_do_not_read_a_slow_upstream_themselves() {
-    let report = run("--peers 32 --seeds 1 --size 4MB --in-order --upstream-latency 12s");
+    let report = run("--peers 300 --seeds 1 --size 1MB --in-order --upstream-latency 12s");
     assert!(report.is_complete());
     assert_eq!(number(&report, "/upstream_requests"), 1.0);
 }

@@ -26,9 +26,6 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(50);
 const UPDATES_PER_EVENT: usize = 16;
 /// Holders among which the nearest are chosen.
 const HOLDERS_CONSIDERED: usize = 3 * NEIGHBOURS;
-/// In a task with at most this many participants, lease holders are parents of all. Only their children see that a slow
-/// registry is being waited for, and do not take it for a stall.
-const READER_FAN_OUT: usize = 33;
 
 /// The children whose parents may have changed, by the time when their update is due.
 #[derive(Debug, Default)]
@@ -62,14 +59,10 @@ impl SchedulerState {
         if !self.is_reading(id, session) {
             return;
         }
-        let children = if task.participants.len() <= READER_FAN_OUT {
-            task.order.clone()
-        } else {
-            let neighbours = task.overlay.neighbours(&node.place, |_| true).into_iter();
-            neighbours
-                .filter_map(|one| Some(self.hosts.numbered(one)?.session()))
-                .collect()
-        };
+        let neighbours = task.overlay.neighbours(&node.place, |_| true).into_iter();
+        let children: Vec<_> = neighbours
+            .filter_map(|one| Some(self.hosts.numbered(one)?.session()))
+            .collect();
         for child in children {
             self.update(id, child);
         }
@@ -245,17 +238,6 @@ impl SchedulerState {
             slow.into_iter()
                 .filter(|parent| me.failure_of(*parent).is_some()),
         );
-        let readers = task.leases.iter().map(|lease| lease.holder);
-        let readers =
-            readers.filter(|reader| *reader != child && task.participants.contains_key(reader));
-        for reader in readers.filter_map(|reader| Some(self.hosts.get(reader)?.number)) {
-            if task.participants.len() <= READER_FAN_OUT
-                && is_usable(reader)
-                && !parents.contains(&reader)
-            {
-                parents.push(reader);
-            }
-        }
         Some(parents)
     }
 }

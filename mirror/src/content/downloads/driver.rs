@@ -105,8 +105,18 @@ impl DownloadContext {
 
     /// Reports that this node's read is waiting for the registry and has not stalled.
     pub(super) async fn waits(&self, waiting: Waiting) {
+        self.waited(waiting, Duration::ZERO).await;
+    }
+
+    /// Records that a read, here or at another node, was waiting `age` ago. Children get the newest report.
+    pub(super) async fn waited(&self, waiting: Waiting, age: Duration) {
+        let Some(at) = Instant::now().checked_sub(age) else {
+            return;
+        };
         self.shared.change(|view| {
-            view.waiting = Some((waiting, Instant::now()));
+            if view.waiting.is_none_or(|(_, newest)| newest < at) {
+                view.waiting = Some((waiting, at));
+            }
             view.moves = true;
         });
         self.send(DownloadEvent::Waiting).await;

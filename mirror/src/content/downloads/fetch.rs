@@ -62,11 +62,11 @@ async fn follow(
     let mut frames = std::pin::pin!(frames);
     while let Some(frame) = frames.next().await {
         let frame = frame?;
-        if frame.received_bytes > 0 || frame.waiting.is_some() {
+        if frame.received_bytes > 0 {
             context.moves();
         }
-        if frame.waiting.is_some() {
-            context.send(DownloadEvent::Waiting).await;
+        if let Some(waiting) = frame.waiting {
+            context.waited(waiting, frame.waiting_age).await;
         }
         if frame.size != size {
             return Err(darner_proto::invalid::Invalid::new("size", "is not the content's").into());

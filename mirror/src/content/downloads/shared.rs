@@ -50,7 +50,7 @@ pub struct DownloadView {
     /// Whether this node or a parent has received bytes or is waiting for the registry: the source may be slow, but is
     /// not dead.
     pub moves: bool,
-    /// What this node's read last waited for, and when.
+    /// The newest report that a read waits, here or at another node, and when it was made.
     pub waiting: Option<(Waiting, Instant)>,
     /// The download's phase.
     pub phase: SharedDownloadPhase,

@@ -14,7 +14,7 @@ use darner_proto::geometry::MAX_SIZE;
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Source;
-use darner_proto::peer::{Availability, ENDS_IN, ResolveReply};
+use darner_proto::peer::{Availability, ENDS_IN, ResolveReply, WAITING_REPORT_LIFETIME};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use tokio::sync::watch;
@@ -28,8 +28,6 @@ use crate::sources::swarm::peers::encode_frame;
 
 /// A child gets a frame at least this often, so that it knows that bytes are still arriving.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
-/// A read that waits reports so every second; older reports are outdated.
-const WAITING_REPORT_LIFETIME: Duration = Duration::from_secs(2);
 /// Signed runs in one frame: far below the longest frame even if each covers one piece.
 pub(super) const RUNS_PER_FRAME: usize = 1024;
 
@@ -290,15 +288,18 @@ impl AvailabilityStream {
             let view = self.shared.view();
             (view.received_bytes, view.waiting)
         };
+        let waiting = waiting.map(|(waiting, at)| (waiting, at.elapsed()));
+        let (waiting, age) = waiting
+            .filter(|(_, age)| *age < WAITING_REPORT_LIFETIME)
+            .unzip();
         encode_frame(&Availability {
             size: self.shared.geometry.size(),
             available: available.runs(),
             runs,
             complete: self.ended,
             received_bytes,
-            waiting: waiting
-                .filter(|(_, at)| at.elapsed() < WAITING_REPORT_LIFETIME)
-                .map(|(waiting, _)| waiting),
+            waiting,
+            waiting_age: age.unwrap_or_default(),
         })
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use darner_proto::digest::Digest;
@@ -96,6 +97,7 @@ fn not_yet(content: &StoredContent) -> Bytes {
         complete: false,
         received_bytes: 0,
         waiting: Some(Waiting::Turn),
+        waiting_age: Duration::ZERO,
     })
 }
 
@@ -117,6 +119,7 @@ fn everything(content: &StoredContent, runs: &[PieceRun]) -> Bytes {
             complete: last,
             received_bytes: content.size(),
             waiting: None,
+            waiting_age: Duration::ZERO,
         }));
     }
     frames.into()

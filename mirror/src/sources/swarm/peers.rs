@@ -423,6 +423,7 @@ mod tests {
             complete,
             received_bytes: 5,
             waiting: None,
+            waiting_age: Duration::ZERO,
         }
     }
 
