@@ -5,8 +5,8 @@
 //! from the kernel's accounting. This process is the client; it discards what it reads unless a part says that it
 //! verifies.
 
-#[path = "datapath/alone.rs"]
-mod alone;
+#[path = "datapath/standalone.rs"]
+mod standalone;
 #[path = "datapath/caches.rs"]
 mod caches;
 #[path = "datapath/content.rs"]
@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use content::Blob;
-use darner_e2e::place;
+use darner_e2e::machine;
 use load::{Load, Target};
 use processors::Processors;
 use report::{Figure, Report};
@@ -131,7 +131,7 @@ fn main() -> Result<()> {
         std::fs::remove_dir_all(&directory)?;
     }
     std::fs::create_dir_all(&directory)?;
-    evict_from_page_cache(&place::darner()?)?;
+    evict_from_page_cache(&machine::darner()?)?;
     let mut report = Report::default();
     if PARTS.iter().any(|(name, _)| wanted(name)) {
         let runtime = tokio::runtime::Runtime::new()?;
@@ -168,7 +168,7 @@ fn idle(servers: &Servers, report: &mut Report) -> Result<()> {
         ("all roles in one process, idle", &servers.mirror),
     ] {
         let resident = server.memory("VmRSS")? as f64 / MIB as f64;
-        report.alone(name, Figure::new("MiB resident", resident));
+        report.add_figure(name, Figure::new("MiB resident", resident));
     }
     Ok(())
 }
@@ -280,7 +280,7 @@ fn compare(
         let median_of =
             |round: &[[f64; 3]]| report::median(round.iter().map(|one| one[at]).collect());
         let [nginx, mirror] = rounds.each_ref().map(|round| median_of(round));
-        report.beside(name, "nginx", unit, nginx, mirror);
+        report.add_comparison(name, "nginx", unit, nginx, mirror);
     }
     Ok(())
 }
@@ -306,9 +306,9 @@ fn cold(servers: &Servers, report: &mut Report) -> Result<()> {
     pulls.report(report, "cold pull through one mirror");
     let name = "receive from upstream, verify, store, serve once";
     let (floor, cpu) = (report::median(floor), report::median(cpu));
-    report.beside(name, "bare program", "CPU s/GiB", floor, cpu);
+    report.add_comparison(name, "bare program", "CPU s/GiB", floor, cpu);
     let peak = servers.mirror.memory("VmHWM")? as f64 / MIB as f64;
-    report.alone(
+    report.add_figure(
         "mirror, after cold pulls",
         Figure::new("MiB resident at most", peak),
     );
@@ -332,7 +332,7 @@ fn cold_gigabit(servers: &Servers, report: &mut Report) -> Result<()> {
 /// Timings of the same blobs, pulled directly from the registry and through the mirror.
 #[derive(Default)]
 struct Pulls {
-    straight: Vec<load::Pulled>,
+    direct: Vec<load::Pulled>,
     mirrored: Vec<load::Pulled>,
 }
 
@@ -341,7 +341,7 @@ impl Pulls {
         // Warm the page cache: the registry's disk is not being measured.
         let registry = Target::file(servers.registry.address, &blob.path());
         load::pull(&registry, blob)?;
-        self.straight.push(load::pull(&registry, blob)?);
+        self.direct.push(load::pull(&registry, blob)?);
         let mirror = Target::file(servers.mirror.address, &blob.path());
         servers.warm_memory(blob.size)?;
         self.mirrored.push(load::pull(&mirror, blob)?);
@@ -351,14 +351,14 @@ impl Pulls {
     fn report(&self, report: &mut Report, name: &str) {
         let pair = |of: fn(&load::Pulled) -> f64| {
             let median = |pulls: &[load::Pulled]| report::median(pulls.iter().map(of).collect());
-            (median(&self.straight), median(&self.mirrored))
+            (median(&self.direct), median(&self.mirrored))
         };
         let (theirs, ours) = pair(|pull| pull.took.as_secs_f64());
-        report.beside(name, "straight", "s", theirs, ours);
+        report.add_comparison(name, "straight", "s", theirs, ours);
         let (theirs, ours) = pair(|pull| pull.first_byte.as_secs_f64() * 1000.0);
-        report.beside(name, "straight", "ms to first byte", theirs, ours);
+        report.add_comparison(name, "straight", "ms to first byte", theirs, ours);
         let (theirs, ours) = pair(|pull| pull.busy);
-        report.beside(name, "straight", BUSY, theirs, ours);
+        report.add_comparison(name, "straight", BUSY, theirs, ours);
     }
 }
 
@@ -412,15 +412,15 @@ fn from_parents(
     let name = format!("receive from {from} under TLS, verify, store, serve once");
     let floor = report::median(floor);
     let cpu = report::median(cpu);
-    report.beside(&name, "bare program", "CPU s/GiB", floor, cpu);
+    report.add_comparison(&name, "bare program", "CPU s/GiB", floor, cpu);
     let first = Figure::new("ms to first byte", report::median(first));
-    report.alone(&name, first);
+    report.add_figure(&name, first);
     let parent_costs = Figure::new("CPU s/GiB of all parents", report::median(parent_costs));
-    report.alone(&name, parent_costs);
-    report.alone(&name, Figure::new(BUSY, report::median(busy)));
+    report.add_figure(&name, parent_costs);
+    report.add_figure(&name, Figure::new(BUSY, report::median(busy)));
     let one_core = 1.0 / floor::sha256_seconds_per_gib()?;
     let rate = report::median(rates);
-    report.beside(&name, "sha256 of one core", "GiB/s", one_core, rate);
+    report.add_comparison(&name, "sha256 of one core", "GiB/s", one_core, rate);
     Ok(())
 }
 
@@ -431,20 +431,20 @@ fn manifests(servers: &Servers, report: &mut Report) -> Result<()> {
     let mut slowest = Vec::new();
     for _ in 0..ROUNDS {
         let before = servers.mirror.processor_time()?;
-        let results = load::ask(&target, 16, MANIFEST_LOAD_TIME, None)?;
+        let results = load::small_requests(&target, 16, MANIFEST_LOAD_TIME, None)?;
         let used = servers.mirror.processor_time()? - before;
         rounds.push(results.count as f64 / used.as_secs_f64());
         // Measure latency at half of the request rate just reached.
         let pause = MANIFEST_LOAD_TIME * 2 * 16 / u32::try_from(results.count)?.max(1);
-        let results = load::ask(&target, 16, MANIFEST_LOAD_TIME, Some(pause))?;
+        let results = load::small_requests(&target, 16, MANIFEST_LOAD_TIME, Some(pause))?;
         slowest.push(results.p99.as_secs_f64() * 1000.0);
     }
     let name = "manifests from cache, 16 connections";
-    report.alone(
+    report.add_figure(
         name,
         Figure::new("requests per CPU s", report::median(rounds)),
     );
-    report.alone(
+    report.add_figure(
         name,
         Figure::new(
             "ms, 99 of 100 within, at half the load",
@@ -456,7 +456,7 @@ fn manifests(servers: &Servers, report: &mut Report) -> Result<()> {
 
 /// `BENCH_SCALE`: the factor by which the largest benchmarks shrink, for busy machines.
 fn scale() -> u64 {
-    let scale = darner_e2e::place::setting("BENCH_SCALE").and_then(|scale| scale.parse().ok());
+    let scale = darner_e2e::machine::setting("BENCH_SCALE").and_then(|scale| scale.parse().ok());
     scale.unwrap_or(1).max(1)
 }
 

@@ -8,7 +8,7 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 
-use crate::place;
+use crate::machine;
 use crate::system::System;
 
 const PAGE: &str = "docs/reference/clients.md";
@@ -23,10 +23,10 @@ pub async fn record(system: &System, program: &str, runtime: &str, registries: &
     let version = system.version(program).await?;
     let key = format!("| {runtime} | {} | ", system.release().number());
     let results = format!(" | yes | yes | {registries} |");
-    let path = place::workspace().join(PAGE);
+    let path = machine::workspace().join(PAGE);
     let _writing = WRITING.lock();
     let mut page = fs::read_to_string(&path)?;
-    if place::setting("DARNER_WRITE_REFERENCE").is_some() {
+    if machine::setting("DARNER_WRITE_REFERENCE").is_some() {
         page = with_row(&page, &key, &format!("{key}{version}{results}"))?;
         fs::write(&path, &page)?;
     }

@@ -21,12 +21,12 @@ impl Balancer {
         let mut serving = JoinSet::new();
         serving.spawn(async move {
             let mut connections = JoinSet::new();
-            for turn in 0.. {
+            for connection_number in 0.. {
                 let Ok((client, _)) = listener.accept().await else {
                     continue;
                 };
                 let mut order = backends.clone();
-                order.rotate_left(turn % backends.len());
+                order.rotate_left(connection_number % backends.len());
                 connections.spawn(forward(client, order));
                 while connections.try_join_next().is_some() {}
             }

@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::place;
+use crate::machine;
 use crate::scene::Scene;
 use crate::wait::{self, WAIT_LIMIT};
 
@@ -29,7 +29,7 @@ pub struct Browser {
     /// The URLs of all requests.
     pub requests: Vec<String>,
     /// The errors of pages.
-    pub complaints: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 impl Browser {
@@ -39,7 +39,7 @@ impl Browser {
         let mut command = Command::new("sh");
         command
             .args(["-c", START])
-            .arg(place::required_tool("chromium-headless-shell")?);
+            .arg(machine::required_tool("chromium-headless-shell")?);
         command.args(["--remote-debugging-pipe", "--no-sandbox", "--disable-gpu"]);
         command.args(["--no-first-run", "--disable-background-networking"]);
         command.args(["--disable-dev-shm-usage", "--hide-scrollbars"]);
@@ -47,8 +47,8 @@ impl Browser {
         command.env("LOG", scene.path("browser.log"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn()?;
-        let stdin = child.stdin.take().context("no way to the browser")?;
-        let stdout = child.stdout.take().context("no way from the browser")?;
+        let stdin = child.stdin.take().context("the browser has no stdin pipe")?;
+        let stdout = child.stdout.take().context("the browser has no stdout pipe")?;
         let mut browser = Self {
             child,
             stdin,
@@ -56,17 +56,17 @@ impl Browser {
             tab: None,
             calls: 0,
             requests: Vec::new(),
-            complaints: Vec::new(),
+            errors: Vec::new(),
         };
         browser.open_tab().await?;
         Ok(browser)
     }
 
     async fn open_tab(&mut self) -> Result<()> {
-        let made = self
+        let created = self
             .call("Target.createTarget", json!({ "url": "about:blank" }))
             .await?;
-        let attach = json!({ "targetId": made["targetId"], "flatten": true });
+        let attach = json!({ "targetId": created["targetId"], "flatten": true });
         let attached = self.call("Target.attachToTarget", attach).await?;
         let session = attached["sessionId"].as_str().context("no session")?;
         self.tab = Some(session.to_owned());
@@ -88,43 +88,43 @@ impl Browser {
         bytes.push(0);
         self.stdin.write_all(&bytes).await?;
         loop {
-            let told = timeout(WAIT_LIMIT, self.hear()).await;
-            let told = told.with_context(|| format!("no answer to {method}"))??;
-            if told["id"] != id {
+            let reply = timeout(WAIT_LIMIT, self.receive()).await;
+            let reply = reply.with_context(|| format!("no answer to {method}"))??;
+            if reply["id"] != id {
                 continue;
             }
-            ensure!(told["error"].is_null(), "{method}: {}", told["error"]);
-            return Ok(told["result"].clone());
+            ensure!(reply["error"].is_null(), "{method}: {}", reply["error"]);
+            return Ok(reply["result"].clone());
         }
     }
 
-    async fn hear(&mut self) -> Result<Value> {
+    async fn receive(&mut self) -> Result<Value> {
         let mut bytes = Vec::new();
         let read = self.stdout.read_until(0, &mut bytes).await?;
         if read == 0 {
             bail!("the browser ended: {:?}", self.child.try_wait()?);
         }
         bytes.pop();
-        let told: Value = serde_json::from_slice(&bytes)?;
-        self.note(&told);
-        Ok(told)
+        let reply: Value = serde_json::from_slice(&bytes)?;
+        self.record_event(&reply);
+        Ok(reply)
     }
 
-    fn note(&mut self, told: &Value) {
-        let of = &told["params"];
-        match told["method"].as_str() {
+    fn record_event(&mut self, reply: &Value) {
+        let event_parameters = &reply["params"];
+        match reply["method"].as_str() {
             Some("Network.requestWillBeSent") => {
-                let url = of["request"]["url"].as_str().unwrap_or_default();
+                let url = event_parameters["request"]["url"].as_str().unwrap_or_default();
                 self.requests.push(url.to_owned());
             }
-            Some("Runtime.exceptionThrown") => self.complaints.push(of.to_string()),
+            Some("Runtime.exceptionThrown") => self.errors.push(event_parameters.to_string()),
             Some("Runtime.consoleAPICalled")
-                if of["type"] == "error" || of["type"] == "warning" =>
+                if event_parameters["type"] == "error" || event_parameters["type"] == "warning" =>
             {
-                self.complaints.push(of.to_string());
+                self.errors.push(event_parameters.to_string());
             }
-            Some("Log.entryAdded") if of["entry"]["level"] == "error" => {
-                self.complaints.push(of["entry"].to_string());
+            Some("Log.entryAdded") if event_parameters["entry"]["level"] == "error" => {
+                self.errors.push(event_parameters["entry"].to_string());
             }
             _ => {}
         }
@@ -135,28 +135,28 @@ impl Browser {
         // The browser would not load the same page again with another fragment.
         self.call("Page.navigate", json!({ "url": "about:blank" }))
             .await?;
-        let gone = self.call("Page.navigate", json!({ "url": url })).await?;
-        ensure!(gone["errorText"].is_null(), "{url}: {}", gone["errorText"]);
+        let navigation = self.call("Page.navigate", json!({ "url": url })).await?;
+        ensure!(navigation["errorText"].is_null(), "{url}: {}", navigation["errorText"]);
         let loaded = "document.readyState === 'complete' && location.href !== 'about:blank'";
         self.until("the page", loaded).await.map(drop)
     }
 
     /// The value of a script.
     pub async fn evaluate(&mut self, script: &str) -> Result<Value> {
-        let ask = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
-        let told = self.call("Runtime.evaluate", ask).await?;
-        let failed = &told["exceptionDetails"];
+        let parameters = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
+        let reply = self.call("Runtime.evaluate", parameters).await?;
+        let failed = &reply["exceptionDetails"];
         ensure!(failed.is_null(), "{script}: {failed}");
-        Ok(told["result"]["value"].clone())
+        Ok(reply["result"]["value"].clone())
     }
 
     /// Evaluates a script until its value is truthy, also on later pages.
     pub async fn until(&mut self, what: &str, script: &str) -> Result<Value> {
         wait::until(what, async || {
-            let told = self.evaluate(script).await.ok()?;
-            let counts =
-                !matches!(told, Value::Null | Value::Bool(false)) && told != 0 && told != "";
-            counts.then_some(told)
+            let reply = self.evaluate(script).await.ok()?;
+            let is_truthy =
+                !matches!(reply, Value::Null | Value::Bool(false)) && reply != 0 && reply != "";
+            is_truthy.then_some(reply)
         })
         .await
     }
@@ -189,7 +189,7 @@ impl Browser {
             let key = json!({ "type": kind, "key": "Enter", "code": "Enter", "text": if kind == "keyDown" { "\r" } else { "" }, "windowsVirtualKeyCode": 13 });
             self.call("Input.dispatchKeyEvent", key).await?;
         }
-        let follows = "!window.pressed && document.readyState === 'complete'";
-        self.until("the page that follows", follows).await.map(drop)
+        let next_page_loaded = "!window.pressed && document.readyState === 'complete'";
+        self.until("the page that follows", next_page_loaded).await.map(drop)
     }
 }

@@ -24,7 +24,7 @@ pub const SOURCE: &str = "x-darner-source";
 pub const WRONG_BYTES: &str = "WRONG BYTES REACHED A CLIENT";
 
 /// containerd's default.
-const BLOBS_AT_ONCE: usize = 3;
+const CONCURRENT_BLOBS: usize = 3;
 /// The maximum number of times that an interrupted download is resumed.
 const RESUMES: u32 = 5;
 
@@ -150,7 +150,7 @@ impl TestClient {
         }
         let pulls: Vec<_> = stream::iter(&image.blobs)
             .map(|blob| self.blob(image, blob))
-            .buffer_unordered(BLOBS_AT_ONCE)
+            .buffer_unordered(CONCURRENT_BLOBS)
             .try_collect()
             .await?;
         Ok(pulls

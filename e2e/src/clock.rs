@@ -34,7 +34,7 @@ impl Clock {
     }
 
     /// Makes `command` use this clock.
-    pub fn give(&self, command: &mut Command) {
+    pub fn apply_to(&self, command: &mut Command) {
         command.env("LD_PRELOAD", &self.library);
         command.env("FAKETIME_TIMESTAMP_FILE", &self.offset_file);
         // Reads the file at each call, so that changes apply at once.

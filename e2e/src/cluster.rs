@@ -7,7 +7,7 @@ use crate::client::{PullStats, TestClient};
 use crate::darner::{Darner, TestSettings};
 use crate::image::TestImage;
 use crate::members;
-use crate::place;
+use crate::machine;
 use crate::scene::Scene;
 use crate::upstream::{NAME, TestUpstream};
 use crate::wait;
@@ -84,7 +84,7 @@ impl Joining<'_> {
     }
 
     async fn scheduler(&self, name: &str) -> Result<Darner> {
-        let settings = node(self.scene, name)?.set("scheduler.listen", place::fixed_port()?);
+        let settings = node(self.scene, name)?.set("scheduler.listen", machine::fixed_port()?);
         let settings = self.member(settings, "scheduler")?;
         Darner::start(self.scene, name, "scheduler", &settings).await
     }
@@ -136,17 +136,17 @@ impl TestCluster {
     }
 
     /// As [`TestCluster::start`], with a web server whose files are shared.
-    pub async fn start_beside(
+    pub async fn start_with_web(
         scene: &Scene,
         upstream: &TestUpstream,
         shape: ClusterShape,
         web: &Web,
     ) -> Result<Self> {
-        Self::start_beside_host(scene, upstream, shape, web.host()).await
+        Self::start_with_route(scene, upstream, shape, web.host()).await
     }
 
     /// As [`TestCluster::start`], with a host whose files are shared.
-    pub async fn start_beside_host(
+    pub async fn start_with_route(
         scene: &Scene,
         upstream: &TestUpstream,
         shape: ClusterShape,
@@ -168,7 +168,7 @@ impl TestCluster {
             scheduler,
             manager,
         };
-        cluster.attended().await?;
+        cluster.wait_for_nodes().await?;
         Ok(cluster)
     }
 
@@ -194,7 +194,7 @@ impl TestCluster {
             scheduler,
             manager,
         };
-        cluster.attended().await?;
+        cluster.wait_for_nodes().await?;
         Ok(cluster)
     }
 
@@ -204,7 +204,7 @@ impl TestCluster {
         scene: &Scene,
         upstream: &TestUpstream,
         name: &str,
-        by: Option<&Darner>,
+        contact: Option<&Darner>,
     ) -> Result<Darner> {
         let joining = Joining {
             scene,
@@ -213,13 +213,13 @@ impl TestCluster {
             web: None,
         };
         let settings = mirror_settings(scene, upstream, name)?.set("mirror.role", "mirror");
-        let settings = joining.member(members::gossiping(settings, by)?, "mirror")?;
+        let settings = joining.member(members::gossiping(settings, contact)?, "mirror")?;
         Darner::start(scene, name, "mirror", &settings).await
     }
 
     /// Waits until the scheduler knows every seed and mirror.
-    pub async fn attended(&self) -> Result<()> {
-        attended(&self.scheduler, self.seeds.len() + self.mirrors.len()).await
+    pub async fn wait_for_nodes(&self) -> Result<()> {
+        wait_for_nodes(&self.scheduler, self.seeds.len() + self.mirrors.len()).await
     }
 
     /// A client for each mirror.
@@ -246,7 +246,7 @@ impl TestCluster {
 }
 
 /// Waits until this many seeds and mirrors have a session with `scheduler`.
-pub async fn attended(scheduler: &Darner, nodes: usize) -> Result<()> {
+pub async fn wait_for_nodes(scheduler: &Darner, nodes: usize) -> Result<()> {
     let what = format!("{nodes} nodes to connect to {}", scheduler.name());
     wait::until(&what, async || {
         let metrics = scheduler.metrics().await.ok()?;
@@ -312,8 +312,8 @@ pub async fn join_by(
 pub fn manager_settings(scene: &Scene) -> Result<TestSettings> {
     // A restarted process must have the same address.
     Ok(node(scene, "manager")?
-        .set("manager.listen", place::fixed_port()?)
-        .set("manager.api_listen", place::fixed_port()?))
+        .set("manager.listen", machine::fixed_port()?)
+        .set("manager.api_listen", machine::fixed_port()?))
 }
 
 /// Turns off TLS between the cluster's processes.
@@ -323,15 +323,15 @@ pub fn in_plain_text(settings: TestSettings) -> TestSettings {
 
 /// The settings of a mirror of the test registry, without scheduler or manager.
 pub fn mirror_settings(scene: &Scene, upstream: &TestUpstream, name: &str) -> Result<TestSettings> {
-    let settings = unknowing_settings(scene, name)?.set("registry.default_upstream", NAME);
+    let settings = settings_without_upstream(scene, name)?.set("registry.default_upstream", NAME);
     Ok(settings.upstream(NAME, &upstream.url()))
 }
 
 /// The settings of a mirror without the test registry.
-pub fn unknowing_settings(scene: &Scene, name: &str) -> Result<TestSettings> {
+pub fn settings_without_upstream(scene: &Scene, name: &str) -> Result<TestSettings> {
     Ok(node(scene, name)?
-        .set("registry.listen", place::fixed_port()?)
-        .set("pieces.listen", place::fixed_port()?))
+        .set("registry.listen", machine::fixed_port()?)
+        .set("pieces.listen", machine::fixed_port()?))
 }
 
 /// The settings of `darner up` for the test registry. Every listener has a free port.

@@ -14,7 +14,7 @@ use crate::image::{TestBlob, TestImage};
 use crate::process::{self, TestProcess};
 use crate::scene::Scene;
 use crate::system::{Release, System, has_overlay};
-use crate::{place, wait};
+use crate::{machine, wait};
 
 /// The messages of the runtime interface.
 #[allow(
@@ -86,7 +86,7 @@ impl Installed {
         trust(&mut command, self.authority.as_deref());
         // Removes the output of an earlier start.
         fs::write(&self.log, "")?;
-        let mut process = TestProcess::start("containerd", command, &self.log)?.polite();
+        let mut process = TestProcess::start("containerd", command, &self.log)?.graceful();
         process
             .wait_output("its start", |output| {
                 output
@@ -203,13 +203,13 @@ impl Containerd {
     }
 
     /// Starts a containerd without mirrors, which uses a forward proxy.
-    pub async fn start_through(scene: &Scene, name: &str, proxy: &str) -> Result<Self> {
+    pub async fn start_with_proxy(scene: &Scene, name: &str, proxy: &str) -> Result<Self> {
         let installed = Installed::new(scene, name, System::here()).await?;
         let hosts = installed.directory.join("certs.d");
         fs::create_dir_all(&hosts)?;
         let config = installed.directory.join("config.toml");
         fs::write(&config, settings(&installed, Some(&hosts))?)?;
-        let mut command = Command::new(place::required_tool("containerd")?);
+        let mut command = Command::new(machine::required_tool("containerd")?);
         command.arg("--config").arg(&config);
         command.env("HTTP_PROXY", proxy).env("HTTPS_PROXY", proxy);
         command.env_remove("NO_PROXY").env_remove("no_proxy");
@@ -217,7 +217,7 @@ impl Containerd {
     }
 
     /// Sets the address of `registry`, without a mirror.
-    pub fn reach(&self, registry: &str, server: &str) -> Result<()> {
+    pub fn set_server(&self, registry: &str, server: &str) -> Result<()> {
         let directory = self.hosts.join(registry);
         fs::create_dir_all(&directory)?;
         let text = format!("server = \"{server}\"\n{}", hosts_file(server));
@@ -263,9 +263,9 @@ impl Containerd {
         reference: &str,
         login: ContainerdLogin<'_>,
     ) -> Result<bool> {
-        let Some(crictl) = place::tool("crictl") else {
+        let Some(crictl) = machine::tool("crictl") else {
             ensure!(
-                place::may_skip_go_tools(),
+                machine::may_skip_go_tools(),
                 "crictl was not built; run e2e/install with Go on the machine"
             );
             eprintln!("SKIPPED crictl pull: crictl was not built, since Go is missing");

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::image::TestImage;
 use crate::scene::Scene;
-use crate::{place, process};
+use crate::{machine, process};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tool {
@@ -38,13 +38,13 @@ impl Copier {
         let layout = self.layout();
         let mut command = match self.tool {
             Tool::Crane => {
-                let mut command = Command::new(place::required_tool("crane")?);
+                let mut command = Command::new(machine::required_tool("crane")?);
                 command.args(["pull", "--insecure", "--format=oci", reference]);
                 command.arg(layout);
                 command
             }
             Tool::Oras => {
-                let mut command = Command::new(place::required_tool("oras")?);
+                let mut command = Command::new(machine::required_tool("oras")?);
                 command.args(["copy", "--from-plain-http", "--to-oci-layout", reference]);
                 command.arg(format!("{}:copy", layout.display()));
                 command

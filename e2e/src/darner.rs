@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::place;
+use crate::machine;
 use crate::process::TestProcess;
 use crate::scene::Scene;
 
@@ -309,7 +309,7 @@ fn spawn(
 
 /// The tested binary, without environment variables that change its settings.
 pub fn command() -> Result<Command> {
-    let mut command = Command::new(place::darner()?);
+    let mut command = Command::new(machine::darner()?);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("DARNER_") {
             command.env_remove(name);

@@ -20,7 +20,7 @@ use crate::image::TestImage;
 use crate::process::{self, TestProcess};
 use crate::scene::Scene;
 use crate::system::{Release, System, has_overlay};
-use crate::{alone, place, wait};
+use crate::{netns, machine, wait};
 
 #[derive(Debug)]
 pub struct Dockerd {
@@ -77,10 +77,10 @@ fn flags(command: &mut Command, data: &Path, directory: &Path) {
     ] {
         command.arg(format!("--{flag}"));
     }
-    let place = |name: &str| directory.join(name).display().to_string();
+    let path_of = |name: &str| directory.join(name).display().to_string();
     command.arg("--data-root").arg(data.join("data"));
-    command.args(["--exec-root", &place("exec"), "--pidfile", &place("pid")]);
-    command.arg(format!("--host=unix://{}", place("socket")));
+    command.args(["--exec-root", &path_of("exec"), "--pidfile", &path_of("pid")]);
+    command.arg(format!("--host=unix://{}", path_of("socket")));
 }
 
 /// The directory of containerd's blobs.
@@ -103,7 +103,7 @@ impl Dockerd {
     ) -> Result<Self> {
         // The paths of sockets must be short.
         let directory = tempfile::Builder::new().prefix("e2e-").tempdir()?;
-        let mut command = Command::new(place::required_tool("unshare")?);
+        let mut command = Command::new(machine::required_tool("unshare")?);
         command.envs(environment.iter().copied());
         command.args(["--mount", "--pid", "--fork", "--kill-child=SIGTERM"]);
         command.args(["--mount-proc", "sh", "-ec"]);
@@ -116,8 +116,8 @@ impl Dockerd {
              --host \"unix://$2/socket\"",
         );
         command.arg("sh").arg(root).arg(directory.path());
-        let process = TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.polite();
-        Self::answering(process, directory, None).await
+        let process = TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.graceful();
+        Self::wait_until_ready(process, directory, None).await
     }
 
     /// Starts the dockerd of a system, with the fastest store that the scene's file system
@@ -126,30 +126,30 @@ impl Dockerd {
         system: &System,
         scene: &Scene,
         name: &str,
-        told: DockerdOptions<'_>,
+        options: DockerdOptions<'_>,
     ) -> Result<Self> {
         let data = scene.make_directory(name)?;
         let directory = tempfile::Builder::new().prefix("e2e-").tempdir()?;
-        let mut settings = settings(told.store, &data).await?;
-        settings["registry-mirrors"] = serde_json::json!([told.mirror]);
+        let mut settings = settings(options.store, &data).await?;
+        settings["registry-mirrors"] = serde_json::json!([options.mirror]);
         let file = directory.path().join("daemon.json");
         fs::write(&file, settings.to_string())?;
         let hosts = directory.path().join("etc/docker/certs.d/docker.io");
         fs::create_dir_all(&hosts)?;
         let mirror = format!(
             "[host.\"{}\"]\n  capabilities = [\"pull\", \"resolve\"]\n",
-            told.mirror
+            options.mirror
         );
         fs::write(hosts.join("hosts.toml"), mirror)?;
         let system = system.with_files(directory.path());
         let mut command = system.command("dockerd")?;
-        command.env("SSL_CERT_FILE", told.authorities);
+        command.env("SSL_CERT_FILE", options.authorities);
         command.env("HOME", directory.path());
         command.arg("--config-file").arg(&file);
         flags(&mut command, &data, directory.path());
         let log = scene.path(format!("{name}.log"));
-        let process = TestProcess::start(name, command, &log)?.polite();
-        Self::answering(process, directory, blobs(told.store, &data)).await
+        let process = TestProcess::start(name, command, &log)?.graceful();
+        Self::wait_until_ready(process, directory, blobs(options.store, &data)).await
     }
 
     /// Starts the dockerd of a system like that of a host, in a network namespace where [`HUB`] is
@@ -175,7 +175,7 @@ impl Dockerd {
         fs::write(root.join("etc/docker/managed.json"), text)?;
         symlink("managed.json", root.join("etc/docker/daemon.json"))?;
         let daemon = system.with_files(root).command("dockerd")?;
-        let mut command = Command::new(place::required_tool("unshare")?);
+        let mut command = Command::new(machine::required_tool("unshare")?);
         command.args(["--net", "--mount", "--pid", "--fork"]);
         command.args(["--kill-child=SIGTERM", "--mount-proc", "sh", "-ec"]);
         command.arg("ip link set lo up\nip address add \"$0/32\" dev lo\nexec \"$@\"");
@@ -187,13 +187,13 @@ impl Dockerd {
         flags(&mut command, &data, directory.path());
         // Where the host's programs expect it.
         command.arg("--host=unix:///run/docker.sock");
-        let process = TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.polite();
-        Self::answering(process, directory, blobs(store, &data)).await
+        let process = TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.graceful();
+        Self::wait_until_ready(process, directory, blobs(store, &data)).await
     }
 
     /// Listens in the daemon's network namespace.
     pub fn listen(&self, address: SocketAddr) -> Result<TcpListener> {
-        let listener = alone::within(self.daemon()?, async || {
+        let listener = netns::within(self.daemon()?, async || {
             let listener = std::net::TcpListener::bind(address)?;
             listener.set_nonblocking(true)?;
             Ok(listener)
@@ -201,7 +201,7 @@ impl Dockerd {
         Ok(TcpListener::from_std(listener)?)
     }
 
-    async fn answering(
+    async fn wait_until_ready(
         process: TestProcess,
         directory: TempDir,
         blobs: Option<PathBuf>,
@@ -216,8 +216,8 @@ impl Dockerd {
     }
 
     /// A command in the daemon's namespaces.
-    pub fn beside(&self, program: &Path) -> Result<Command> {
-        let mut command = Command::new(place::required_tool("nsenter")?);
+    pub fn command_in_namespaces(&self, program: &Path) -> Result<Command> {
+        let mut command = Command::new(machine::required_tool("nsenter")?);
         command.args(["--target", &self.daemon()?.to_string()]);
         command.args(["--mount", "--pid", "--net", "--root", "--wd"]);
         command.arg(program);
@@ -250,8 +250,8 @@ impl Dockerd {
     /// Pulls an image of Docker Hub.
     pub async fn pull(&self, repository: &str, tag: &str) -> Result<()> {
         let path = format!("/images/create?fromImage={repository}&tag={tag}");
-        let told = self.ask("POST", &path, "").await?;
-        ensure!(told.contains("Downloaded newer image"), "{told}");
+        let response = self.send_request("POST", &path, "").await?;
+        ensure!(response.contains("Downloaded newer image"), "{response}");
         Ok(())
     }
 
@@ -263,7 +263,7 @@ impl Dockerd {
         let login = BASE64_URL_SAFE.encode(login);
         let path = format!("/images/create?fromImage={image}&tag={tag}");
         let header = format!("X-Registry-Auth: {login}\r\n");
-        self.ask("POST", &path, &header).await
+        self.send_request("POST", &path, &header).await
     }
 
     /// Pulls an image of Docker Hub by a tag or digest, with or without credentials. Fails with
@@ -274,17 +274,17 @@ impl Dockerd {
         reference: &str,
         login: Option<(&str, &str)>,
     ) -> Result<()> {
-        let told = match login {
+        let response = match login {
             Some((user, password)) => {
                 let login = format!("{user}:{password}");
                 self.pull_as(repository, reference, &login).await?
             }
             None => {
                 let path = format!("/images/create?fromImage={repository}&tag={reference}");
-                self.ask("POST", &path, "").await?
+                self.send_request("POST", &path, "").await?
             }
         };
-        ensure!(!told.contains("\"errorDetail\""), "{told}");
+        ensure!(!response.contains("\"errorDetail\""), "{response}");
         Ok(())
     }
 
@@ -311,15 +311,15 @@ impl Dockerd {
     /// Checks the digest that dockerd computed for the image, and with containerd's store all
     /// bytes.
     pub async fn check(&self, image: &TestImage, reference: &str) -> Result<()> {
-        let told = self.get(&format!("/images/{reference}/json")).await?;
-        let told: Value = serde_json::from_str(&told)?;
-        let id = told["Id"].as_str().context("no id")?;
+        let response = self.get(&format!("/images/{reference}/json")).await?;
+        let response: Value = serde_json::from_str(&response)?;
+        let id = response["Id"].as_str().context("no id")?;
         let wanted = match self.blobs {
             None => image.own_config()?.digest.to_string(),
             Some(_) => image.digest.to_string(),
         };
         ensure!(id == wanted, "it is {id}, not {wanted}");
-        let layers = told["RootFS"]["Layers"].as_array().map_or(0, Vec::len);
+        let layers = response["RootFS"]["Layers"].as_array().map_or(0, Vec::len);
         ensure!(layers == image.own_layers()?.len(), "{layers} layers");
         let Some(blobs) = &self.blobs else {
             return Ok(());
@@ -336,7 +336,7 @@ impl Dockerd {
     /// again.
     pub async fn remove(&self, image: &TestImage, reference: &str) -> Result<()> {
         let path = format!("/images/{reference}?force=true");
-        self.ask("DELETE", &path, "").await?;
+        self.send_request("DELETE", &path, "").await?;
         let Some(blobs) = &self.blobs else {
             return Ok(());
         };
@@ -348,10 +348,10 @@ impl Dockerd {
     }
 
     async fn get(&self, path: &str) -> Result<String> {
-        self.ask("GET", path, "").await
+        self.send_request("GET", path, "").await
     }
 
-    async fn ask(&self, method: &str, path: &str, headers: &str) -> Result<String> {
+    async fn send_request(&self, method: &str, path: &str, headers: &str) -> Result<String> {
         let socket: PathBuf = self.directory.path().join("socket");
         let mut stream = UnixStream::connect(socket).await?;
         let request = format!("{method} {path} HTTP/1.0\r\nHost: docker\r\n{headers}\r\n");

@@ -44,7 +44,7 @@ pub enum PeerFault {
 /// A malicious peer with a session at a scheduler. Ends when dropped.
 #[derive(Debug)]
 pub struct MaliciousPeer {
-    asked: Arc<AtomicU64>,
+    request_count: Arc<AtomicU64>,
     _tasks: JoinSet<()>,
 }
 
@@ -53,7 +53,7 @@ struct MaliciousState {
     fault: PeerFault,
     honest: SocketAddr,
     http: reqwest::Client,
-    asked: Arc<AtomicU64>,
+    request_count: Arc<AtomicU64>,
     claimed: Arc<HashSet<Digest>>,
 }
 
@@ -68,12 +68,12 @@ impl MaliciousPeer {
     ) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        let asked = Arc::new(AtomicU64::new(0));
+        let request_count = Arc::new(AtomicU64::new(0));
         let peer = MaliciousState {
             fault,
             honest,
             http: reqwest::Client::builder().no_proxy().build()?,
-            asked: asked.clone(),
+            request_count: request_count.clone(),
             claimed: Arc::new(blobs.iter().map(|blob| blob.digest).collect()),
         };
         let digests = peer.claimed.iter().copied().collect();
@@ -88,16 +88,16 @@ impl MaliciousPeer {
         tasks.spawn(async move {
             let _ = axum::serve(listener, routes).await;
         });
-        session::attend(scheduler, address, digests, &mut tasks).await?;
+        session::open_session(scheduler, address, digests, &mut tasks).await?;
         Ok(Self {
-            asked,
+            request_count,
             _tasks: tasks,
         })
     }
 
     /// The number of requests for pieces.
-    pub fn asked(&self) -> u64 {
-        self.asked.load(Ordering::Relaxed)
+    pub fn request_count(&self) -> u64 {
+        self.request_count.load(Ordering::Relaxed)
     }
 }
 
@@ -122,7 +122,7 @@ async fn pieces(
     Path(task): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, ErrorResponse> {
-    peer.asked.fetch_add(1, Ordering::Relaxed);
+    peer.request_count.fetch_add(1, Ordering::Relaxed);
     if peer.fault == PeerFault::NotHeld {
         return Err((StatusCode::NOT_FOUND, String::new()));
     }

@@ -30,7 +30,7 @@ use tokio::runtime::Runtime;
 
 use crate::cluster::{self, ClusterShape, TestCluster, seeds};
 use crate::darner::{Darner, TestSettings};
-use crate::place;
+use crate::machine;
 use crate::scene::Scene;
 use crate::upstream::TestUpstream;
 
@@ -144,9 +144,9 @@ impl ModelHub {
             storage: format!("http://{}", storage.local_addr()?),
             ..HubState::default()
         });
-        let router = Router::new().fallback(of_hub).with_state(state.clone());
+        let router = Router::new().fallback(hub_handler).with_state(state.clone());
         runtime.spawn(async move { axum::serve(TcpListener::from_std(hub)?, router).await });
-        let router = Router::new().fallback(of_storage).with_state(state.clone());
+        let router = Router::new().fallback(storage_handler).with_state(state.clone());
         runtime.spawn(async move { axum::serve(TcpListener::from_std(storage)?, router).await });
         Ok(Self {
             address,
@@ -221,7 +221,7 @@ impl ModelHub {
     }
 
     /// Checks that each file was sent exactly once.
-    pub fn read_once(&self) -> Result<()> {
+    pub fn check_read_once(&self) -> Result<()> {
         for (path, content) in &self.state.files {
             let sent = self.sent(path);
             ensure!(
@@ -235,7 +235,7 @@ impl ModelHub {
     }
 
     /// Checks that a directory has all files of the hub.
-    pub fn is_in(&self, directory: &Path) -> Result<()> {
+    pub fn check_downloaded_to(&self, directory: &Path) -> Result<()> {
         for (path, content) in &self.state.files {
             let found = std::fs::read(directory.join(path)).with_context(|| (*path).to_owned())?;
             ensure!(found == **content, "{path} is another file");
@@ -254,7 +254,7 @@ impl ModelHub {
         for (role, count) in [("seed", shape.seeds), ("mirror", shape.mirrors)] {
             for number in 1..=count {
                 let name = format!("{role}-{number}");
-                let settings = self.known_to(cluster::unknowing_settings(scene, &name)?);
+                let settings = self.add_as_upstream(cluster::settings_without_upstream(scene, &name)?);
                 let manager = (&cluster.manager, shape.plain);
                 let node = cluster::join_by(scene, manager, settings, (role, &name)).await?;
                 match role {
@@ -263,12 +263,12 @@ impl ModelHub {
                 }
             }
         }
-        cluster.attended().await?;
+        cluster.wait_for_nodes().await?;
         Ok(cluster)
     }
 
     /// Adds this hub to the settings. Branches are soon stale, so that tests meet the hub's failures.
-    pub fn known_to(&self, settings: TestSettings) -> TestSettings {
+    pub fn add_as_upstream(&self, settings: TestSettings) -> TestSettings {
         let settings = settings.upstream(darner_proto::hub::REGISTRY, &self.url());
         settings.of_upstream("tag_ttl", "1s")
     }
@@ -291,7 +291,7 @@ pub fn python(scene: &Scene, version: &str, node: &Darner) -> Result<Command> {
 
 /// Python with this version of `huggingface_hub`, without settings for it.
 pub fn client(version: &str) -> Result<Command> {
-    let mut python = client_as_set(version)?;
+    let mut python = client_with_host_settings(version)?;
     let set = std::env::vars_os().map(|(name, _)| name);
     for name in set.filter(|name| name.to_string_lossy().starts_with("HF_")) {
         python.env_remove(name);
@@ -302,9 +302,9 @@ pub fn client(version: &str) -> Result<Command> {
 }
 
 /// The same with this machine's settings for clients of the hub.
-pub fn client_as_set(version: &str) -> Result<Command> {
+pub fn client_with_host_settings(version: &str) -> Result<Command> {
     let name = format!("huggingface_hub-{version}/bin/python");
-    let path: PathBuf = place::target()?.join("tools").join(name);
+    let path: PathBuf = machine::target()?.join("tools").join(name);
     ensure!(
         path.exists(),
         "{} is missing: run e2e/install",
@@ -314,7 +314,7 @@ pub fn client_as_set(version: &str) -> Result<Command> {
 }
 
 fn listener() -> Result<std::net::TcpListener> {
-    let listener = std::net::TcpListener::bind(place::fixed_port()?)?;
+    let listener = std::net::TcpListener::bind(machine::fixed_port()?)?;
     listener.set_nonblocking(true)?;
     Ok(listener)
 }
@@ -349,8 +349,8 @@ fn json_answer(headers: &[(&str, &str)], value: &Value) -> Response {
     response
 }
 
-async fn of_hub(State(state): State<Arc<HubState>>, request: Request) -> Response {
-    if let Some(refusal) = state.note(&request) {
+async fn hub_handler(State(state): State<Arc<HubState>>, request: Request) -> Response {
+    if let Some(refusal) = state.record_request(&request) {
         return refusal;
     }
     if state.hangs.load(Ordering::Relaxed) {
@@ -359,7 +359,7 @@ async fn of_hub(State(state): State<Arc<HubState>>, request: Request) -> Respons
     let path = percent_encoding::percent_decode_str(request.uri().path());
     let path = path.decode_utf8_lossy().into_owned();
     for (name, api) in [(MODEL, "models"), (GATED, "models"), (DATASET, "datasets")] {
-        let place = match api {
+        let resolve_prefix = match api {
             "datasets" => format!("/datasets/{name}/resolve/"),
             _ => format!("/{name}/resolve/"),
         };
@@ -372,7 +372,7 @@ async fn of_hub(State(state): State<Arc<HubState>>, request: Request) -> Respons
             return state.file(about, (file, true), &request);
         }
         if let Some((_, file)) = path
-            .strip_prefix(&place)
+            .strip_prefix(&resolve_prefix)
             .and_then(|rest| rest.split_once('/'))
         {
             return state.file(about, (file, false), &request);
@@ -382,7 +382,7 @@ async fn of_hub(State(state): State<Arc<HubState>>, request: Request) -> Respons
     answer(401, &headers, "Invalid username or password.")
 }
 
-async fn of_storage(State(state): State<Arc<HubState>>, request: Request) -> Response {
+async fn storage_handler(State(state): State<Arc<HubState>>, request: Request) -> Response {
     let is_signed = request
         .uri()
         .query()
@@ -394,8 +394,8 @@ async fn of_storage(State(state): State<Arc<HubState>>, request: Request) -> Res
     let may_read = is_signed && !has_token && *request.method() == Method::GET;
     match file.filter(|_| may_read) {
         Some((file, content)) => {
-            let asked = (request.method(), request.headers());
-            state.send(file, content, asked, &[("etag", "\"of-the-storage\"")])
+            let requested = (request.method(), request.headers());
+            state.send(file, content, requested, &[("etag", "\"of-the-storage\"")])
         }
         None => answer(403, &[], "AccessDenied"),
     }
@@ -418,7 +418,7 @@ fn host(request: &Request) -> &str {
 
 impl HubState {
     /// Records a request, and refuses it if it exceeds the limit.
-    fn note(&self, request: &Request) -> Option<Response> {
+    fn record_request(&self, request: &Request) -> Option<Response> {
         self.seen.lock().push(HubRequest {
             method: request.method().clone(),
             path: request.uri().path().to_owned(),
@@ -440,11 +440,11 @@ impl HubState {
         request: &Request,
     ) -> Response {
         let query = request.uri().query().unwrap_or_default();
-        let asked = rest.trim_start_matches('/');
-        let revision = asked.strip_prefix("revision/").unwrap_or(asked);
+        let requested = rest.trim_start_matches('/');
+        let revision = requested.strip_prefix("revision/").unwrap_or(requested);
         let is_second = [BRANCH.0, BRANCH.1].contains(&revision);
         match revision {
-            _ if asked.starts_with("tree/") => self.tree(host(request), (path, query)),
+            _ if requested.starts_with("tree/") => self.tree(host(request), (path, query)),
             _ if is_second || ["", "main", COMMIT].contains(&revision) => {
                 let commit = if is_second { BRANCH.1 } else { COMMIT };
                 let files = self.files.keys();
@@ -560,11 +560,11 @@ impl HubState {
         self: &Arc<Self>,
         file: &'static str,
         content: &Bytes,
-        (method, asked): (&Method, &HeaderMap),
+        (method, requested): (&Method, &HeaderMap),
         headers: &[(&str, &str)],
     ) -> Response {
         let size = content.len();
-        let range = asked
+        let range = requested
             .get(header::RANGE)
             .and_then(|range| range.to_str().ok());
         let range = range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));

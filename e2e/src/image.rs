@@ -11,7 +11,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use serde_json::{Value, json};
 
-use crate::place;
+use crate::machine;
 use crate::registry::{DistributionRegistry, Pusher};
 use layer::GeneratedLayer;
 
@@ -121,7 +121,7 @@ pub struct TestImages {
 
 /// The images of this machine. Generates them if they do not exist.
 pub async fn images() -> Result<TestImages> {
-    let root = place::target()?.join(format!("e2e/images-{VERSION}"));
+    let root = machine::target()?.join(format!("e2e/images-{VERSION}"));
     fs::create_dir_all(&root)?;
     let list = root.join("images.json");
     let lock = File::create(root.join("lock"))?;

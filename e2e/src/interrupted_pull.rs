@@ -21,12 +21,12 @@ pub async fn start(scene: &Scene, shape: ClusterShape) -> Result<(TestUpstream, 
 }
 
 /// Waits until upstream has sent a third of the image.
-pub async fn under_way(upstream: &TestUpstream, image: &TestImage) -> Result<()> {
+pub async fn wait_for_partial_pull(upstream: &TestUpstream, image: &TestImage) -> Result<()> {
     wait::until_true("a third of the image", || {
-        upstream.ledger().blob_bytes(image) > image.bytes() / 3
+        upstream.request_log().blob_bytes(image) > image.bytes() / 3
     })
     .await?;
-    let sent = upstream.ledger().blob_bytes(image);
+    let sent = upstream.request_log().blob_bytes(image);
     ensure!(
         sent < image.bytes() * 9 / 10,
         "the pull finished too soon to be interrupted"

@@ -7,7 +7,7 @@
 //! ([`wait`]), never for a fixed time.
 
 pub mod after_setup;
-pub mod alone;
+pub mod netns;
 pub mod authority;
 pub mod balancer;
 pub mod browser;
@@ -18,7 +18,7 @@ pub mod containerd;
 pub mod copier;
 pub mod darner;
 pub mod docker;
-pub mod getting;
+pub mod file_commands;
 pub mod hostile;
 pub mod hub;
 pub mod image;
@@ -28,7 +28,7 @@ pub mod members;
 pub mod nginx;
 pub mod objects;
 pub mod operator;
-pub mod place;
+pub mod machine;
 pub mod podman;
 pub mod postgres;
 pub mod preheating;

@@ -38,14 +38,14 @@ struct QueriedMember {
 impl MemberQueries {
     /// `guest` opens a session with each of `members`.
     pub async fn start(guest: TestMember, members: &[&Darner]) -> Result<Self> {
-        let attend = async |member: &&Darner| {
+        let open_session = async |member: &&Darner| {
             anyhow::Ok(QueriedMember {
                 pieces: Port::of(member, "pieces")?,
-                session: guest.attend(&Port::of(member, "scheduler")?).await?,
+                session: guest.open_session(&Port::of(member, "scheduler")?).await?,
                 owners: Vec::new(),
             })
         };
-        let targets = try_join_all(members.iter().map(attend)).await?;
+        let targets = try_join_all(members.iter().map(open_session)).await?;
         Ok(Self {
             guest,
             targets,
@@ -56,7 +56,7 @@ impl MemberQueries {
 
     /// Waits until no member lists `id` as alive, as an owner of repositories or as a holder of
     /// `key`. Returns the time of the last request whose answer still included it.
-    pub async fn until_nobody_names(&mut self, id: &HostId, key: Digest) -> Result<Instant> {
+    pub async fn wait_until_unlisted(&mut self, id: &HostId, key: Digest) -> Result<Instant> {
         let mut last = Instant::now();
         for number in 0..self.targets.len() {
             wait::until(&format!("no member lists {id}"), async || {
@@ -88,7 +88,7 @@ impl MemberQueries {
     pub async fn live(&self, number: usize) -> Result<BTreeSet<HostId>> {
         let port = &self.targets[number].pieces;
         let request = Request::get(gossip::PATH).header(header::HOST, "member");
-        let (status, body) = self.guest.ask(port, request.body(Bytes::new())?).await?;
+        let (status, body) = self.guest.send_request(port, request.body(Bytes::new())?).await?;
         ensure!(status == 200, "{} answered {status}", port.name);
         let members = gossip::members(wire::GossipMembers::decode(body)?)?;
         Ok(members.into_iter().map(|member| member.id).collect())
@@ -101,9 +101,9 @@ impl MemberQueries {
         let QueriedMember {
             session, owners, ..
         } = &mut self.targets[number];
-        session.say(NodeMessage::Find { request, key }).await?;
+        session.send(NodeMessage::Find { request, key }).await?;
         loop {
-            match session.hear().await? {
+            match session.receive().await? {
                 SchedulerMessage::Found {
                     request: response_id,
                     holders,

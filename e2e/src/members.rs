@@ -10,7 +10,7 @@ use crate::client::TestClient;
 use crate::cluster::mirror_settings;
 use crate::darner::{Darner, TestSettings};
 use crate::image::TestImage;
-use crate::place;
+use crate::machine;
 use crate::scene::Scene;
 use crate::upstream::{NAME, TestUpstream};
 use crate::wait;
@@ -29,14 +29,14 @@ pub async fn start(scene: &Scene, upstream: &TestUpstream, count: usize) -> Resu
     Ok(members)
 }
 
-/// Starts a member that joins through `by`.
+/// Starts a member that joins through `contact`.
 pub async fn join(
     scene: &Scene,
     upstream: &TestUpstream,
     name: &str,
-    by: Option<&Darner>,
+    contact: Option<&Darner>,
 ) -> Result<Darner> {
-    let settings = settings(scene, upstream, name, by)?;
+    let settings = settings(scene, upstream, name, contact)?;
     Darner::start(scene, name, "mirror", &settings).await
 }
 
@@ -45,11 +45,11 @@ pub fn settings(
     scene: &Scene,
     upstream: &TestUpstream,
     name: &str,
-    by: Option<&Darner>,
+    contact: Option<&Darner>,
 ) -> Result<TestSettings> {
     let key = key(scene)?.display().to_string();
     let settings = mirror_settings(scene, upstream, name)?;
-    gossiping(settings.set("identity.cluster_key_file", key), by)
+    gossiping(settings.set("identity.cluster_key_file", key), contact)
 }
 
 /// The file with the cluster key of a scene.
@@ -61,16 +61,16 @@ pub fn key(scene: &Scene) -> Result<PathBuf> {
     Ok(key)
 }
 
-/// Adds to a mirror's `settings` what a member that joins through `by` needs.
-pub fn gossiping(settings: TestSettings, by: Option<&Darner>) -> Result<TestSettings> {
-    let by: Vec<toml::Value> = match by {
+/// Adds to a mirror's `settings` what a member that joins through `contact` needs.
+pub fn gossiping(settings: TestSettings, contact: Option<&Darner>) -> Result<TestSettings> {
+    let contact: Vec<toml::Value> = match contact {
         Some(other) => vec![other.address("pieces")?.to_string().into()],
         None => Vec::new(),
     };
     Ok(settings
-        .set("scheduler.listen", place::fixed_port()?)
+        .set("scheduler.listen", machine::fixed_port()?)
         .set("gossip.enabled", true)
-        .set("gossip.join", by))
+        .set("gossip.join", contact))
 }
 
 /// Waits until all members know each other and have sessions with the keepers, the members that track which node holds

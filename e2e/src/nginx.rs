@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use crate::authority::TestAuthority;
 use crate::process::TestProcess;
 use crate::scene::Scene;
-use crate::{place, wait};
+use crate::{machine, wait};
 
 /// The names of Docker Hub's registry.
 const HUB: [&str; 2] = ["registry-1.docker.io", "index.docker.io"];
@@ -53,10 +53,10 @@ impl Nginx {
         );
         let config = directory.join("nginx.conf");
         std::fs::write(&config, text)?;
-        let mut command = Command::new(place::required_tool("nginx")?);
+        let mut command = Command::new(machine::required_tool("nginx")?);
         command.arg("-e").arg("stderr").arg("-c").arg(&config);
         let log_file = scene.path(format!("{name}.log"));
-        let process = TestProcess::start(name, command, &log_file)?.polite();
+        let process = TestProcess::start(name, command, &log_file)?.graceful();
         let what = format!("{name} listens");
         wait::until_true(&what, || std::net::TcpStream::connect(listens).is_ok()).await?;
         Ok(Self {
@@ -66,7 +66,7 @@ impl Nginx {
     }
 
     /// All completed requests in the order of their ends.
-    pub fn asked(&self) -> Result<Vec<NginxRequest>> {
+    pub fn requests(&self) -> Result<Vec<NginxRequest>> {
         let text = std::fs::read_to_string(&self.log)?;
         text.lines().map(NginxRequest::read).collect()
     }
@@ -184,7 +184,7 @@ pub struct RedirectingRegistry {
 impl RedirectingRegistry {
     /// Starts it in front of `registry`.
     pub async fn start(scene: &Scene, registry: SocketAddr) -> Result<Self> {
-        let address: SocketAddr = place::fixed_port()?.parse()?;
+        let address: SocketAddr = machine::fixed_port()?.parse()?;
         let storage = SocketAddr::from(([127, 0, 0, 2], address.port()));
         let servers = format!(
             "server {{ listen {address};\n\
@@ -205,8 +205,8 @@ impl RedirectingRegistry {
     }
 
     /// The requests to the other host.
-    pub fn asked_of_storage(&self) -> Result<Vec<NginxRequest>> {
-        let mut requests = self.nginx.asked()?;
+    pub fn storage_requests(&self) -> Result<Vec<NginxRequest>> {
+        let mut requests = self.nginx.requests()?;
         let storage = self.storage.ip().to_string();
         requests.retain(|request| request.server == storage);
         Ok(requests)

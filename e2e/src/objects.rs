@@ -106,7 +106,7 @@ impl StorageRequest {
     }
 
     /// The value of a query parameter; empty if it is missing.
-    fn said(&self, name: &str) -> &str {
+    fn query_parameter(&self, name: &str) -> &str {
         self.query.get(name).map_or("", String::as_str)
     }
 
@@ -262,7 +262,7 @@ fn list(shared: &StorageState, request: &StorageRequest) -> Response {
     let objects = shared.objects.lock();
     let listed = objects.iter().map(|(key, content)| (&**key, content.len()));
     let listed: Vec<_> = listed
-        .filter(|(key, _)| key.starts_with(request.said("prefix")))
+        .filter(|(key, _)| key.starts_with(request.query_parameter("prefix")))
         .collect();
     let page = shared.service.page(&listed);
     ([(header::CONTENT_TYPE, "application/xml")], page).into_response()

@@ -28,13 +28,13 @@ pub fn start(scene: &Scene, arguments: &[&str], input: &str) -> Result<Child> {
 }
 
 /// Runs `darner` with `input` on standard input.
-pub fn ask(scene: &Scene, arguments: &[&str], input: &str) -> Result<Output> {
+pub fn run_darner(scene: &Scene, arguments: &[&str], input: &str) -> Result<Output> {
     Ok(start(scene, arguments, input)?.wait_with_output()?)
 }
 
 /// The JSON output of a command, which must succeed.
-pub fn told(scene: &Scene, arguments: &[&str]) -> Result<Value> {
-    let output = ask(scene, &[arguments, &["-o", "json"]].concat(), "")?;
+pub fn run_json(scene: &Scene, arguments: &[&str]) -> Result<Value> {
+    let output = run_darner(scene, &[arguments, &["-o", "json"]].concat(), "")?;
     ensure!(output.status.success(), "{arguments:?}: {output:?}");
     Ok(serde_json::from_slice(&output.stdout)?)
 }
@@ -52,7 +52,7 @@ pub fn setup_link(manager: &Darner) -> Result<String> {
 /// Creates the first administrator, and stores its token in the login file.
 pub fn set_up(scene: &Scene, manager: &Darner) -> Result<()> {
     let link = setup_link(manager)?;
-    let output = ask(
+    let output = run_darner(
         scene,
         &["login", "--user", NAME, "--setup", &link],
         PASSWORD,

@@ -61,7 +61,7 @@ impl Postgres {
         command.arg("-F").arg("-D").arg(directory.join("data"));
         command.arg("-k").arg(directory).args(["-h", ""]);
         let log = directory.join("log");
-        self.server = Some(TestProcess::start("postgres", command, &log)?.polite());
+        self.server = Some(TestProcess::start("postgres", command, &log)?.graceful());
         wait::until("PostgreSQL", async || {
             let mut probe = self.command("pg_isready").ok()?;
             process::run_quietly(&mut probe).then_some(())

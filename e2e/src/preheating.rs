@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::cluster::TestCluster;
 use crate::image::TestImage;
-use crate::operator::{self, told};
+use crate::operator::{self, run_json};
 use crate::scene::Scene;
 use crate::upstream::NAME;
 use crate::wait;
@@ -14,12 +14,12 @@ use crate::wait;
 pub const SLOW: u64 = 2 << 20;
 
 /// Logs in to the cluster's manager, and waits until it knows every node.
-pub async fn operated(scene: &Scene, cluster: TestCluster) -> Result<TestCluster> {
+pub async fn log_in_and_wait_for_nodes(scene: &Scene, cluster: TestCluster) -> Result<TestCluster> {
     operator::set_up(scene, &cluster.manager)?;
     // Includes the scheduler.
     let all = 1 + cluster.seeds.len() + cluster.mirrors.len();
     let members = async || {
-        let nodes = told(scene, &["nodes"]).ok()?;
+        let nodes = run_json(scene, &["nodes"]).ok()?;
         (nodes.as_array()?.len() == all).then_some(())
     };
     wait::until("every node to be a member", members).await?;
@@ -38,7 +38,7 @@ pub fn begin(scene: &Scene, image: &str) -> Result<String> {
 
 /// Runs `darner preheat` with these arguments, and returns the job's id.
 pub fn begin_with(scene: &Scene, arguments: &[&str]) -> Result<String> {
-    let job = told(scene, &[&["preheat"], arguments].concat())?;
+    let job = run_json(scene, &[&["preheat"], arguments].concat())?;
     Ok(job["id"].as_str().context("no id")?.to_owned())
 }
 
@@ -51,7 +51,7 @@ pub async fn until(
 ) -> Result<Value> {
     let mut highest = 0;
     let job = wait::until(what, async || {
-        let job = told(scene, &["job", "show", id]).ok()?;
+        let job = run_json(scene, &["job", "show", id]).ok()?;
         let bytes = sum(&job, "bytes");
         assert!(
             bytes >= highest,

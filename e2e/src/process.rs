@@ -19,7 +19,7 @@ pub struct TestProcess {
     name: String,
     log: PathBuf,
     child: Child,
-    polite: bool,
+    graceful: bool,
 }
 
 impl TestProcess {
@@ -40,13 +40,13 @@ impl TestProcess {
             name: name.to_owned(),
             log: log.to_owned(),
             child,
-            polite: false,
+            graceful: false,
         })
     }
 
     /// Makes `Drop` send SIGTERM before SIGKILL, for processes that would otherwise leave mounts behind.
-    pub fn polite(mut self) -> Self {
-        self.polite = true;
+    pub fn graceful(mut self) -> Self {
+        self.graceful = true;
         self
     }
 
@@ -112,7 +112,7 @@ impl TestProcess {
 
 impl Drop for TestProcess {
     fn drop(&mut self) {
-        if self.polite && self.signal(Signal::TERM).is_ok() {
+        if self.graceful && self.signal(Signal::TERM).is_ok() {
             let started = Instant::now();
             while started.elapsed() < GRACE_PERIOD && self.is_running() {
                 std::thread::sleep(Duration::from_millis(10));

@@ -42,7 +42,7 @@ pub struct Quirk {
 #[derive(Debug)]
 pub struct QuirkyRegistry {
     pub quirk: Quirk,
-    /// The first has the tags [`FIRST`]; the second is to be pulled after [`QuirkyRegistry::later`].
+    /// The first has the tags [`FIRST`]; the second is to be pulled after [`QuirkyRegistry::expire_tokens`].
     pub images: [TestImage; 2],
     address: SocketAddr,
     state: Arc<QuirkState>,
@@ -63,7 +63,7 @@ struct QuirkState {
     request_count: AtomicUsize,
     /// Method, path and user agent.
     seen: Mutex<HashSet<String>>,
-    is_later: AtomicBool,
+    tokens_expired: AtomicBool,
 }
 
 /// One of the two hosts.
@@ -90,7 +90,7 @@ impl QuirkyRegistry {
             hosts,
             request_count: AtomicUsize::default(),
             seen: Mutex::default(),
-            is_later: AtomicBool::default(),
+            tokens_expired: AtomicBool::default(),
         });
         let mut tasks = JoinSet::new();
         for (listener, is_other) in listeners.into_iter().zip([false, true]) {
@@ -126,8 +126,8 @@ impl QuirkyRegistry {
     }
 
     /// Makes tokens expire.
-    pub fn later(&self) {
-        self.state.is_later.store(true, Ordering::Relaxed);
+    pub fn expire_tokens(&self) {
+        self.state.tokens_expired.store(true, Ordering::Relaxed);
     }
 }
 
@@ -146,7 +146,7 @@ async fn answer(State(host): State<QuirkHost>, request: Request) -> Response {
         path: parts.uri.path().to_owned(),
         headers: parts.headers,
         before: served.request_count.fetch_add(1, Ordering::Relaxed),
-        is_later: served.is_later.load(Ordering::Relaxed),
+        tokens_expired: served.tokens_expired.load(Ordering::Relaxed),
         is_other,
         hosts: served.hosts.map(|host| format!("http://{host}")),
     };

@@ -10,7 +10,7 @@ use darner_proto::digest::Digest;
 use http::StatusCode;
 
 use crate::authority::Pair;
-use crate::place;
+use crate::machine;
 use crate::process::TestProcess;
 
 /// The clients that may read.
@@ -105,7 +105,7 @@ impl DistributionRegistry {
             storage.display()
         );
         std::fs::write(&config, text)?;
-        let mut command = Command::new(place::required_tool("docker-registry")?);
+        let mut command = Command::new(machine::required_tool("docker-registry")?);
         command.arg("serve").arg(&config);
         let log = directory.join(format!("{name}.log"));
         let mut process = TestProcess::start("docker-registry", command, &log)?;

@@ -80,7 +80,7 @@ pub struct ImagePull<'a> {
     pub registry: &'a str,
     /// By digest rather than by tag.
     pub by_digest: bool,
-    pub who: PullUser,
+    pub user: PullUser,
 }
 
 impl ImagePull<'_> {
@@ -126,27 +126,27 @@ pub struct LoginFiles {
 impl LoginFiles {
     /// Writes the files for these registries.
     pub fn write(directory: &Path, registries: &[&str]) -> Result<Self> {
-        for who in [PullUser::Anonymous, PullUser::Alice, PullUser::Impostor] {
-            std::fs::write(Self::file(directory, who), who.logins(registries))?;
+        for user in [PullUser::Anonymous, PullUser::Alice, PullUser::Impostor] {
+            std::fs::write(Self::file(directory, user), user.logins(registries))?;
         }
         Ok(Self {
             directory: directory.to_owned(),
         })
     }
 
-    fn file(directory: &Path, who: PullUser) -> PathBuf {
-        directory.join(format!("logins-{who:?}.json"))
+    fn file(directory: &Path, user: PullUser) -> PathBuf {
+        directory.join(format!("logins-{user:?}.json"))
     }
 
-    fn of(&self, who: PullUser) -> PathBuf {
-        Self::file(&self.directory, who)
+    fn of(&self, user: PullUser) -> PathBuf {
+        Self::file(&self.directory, user)
     }
 }
 
 impl TestRuntime {
     /// Pulls the image. Fails with the runtime's error.
     pub async fn pull(&self, image_pull: &ImagePull<'_>, logins: &LoginFiles) -> Result<()> {
-        let (reference, login) = (image_pull.reference(), image_pull.who.login());
+        let (reference, login) = (image_pull.reference(), image_pull.user.login());
         match self {
             Self::Containerd(daemon, ContainerdClient::Cri) => {
                 daemon.pull_as(&reference, login).await.map(drop)
@@ -164,9 +164,9 @@ impl TestRuntime {
                 let version = image_pull.tag_or_digest();
                 daemon.pull_image(&repository, &version, login).await
             }
-            Self::Podman(podman) => podman.pull(&reference, &logins.of(image_pull.who)).await,
+            Self::Podman(podman) => podman.pull(&reference, &logins.of(image_pull.user)).await,
             Self::Skopeo(skopeo) => {
-                let skopeo = skopeo.with_logins(&logins.of(image_pull.who));
+                let skopeo = skopeo.with_logins(&logins.of(image_pull.user));
                 skopeo.copy(image_pull.image, &reference).await
             }
             Self::Copier(copier) => copier.copy(&reference).await,

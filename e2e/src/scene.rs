@@ -11,7 +11,7 @@ use memchr::memmem;
 use parking_lot::Mutex;
 
 use crate::image::{TestImages, images};
-use crate::place;
+use crate::machine;
 
 /// Only tests that hang take this long, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(600);
@@ -82,7 +82,7 @@ fn prepare(name: &str) -> Result<PathBuf> {
     let is_new = names.get_or_insert_default().insert(name.to_owned());
     ensure!(is_new, "two scenes are called {name}");
     drop(names);
-    let directory = place::target()?.join("e2e/scenes").join(name);
+    let directory = machine::target()?.join("e2e/scenes").join(name);
     if directory.exists() {
         fs::remove_dir_all(&directory)
             .with_context(|| format!("an earlier scene in {}", directory.display()))?;
@@ -103,7 +103,7 @@ impl Scene {
     }
 
     /// Checks that no file in this directory of the scene contains any of `secrets`.
-    pub fn holds_none_of(&self, name: impl AsRef<Path>, secrets: &[&str]) -> Result<()> {
+    pub fn check_no_secrets_in(&self, name: impl AsRef<Path>, secrets: &[&str]) -> Result<()> {
         let mut pending = vec![self.path(name)];
         while let Some(directory) = pending.pop() {
             for entry in fs::read_dir(directory)? {

@@ -34,13 +34,13 @@ pub struct SimulatedNode {
 impl SimulatedNode {
     /// Opens a session with the scheduler at `url` as a mirror with this name and address. Returns
     /// once the scheduler has accepted it.
-    pub async fn attend(url: &str, name: &str, address: SocketAddr) -> Result<Self> {
+    pub async fn open_session(url: &str, name: &str, address: SocketAddr) -> Result<Self> {
         let endpoint = Endpoint::from_shared(url.to_owned())?;
-        Self::attend_over(endpoint.connect().await?, name, address).await
+        Self::open_session_over(endpoint.connect().await?, name, address).await
     }
 
-    /// As [`SimulatedNode::attend`], on an existing connection.
-    pub async fn attend_over(channel: Channel, name: &str, address: SocketAddr) -> Result<Self> {
+    /// As [`SimulatedNode::open_session`], on an existing connection.
+    pub async fn open_session_over(channel: Channel, name: &str, address: SocketAddr) -> Result<Self> {
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         sender
             .send(NodeMessage::Hello(host(name, address)?))
@@ -77,7 +77,7 @@ impl SimulatedNode {
             receiver,
             _tasks: tasks,
         };
-        let first = new.hear().await?;
+        let first = new.receive().await?;
         ensure!(
             matches!(first, SchedulerMessage::Welcome { .. }),
             "{first:?}"
@@ -85,13 +85,13 @@ impl SimulatedNode {
         Ok(new)
     }
 
-    pub async fn say(&self, message: NodeMessage) -> Result<()> {
+    pub async fn send(&self, message: NodeMessage) -> Result<()> {
         let sent = self.sender.send(message).await;
         sent.context("the session is closed")
     }
 
     /// The scheduler's next message.
-    pub async fn hear(&mut self) -> Result<SchedulerMessage> {
+    pub async fn receive(&mut self) -> Result<SchedulerMessage> {
         let received = tokio::time::timeout(WAIT_LIMIT, self.receiver.recv()).await;
         received
             .context("timed out waiting for a message from the scheduler")?

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::image::TestImage;
 use crate::scene::Scene;
 use crate::system::System;
-use crate::{place, process};
+use crate::{machine, process};
 
 /// skopeo with one mirror.
 #[derive(Debug)]
@@ -93,7 +93,7 @@ impl Skopeo {
 
 /// Copies an image to `out` with the settings in `root`/etc/containers.
 pub fn copy_on(root: &Path, reference: &str, out: &Path) -> Result<Command> {
-    let mut command = Command::new(place::required_tool("unshare")?);
+    let mut command = Command::new(machine::required_tool("unshare")?);
     command.args(["--mount", "sh", "-ec"]);
     command.arg(
         "mount --bind \"$1\" /etc/containers\n\

@@ -10,7 +10,7 @@ use anyhow::Result;
 use crate::authority::{Pair, TestAuthority};
 use crate::darner::TestSettings;
 use crate::nginx::{Nginx, NginxRequest};
-use crate::place;
+use crate::machine;
 use crate::registry::{DistributionRegistry, RegistryAccess};
 use crate::scene::Scene;
 
@@ -51,10 +51,10 @@ impl StrictRegistry {
     /// Starts a registry with all images. `access` applies in addition to client certificates.
     pub async fn start(scene: &Scene, access: &RegistryAccess, other: SecondHost) -> Result<Self> {
         let directory = scene.path("");
-        let place = (directory.as_path(), "registry-strict");
+        let location = (directory.as_path(), "registry-strict");
         let registry =
-            DistributionRegistry::start_as(place, &scene.images().storage, true, access).await?;
-        let address: SocketAddr = place::fixed_port()?.parse()?;
+            DistributionRegistry::start_as(location, &scene.images().storage, true, access).await?;
+        let address: SocketAddr = machine::fixed_port()?.parse()?;
         let second_address = SocketAddr::from(([127, 0, 0, 2], address.port()));
         let authority = TestAuthority::new(scene, "strict-authority")?;
         let hosts = ["127.0.0.1", "127.0.0.2", HOST];
@@ -134,34 +134,34 @@ impl StrictRegistry {
     }
 
     /// Gives the last `[[upstream]]` the authority and a client certificate.
-    pub fn let_in(&self, settings: TestSettings) -> TestSettings {
-        shows(trusts(settings, self.authority()), &self.pair)
+    pub fn with_client_tls(&self, settings: TestSettings) -> TestSettings {
+        with_client_certificate(with_ca_file(settings, self.authority()), &self.pair)
     }
 
     /// The requests to the registry itself.
-    pub fn asked(&self) -> Result<Vec<NginxRequest>> {
-        self.asked_of(self.address)
+    pub fn requests(&self) -> Result<Vec<NginxRequest>> {
+        self.requests_to(self.address)
     }
 
     /// The requests to the second host.
-    pub fn asked_of_other(&self) -> Result<Vec<NginxRequest>> {
-        self.asked_of(self.other)
+    pub fn second_host_requests(&self) -> Result<Vec<NginxRequest>> {
+        self.requests_to(self.other)
     }
 
-    fn asked_of(&self, server: SocketAddr) -> Result<Vec<NginxRequest>> {
-        let mut requests = self.nginx.asked()?;
+    fn requests_to(&self, server: SocketAddr) -> Result<Vec<NginxRequest>> {
+        let mut requests = self.nginx.requests()?;
         requests.retain(|request| request.server == server.ip().to_string());
         Ok(requests)
     }
 }
 
 /// Makes the last `[[upstream]]` trust only this authority.
-pub fn trusts(settings: TestSettings, authority: &Path) -> TestSettings {
+pub fn with_ca_file(settings: TestSettings, authority: &Path) -> TestSettings {
     settings.of_upstream("ca_file", authority.display().to_string())
 }
 
 /// Gives the last `[[upstream]]` this client certificate.
-pub fn shows(settings: TestSettings, pair: &Pair) -> TestSettings {
+pub fn with_client_certificate(settings: TestSettings, pair: &Pair) -> TestSettings {
     settings
         .of_upstream("client_cert_file", pair.certificate.display().to_string())
         .of_upstream("client_key_file", pair.key.display().to_string())

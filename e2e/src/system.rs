@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::{place, process};
+use crate::{machine, process};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Release {
@@ -117,19 +117,19 @@ impl System {
     /// A command for `program`, which is found by its usual name.
     pub fn command(&self, program: &str) -> Result<Command> {
         let Some(hosts) = &self.hosts else {
-            return Ok(Command::new(place::required_tool(program)?));
+            return Ok(Command::new(machine::required_tool(program)?));
         };
-        let mut command = Command::new(place::required_tool("unshare")?);
+        let mut command = Command::new(machine::required_tool("unshare")?);
         command.args(["--mount", "--propagation", "private", "sh", "-ec"]);
         let files = self.files.as_deref().unwrap_or(Path::new(""));
         if self.release == Release::Bookworm {
             command.arg(format!("{ENTER_HOST}{OWN_FILES}exec \"$@\""));
             command.arg("sh").arg(hosts).arg(files);
-            command.arg(place::required_tool(program)?);
+            command.arg(machine::required_tool(program)?);
         } else {
             command.arg(format!("{ENTER_RELEASE}{OWN_FILES}exec chroot . \"$@\""));
             command.arg("sh").arg(hosts).arg(files).arg(self.root()?);
-            command.arg(place::target()?).arg(std::env::temp_dir());
+            command.arg(machine::target()?).arg(std::env::temp_dir());
             command.arg(program);
         }
         // The release has its programs in these directories.
@@ -156,7 +156,7 @@ impl System {
 
     fn root(&self) -> Result<PathBuf> {
         let unpacked = format!("tools/clients-{CLIENTS_VERSION}/{}", self.release.name());
-        let root = place::target()?.join(unpacked);
+        let root = machine::target()?.join(unpacked);
         let is_complete = root.join("complete").exists();
         ensure!(
             is_complete,

@@ -129,7 +129,7 @@ impl TestMember {
     }
 
     /// Whether the server at `port` accepts its connection and answers.
-    pub async fn is_welcome(&self, port: &Port) -> bool {
+    pub async fn is_accepted_by(&self, port: &Port) -> bool {
         self.connect(port).await.is_ok()
     }
 
@@ -143,7 +143,7 @@ impl TestMember {
     }
 
     /// Sends a request to `port`. Returns the status and the body.
-    pub async fn ask(&self, port: &Port, request: Request<Bytes>) -> Result<(u16, Bytes)> {
+    pub async fn send_request(&self, port: &Port, request: Request<Bytes>) -> Result<(u16, Bytes)> {
         let mut connector = self.connector(port.protocol);
         let stream = connector.call(port.url("https").parse()?).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
@@ -156,12 +156,12 @@ impl TestMember {
     }
 
     /// Opens a session with the scheduler at `port`, as a mirror with an unreachable address.
-    pub async fn attend(&self, port: &Port) -> Result<SimulatedNode> {
+    pub async fn open_session(&self, port: &Port) -> Result<SimulatedNode> {
         let endpoint = Endpoint::from_shared(port.url("https"))?;
         let connector = self.connector(port.protocol);
         let channel = endpoint.connect_with_connector(connector).await?;
         let unreachable_address = SocketAddr::from(([127, 0, 0, 1], 9));
-        SimulatedNode::attend_over(channel, self.id.as_str(), unreachable_address).await
+        SimulatedNode::open_session_over(channel, self.id.as_str(), unreachable_address).await
     }
 
     /// Registers `id` in `role` with the manager at `port`.
@@ -190,7 +190,7 @@ impl Drop for TestMember {
 }
 
 /// Whether `port` accepts clients without a certificate.
-pub async fn is_open_to_strangers(port: &Port) -> Result<bool> {
+pub async fn is_open_without_certificate(port: &Port) -> Result<bool> {
     let mut tls = connect_tls(port.address, port.protocol).await?;
     Ok(greet(&mut tls, port).await.is_ok())
 }
@@ -204,13 +204,13 @@ pub async fn is_open_in_plain_text(port: &Port) -> Result<bool> {
 }
 
 /// Tries to register with the manager at `port` without a certificate.
-pub async fn register_as_stranger(port: &Port) -> Result<(), Status> {
+pub async fn register_without_certificate(port: &Port) -> Result<(), Status> {
     register(anonymous_channel(port)?, Role::Mirror, "stranger").await
 }
 
 /// Calls the gRPC method at `path` with an empty message and without a certificate. Works for
 /// streams too.
-pub async fn call_as_stranger(port: &Port, path: &str) -> Result<(), Status> {
+pub async fn call_without_certificate(port: &Port, path: &str) -> Result<(), Status> {
     let mut client = tonic::client::Grpc::new(anonymous_channel(port)?);
     let unavailable = |error: tonic::transport::Error| Status::unavailable(error.to_string());
     client.ready().await.map_err(unavailable)?;

@@ -54,7 +54,7 @@ impl Tunnel {
     }
 
     /// The request lines and headers of all requests.
-    pub fn asked(&self) -> Vec<String> {
+    pub fn requests(&self) -> Vec<String> {
         self.heads.lock().clone()
     }
 }

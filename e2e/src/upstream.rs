@@ -6,7 +6,7 @@
 mod body;
 mod fault;
 mod guard;
-mod ledger;
+mod request_log;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -25,10 +25,10 @@ use tokio::task::JoinSet;
 
 pub use fault::{InjectedFault, InjectionRule};
 pub use guard::{TOKEN, TestUpstreamAuth};
-pub use ledger::{ProxiedRequest, RequestLog};
+pub use request_log::{ProxiedRequest, RequestLog};
 
 use crate::image::{TestImage, TestImages};
-use crate::place;
+use crate::machine;
 use crate::registry::DistributionRegistry;
 use crate::scene::Scene;
 use body::ProxyLink;
@@ -60,7 +60,7 @@ struct ProxyListener {
 struct ProxyState {
     http: reqwest::Client,
     registry: SocketAddr,
-    ledger: RequestLog,
+    request_log: RequestLog,
     rules: Mutex<Vec<InjectionRule>>,
     guard: Mutex<TestUpstreamAuth>,
     link: Arc<ProxyLink>,
@@ -77,9 +77,9 @@ enum ProxyHost {
 
 impl TestUpstream {
     /// Checks that upstream has sent the image once, and at most a hundredth of it again.
-    pub fn read_once(&self, image: &TestImage) -> Result<()> {
-        let ratio = self.ledger().ratio(image);
-        ensure!(ratio <= 1.01, "{ratio}:\n{}", self.ledger().describe());
+    pub fn check_read_once(&self, image: &TestImage) -> Result<()> {
+        let ratio = self.request_log().ratio(image);
+        ensure!(ratio <= 1.01, "{ratio}:\n{}", self.request_log().describe());
         Ok(())
     }
 
@@ -87,20 +87,20 @@ impl TestUpstream {
     pub async fn start(scene: &Scene) -> Result<Self> {
         let storage = &scene.images().storage;
         let registry = DistributionRegistry::start(&scene.path(""), storage, true).await?;
-        Self::before(scene, registry).await
+        Self::in_front_of(scene, registry).await
     }
 
     /// As [`TestUpstream::start`], for a registry that has the same images already. It receives the
     /// credentials of requests, unless the proxy itself requires some.
-    pub async fn before(scene: &Scene, registry: DistributionRegistry) -> Result<Self> {
+    pub async fn in_front_of(scene: &Scene, registry: DistributionRegistry) -> Result<Self> {
         let images = scene.images().clone();
         // The port must be free again after the proxy was off.
-        let front = place::listener().await?;
-        let other = place::listener().await?;
+        let front = machine::listener().await?;
+        let other = machine::listener().await?;
         let state = Arc::new(ProxyState {
             http: reqwest::Client::builder().no_proxy().build()?,
             registry: registry.address(),
-            ledger: RequestLog::default(),
+            request_log: RequestLog::default(),
             rules: Mutex::default(),
             guard: Mutex::default(),
             link: Arc::default(),
@@ -122,8 +122,8 @@ impl TestUpstream {
     }
 
     /// The requests so far.
-    pub fn ledger(&self) -> &RequestLog {
-        &self.state.ledger
+    pub fn request_log(&self) -> &RequestLog {
+        &self.state.request_log
     }
 
     /// Adds a rule. The first matching rule applies.
@@ -204,7 +204,7 @@ async fn accept(listener: TcpListener, host: ProxyHost, state: Arc<ProxyState>) 
 }
 
 async fn answer(state: &ProxyState, host: ProxyHost, request: Request<Incoming>) -> Response<Body> {
-    let logged = state.ledger.begin(&request, host == ProxyHost::Other);
+    let logged = state.request_log.begin(&request, host == ProxyHost::Other);
     let answered = match host {
         ProxyHost::Front => front(state, &request, logged).await,
         ProxyHost::Other => forward(state, &request, logged, None).await,
@@ -214,7 +214,7 @@ async fn answer(state: &ProxyState, host: ProxyHost, request: Request<Incoming>)
         *response.status_mut() = StatusCode::BAD_GATEWAY;
         response
     });
-    state.ledger.answered(logged, response.status());
+    state.request_log.answered(logged, response.status());
     response
 }
 
@@ -247,8 +247,8 @@ async fn front(
             } else {
                 '?'
             };
-            let (other, asked) = (state.other, request.uri());
-            let location = format!("http://{other}{asked}{separator}signature={SIGNATURE}");
+            let (other, requested) = (state.other, request.uri());
+            let location = format!("http://{other}{requested}{separator}signature={SIGNATURE}");
             Ok(Response::builder()
                 .status(StatusCode::TEMPORARY_REDIRECT)
                 .header(header::LOCATION, location)
@@ -272,16 +272,16 @@ async fn forward(
     let path = request.uri().path_and_query().context("no path")?;
     let url = format!("http://{}{path}", state.registry);
     let open = matches!(*state.guard.lock(), TestUpstreamAuth::Open);
-    let mut asked = state.http.request(request.method().clone(), url);
+    let mut requested = state.http.request(request.method().clone(), url);
     for (name, value) in request.headers() {
         let dropped = name == header::HOST
             || (name == header::AUTHORIZATION && !open)
             || (name == header::RANGE && fault == Some(InjectedFault::IgnoreRange));
         if !dropped {
-            asked = asked.header(name, value);
+            requested = requested.header(name, value);
         }
     }
-    let answer = asked.send().await.context("the registry")?;
+    let answer = requested.send().await.context("the registry")?;
     let mut response = Response::builder().status(answer.status());
     for (name, value) in answer.headers() {
         if name != header::CONNECTION && name != header::TRANSFER_ENCODING {
@@ -295,7 +295,7 @@ async fn forward(
     if request.method() == Method::HEAD {
         return Ok(response.body(Body::empty())?);
     }
-    let counter = state.ledger.counter(logged);
+    let counter = state.request_log.counter(logged);
     let body = body::send(answer, fault, state.link.clone(), counter);
     Ok(response.body(Body::from_stream(body))?)
 }

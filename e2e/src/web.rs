@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result};
 use darner_proto::digest::Digest;
 
-use crate::place;
+use crate::machine;
 use crate::process::TestProcess;
 use crate::scene::Scene;
 use crate::wait;
@@ -47,10 +47,10 @@ impl Web {
         let directory = scene.make_directory("web")?;
         let root = scene.make_directory("web/files")?;
         let log = directory.join("access");
-        let address = place::fixed_port()?.parse()?;
+        let address = machine::fixed_port()?.parse()?;
         let config = directory.join("nginx.conf");
         std::fs::write(&config, text(&directory, address, rate))?;
-        let mut command = Command::new(place::required_tool("nginx")?);
+        let mut command = Command::new(machine::required_tool("nginx")?);
         command.arg("-c").arg(&config).arg("-p").arg(&directory);
         let process = TestProcess::start("nginx", command, &scene.path("nginx.log"))?;
         let new = Self {
@@ -74,9 +74,9 @@ impl Web {
         format!("http://{}/{path}", self.host())
     }
 
-    /// The URL of a file with the signature of `who`. Each user has another one.
-    pub fn signed(&self, path: &str, who: &str) -> String {
-        format!("http://{}/{path}?id=1&X-Sig=valid-{who}", self.host())
+    /// The URL of a file with the signature of `user`. Each user has another one.
+    pub fn signed(&self, path: &str, user: &str) -> String {
+        format!("http://{}/{path}?id=1&X-Sig=valid-{user}", self.host())
     }
 
     /// Creates or replaces a file of `size` bytes that was modified `age` seconds ago. Its content

@@ -28,8 +28,8 @@ pub(crate) fn compare(servers: &Servers, report: &mut Report) -> Result<()> {
     let [(_, our_cold, our_warm), others @ ..] = times;
     let (our_cold, our_warm) = (report::median(our_cold), report::median(our_warm));
     for (name, cold, warm) in others {
-        report.beside("pull, cold", name, "s", report::median(cold), our_cold);
-        report.beside("pull, warm", name, "s", report::median(warm), our_warm);
+        report.add_comparison("pull, cold", name, "s", report::median(cold), our_cold);
+        report.add_comparison("pull, warm", name, "s", report::median(warm), our_warm);
     }
     Ok(())
 }

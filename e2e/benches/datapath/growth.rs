@@ -37,11 +37,11 @@ pub(crate) fn sizes(servers: &Servers, report: &mut Report) -> Result<()> {
     }
     let series = Series {
         name: "a cold pull through one mirror".to_owned(),
-        along: "MiB of a blob",
+        x_label: "MiB of a blob",
         unit: "CPU s/GiB",
         points,
     };
-    report.grows(series);
+    report.add_series(series);
     Ok(())
 }
 
@@ -65,11 +65,11 @@ pub(crate) fn clients(servers: &Servers, report: &mut Report) -> Result<()> {
     }
     let series = Series {
         name: "a cached blob to clients".to_owned(),
-        along: "clients",
+        x_label: "clients",
         unit: "CPU s/GiB",
         points,
     };
-    report.grows(series);
+    report.add_series(series);
     Ok(())
 }
 
@@ -119,7 +119,7 @@ pub(crate) fn crowd(servers: &Servers, report: &mut Report) -> Result<()> {
     let fastest = times.iter().min().context("clients")?.as_secs_f64();
     let slowest = times.iter().max().context("clients")?.as_secs_f64();
     let name = "10 MiB to 1,000 clients at once";
-    report.alone(name, Figure::new("s, the slowest", slowest));
-    report.alone(name, Figure::new("slowest over fastest", slowest / fastest));
+    report.add_figure(name, Figure::new("s, the slowest", slowest));
+    report.add_figure(name, Figure::new("slowest over fastest", slowest / fastest));
     Ok(())
 }

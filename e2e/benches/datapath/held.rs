@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use darner_proto::digest::Digest;
 
-use crate::alone::{Alone, Node};
+use crate::standalone::{StandaloneNode, Node};
 use crate::content::Blob;
 use crate::load::{self, Load, Target};
 use crate::plot::Series;
@@ -59,9 +59,9 @@ pub(crate) fn grow(directory: &Path, report: &mut Report) -> Result<()> {
     let (cold, cached): (Vec<_>, Vec<_>) = costs.into_iter().unzip();
     for (name, costs) in [("a cold pull", cold), ("a cached blob", cached)] {
         let medians = costs.into_iter().map(median);
-        report.grows(Series {
+        report.add_series(Series {
             name: name.to_owned(),
-            along: "blobs in the store",
+            x_label: "blobs in the store",
             unit: "CPU s/GiB",
             points: FILLER_BLOBS
                 .map(f64::from)
@@ -74,22 +74,22 @@ pub(crate) fn grow(directory: &Path, report: &mut Report) -> Result<()> {
 }
 
 /// An idle node with `held` blobs in its store.
-fn node_with_blobs(directory: &Path, held: u32) -> Result<Alone> {
+fn node_with_blobs(directory: &Path, held: u32) -> Result<StandaloneNode> {
     // A separate name, so that waiting for a log line cannot match another run's.
     let name = format!("held-{held}");
     let directory = directory.join(&name);
     fill(&directory.join(format!("data-{name}/store")), held)?;
-    let alone = Alone::start(&directory, &name, Node::AllRoles, &[SERVED_SIZE; ROUNDS])?;
+    let standalone = StandaloneNode::start(&directory, &name, Node::AllRoles, &[SERVED_SIZE; ROUNDS])?;
     wait("the store to index its blobs", || {
-        Ok(alone.metric("darner_store_blobs")? >= f64::from(held))
+        Ok(standalone.metric("darner_store_blobs")? >= f64::from(held))
     })?;
     // At startup the node announces its whole store to the scheduler.
     wait("the node to become idle", || {
-        let before = alone.mirror.processor_time()?;
+        let before = standalone.mirror.processor_time()?;
         std::thread::sleep(IDLE.0);
-        Ok(alone.mirror.processor_time()? - before <= IDLE.1)
+        Ok(standalone.mirror.processor_time()? - before <= IDLE.1)
     })?;
-    Ok(alone)
+    Ok(standalone)
 }
 
 /// The server's CPU seconds per GiB, where `work` transfers `bytes`.
@@ -119,20 +119,20 @@ fn fill(store: &Path, count: u32) -> Result<()> {
 pub(crate) fn memory(directory: &Path, report: &mut Report) -> Result<()> {
     let size = LARGE_BLOB_SIZE / scale();
     let sizes = vec![size; CONCURRENT_PULLS as usize];
-    let alone = Alone::start(directory, "memory", Node::Mirror, &sizes)?;
-    let idle = alone.mirror.memory("RssAnon")?;
+    let standalone = StandaloneNode::start(directory, "memory", Node::Mirror, &sizes)?;
+    let idle = standalone.mirror.memory("RssAnon")?;
     let finished = AtomicBool::new(false);
     let peak = std::thread::scope(|scope| {
         let sampler = scope.spawn(|| {
             let mut peak = 0;
             while !finished.load(Ordering::Relaxed) {
-                peak = peak.max(alone.mirror.memory("RssAnon")?);
+                peak = peak.max(standalone.mirror.memory("RssAnon")?);
                 std::thread::sleep(SAMPLE_INTERVAL);
             }
             Ok::<_, anyhow::Error>(peak)
         });
-        let read = |blob: &Blob| load::read(&Target::file(alone.mirror.address, &blob.path()));
-        let clients: Vec<_> = alone
+        let read = |blob: &Blob| load::read(&Target::file(standalone.mirror.address, &blob.path()));
+        let clients: Vec<_> = standalone
             .blobs
             .iter()
             .map(|blob| scope.spawn(move || read(blob)))
@@ -148,14 +148,14 @@ pub(crate) fn memory(directory: &Path, report: &mut Report) -> Result<()> {
     })?;
     let name = format!("mirror, 16 blobs of {} MiB in and out at once", size / MIB);
     let figure = |bytes: u64| Figure::new("MiB anonymous", bytes as f64 / MIB as f64);
-    report.alone("mirror, before that", figure(idle));
-    report.alone(&name, figure(peak));
-    for blob in &alone.blobs {
-        alone.wait_held(blob)?;
+    report.add_figure("mirror, before that", figure(idle));
+    report.add_figure(&name, figure(peak));
+    for blob in &standalone.blobs {
+        standalone.wait_held(blob)?;
     }
     // The node frees its reusable buffers after a short delay.
     std::thread::sleep(Duration::from_secs(2));
-    let after = alone.mirror.memory("RssAnon")?;
-    report.alone("the same, 2 s afterwards", figure(after));
+    let after = standalone.mirror.memory("RssAnon")?;
+    report.add_figure("the same, 2 s afterwards", figure(after));
     Ok(())
 }

@@ -325,7 +325,7 @@ pub(crate) struct SmallRequestResults {
 }
 
 /// Sends requests back to back, or with a `pause`, at that fixed interval on each connection.
-pub(crate) fn ask(
+pub(crate) fn small_requests(
     target: &Target,
     connections: usize,
     time: Duration,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use darner_proto::digest::Digest;
 
-use crate::alone::{Alone, Node};
+use crate::standalone::{StandaloneNode, Node};
 use crate::content::Blob;
 use crate::load::{self, Target};
 use crate::plot::Series;
@@ -41,17 +41,17 @@ pub(crate) fn run(directory: &Path, report: &mut Report) -> Result<()> {
         .flat_map(|_| SIZES_KIB)
         .map(|kib| kib << 10);
     let sizes: Vec<_> = sizes.collect();
-    let alone = Alone::start_with(directory, "mixed", Node::Mirror, &sizes, |settings| {
+    let standalone = StandaloneNode::start_with(directory, "mixed", Node::Mirror, &sizes, |settings| {
         settings.set("store.capacity", CAPACITY)
     })?;
     let deadline = Instant::now() + duration;
     let (requests, failed) = (AtomicU64::new(0), AtomicBool::new(false));
     let samples = std::thread::scope(|scope| {
-        let (alone, requests, failed) = (&alone, &requests, &failed);
+        let (standalone, requests, failed) = (&standalone, &requests, &failed);
         let clients: Vec<_> = (0..CLIENTS)
-            .map(|number| scope.spawn(move || client(alone, number, deadline, (requests, failed))))
+            .map(|number| scope.spawn(move || client(standalone, number, deadline, (requests, failed))))
             .collect();
-        let samples = sample_usage(alone, deadline, failed);
+        let samples = sample_usage(standalone, deadline, failed);
         for client in clients {
             client
                 .join()
@@ -59,11 +59,11 @@ pub(crate) fn run(directory: &Path, report: &mut Report) -> Result<()> {
         }
         samples
     })?;
-    report_growth(&alone, &samples, requests.into_inner(), report)
+    report_growth(&standalone, &samples, requests.into_inner(), report)
 }
 
 fn report_growth(
-    alone: &Alone,
+    standalone: &StandaloneNode,
     samples: &[ProcessUsageSample],
     requests: u64,
     report: &mut Report,
@@ -86,7 +86,7 @@ fn report_growth(
         ("open files", |sample| sample.files),
         ("threads", |sample| sample.threads),
     ] {
-        report.beside(
+        report.add_comparison(
             &name,
             "then",
             unit,
@@ -94,12 +94,12 @@ fn report_growth(
             mean(5.0, value_of),
         );
     }
-    report.alone(&name, Figure::new("requests", requests as f64));
-    let evictions = alone.metric("darner_store_evictions_total")?;
-    report.alone(&name, Figure::new("contents evicted", evictions));
-    report.grows(Series {
+    report.add_figure(&name, Figure::new("requests", requests as f64));
+    let evictions = standalone.metric("darner_store_evictions_total")?;
+    report.add_figure(&name, Figure::new("contents evicted", evictions));
+    report.add_series(Series {
         name: "memory under mixed load".to_owned(),
-        along: "minutes",
+        x_label: "minutes",
         unit: "MiB anonymous",
         points: samples
             .iter()
@@ -111,7 +111,7 @@ fn report_growth(
 
 /// Samples the mirror's resource use until the deadline, or until a client fails.
 fn sample_usage(
-    alone: &Alone,
+    standalone: &StandaloneNode,
     deadline: Instant,
     failed: &AtomicBool,
 ) -> Result<Vec<ProcessUsageSample>> {
@@ -119,10 +119,10 @@ fn sample_usage(
     let mut samples = Vec::new();
     while Instant::now() < deadline && !failed.load(Ordering::Relaxed) {
         std::thread::sleep(SAMPLE_INTERVAL);
-        let pid = alone.mirror.pids.first().context("no process")?;
+        let pid = standalone.mirror.pids.first().context("no process")?;
         samples.push(ProcessUsageSample {
             minute: started.elapsed().as_secs_f64() / 60.0,
-            anonymous: alone.mirror.memory("RssAnon")? as f64 / MIB as f64,
+            anonymous: standalone.mirror.memory("RssAnon")? as f64 / MIB as f64,
             files: std::fs::read_dir(format!("/proc/{pid}/fd"))?.count() as f64,
             threads: std::fs::read_dir(format!("/proc/{pid}/task"))?.count() as f64,
         });
@@ -131,14 +131,14 @@ fn sample_usage(
 }
 
 fn client(
-    alone: &Alone,
+    standalone: &StandaloneNode,
     number: u64,
     deadline: Instant,
     (requests, failed): (&AtomicU64, &AtomicBool),
 ) -> Result<()> {
     let mut random_state = number + 1;
     while Instant::now() < deadline && !failed.load(Ordering::Relaxed) {
-        if let Err(error) = random_request(alone, &mut random_state) {
+        if let Err(error) = random_request(standalone, &mut random_state) {
             failed.store(true, Ordering::Relaxed);
             return Err(error);
         }
@@ -149,25 +149,25 @@ fn client(
 }
 
 /// Sends one request of a random kind.
-fn random_request(alone: &Alone, random_state: &mut u64) -> Result<()> {
-    let mut random_below = |most: u64| {
+fn random_request(standalone: &StandaloneNode, random_state: &mut u64) -> Result<()> {
+    let mut random_below = |bound: u64| {
         *random_state = random_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1);
-        (*random_state >> 33) % most
+        (*random_state >> 33) % bound
     };
     // Half of the requests go to a few popular blobs.
-    let count = alone.blobs.len() as u64;
+    let count = standalone.blobs.len() as u64;
     let popular = if random_below(2) == 0 {
         count / 6
     } else {
         count
     };
-    let blob = &alone.blobs[usize::try_from(random_below(popular))?];
-    let target = |path: &str| Target::file(alone.mirror.address, path);
+    let blob = &standalone.blobs[usize::try_from(random_below(popular))?];
+    let target = |path: &str| Target::file(standalone.mirror.address, path);
     let whole = target(&blob.path());
     match random_below(8) {
-        0 => load::read(&target(&alone.manifest)).map(drop),
+        0 => load::read(&target(&standalone.manifest)).map(drop),
         1 => {
             let start = random_below(blob.size);
             range(&whole, blob, start..blob.size.min(start + MIB))

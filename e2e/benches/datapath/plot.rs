@@ -12,7 +12,7 @@ const PANEL: f64 = 190.0;
 #[derive(Debug)]
 pub(crate) struct Series {
     pub(crate) name: String,
-    pub(crate) along: &'static str,
+    pub(crate) x_label: &'static str,
     pub(crate) unit: &'static str,
     pub(crate) points: Vec<(f64, f64)>,
 }
@@ -60,7 +60,7 @@ pub(crate) fn picture(ratios: &[Ratio], series: &[Series]) -> String {
 
 /// Draws a series. The y axis starts at zero, and the points are evenly spaced along the x axis.
 fn panel(svg: &mut String, top: f64, series: &Series) {
-    let title = format!("{}, {}, along {}", series.name, series.unit, series.along);
+    let title = format!("{}, {}, along {}", series.name, series.unit, series.x_label);
     text(svg, (10.0, top + 15.0), &title);
     let (left, right, bottom) = (60.0, WIDTH - 60.0, top + PANEL);
     let steps = (series.points.len().max(2) - 1) as f64;

@@ -34,33 +34,33 @@ pub(crate) struct Report {
 struct Row {
     name: String,
     figure: Figure,
-    beside: Option<(String, f64)>,
+    baseline: Option<(String, f64)>,
 }
 
 impl Report {
     /// Records Darner's result together with that of the program `other`.
-    pub(crate) fn beside(&mut self, name: &str, other: &str, unit: &str, theirs: f64, ours: f64) {
+    pub(crate) fn add_comparison(&mut self, name: &str, other: &str, unit: &str, theirs: f64, ours: f64) {
         self.push(Row {
             name: name.to_owned(),
             figure: Figure::new(unit, ours),
-            beside: Some((other.to_owned(), theirs)),
+            baseline: Some((other.to_owned(), theirs)),
         });
     }
 
     /// Records a result without a comparison.
-    pub(crate) fn alone(&mut self, name: &str, figure: Figure) {
+    pub(crate) fn add_figure(&mut self, name: &str, figure: Figure) {
         self.push(Row {
             name: name.to_owned(),
             figure,
-            beside: None,
+            baseline: None,
         });
     }
 
     /// Records a series, and each of its points as a row.
-    pub(crate) fn grows(&mut self, series: Series) {
+    pub(crate) fn add_series(&mut self, series: Series) {
         for (at, value) in &series.points {
-            let name = format!("{}, {at} {}", series.name, series.along);
-            self.alone(&name, Figure::new(series.unit, *value));
+            let name = format!("{}, {at} {}", series.name, series.x_label);
+            self.add_figure(&name, Figure::new(series.unit, *value));
         }
         self.series.push(series);
     }
@@ -99,7 +99,7 @@ impl Report {
 impl Row {
     fn line(&self) -> String {
         let Figure { unit, value } = &self.figure;
-        let (other, theirs, ratio) = match &self.beside {
+        let (other, theirs, ratio) = match &self.baseline {
             Some((other, theirs)) => (
                 other.as_str(),
                 format!("{theirs:.3}"),
@@ -114,7 +114,7 @@ impl Row {
     }
 
     fn ratio(&self) -> Option<Ratio> {
-        let (other, theirs) = self.beside.as_ref()?;
+        let (other, theirs) = self.baseline.as_ref()?;
         Some(Ratio {
             name: format!("{}: {}, {other}", self.name, self.figure.unit),
             ratio: self.figure.value / theirs,
@@ -126,9 +126,9 @@ impl Row {
             "name": self.name,
             "unit": self.figure.unit,
             "darner": self.figure.value,
-            "beside": self.beside.as_ref().map(|(name, _)| name),
-            "its_figure": self.beside.as_ref().map(|(_, figure)| figure),
-            "ratio": self.beside.as_ref().map(|(_, figure)| self.figure.value / figure),
+            "beside": self.baseline.as_ref().map(|(name, _)| name),
+            "its_figure": self.baseline.as_ref().map(|(_, figure)| figure),
+            "ratio": self.baseline.as_ref().map(|(_, figure)| self.figure.value / figure),
         })
     }
 }

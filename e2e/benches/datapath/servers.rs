@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::darner::{self, TestSettings};
-use darner_e2e::place;
+use darner_e2e::machine;
 use darner_e2e::registry::DistributionRegistry;
 
 use crate::content::{Blob, push};
@@ -344,7 +344,7 @@ fn pull_through(
         ),
     )?;
     let log = std::fs::File::create(directory.join("pull-through.log"))?;
-    let mut command = Command::new(place::required_tool("docker-registry")?);
+    let mut command = Command::new(machine::required_tool("docker-registry")?);
     command.arg("serve").arg(&config);
     command.stdout(log.try_clone()?).stderr(log);
     let child = command.spawn().context("docker-registry")?;
@@ -387,7 +387,7 @@ fn nginx(
             local(SLICES)
         ),
     )?;
-    let mut command = Command::new(place::required_tool("nginx").or_else(|_| {
+    let mut command = Command::new(machine::required_tool("nginx").or_else(|_| {
         let path = PathBuf::from("/usr/sbin/nginx");
         path.is_file()
             .then_some(path)

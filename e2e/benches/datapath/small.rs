@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use crate::alone::{Alone, Node};
+use crate::standalone::{StandaloneNode, Node};
 use crate::load::{self, Target};
 use crate::report::{Report, median};
 
@@ -19,12 +19,12 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
         (Node::AllRoles, "small-all", "a node with all roles"),
     ] {
         // A separate directory, so that waiting for a log line cannot match another run's.
-        let alone = Alone::start(&directory.join(name), name, node, &[SIZE; BLOBS])?;
+        let standalone = StandaloneNode::start(&directory.join(name), name, node, &[SIZE; BLOBS])?;
         let (mut mirrored, mut direct) = (Vec::new(), Vec::new());
-        for blob in &alone.blobs {
+        for blob in &standalone.blobs {
             for (address, times) in [
-                (alone.mirror.address, &mut mirrored),
-                (alone.registry.address(), &mut direct),
+                (standalone.mirror.address, &mut mirrored),
+                (standalone.registry.address(), &mut direct),
             ] {
                 let pulled = load::read(&Target::file(address, &blob.path()))?;
                 times.push(pulled.took.as_secs_f64() * 1e3);
@@ -32,7 +32,7 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
         }
         let name = format!("cold blob of {} KB through {what}", SIZE / 1000);
         let (theirs, ours) = (median(direct), median(mirrored));
-        report.beside(&name, "straight", "ms", theirs, ours);
+        report.add_comparison(&name, "straight", "ms", theirs, ours);
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use darner_e2e::darner::{self, TestSettings};
-use darner_e2e::place;
+use darner_e2e::machine;
 use darner_e2e::registry::{DistributionRegistry, Pusher};
 use serde_json::json;
 
@@ -84,16 +84,16 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
     let nodes = f64::from(MIRRORS) + 1.0;
     let (whole, bound) = (large.bytes as f64 / rate, nodes / (nodes + 1.0));
     let bound = whole.max(whole * bound);
-    report.beside(&name, "bound", "s", bound, took.as_secs_f64());
+    report.add_comparison(&name, "bound", "s", bound, took.as_secs_f64());
     // The link counters include packet headers and ACKs.
     let times = |sent: u64| sent as f64 / large.bytes as f64;
     for (what, after, before) in [
         ("bytes from upstream over the image's", after.0, before.0),
         ("bytes from the seed over the image's", after.1, before.1),
     ] {
-        report.alone(&name, Figure::new(what, times(after - before)));
+        report.add_figure(&name, Figure::new(what, times(after - before)));
     }
-    report.alone(&name, Figure::new(BUSY, busy));
+    report.add_figure(&name, Figure::new(BUSY, busy));
     let bytes: u64 = small.iter().map(|image| image.bytes).sum();
     let name = format!(
         "16 small images, {} MB in all, 8 mirrors at once",
@@ -102,7 +102,7 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
     let mirrored = cluster.pull_all(&small, MIRROR_PORT)?;
     let direct = cluster.pull_all(&small, REGISTRY_PORT)?;
     let (direct, mirrored) = (direct.as_secs_f64(), mirrored.as_secs_f64());
-    report.beside(&name, "straight", "s", direct, mirrored);
+    report.add_comparison(&name, "straight", "s", direct, mirrored);
     Ok(())
 }
 
@@ -356,7 +356,7 @@ fn registry(directory: &Path, storage: &Path) -> Result<Node> {
         storage.display()
     );
     write(&config, &text)?;
-    let program = place::required_tool("docker-registry")?;
+    let program = machine::required_tool("docker-registry")?;
     let config = config.display().to_string();
     let node = behind_link(directory, 10, &program, &["serve", &config])?;
     wait_listening("the registry", (node.address, REGISTRY_PORT).into())?;
@@ -393,7 +393,7 @@ fn manager(directory: &Path) -> Result<Node> {
     let node = behind_link(
         directory,
         2,
-        &place::darner()?,
+        &machine::darner()?,
         &["manager", "--config", &file],
     )?;
     wait_listening("the manager", (node.address, 16_110).into())?;
@@ -422,7 +422,7 @@ fn scheduler(directory: &Path) -> Result<Node> {
     let node = behind_link(
         directory,
         3,
-        &place::darner()?,
+        &machine::darner()?,
         &["scheduler", "--config", &file],
     )?;
     wait_listening("the scheduler", (node.address, 16_100).into())?;
@@ -450,7 +450,7 @@ fn mirror(directory: &Path, number: u8, role: &str, upstream: &str) -> Result<No
     let node = behind_link(
         directory,
         number,
-        &place::darner()?,
+        &machine::darner()?,
         &["mirror", "--config", &file],
     )?;
     wait_listening(&name, (address, PIECES_PORT).into())?;

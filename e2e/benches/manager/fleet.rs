@@ -17,7 +17,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::watch;
 
 /// Nodes that join at once: more would overflow the handshake queue.
-const AT_ONCE: usize = 32;
+const CONCURRENT_JOINS: usize = 32;
 /// The timeout of every wait.
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// Registries that each node has figures of.
@@ -33,11 +33,11 @@ pub(crate) struct Fleet {
 
 struct Node {
     _directory: Directory,
-    heard: watch::Receiver<Arc<ClusterView>>,
+    view_updates: watch::Receiver<Arc<ClusterView>>,
 }
 
 impl Fleet {
-    /// Lets them join and waits until each follows the configuration.
+    /// Joins `count` nodes and waits until each follows the configuration.
     pub(crate) async fn join(scene: &Scene, manager: &Darner, count: usize) -> Result<Self> {
         let mut fleet = Self {
             url: format!("https://{}", manager.address("manager")?),
@@ -46,7 +46,7 @@ impl Fleet {
             shutdown: ProcessShutdown::default(),
         };
         let joining = (0..count).map(|number| fleet.node(Role::Mirror, number));
-        let joined = stream::iter(joining).buffer_unordered(AT_ONCE);
+        let joined = stream::iter(joining).buffer_unordered(CONCURRENT_JOINS);
         let nodes: Vec<Node> = joined.try_collect().await?;
         fleet.nodes = nodes;
         // One seed, so that there is something to follow.
@@ -54,20 +54,20 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// One more seed comes: says how long it takes until every node has heard of it, from the moment it
+    /// Adds a seed. Returns the time until every node lists it, from the moment it
     /// begins to register.
     pub(crate) async fn change(&self, number: usize) -> Result<Duration> {
         let id = name(Role::Seed, number);
         let identity = self.identity(Role::Seed, number).await?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let seed = self.follow(Role::Seed, number, &identity)?;
         for node in &self.nodes {
-            let mut heard = node.heard.clone();
-            let knows = heard.wait_for(|told| told.seeds.iter().any(|seed| seed.id.as_str() == id));
-            let knows = tokio::time::timeout(WAIT_LIMIT, knows).await;
-            knows.context("a node has not heard of a change")??;
+            let mut view_updates = node.view_updates.clone();
+            let has_seed = view_updates.wait_for(|view| view.seeds.iter().any(|seed| seed.id.as_str() == id));
+            let has_seed = tokio::time::timeout(WAIT_LIMIT, has_seed).await;
+            has_seed.context("timed out waiting for a node to receive the change")??;
         }
-        let took = begun.elapsed();
+        let took = started_at.elapsed();
         // Keep the seed registered until the benchmark ends.
         std::mem::forget(seed);
         Ok(took)
@@ -78,7 +78,7 @@ impl Fleet {
         self.follow(role, number, &identity)
     }
 
-    /// A certificate, had with the role's token.
+    /// Gets a certificate with the role's join token.
     async fn identity(&self, role: Role, number: usize) -> Result<ProcessIdentity> {
         let name = name(role, number);
         let data = self.data(&name);
@@ -129,11 +129,11 @@ impl Fleet {
             ..Figures::default()
         };
         directory.orders().count(move || Some(figures.clone()));
-        let heard = directory.watch();
+        let view_updates = directory.watch();
         ensure!(data.exists());
         Ok(Node {
             _directory: directory,
-            heard,
+            view_updates,
         })
     }
 

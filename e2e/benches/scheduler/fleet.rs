@@ -69,7 +69,7 @@ pub(crate) struct Latencies(Vec<Duration>);
 
 impl Latencies {
     /// Prints p50, p99 and the longest.
-    pub(crate) fn say(&self, what: &str) {
+    pub(crate) fn print(&self, what: &str) {
         let at = |share: usize| {
             let last = self.0.len().saturating_sub(1);
             self.0
@@ -96,7 +96,7 @@ fn task(number: usize) -> TaskId {
 
 impl Fleet {
     /// Connects all hosts.
-    pub(crate) async fn attend(url: String, shape: Shape) -> Result<Self> {
+    pub(crate) async fn open_session(url: String, shape: Shape) -> Result<Self> {
         let counts = Arc::new(Counts::default());
         let mut fleet = Self {
             shape,
@@ -272,7 +272,7 @@ impl Fleet {
     pub(crate) async fn settle(&self, scheduler: &Scheduler) -> Result<()> {
         let sent = self.counts.sent.load(Ordering::Relaxed) as f64;
         let started = Instant::now();
-        while scheduler.heard().await? < sent {
+        while scheduler.received_messages().await? < sent {
             ensure!(
                 started.elapsed() < Duration::from_secs(60),
                 "the scheduler has not received all messages after a minute"

@@ -107,7 +107,7 @@ fn shape() -> Result<Shape, String> {
 /// The figures, in the order of [`TARGETS`].
 async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 5]> {
     let empty = scheduler.memory()?;
-    let mut fleet = Fleet::attend(scheduler.url()?, shape).await?;
+    let mut fleet = Fleet::open_session(scheduler.url()?, shape).await?;
     scheduler
         .wait_for("darner_scheduler_hosts", shape.hosts)
         .await?;
@@ -167,10 +167,10 @@ async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 5]> {
     print_figure("under selections alone, processors", selections.processors);
     selections
         .latencies
-        .say("answer to a join, under selections alone");
+        .print("answer to a join, under selections alone");
     let both = load(scheduler, &mut fleet, shape, true, true).await?;
     print_figure("under both, processors", both.processors);
-    both.latencies.say("answer to a join, under both");
+    both.latencies.print("answer to a join, under both");
     let p99 = scheduler.decision_quantile(0.99).await?;
     Ok([
         progress.completions / progress.processor_seconds,

@@ -60,22 +60,22 @@ impl Scheduler {
     }
 
     /// Waits until a gauge is at least `least`.
-    pub(crate) async fn wait_for(&self, gauge: &str, least: usize) -> Result<()> {
+    pub(crate) async fn wait_for(&self, gauge: &str, min: usize) -> Result<()> {
         let started = std::time::Instant::now();
         loop {
             let now = self.process.metrics().await?.sum(gauge, "");
-            if now >= least as f64 {
+            if now >= min as f64 {
                 return Ok(());
             }
             if started.elapsed() > WAIT_LIMIT {
-                bail!("{gauge} is {now} after {WAIT_LIMIT:?}, expected {least}");
+                bail!("{gauge} is {now} after {WAIT_LIMIT:?}, expected {min}");
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// The number of messages that the scheduler has received.
-    pub(crate) async fn heard(&self) -> Result<f64> {
+    pub(crate) async fn received_messages(&self) -> Result<f64> {
         let metrics = self.process.metrics().await?;
         Ok(metrics.sum("darner_scheduler_messages_total", "direction=\"in\""))
     }

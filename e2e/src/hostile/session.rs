@@ -12,18 +12,18 @@ use crate::simulated_node::SimulatedNode;
 
 /// Opens a session that ends when `tasks` is dropped. Returns once the scheduler has accepted it
 /// and received `digests`.
-pub(super) async fn attend(
+pub(super) async fn open_session(
     scheduler: &str,
     address: SocketAddr,
     digests: Vec<Digest>,
     tasks: &mut JoinSet<()>,
 ) -> Result<()> {
-    let session = SimulatedNode::attend(scheduler, "liar", address).await?;
+    let session = SimulatedNode::open_session(scheduler, "liar", address).await?;
     let claim = NodeMessage::Inventory {
         keys: digests,
         listed: true,
     };
-    session.say(claim).await?;
+    session.send(claim).await?;
     // Ignores the scheduler's requests.
     tasks.spawn(session.ignore());
     Ok(())

@@ -26,7 +26,7 @@ impl CloudStorage for Azure {
     }
 
     fn is_signed(&self, request: &StorageRequest) -> bool {
-        let parameter = |name| request.said(name);
+        let parameter = |name| request.query_parameter(name);
         let may_read_blob = parameter("sr") == "b" && parameter("sp").contains('r');
         may_read_blob
             && is_now(parameter("st"), parameter("se"))
@@ -35,7 +35,7 @@ impl CloudStorage for Azure {
 
     fn may_list(&self, request: &StorageRequest) -> bool {
         let expected = format!("SharedKey {ACCOUNT}:{}", sign(&signed_request(request)));
-        let is_list = request.said("restype") == "container" && request.said("comp") == "list";
+        let is_list = request.query_parameter("restype") == "container" && request.query_parameter("comp") == "list";
         is_list && request.header(header::AUTHORIZATION) == Some(&expected)
     }
 
@@ -81,22 +81,22 @@ impl CloudStorage for Azure {
 fn signed_fields(request: &StorageRequest) -> String {
     let name = format!("/blob{}", request.name());
     let fields = [
-        request.said("sp"),
-        request.said("st"),
-        request.said("se"),
+        request.query_parameter("sp"),
+        request.query_parameter("st"),
+        request.query_parameter("se"),
         &name,
-        request.said("si"),
-        request.said("sip"),
-        request.said("spr"),
-        request.said("sv"),
-        request.said("sr"),
-        request.said("snapshot"),
-        request.said("ses"),
-        request.said("rscc"),
-        request.said("rscd"),
-        request.said("rsce"),
-        request.said("rscl"),
-        request.said("rsct"),
+        request.query_parameter("si"),
+        request.query_parameter("sip"),
+        request.query_parameter("spr"),
+        request.query_parameter("sv"),
+        request.query_parameter("sr"),
+        request.query_parameter("snapshot"),
+        request.query_parameter("ses"),
+        request.query_parameter("rscc"),
+        request.query_parameter("rscd"),
+        request.query_parameter("rsce"),
+        request.query_parameter("rscl"),
+        request.query_parameter("rsct"),
     ];
     fields.join("\n")
 }

@@ -38,7 +38,7 @@ pub(super) struct QuerySignature {
 impl Dialect {
     /// The signature of a request to `host`, if it is complete and has not expired.
     pub(super) fn signature(&self, request: &StorageRequest, host: &str) -> Option<QuerySignature> {
-        let parameter = |name: &str| request.said(&format!("{}-{name}", self.prefix));
+        let parameter = |name: &str| request.query_parameter(&format!("{}-{name}", self.prefix));
         let (signer, scope) = parameter("Credential").split_once('/')?;
         let date = parameter("Date");
         let is_valid = parameter("Algorithm") == self.algorithm

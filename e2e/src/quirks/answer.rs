@@ -22,7 +22,7 @@ pub struct QuirkRequest {
     /// Whether the same client has sent the same request before.
     pub is_repeated: bool,
     /// Whether the first tokens have expired.
-    pub is_later: bool,
+    pub tokens_expired: bool,
     /// Whether it came to the other host rather than the registry.
     pub is_other: bool,
     /// The URLs of the registry and of the other host.
@@ -61,7 +61,7 @@ impl QuirkRequest {
     }
 
     /// The value of the `Authorization` header.
-    pub fn shown(&self) -> Option<&str> {
+    pub fn authorization(&self) -> Option<&str> {
         self.headers.get(AUTHORIZATION)?.to_str().ok()
     }
 

@@ -268,7 +268,7 @@ fn storage(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
     if !request.is_blob() {
         return normal;
     }
-    match (request.is_other, request.is_head(), request.shown()) {
+    match (request.is_other, request.is_head(), request.authorization()) {
         (false, ..) => redirect_to_other_host(request),
         (true, false, None) => normal,
         _ => QuirkAnswer::new(403, "application/xml", "<Error/>"),
@@ -333,7 +333,7 @@ fn require_token(
     if request.path == "/token" {
         return QuirkAnswer::new(200, "application/json", reply);
     }
-    match request.shown() {
+    match request.authorization() {
         Some("Bearer t") => normal,
         _ => {
             let challenge = challenge.replace("{}", request.host());
@@ -344,13 +344,13 @@ fn require_token(
 
 /// Refuses expired tokens in an unusual way: ECR Public (400), dhi.io (401 without a challenge).
 fn expired(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAnswer {
-    let valid_token = if request.is_later { "second" } else { "first" };
+    let valid_token = if request.tokens_expired { "second" } else { "first" };
     if request.path == "/token" {
         let reply = format!(r#"{{"token":"{valid_token}","expires_in":3600}}"#);
         return QuirkAnswer::new(200, "application/json", reply);
     }
     match request
-        .shown()
+        .authorization()
         .and_then(|token| token.strip_prefix("Bearer "))
     {
         Some(token) if token == valid_token => normal,

@@ -31,7 +31,7 @@ pub struct InjectionRule {
     part: String,
     left: Option<u32>,
     fault: InjectedFault,
-    everybody: bool,
+    before_auth: bool,
 }
 
 impl InjectionRule {
@@ -42,7 +42,7 @@ impl InjectionRule {
             part: part.into(),
             left: None,
             fault,
-            everybody: false,
+            before_auth: false,
         }
     }
 
@@ -59,8 +59,8 @@ impl InjectionRule {
     }
 
     /// Applies before credentials are checked.
-    pub fn for_everybody(mut self) -> Self {
-        self.everybody = true;
+    pub fn before_auth(mut self) -> Self {
+        self.before_auth = true;
         self
     }
 
@@ -79,7 +79,7 @@ pub(super) fn take<B>(
     early: bool,
 ) -> Option<InjectedFault> {
     let mut rules = rules.iter_mut();
-    let rule = rules.find(|rule| rule.everybody == early && rule.matches(request))?;
+    let rule = rules.find(|rule| rule.before_auth == early && rule.matches(request))?;
     if let Some(left) = &mut rule.left {
         *left -= 1;
     }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::darner::Darner;
 use darner_e2e::operator::set_up;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::{cluster, place, process};
+use darner_e2e::{cluster, machine, process};
 
 fn token(scene: &Scene) -> Result<String> {
     let login = std::fs::read(scene.path("login.json"))?;
@@ -24,7 +24,7 @@ fn every_response_matches_the_api_description() {
         let manager = Darner::start(scene, "manager", "manager", &settings).await?;
         set_up(scene, &manager)?;
         let api = manager.url("api")?;
-        let mut tester = Command::new(place::required_tool("schemathesis")?);
+        let mut tester = Command::new(machine::required_tool("schemathesis")?);
         tester.current_dir(scene.path(""));
         tester.arg("run").arg(format!("{api}/api/openapi.json"));
         tester

@@ -79,7 +79,7 @@ impl Target {
 
     /// Checks that the mirror still works, has not panicked, and sent no request upstream.
     async fn check_unaffected(&mut self) -> Result<()> {
-        let requests = self.upstream.ledger().describe();
+        let requests = self.upstream.request_log().describe();
         ensure!(
             requests.is_empty(),
             "unexpected upstream requests:\n{requests}"

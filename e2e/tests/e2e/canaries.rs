@@ -172,7 +172,7 @@ async fn check_all(scene: &Scene, up: &Darner) -> Result<()> {
     }
     let secrets = secrets();
     let secrets: Vec<_> = secrets.iter().map(String::as_str).collect();
-    scene.holds_none_of("data-up", &secrets)
+    scene.check_no_secrets_in("data-up", &secrets)
 }
 
 #[test]

@@ -9,23 +9,23 @@
 //!
 //! | rule | tests |
 //! |---|---|
-//! | ping; TLS on the plain port | `answers::the_ping_needs_no_network_and_tls_on_the_plain_port_is_rejected_at_once` |
+//! | ping; TLS on the plain port | `responses::the_ping_needs_no_network_and_tls_on_the_plain_port_is_rejected_at_once` |
 //! | which registry is meant | `registry::request::tests` of the mirror |
-//! | manifests byte for byte | `semantics::whatever_is_stored_comes_back_byte_for_byte`, `answers::manifests_and_blobs_have_the_headers_that_clients_need` |
-//! | ranges | `answers::ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right`, `semantics::ranges_as_the_conformance_suite_asks_for_them`, the mirror's `several_ranges_come_in_one_answer` |
+//! | manifests byte for byte | `semantics::whatever_is_stored_comes_back_byte_for_byte`, `responses::manifests_and_blobs_have_the_headers_that_clients_need` |
+//! | ranges | `responses::ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right`, `semantics::ranges_as_the_conformance_suite_asks_for_them`, the mirror's `several_ranges_come_in_one_answer` |
 //! | no wrong or short body | `hostile_upstream::wrong_bytes_of_the_right_length_never_reach_a_client_whole`, `hostile_upstream::truncated_bodies_are_resumed` |
 //! | 404 before the first byte, never 429 | `hostile_upstream::an_unavailable_blob_is_404_before_its_first_byte`, `hostile_upstream::an_upstream_that_is_busy_or_broken_is_never_429_to_a_client` |
 //! | the rest after a cut | `hostile_upstream::a_resumed_request_gets_bytes_or_an_error` |
-//! | every blob of a served manifest | `loss::with_everything_else_dead_a_mirror_pulls_from_upstream`, `hostile_upstream::a_transient_failure_is_hidden_from_clients` |
+//! | every blob of a served manifest | `process_failures::with_everything_else_dead_a_mirror_pulls_from_upstream`, `hostile_upstream::a_transient_failure_is_hidden_from_clients` |
 //! | headers within ten seconds | `hostile_upstream` (every answer is timed), `hostile_upstream::a_stalled_body_is_retried` |
-//! | one download for all clients | `answers::concurrent_clients_of_one_node_cause_one_upstream_read`, `answers::a_client_that_hangs_up_does_not_stop_the_download` |
+//! | one download for all clients | `responses::concurrent_clients_of_one_node_cause_one_upstream_read`, `responses::a_client_that_hangs_up_does_not_stop_the_download` |
 //! | no redirect to another host | `hostile_upstream::redirects_to_another_host_are_followed` |
 //! | the registry's own challenge | `private`, `tenants`, `private_nodes` |
 //! | a stopped mirror refuses at once | the mirror's `a_stopping_front_end_finishes_and_takes_nothing_new` |
 
 mod cases;
-mod ground;
-mod stations;
+mod fixture;
+mod versions;
 mod table;
 
 use std::time::{Duration, Instant};
@@ -35,28 +35,28 @@ use darner_e2e::image::TestImages;
 use darner_e2e::runtime::{ImagePull, PASSWORD, PullUser};
 use darner_e2e::scene;
 use darner_e2e::system::Release;
-use darner_e2e::{interrupted_pull, place};
+use darner_e2e::{interrupted_pull, machine};
 use rustix::process::Signal;
 
 use cases::{ALL_UP, HANGING, MIRROR_DOWN, TOKEN, UPSTREAM_DOWN};
-use ground::ClientsFixture;
-use stations::{Client, Recovers, Station, clients_of};
+use fixture::ClientsFixture;
+use versions::{Client, Recovers, ClientGroup, clients_of};
 use table::{Report, Table};
 
 /// In bytes per second; slow enough to interrupt a pull.
 const SLOW_RATE: u64 = 4 << 20;
 const HANG_TIME: Duration = Duration::from_secs(2);
 
-/// One client of every station.
-fn first_of_each(stations: &[Station]) -> impl Iterator<Item = &Client> {
-    stations.iter().filter_map(|station| station.first())
+/// One client of every group.
+fn first_of_each(groups: &[ClientGroup]) -> impl Iterator<Item = &Client> {
+    groups.iter().filter_map(|group| group.first())
 }
 
 /// The mirror hangs while all clients pull, and then resumes.
-async fn hang(fixture: &ClientsFixture, table: &Table<'_>, stations: &[Station]) -> Result<()> {
+async fn hang(fixture: &ClientsFixture, table: &Table<'_>, groups: &[ClientGroup]) -> Result<()> {
     let started = Instant::now();
     fixture.mirror.signal(Signal::STOP)?;
-    let pulls = first_of_each(stations).map(async |client| {
+    let pulls = first_of_each(groups).map(async |client| {
         let result = table.try_case(client, &HANGING).await;
         (client, result)
     });
@@ -75,17 +75,17 @@ async fn hang(fixture: &ClientsFixture, table: &Table<'_>, stations: &[Station])
 }
 
 /// The mirror is killed while all clients pull.
-async fn kill(fixture: &mut ClientsFixture, table: &Table<'_>, stations: &[Station]) -> Result<()> {
+async fn kill(fixture: &mut ClientsFixture, table: &Table<'_>, groups: &[ClientGroup]) -> Result<()> {
     let started = Instant::now();
     let image = &table.images.middle;
     let wanted = ImagePull {
         image,
         registry: TOKEN,
         by_digest: false,
-        who: PullUser::Anonymous,
+        user: PullUser::Anonymous,
     };
-    let all_clients = place::setting("DARNER_EVERY_CLIENT").is_some();
-    let clients = first_of_each(stations)
+    let all_clients = machine::setting("DARNER_EVERY_CLIENT").is_some();
+    let clients = first_of_each(groups)
         .filter(|client| all_clients || client.recovers != Recovers::Late)
         .map(async |client| {
             let result = pull_and_recover(client, table, &wanted).await;
@@ -94,7 +94,7 @@ async fn kill(fixture: &mut ClientsFixture, table: &Table<'_>, stations: &[Stati
     let ClientsFixture { token, mirror, .. } = fixture;
     token.throttle(Some(SLOW_RATE));
     let killed = async {
-        interrupted_pull::under_way(token, image).await?;
+        interrupted_pull::wait_for_partial_pull(token, image).await?;
         mirror.kill()?;
         token.throttle(None);
         Ok::<_, anyhow::Error>(())
@@ -134,17 +134,17 @@ fn check_read_once(
     images: &TestImages,
     bypassing_clients: usize,
 ) -> Result<()> {
-    fixture.open.read_once(&images.multi)?;
-    fixture.token.read_once(&images.multi)?;
+    fixture.open.check_read_once(&images.multi)?;
+    fixture.token.check_read_once(&images.multi)?;
     // These clients bypass the mirror for private content.
-    let ratio = fixture.basic.ledger().ratio(&images.tiny);
+    let ratio = fixture.basic.request_log().ratio(&images.tiny);
     let max_ratio = 1.01 + bypassing_clients as f64;
     ensure!(
         ratio <= max_ratio,
         "{ratio}:\n{}",
-        fixture.basic.ledger().describe()
+        fixture.basic.request_log().describe()
     );
-    let requests = fixture.elsewhere.asked_of_storage()?;
+    let requests = fixture.elsewhere.storage_requests()?;
     ensure!(!requests.is_empty(), "the storage host got no request");
     for request in requests {
         let authorization = &request.authorization;
@@ -162,9 +162,9 @@ fn every_client_pulls_only_what_it_is_authorised_for_in_every_scenario() {
         let mut fixture = ClientsFixture::new(scene).await?;
         let images = scene.images().clone();
         let started = Instant::now();
-        let mut stations = Vec::new();
+        let mut groups = Vec::new();
         for release in Release::ALL {
-            stations.extend(clients_of(release, scene, &fixture).await?);
+            groups.extend(clients_of(release, scene, &fixture).await?);
         }
         println!("all started in {:.0} s", started.elapsed().as_secs_f64());
         let logins = fixture.logins(scene)?;
@@ -172,20 +172,20 @@ fn every_client_pulls_only_what_it_is_authorised_for_in_every_scenario() {
             images: &images,
             logins: &logins,
         };
-        table.run(&stations, &ALL_UP, "all up").await?;
-        let all = stations.iter().flatten();
+        table.run(&groups, &ALL_UP, "all up").await?;
+        let all = groups.iter().flatten();
         let bypassing_clients = all.filter(|client| !client.sends_credentials).count();
         check_read_once(&fixture, &images, bypassing_clients)?;
         fixture.off();
         table
-            .run(&stations, &UPSTREAM_DOWN, "upstream away")
+            .run(&groups, &UPSTREAM_DOWN, "upstream down")
             .await?;
         fixture.on().await?;
-        hang(&fixture, &table, &stations).await?;
+        hang(&fixture, &table, &groups).await?;
         let log = fixture.mirror.output();
         ensure!(!log.contains("canary"), "a password is in the log");
-        kill(&mut fixture, &table, &stations).await?;
-        table.run(&stations, &MIRROR_DOWN, "mirror away").await?;
-        scene.holds_none_of("data-up", &[PASSWORD])
+        kill(&mut fixture, &table, &groups).await?;
+        table.run(&groups, &MIRROR_DOWN, "mirror down").await?;
+        scene.check_no_secrets_in("data-up", &[PASSWORD])
     });
 }

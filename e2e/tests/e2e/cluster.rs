@@ -17,12 +17,12 @@ struct UpstreamRequestCounts {
 }
 
 impl UpstreamRequestCounts {
-    fn of(ledger: &RequestLog, image: &TestImage) -> Self {
+    fn of(request_log: &RequestLog, image: &TestImage) -> Self {
         let of_blob = |blob: &darner_e2e::image::TestBlob| {
             let limit = SEEDS * max_requests(blob.size / SEEDS as u64);
-            (ledger.of_blob(&blob.digest).len(), limit)
+            (request_log.of_blob(&blob.digest).len(), limit)
         };
-        let mut manifests = ledger.requests();
+        let mut manifests = request_log.requests();
         manifests.retain(|request| request.path.contains("/manifests/"));
         Self {
             per_blob: image.blobs.iter().map(of_blob).collect(),
@@ -54,9 +54,9 @@ fn cold_pull(name: &str, shape: ClusterShape) -> UpstreamRequestCounts {
                 "{pulled:?}"
             );
         }
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         check_sources(&cluster, image).await?;
-        Ok(UpstreamRequestCounts::of(upstream.ledger(), image))
+        Ok(UpstreamRequestCounts::of(upstream.request_log(), image))
     })
 }
 
@@ -98,7 +98,7 @@ fn without_seeds_one_mirror_reads_upstream_for_the_cluster() {
         let cluster = TestCluster::start(scene, &upstream, shape).await?;
         let image = &upstream.images.middle;
         cluster.pull_everywhere(image).await?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         Ok(())
     });
 }
@@ -111,7 +111,7 @@ fn an_index_and_a_tiny_image_are_shared_between_nodes() {
         let cluster = TestCluster::start(scene, &upstream, shape).await?;
         for image in [&upstream.images.multi, &upstream.images.tiny] {
             cluster.pull_everywhere(image).await?;
-            upstream.read_once(image)?;
+            upstream.check_read_once(image)?;
         }
         Ok(())
     });

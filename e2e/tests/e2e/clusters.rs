@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, add_scheduler, join_mirror, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::operator::{self, ask, told};
+use darner_e2e::operator::{self, run_darner, run_json};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
@@ -21,7 +21,7 @@ async fn wait_for_connected_nodes(scheduler: &Darner, nodes: f64) -> Result<()> 
 }
 
 fn ids(scene: &Scene, arguments: &[&str]) -> Result<BTreeSet<String>> {
-    let found = told(scene, arguments)?;
+    let found = run_json(scene, arguments)?;
     let found = found.as_array().into_iter().flatten();
     let ids = found.filter_map(|node| Some(node["id"].as_str()?.to_owned()));
     Ok(ids.collect())
@@ -50,7 +50,7 @@ fn check_node_filters(scene: &Scene) -> Result<()> {
         &["nodes", "--cluster", "west", "--label", "zone=nowhere"],
     )?;
     ensure!(unmatched.is_empty(), "{unmatched:?}");
-    let mistyped = ask(scene, &["nodes", "--cluster", "wets"], "")?;
+    let mistyped = run_darner(scene, &["nodes", "--cluster", "wets"], "")?;
     ensure!(mistyped.status.code() == Some(1), "{mistyped:?}");
     Ok(())
 }
@@ -63,7 +63,7 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         let TestCluster { manager, .. } = &cluster;
         operator::set_up(scene, manager)?;
         let west = &["cluster", "set", "west", "--host", "west-*"];
-        told(scene, west)?;
+        run_json(scene, west)?;
         let scheduler = add_scheduler(scene, manager, "west-scheduler").await?;
         let mut mirrors = Vec::new();
         for name in ["west-1", "west-2"] {
@@ -71,7 +71,7 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         }
         wait_for_connected_nodes(&scheduler, 2.0).await?;
         wait_for_connected_nodes(&cluster.scheduler, 2.0).await?;
-        let nodes = told(scene, &["nodes"])?;
+        let nodes = run_json(scene, &["nodes"])?;
         for node in nodes.as_array().into_iter().flatten() {
             let id = node["id"].as_str().unwrap_or_default();
             let expected = if id.starts_with("west-") {
@@ -85,11 +85,11 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
 
         let image = &upstream.images.middle;
         cluster.pull_everywhere(image).await?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         for mirror in &mirrors {
             TestClient::new(mirror, NAME)?.pull(image).await?;
         }
-        let ratio = upstream.ledger().ratio(image);
+        let ratio = upstream.request_log().ratio(image);
         ensure!((1.99..=2.02).contains(&ratio), "each reads once: {ratio}");
 
         // The same command updates a cluster; invalid values are refused.
@@ -102,9 +102,9 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
             "--position",
             "3",
         ];
-        let set = told(scene, &by_label)?;
+        let set = run_json(scene, &by_label)?;
         ensure!(set["position"] == 3, "{set}");
-        let without_selector = ask(scene, &["cluster", "set", "west"], "")?;
+        let without_selector = run_darner(scene, &["cluster", "set", "west"], "")?;
         ensure!(
             without_selector.status.code() == Some(1),
             "{without_selector:?}"
@@ -112,9 +112,9 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         // No node has that label, so all are in one cluster again.
         wait_for_connected_nodes(&scheduler, 4.0).await?;
         wait_for_connected_nodes(&cluster.scheduler, 4.0).await?;
-        let removed = ask(scene, &["cluster", "remove", "west"], "")?;
+        let removed = run_darner(scene, &["cluster", "remove", "west"], "")?;
         ensure!(removed.status.success(), "{removed:?}");
-        let listed = told(scene, &["cluster", "list"])?;
+        let listed = run_json(scene, &["cluster", "list"])?;
         let names = listed.as_array().into_iter().flatten();
         let names: Vec<_> = names
             .filter_map(|cluster| cluster["name"].as_str())
@@ -125,6 +125,6 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         for mirror in &mirrors {
             TestClient::new(mirror, NAME)?.pull(image).await?;
         }
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }

@@ -10,7 +10,7 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{ClusterShape, TestCluster, start_up};
 use darner_e2e::image::TestImage;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
-use darner_e2e::{darner, operator, place, process, scene, wait};
+use darner_e2e::{darner, operator, machine, process, scene, wait};
 
 /// Checks that `directory` is an OCI layout with everything of `image`.
 fn check_layout(directory: &Path, image: &TestImage) -> Result<()> {
@@ -99,7 +99,7 @@ fn pull_leaves_no_progress_bar_on_a_terminal() {
         let up = start_up(scene, &upstream).await?;
         let pull = format!(
             "stty cols 80 rows 24; {} pull {} --via {} -o {}",
-            place::darner()?.display(),
+            machine::darner()?.display(),
             upstream.images.middle.reference(NAME),
             up.url("registry")?,
             scene.path("layout").display(),
@@ -130,19 +130,19 @@ fn pull_of_a_missing_image_fails_with_a_message() {
         command.args(["pull", &reference, "--via", &up.url("registry")?]);
         command.arg("-o").arg(scene.path("out"));
         let output = process::finish(command).await?;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(
             output.status.code() == Some(1),
-            "{:?} {said}",
+            "{:?} {stderr}",
             output.status
         );
-        ensure!(said.contains("test/tiny"), "{said}");
+        ensure!(stderr.contains("test/tiny"), "{stderr}");
         Ok(())
     });
 }
 
 #[test]
-fn verify_tells_where_each_blob_came_from_and_keeps_nothing() {
+fn verify_reports_where_each_blob_came_from_and_keeps_nothing() {
     scene::run("command_verify", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
@@ -169,7 +169,7 @@ fn verify_tells_where_each_blob_came_from_and_keeps_nothing() {
             sources(&cold).iter().all(|from| from == r#"["upstream"]"#),
             "{cold}"
         );
-        let bytes = upstream.ledger().blob_bytes(image);
+        let bytes = upstream.request_log().blob_bytes(image);
         ensure!(bytes == image.bytes(), "upstream sent {bytes}");
         let warm = verify().await?;
         ensure!(
@@ -240,7 +240,7 @@ async fn type_into(shell: (&str, &str), home: &Path, lines: &[&str]) -> Result<V
     let keys = format!("{setup}\n{}exit\n", lines.collect::<String>());
     fs::write(home.join("keys"), keys)?;
     fs::write(home.join("typed"), "")?;
-    let program = place::darner()?;
+    let program = machine::darner()?;
     let directory = program.parent().context("no directory")?;
     let mut terminal = Command::new("sh");
     terminal.args(["-c", &format!("script -qc '{shell}' /dev/null <keys")]);
@@ -259,13 +259,13 @@ fn tab_completes_names_from_the_manager_in_each_shell() {
         let up = start_up(scene, &upstream).await?;
         operator::set_up(scene, &up)?;
         let image = upstream.images.tiny.reference(NAME);
-        operator::told(scene, &["preheat", &image, "--wait"])?;
+        operator::run_json(scene, &["preheat", &image, "--wait"])?;
         wait::until("the image to be listed", async || {
-            let images = operator::told(scene, &["images"]).ok()?;
+            let images = operator::run_json(scene, &["images"]).ok()?;
             images[0]["tags"][0].is_string().then_some(())
         })
         .await?;
-        let nodes = operator::told(scene, &["nodes"])?;
+        let nodes = operator::run_json(scene, &["nodes"])?;
         let node = nodes[0]["id"].as_str().context("no node")?;
         let (repository, _) = image.rsplit_once(':').context("no tag")?;
         let home = scene.make_directory("home")?;

@@ -13,7 +13,7 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::image::TestImage;
 use darner_e2e::operator::{PASSWORD, setup_link};
-use darner_e2e::place;
+use darner_e2e::machine;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
@@ -84,7 +84,7 @@ async fn texts(browser: &mut Browser, selector: &str) -> Result<Vec<String>> {
 /// Fails unless the script's value is `true`.
 async fn check(browser: &mut Browser, what: &str, script: &str) -> Result<()> {
     let value = browser.evaluate(script).await?;
-    ensure!(value == true, "not so: {what} ({value})");
+    ensure!(value == true, "check failed: {what} ({value})");
     Ok(())
 }
 
@@ -98,7 +98,7 @@ async fn resize(browser: &mut Browser, width: u64, height: u64) -> Result<()> {
 }
 
 /// Waits until the health line on the overview says `state`, and `cause` after it.
-async fn health_is(browser: &mut Browser, site: &str, state: &str, cause: &str) -> Result<()> {
+async fn wait_for_health(browser: &mut Browser, site: &str, state: &str, cause: &str) -> Result<()> {
     browser.open(site).await?;
     let line = format!(
         "document.querySelector('.health strong').textContent === '{state}' && document.querySelector('.health span').textContent.includes('{cause}')"
@@ -108,20 +108,20 @@ async fn health_is(browser: &mut Browser, site: &str, state: &str, cause: &str) 
     seen.with_context(|| format!("it says {line:?}")).map(drop)
 }
 
-/// A page that has been loaded once and lives.
-async fn is_live(browser: &mut Browser) -> Result<()> {
+/// Waits until the page receives live updates, and marks it so that a reload can be detected.
+async fn wait_until_live(browser: &mut Browser) -> Result<()> {
     let live =
         "document.getElementById('state')?.textContent === 'Live' && (window.loadedOnce = true)";
     browser.until("the page to be live", live).await.map(drop)
 }
 
-async fn was_not_loaded_again(browser: &mut Browser) -> Result<()> {
+async fn check_not_reloaded(browser: &mut Browser) -> Result<()> {
     let same = browser.evaluate("window.loadedOnce === true").await?;
     ensure!(same == true, "the page was loaded again");
     Ok(())
 }
 
-/// Becomes the first administrator by the printed link; says where the console is.
+/// Becomes the first administrator by the printed link. Returns the console's URL.
 async fn log_in(browser: &mut Browser, cluster: &TestCluster) -> Result<String> {
     let link = setup_link(&cluster.manager)?;
     let (site, secret) = link.split_once("/setup#").context("not such a link")?;
@@ -138,7 +138,7 @@ async fn log_in(browser: &mut Browser, cluster: &TestCluster) -> Result<String> 
 }
 
 /// Before any traffic, lists say what to do next.
-async fn look_at_empty_lists(browser: &mut Browser, site: &str) -> Result<()> {
+async fn check_empty_lists(browser: &mut Browser, site: &str) -> Result<()> {
     for page in [
         "/images",
         "/jobs",
@@ -154,7 +154,7 @@ async fn look_at_empty_lists(browser: &mut Browser, site: &str) -> Result<()> {
             .until(&format!("a next step on {page}"), link)
             .await?;
     }
-    shoot(browser, "empty").await
+    take_screenshots(browser, "empty").await
 }
 
 /// The overview of a cluster that has preheated an image, while its nodes pull that one and another.
@@ -164,8 +164,8 @@ async fn watch_a_pull(
     cluster: &TestCluster,
     upstream: &TestUpstream,
 ) -> Result<()> {
-    health_is(browser, site, "OK", "").await?;
-    is_live(browser).await?;
+    wait_for_health(browser, site, "OK", "").await?;
+    wait_until_live(browser).await?;
     let up = format!("{} === '{NODES} of {NODES}'", figure("Nodes up"));
     browser.until("all nodes to be up", &up).await?;
     let saved = format!("parseFloat({}) > 70", figure("Cache hit ratio"));
@@ -193,7 +193,7 @@ async fn watch_a_pull(
             parts[..4] == ["Running now", "Downloads", "Needs attention", "Traffic"],
             "{parts:?}"
         );
-        shoot(browser, "overview").await?;
+        take_screenshots(browser, "overview").await?;
         upstream.throttle(None);
         anyhow::Ok(())
     };
@@ -201,11 +201,11 @@ async fn watch_a_pull(
     moved?;
     pulled?;
     browser.until("the pull to be over", &still).await?;
-    was_not_loaded_again(browser).await
+    check_not_reloaded(browser).await
 }
 
 /// The cluster, a node and a registry each have a chart, whose time axis spans the chosen range.
-async fn look_at_the_charts(browser: &mut Browser, site: &str) -> Result<()> {
+async fn check_charts(browser: &mut Browser, site: &str) -> Result<()> {
     for page in ["/", "/nodes/seed-1", "/upstreams"] {
         browser.open(&format!("{site}{page}")).await?;
         for (range, step) in [("24 hours", 480), ("6 hours", 120), ("30 minutes", 10)] {
@@ -241,7 +241,7 @@ async fn look_at_the_charts(browser: &mut Browser, site: &str) -> Result<()> {
 }
 
 /// The list of nodes stands for all tables: they have one frame.
-async fn use_a_table(browser: &mut Browser, site: &str) -> Result<()> {
+async fn check_table(browser: &mut Browser, site: &str) -> Result<()> {
     resize(browser, 1280, 900).await?;
     browser.open(&format!("{site}/nodes")).await?;
     let one_row = "new Set([...document.querySelectorAll('.filters :is(input, select, button)')].map((one) => Math.round(one.getBoundingClientRect().bottom))).size === 1";
@@ -273,7 +273,7 @@ async fn preheat(
     let name = format!("{NAME}/{}:{}", image.repository, image.tag);
     browser.fill("#images", &name).await?;
     browser.press("Create the job").await?;
-    is_live(browser).await?;
+    wait_until_live(browser).await?;
     let some = "(() => { const bar = document.querySelector('progress'); return bar.value > 0 && bar.value < 100 && bar.value; })()";
     browser.until("progress", some).await?;
     upstream.throttle(None);
@@ -285,13 +285,13 @@ async fn preheat(
         .evaluate("document.querySelector('.facts dd').textContent")
         .await?;
     ensure!(phase == "done", "{phase}");
-    was_not_loaded_again(browser).await
+    check_not_reloaded(browser).await
 }
 
-/// The page of an image that nodes hold, by way of the list; says where it is.
-async fn look_at_an_image(browser: &mut Browser, site: &str, image: &TestImage) -> Result<String> {
+/// Opens the page of a cached image from the list. Returns the page's path.
+async fn check_image_page(browser: &mut Browser, site: &str, image: &TestImage) -> Result<String> {
     browser.open(&format!("{site}/images")).await?;
-    is_live(browser).await?;
+    wait_until_live(browser).await?;
     let link = format!(
         "[...document.querySelectorAll('th a')].find((one) => one.textContent.includes('{}'))?.getAttribute('href')",
         image.repository
@@ -299,7 +299,7 @@ async fn look_at_an_image(browser: &mut Browser, site: &str, image: &TestImage) 
     let link = browser.until("the image to be listed", &link).await?;
     let page = link.as_str().context("no link")?.to_owned();
     browser.open(&format!("{site}{page}")).await?;
-    is_live(browser).await?;
+    wait_until_live(browser).await?;
     let whole = format!(
         "document.querySelector('svg.heat').getAttribute('aria-label').includes('{NODES} of {NODES} have all of it')"
     );
@@ -324,11 +324,11 @@ async fn remove_it_everywhere(
     browser.press(&format!("Remove everywhere {name}")).await?;
     let red = "(([red, green, blue]) => red > 2 * green && red > 2 * blue)(getComputedStyle(document.querySelector('main button')).backgroundColor.match(/\\d+/g))";
     check(browser, "the button that confirms it is red", red).await?;
-    shoot(browser, "question").await?;
+    take_screenshots(browser, "question").await?;
     browser
         .press(&format!("Remove the image {name} from every node"))
         .await?;
-    is_live(browser).await?;
+    wait_until_live(browser).await?;
     let all = format!("document.querySelector('.facts progress')?.value === {NODES}");
     browser.until("all nodes to have removed it", &all).await?;
     let page = browser.evaluate("location.pathname").await?;
@@ -349,17 +349,17 @@ async fn watch_a_task(
         let link = browser.until("a task", link).await?;
         let link = link.as_str().context("no link")?;
         browser.open(&format!("{site}{link}")).await?;
-        is_live(browser).await?;
+        wait_until_live(browser).await?;
         let some = "[...document.querySelectorAll('svg.pieces')].filter((one) => /has [1-9][0-9] %/.test(one.getAttribute('aria-label'))).length > 1";
         browser.until("some of the pieces on nodes", some).await?;
-        shoot(browser, "task").await?;
-        accessible(browser, &axe, "the page of a task").await?;
+        take_screenshots(browser, "task").await?;
+        check_accessibility(browser, &axe, "the page of a task").await?;
         browser.open(&format!("{site}/swarm")).await?;
-        is_live(browser).await?;
+        wait_until_live(browser).await?;
         let fed = "document.querySelector('svg.topology .seed') && document.querySelector('svg.topology .mirror') && true";
         browser.until("a node that feeds another", fed).await?;
-        shoot(browser, "swarm").await?;
-        accessible(browser, &axe, "the swarm").await?;
+        take_screenshots(browser, "swarm").await?;
+        check_accessibility(browser, &axe, "the swarm").await?;
         upstream.throttle(None);
         anyhow::Ok(())
     };
@@ -370,35 +370,35 @@ async fn watch_a_task(
 }
 
 fn axe() -> Result<String> {
-    let axe = std::fs::read_to_string(place::required_tool("axe.min.js")?)?;
+    let axe = std::fs::read_to_string(machine::required_tool("axe.min.js")?)?;
     Ok(format!("{axe}; true"))
 }
 
 /// Takes screenshots on request: one for the docs, and both colour schemes on desktop and phone in `target/console`.
-async fn shoot(browser: &mut Browser, name: &str) -> Result<()> {
+async fn take_screenshots(browser: &mut Browser, name: &str) -> Result<()> {
     if std::env::var_os("DARNER_WRITE_SCREENSHOTS").is_none() {
         return Ok(());
     }
     if let Some((_, height)) = DOCUMENTED.iter().find(|(known, _)| *known == name) {
-        let file = place::workspace().join(format!("docs/how-to/console/{name}.png"));
-        picture(browser, (1280, *height, "light"), &file).await?;
+        let file = machine::workspace().join(format!("docs/how-to/console/{name}.png"));
+        save_screenshot(browser, (1280, *height, "light"), &file).await?;
     }
-    let design = place::workspace().join("target/console");
+    let design = machine::workspace().join("target/console");
     for colours in ["dark", "light"] {
         for width in [375, 1280] {
             let file = design.join(format!("{name}-{width}-{colours}.png"));
-            picture(browser, (width, 1200, colours), &file).await?;
+            save_screenshot(browser, (width, 1200, colours), &file).await?;
         }
     }
     Ok(())
 }
 
-async fn picture(
+async fn save_screenshot(
     browser: &mut Browser,
     (width, height, colours): (u64, u64, &str),
     file: &Path,
 ) -> Result<()> {
-    prefer(browser, colours).await?;
+    set_colour_scheme(browser, colours).await?;
     resize(browser, width, height).await?;
     let shot = browser
         .call("Page.captureScreenshot", json!({ "format": "png" }))
@@ -409,7 +409,7 @@ async fn picture(
     Ok(std::fs::write(file, png)?)
 }
 
-async fn prefer(browser: &mut Browser, colours: &str) -> Result<()> {
+async fn set_colour_scheme(browser: &mut Browser, colours: &str) -> Result<()> {
     let prefers = json!([{ "name": "prefers-color-scheme", "value": colours }]);
     let media = json!({ "features": prefers });
     browser.call("Emulation.setEmulatedMedia", media).await?;
@@ -425,8 +425,8 @@ async fn make_and_revoke_a_token(browser: &mut Browser, site: &str) -> Result<()
         .await?;
     let secret = secret.as_str().context("no token")?;
     let nodes = async || {
-        let ask = reqwest::Client::new().get(format!("{site}/api/v1/nodes"));
-        let answer = ask.bearer_auth(secret).send().await.ok()?;
+        let send_request = reqwest::Client::new().get(format!("{site}/api/v1/nodes"));
+        let answer = send_request.bearer_auth(secret).send().await.ok()?;
         Some(answer.status().as_u16())
     };
     ensure!(nodes().await == Some(200), "the token does not work");
@@ -439,18 +439,18 @@ async fn make_and_revoke_a_token(browser: &mut Browser, site: &str) -> Result<()
 }
 
 /// Fails on any finding of axe-core.
-async fn accessible(browser: &mut Browser, axe: &str, page: &str) -> Result<()> {
+async fn check_accessibility(browser: &mut Browser, axe: &str, page: &str) -> Result<()> {
     browser.evaluate(axe).await?;
     let run = "axe.run(document).then((result) => [result.passes.length, result.violations.map((one) => `${one.id}: ${one.nodes.map((node) => node.html + ' ' + node.failureSummary).join(' | ')}`)])";
     let found = browser.evaluate(run).await?;
-    ensure!(found[0].as_u64() > Some(10), "{page}: it looked at nothing");
+    ensure!(found[0].as_u64() > Some(10), "{page}: axe ran too few checks");
     let found = &found[1];
     ensure!(*found == json!([]), "{page}: {found:#}");
     Ok(())
 }
 
 /// Neither the page nor a table scrolls sideways, on a phone or on a laptop.
-async fn fits(browser: &mut Browser, page: &str) -> Result<()> {
+async fn check_no_overflow(browser: &mut Browser, page: &str) -> Result<()> {
     for width in [320, 375, 1280] {
         resize(browser, width, 900).await?;
         let too_wide = "[document.documentElement, ...document.querySelectorAll('.scroll')].filter((one) => one.scrollWidth > one.clientWidth).map((one) => one.ariaLabel ?? 'the page').join()";
@@ -463,18 +463,18 @@ async fn fits(browser: &mut Browser, page: &str) -> Result<()> {
     Ok(())
 }
 
-async fn look_at_every_page(browser: &mut Browser, site: &str, others: &[&str]) -> Result<()> {
+async fn check_every_page(browser: &mut Browser, site: &str, others: &[&str]) -> Result<()> {
     let axe = axe()?;
     let mut too_wide = Vec::new();
     for colours in ["light", "dark"] {
-        prefer(browser, colours).await?;
+        set_colour_scheme(browser, colours).await?;
         for page in PAGES.iter().chain(others) {
             browser.open(&format!("{site}{page}")).await?;
-            too_wide.extend(fits(browser, page).await.err().map(|why| why.to_string()));
-            accessible(browser, &axe, &format!("{page} ({colours})")).await?;
+            too_wide.extend(check_no_overflow(browser, page).await.err().map(|why| why.to_string()));
+            check_accessibility(browser, &axe, &format!("{page} ({colours})")).await?;
             if colours == "light" {
                 let name = page.trim_matches('/').replace('/', "-");
-                shoot(browser, &format!("page-{name}")).await?;
+                take_screenshots(browser, &format!("page-{name}")).await?;
             }
         }
     }
@@ -501,8 +501,8 @@ async fn open_the_menu(browser: &mut Browser, site: &str) -> Result<()> {
         "{first:?}"
     );
     ensure!(texts(browser, "#menu .group").await? == ["Configuration", "Access"]);
-    accessible(browser, &axe()?, "the menu").await?;
-    shoot(browser, "menu").await
+    check_accessibility(browser, &axe()?, "the menu").await?;
+    take_screenshots(browser, "menu").await
 }
 
 /// Pages are whole without scripts.
@@ -547,22 +547,22 @@ fn the_console_works_end_to_end_in_a_browser() {
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(MIRRORS)).await?;
         let mut browser = Browser::start(scene).await?;
         let site = log_in(&mut browser, &cluster).await?;
-        look_at_empty_lists(&mut browser, &site).await?;
+        check_empty_lists(&mut browser, &site).await?;
         preheat(&mut browser, &site, &upstream.images.middle, &upstream).await?;
         let job = browser.evaluate("location.pathname").await?;
         let job = job.as_str().context("no job")?.to_owned();
         watch_a_pull(&mut browser, &site, &cluster, &upstream).await?;
-        look_at_the_charts(&mut browser, &site).await?;
-        use_a_table(&mut browser, &site).await?;
-        let image = look_at_an_image(&mut browser, &site, &upstream.images.middle).await?;
-        shoot(&mut browser, "image").await?;
+        check_charts(&mut browser, &site).await?;
+        check_table(&mut browser, &site).await?;
+        let image = check_image_page(&mut browser, &site, &upstream.images.middle).await?;
+        take_screenshots(&mut browser, "image").await?;
         let removed = (&*image, &upstream.images.middle);
         let removal = remove_it_everywhere(&mut browser, &site, removed).await?;
         watch_a_task(&mut browser, &site, (&cluster, &upstream)).await?;
-        look_at_an_image(&mut browser, &site, &upstream.images.middle).await?;
+        check_image_page(&mut browser, &site, &upstream.images.middle).await?;
         make_and_revoke_a_token(&mut browser, &site).await?;
         let others = [&*job, &*image, &*removal];
-        look_at_every_page(&mut browser, &site, &others).await?;
+        check_every_page(&mut browser, &site, &others).await?;
         open_the_menu(&mut browser, &site).await?;
         without_scripts(&mut browser, &site).await?;
         let elsewhere: Vec<_> = browser
@@ -572,10 +572,10 @@ fn the_console_works_end_to_end_in_a_browser() {
             .collect();
         ensure!(
             browser.requests.len() > PAGES.len(),
-            "requests are not noted"
+            "the browser recorded too few requests"
         );
-        ensure!(elsewhere.is_empty(), "asked of others: {elsewhere:?}");
-        ensure!(browser.complaints.is_empty(), "{:#?}", browser.complaints);
+        ensure!(elsewhere.is_empty(), "requests to other sites: {elsewhere:?}");
+        ensure!(browser.errors.is_empty(), "{:#?}", browser.errors);
         Ok(())
     });
 }
@@ -589,7 +589,7 @@ async fn watch_a_rate_limit(
 ) -> Result<()> {
     upstream.rule(InjectionRule::new("/v2/", InjectedFault::Quota(76)));
     client.pull(&upstream.images.middle).await?;
-    health_is(browser, site, "OK", "").await?;
+    wait_for_health(browser, site, "OK", "").await?;
     browser.open(&format!("{site}/upstreams")).await?;
     let left = format!("{} === '76 of 100'", cell(NAME, "Rate limit left"));
     browser.until("the rest of the limit", &left).await?;
@@ -608,18 +608,18 @@ async fn watch_an_outage(
 ) -> Result<()> {
     upstream.off();
     let mut number = 0;
-    let mut ask = async || {
+    let mut send_request = async || {
         number += 1;
         client.get(&format!("test/tiny/manifests/v{number}")).await
     };
     browser.open(site).await?;
     let failing = wait::until("the registry to be named", async || {
-        ask().await.ok()?;
+        send_request().await.ok()?;
         let line = texts(browser, ".health").await.ok()?.concat();
         (line.starts_with("Degraded") && line.contains(NAME)).then_some(())
     });
     failing.await?;
-    shoot(browser, "degraded").await?;
+    take_screenshots(browser, "degraded").await?;
     let link = browser
         .evaluate("document.querySelector('.health a').href")
         .await?;
@@ -631,9 +631,9 @@ async fn watch_an_outage(
         cell(NAME, "Last error")
     );
     browser.until("the last error", &error).await?;
-    fits(browser, "a registry's error").await?;
-    accessible(browser, &axe()?, "a registry's error").await?;
-    shoot(browser, "registries").await?;
+    check_no_overflow(browser, "a registry's error").await?;
+    check_accessibility(browser, &axe()?, "a registry's error").await?;
+    take_screenshots(browser, "registries").await?;
     upstream.on().await?;
     let reachable = format!("{} === 'reachable'", cell(NAME, "State"));
     let back = wait::until("the registry to be back", async || {
@@ -663,22 +663,22 @@ fn the_console_shows_registries_and_nodes_that_fail() {
         upstream.clear_rules();
         upstream.rule(InjectionRule::new("/v2/", InjectedFault::Quota(0)));
         client.get("test/tiny/manifests/missing").await?;
-        health_is(&mut browser, &site, "Degraded", "limits requests").await?;
+        wait_for_health(&mut browser, &site, "Degraded", "limits requests").await?;
 
         cluster.mirrors[0].kill()?;
-        health_is(&mut browser, &site, "Degraded", "mirror-1 is down").await?;
+        wait_for_health(&mut browser, &site, "Degraded", "mirror-1 is down").await?;
         browser.open(&format!("{site}/nodes")).await?;
         ensure!(texts(&mut browser, "tbody .badge.bad").await? == ["down"]);
         let dead = format!("{} === 'down'", cell("mirror-1", "State"));
         check(&mut browser, "the dead node is kept and marked", &dead).await?;
-        shoot(&mut browser, "dead-node").await?;
+        take_screenshots(&mut browser, "dead-node").await?;
 
         cluster.seeds[0].kill()?;
         cluster.scheduler.kill()?;
-        health_is(&mut browser, &site, "Down", "no node is up").await?;
+        wait_for_health(&mut browser, &site, "Down", "no node is up").await?;
         let unknown = "document.querySelector('.nothing p').textContent.startsWith('Not known')";
         browser.until("downloads to be unknown", unknown).await?;
-        accessible(&mut browser, &axe()?, "a cluster that is down").await?;
-        shoot(&mut browser, "down").await
+        check_accessibility(&mut browser, &axe()?, "a cluster that is down").await?;
+        take_screenshots(&mut browser, "down").await
     });
 }

@@ -41,7 +41,7 @@ fn a_download_resumes_from_disk_after_a_kill() {
         let tag = format!("{}/manifests/{}", image.repository, image.tag);
         client.get(&tag).await?;
         upstream.throttle(Some(UPSTREAM_RATE));
-        let sent = || upstream.ledger().blob_bytes(&image);
+        let sent = || upstream.request_log().blob_bytes(&image);
         let (interrupted, killed) = tokio::join!(client.blob(&image, blob), async {
             wait::until_true("half of the blob", || sent() > blob.size / 2).await?;
             up.kill()
@@ -65,12 +65,12 @@ fn a_download_resumes_from_disk_after_a_kill() {
         // The scheduler caches a failed read for a second.
         let pulled = async || client.blob(&image, blob).await.ok();
         wait::until("the blob after the restart", pulled).await?;
-        let sent = upstream.ledger().blob_bytes(&image);
+        let sent = upstream.request_log().blob_bytes(&image);
         ensure!(
             sent <= blob.size + IN_FLIGHT,
             "{sent} bytes for a blob of {}, {before} of them before the crash:\n{}",
             blob.size,
-            upstream.ledger().describe()
+            upstream.request_log().describe()
         );
         Ok(())
     });
@@ -84,12 +84,12 @@ fn a_repeatedly_killed_mirror_holds_only_verified_content() {
         let image = &upstream.images.middle;
         for part in 1..=6 {
             let client = TestClient::new(&up, NAME)?;
-            let start = upstream.ledger().blob_bytes(image);
+            let start = upstream.request_log().blob_bytes(image);
             let target = start + part * (256 << 10);
             upstream.throttle(Some(UPSTREAM_RATE));
             let (_, killed) = tokio::join!(client.pull(image), async {
                 wait::until_true("some of the image", || {
-                    upstream.ledger().blob_bytes(image) >= target.min(image.bytes())
+                    upstream.request_log().blob_bytes(image) >= target.min(image.bytes())
                 })
                 .await?;
                 up.kill()

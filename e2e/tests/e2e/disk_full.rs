@@ -72,10 +72,10 @@ async fn pull_on_a_small_disk(
     }
     // Content that fits is still cached.
     client.pull(&upstream.images.tiny).await?;
-    let sent = upstream.ledger().blob_bytes(&upstream.images.tiny);
+    let sent = upstream.request_log().blob_bytes(&upstream.images.tiny);
     client.pull(&upstream.images.tiny).await?;
     ensure!(
-        upstream.ledger().blob_bytes(&upstream.images.tiny) == sent,
+        upstream.request_log().blob_bytes(&upstream.images.tiny) == sent,
         "the small image was not cached"
     );
     ensure!(up.is_running());

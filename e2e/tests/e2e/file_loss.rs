@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use darner_e2e::cluster::{TestCluster, in_plain_text, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::getting::{digest_of, get};
+use darner_e2e::file_commands::{digest_of, get};
 use darner_e2e::process::{self, TestProcess, run};
 use darner_e2e::scene;
 use darner_e2e::upstream::TestUpstream;
@@ -19,7 +19,7 @@ fn a_cached_file_is_served_by_digest_whatever_its_server_responds() {
         let mut web = Web::start(scene, "0").await?;
         let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
         let digest = web.put("open/file", 5 * MIB + 7, (1, 200))?;
         let url = web.url("open/file");
         let get_and_check = async |node: &Darner, name: &str| {

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::getting::{digest_of, files_below, get, printed, put};
+use darner_e2e::file_commands::{digest_of, files_below, get, printed, put};
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::TestUpstream;
@@ -16,7 +16,7 @@ use darner_e2e::web::Web;
 
 async fn start_cluster(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
     let upstream = TestUpstream::start(scene).await?;
-    TestCluster::start_beside(scene, &upstream, seeds(2).mirrors(mirrors), web).await
+    TestCluster::start_with_web(scene, &upstream, seeds(2).mirrors(mirrors), web).await
 }
 
 #[test]

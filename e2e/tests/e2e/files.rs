@@ -8,8 +8,8 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::getting::{digest_of, get, printed};
-use darner_e2e::place;
+use darner_e2e::file_commands::{digest_of, get, printed};
+use darner_e2e::machine;
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::TestUpstream;
@@ -81,12 +81,12 @@ fn check_sent_once(web: &Web, path: &str, size: u64) -> Result<()> {
 
 async fn start_cluster(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
     let upstream = TestUpstream::start(scene).await?;
-    TestCluster::start_beside(scene, &upstream, seeds(2).mirrors(mirrors), web).await
+    TestCluster::start_with_web(scene, &upstream, seeds(2).mirrors(mirrors), web).await
 }
 
 /// curl, through a node's proxy.
 fn curl(node: &Darner, url: &str, output: &Path) -> Result<Command> {
-    let mut command = Command::new(place::required_tool("curl")?);
+    let mut command = Command::new(machine::required_tool("curl")?);
     command.args(["--silent", "--show-error", "--fail", "--noproxy", ""]);
     command.arg("--proxy").arg(node.url("proxy")?);
     command.arg("--output").arg(output).arg(url);
@@ -124,7 +124,7 @@ async fn read_in_three_ways(
 
 /// The size of the large file; e2e/bench raises it to a gigabyte.
 fn large_size() -> Result<u64> {
-    match place::setting("DARNER_FILE_MIB") {
+    match machine::setting("DARNER_FILE_MIB") {
         Some(mib) => Ok(mib.parse::<u64>()? * MIB),
         None => Ok(LARGE),
     }
@@ -138,7 +138,7 @@ fn a_signed_file_is_read_from_its_server_once() {
         let digest = web.put("signed/model.bin", size, (1, 100))?;
         let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(4);
-        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
         let started = Instant::now();
         let all = cluster.mirrors.iter();
         let all = all.map(|node| read_in_three_ways(scene, node, &web, (size, digest)));
@@ -178,7 +178,7 @@ fn read_while_changing(name: &str, path: &str) {
         let old = web.put(path, size, (1, 200))?;
         let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
         let url = web.url(path);
         let change = async {
             darner_e2e::wait::until("the file is being read", async || {

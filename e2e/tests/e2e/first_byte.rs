@@ -56,7 +56,7 @@ fn layers_queue_at_a_slow_registry() {
             .map(|pulled| pulled.cuts)
             .sum();
         ensure!(cuts == 0, "{cuts} bodies were cut");
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -73,7 +73,7 @@ fn the_mirror_waits_for_a_registry_with_a_late_first_byte() {
         let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         let pulled = client.blob(image, image.largest()?).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -88,7 +88,7 @@ fn a_slow_tag_lookup_is_sent_upstream_once() {
         );
         let image = &upstream.images.tiny;
         cluster.pull_everywhere(image).await?;
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -106,7 +106,7 @@ fn a_pull_survives_a_registry_slower_than_the_client_timeout() {
         for pulled in cluster.pull_everywhere(image).await? {
             ensure!(pulled.cuts == 0, "{pulled:?}");
         }
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -173,9 +173,9 @@ fn a_mirror_waiting_for_its_seed_does_not_also_read_a_slow_registry() {
                 "wrong bytes"
             );
         }
-        let requests = upstream.ledger().of_blob(&blob.digest);
+        let requests = upstream.request_log().of_blob(&blob.digest);
         let sent: u64 = requests.iter().map(|request| request.bytes).sum();
-        ensure!(sent == blob.size, "{}", upstream.ledger().describe());
+        ensure!(sent == blob.size, "{}", upstream.request_log().describe());
         Ok(())
     });
 }
@@ -221,7 +221,7 @@ mod timed {
             }
             ensure!(length == blob.size, "{length} bytes of {}", blob.size);
             ensure!(whole.finalize()[..] == *blob.digest.hash(), "wrong bytes");
-            upstream.read_once(image)
+            upstream.check_read_once(image)
         });
     }
 
@@ -255,7 +255,7 @@ mod timed {
                 "the last bytes are wrong"
             );
             client.pull(image).await?;
-            upstream.read_once(image)
+            upstream.check_read_once(image)
         });
     }
 
@@ -278,7 +278,7 @@ mod timed {
                 took < SMALL_BLOB_LIMIT * blobs,
                 "{blobs} blobs took {took:?}"
             );
-            upstream.read_once(image)
+            upstream.check_read_once(image)
         });
     }
 }

@@ -7,10 +7,10 @@ use anyhow::{Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, add_scheduler, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::interrupted_pull::{pull_while, under_way};
+use darner_e2e::interrupted_pull::{pull_while, wait_for_partial_pull};
 use darner_e2e::members;
 use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{place, raw, scene, wait};
+use darner_e2e::{machine, raw, scene, wait};
 use darner_service::gossip::members::KEEPERS;
 use futures_util::future::try_join_all;
 
@@ -125,19 +125,19 @@ mod timed {
             let image = &upstream.images.middle;
             let clients = members::clients(&mirrors)?;
             pull_while(&clients, image, async {
-                under_way(&upstream, image).await?;
+                wait_for_partial_pull(&upstream, image).await?;
                 scheduler.kill()?;
                 second.kill()
             })
             .await?;
-            let ratio = upstream.ledger().ratio(image);
-            ensure!(ratio <= 1.05, "{ratio}:\n{}", upstream.ledger().describe());
+            let ratio = upstream.request_log().ratio(image);
+            ensure!(ratio <= 1.05, "{ratio}:\n{}", upstream.request_log().describe());
             // A pull that begins without any scheduler.
             upstream.throttle(None);
             wait_for_sessions(&all, SESSIONS).await?;
             let image = &upstream.images.multi;
             members::pull_everywhere(&mirrors, image).await?;
-            upstream.read_once(image)?;
+            upstream.check_read_once(image)?;
             let restarted = Instant::now();
             scheduler.restart().await?;
             wait_for_sessions(&[&scheduler], MIRRORS as f64).await?;
@@ -147,7 +147,7 @@ mod timed {
             second.restart().await?;
             wait_for_sessions(&[&second], MIRRORS as f64).await?;
             members::pull_everywhere(&mirrors, &upstream.images.tiny).await?;
-            upstream.read_once(&upstream.images.tiny)?;
+            upstream.check_read_once(&upstream.images.tiny)?;
             drop(manager);
             Ok(())
         });
@@ -155,7 +155,7 @@ mod timed {
 
     #[test]
     fn members_that_have_nothing_to_do_cost_little() {
-        let (count, time) = match place::setting("DARNER_MEMBERS") {
+        let (count, time) = match machine::setting("DARNER_MEMBERS") {
             Some(count) => (count.parse().expect("a number"), Duration::from_secs(40)),
             None => (IDLE_MEMBERS, IDLE_TIME),
         };
@@ -198,16 +198,16 @@ mod timed {
             let members = members::start(scene, &upstream, 6).await?;
             let image = upstream.images.big.clone();
             members::pull_everywhere(&members, &image).await?;
-            upstream.read_once(&image)?;
+            upstream.check_read_once(&image)?;
             upstream.off();
-            let sent = upstream.ledger().blob_bytes(&image);
+            let sent = upstream.request_log().blob_bytes(&image);
             let seventh = members::join(scene, &upstream, "member-7", Some(&members[3])).await?;
             let all: Vec<_> = members.iter().chain([&seventh]).collect();
             members::settled(&all).await?;
             let client = TestClient::new(&seventh, NAME)?;
             client.pull(&image).await?;
             client.pull_by_digest(&image).await?;
-            ensure!(upstream.ledger().blob_bytes(&image) == sent);
+            ensure!(upstream.request_log().blob_bytes(&image) == sent);
             Ok(())
         });
     }

@@ -43,12 +43,12 @@ fn a_member_that_lies_about_its_content_blocks_no_pull() {
         // Dropping this ends the sessions.
         let mut sessions = JoinSet::new();
         for member in &members {
-            let session = liar.attend(&Port::of(member, "scheduler")?).await?;
+            let session = liar.open_session(&Port::of(member, "scheduler")?).await?;
             let all = NodeMessage::Inventory {
                 keys: keys.clone(),
                 listed: true,
             };
-            session.say(all).await?;
+            session.send(all).await?;
             sessions.spawn(session.ignore());
         }
         let started = Instant::now();
@@ -58,8 +58,8 @@ fn a_member_that_lies_about_its_content_blocks_no_pull() {
             "took {:?}",
             started.elapsed()
         );
-        let ratio = upstream.ledger().ratio(&image);
-        ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.ledger().describe());
+        let ratio = upstream.request_log().ratio(&image);
+        ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.request_log().describe());
         // The liar still claims the blobs, beside their real holders.
         upstream.off();
         let late = members::join(scene, &upstream, "member-4", Some(&members[0])).await?;
@@ -91,7 +91,7 @@ fn packet(from: &Member, updates: &[(&Member, wire::GossipState)]) -> Result<Byt
 async fn send(guest: &TestMember, to: &Darner, packet: Bytes) -> Result<u16> {
     let request = Request::post(gossip::PATH).header(header::HOST, "member");
     let port = Port::of(to, "pieces")?;
-    Ok(guest.ask(&port, request.body(packet)?).await?.0)
+    Ok(guest.send_request(&port, request.body(packet)?).await?.0)
 }
 
 async fn metric_value(member: &Darner, metric: &str) -> Result<f64> {
@@ -166,8 +166,8 @@ fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
             "took {:?}",
             started.elapsed()
         );
-        let ratio = upstream.ledger().ratio(image);
-        ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.ledger().describe());
+        let ratio = upstream.request_log().ratio(image);
+        ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.request_log().describe());
         // The unreachable member is soon removed, and the rest stay.
         members::settled(&members.iter().collect::<Vec<_>>()).await
     });
@@ -176,7 +176,7 @@ fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
 async fn fetch_members(guest: &TestMember, member: &Darner) -> Result<Vec<Member>> {
     let request = Request::get(gossip::PATH).header(header::HOST, "member");
     let port = Port::of(member, "pieces")?;
-    let (_, body) = guest.ask(&port, request.body(Bytes::new())?).await?;
+    let (_, body) = guest.send_request(&port, request.body(Bytes::new())?).await?;
     Ok(gossip::members(wire::GossipMembers::decode(body)?)?)
 }
 
@@ -194,14 +194,14 @@ async fn flood(guest: &TestMember, members: &[Darner], seed: usize) -> Result<()
     while Instant::now() < until {
         let member = &members[seed % members.len()];
         // The session is eventually closed, and reconnects.
-        let session = guest.attend(&Port::of(member, "scheduler")?).await;
+        let session = guest.open_session(&Port::of(member, "scheduler")?).await;
         if let Ok(session) = session {
             for _ in 0..2000 {
                 number += FLOOD_CONNECTIONS as u64;
                 let key = Digest::sha256(&number.to_be_bytes());
                 let request = number;
                 if session
-                    .say(NodeMessage::Find { request, key })
+                    .send(NodeMessage::Find { request, key })
                     .await
                     .is_err()
                 {
@@ -246,7 +246,7 @@ fn a_member_that_fakes_registry_responses_blocks_no_pull() {
             let path = format!("{PATH_PREFIX}/resolve");
             let request = Request::post(path).header(header::HOST, "member");
             let port = Port::of(member, "pieces")?;
-            let (status, _) = liar.ask(&port, request.body(resolve.clone())?).await?;
+            let (status, _) = liar.send_request(&port, request.body(resolve.clone())?).await?;
             ensure!(status == 200, "{status}");
         }
         members::pull_everywhere(&members, image).await
@@ -280,8 +280,8 @@ mod timed {
             };
             tokio::try_join!(floods, pulls)?;
             drop(guests);
-            let ratio = upstream.ledger().ratio(image);
-            ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.ledger().describe());
+            let ratio = upstream.request_log().ratio(image);
+            ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.request_log().describe());
             let mut refused = 0.0;
             for (member, before) in members.iter().zip(before) {
                 refused += metric_value(member, "darner_gossip_refused_packets").await?;

@@ -38,7 +38,7 @@ fn pull_with_lying_peer(name: &str, lie: PeerFault, failure_kind: Option<&str>) 
             started.elapsed()
         );
         ensure!(
-            liar.asked() > 0,
+            liar.request_count() > 0,
             "the liar got no request, so this test proves nothing"
         );
         let metrics = cluster.mirrors[1].metrics().await?;
@@ -48,7 +48,7 @@ fn pull_with_lying_peer(name: &str, lie: PeerFault, failure_kind: Option<&str>) 
             ensure!(failures > 0.0, "no {kind} counted:\n{}", metrics.text);
         }
         // The lie causes no extra upstream read.
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         Ok(())
     });
 }

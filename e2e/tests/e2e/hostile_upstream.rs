@@ -128,13 +128,13 @@ fn truncated_bodies_are_resumed() {
         );
         let pulled = client.pull(image).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
-        let ledger = upstream.ledger();
-        let reread_bytes = ledger.blob_bytes(image).saturating_sub(image.bytes());
+        let request_log = upstream.request_log();
+        let reread_bytes = request_log.blob_bytes(image).saturating_sub(image.bytes());
         // Bytes that hyper had buffered but not delivered may be read twice.
         ensure!(
             reread_bytes <= 1 << 20,
             "{reread_bytes} bytes came twice:\n{}",
-            ledger.describe()
+            request_log.describe()
         );
         Ok(())
     });
@@ -216,12 +216,12 @@ fn an_upstream_without_ranges_is_read_in_one_stream() {
         ensure!(pulled.cuts == 0, "{pulled:?}");
         let blob = image.largest()?;
         let whole: Vec<_> = upstream
-            .ledger()
+            .request_log()
             .of_blob(&blob.digest)
             .into_iter()
             .filter(|request| request.bytes == blob.size)
             .collect();
-        ensure!(whole.len() == 1, "{}", upstream.ledger().describe());
+        ensure!(whole.len() == 1, "{}", upstream.request_log().describe());
         Ok(())
     });
 }
@@ -248,7 +248,7 @@ fn redirects_to_another_host_are_followed() {
         upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Redirect));
         let pulled = client.pull(image).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
-        let requests = upstream.ledger().requests();
+        let requests = upstream.request_log().requests();
         let redirected: u64 = requests
             .iter()
             .filter(|request| request.redirected)
@@ -257,7 +257,7 @@ fn redirects_to_another_host_are_followed() {
         ensure!(
             redirected == image.bytes(),
             "{}",
-            upstream.ledger().describe()
+            upstream.request_log().describe()
         );
         Ok(())
     });

@@ -9,13 +9,13 @@ use darner_e2e::cluster::{
 };
 use darner_e2e::darner::{Darner, command, field, messages};
 use darner_e2e::interrupted_pull;
-use darner_e2e::place;
+use darner_e2e::machine;
 use darner_e2e::process::run_quietly;
 use darner_e2e::scene;
 use darner_e2e::skopeo::Skopeo;
 use darner_e2e::test_member::{
-    Port, TestMember, call_as_stranger, is_open_in_plain_text, is_open_to_strangers,
-    register_as_stranger,
+    Port, TestMember, call_without_certificate, is_open_in_plain_text, is_open_without_certificate,
+    register_without_certificate,
 };
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
@@ -82,20 +82,20 @@ fn every_port_requires_a_certificate_and_roles_are_enforced() {
         let cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         let manager = Port::of(&cluster.manager, "manager")?;
         for port in ports(&cluster)? {
-            let open = is_open_to_strangers(&port).await?;
+            let open = is_open_without_certificate(&port).await?;
             // Only the manager's port accepts a connection without a certificate, and only for joining.
             ensure!(open == (port.address == manager.address), "{}", port.name);
             ensure!(!is_open_in_plain_text(&port).await?, "{}", port.name);
         }
-        let refused = register_as_stranger(&manager).await.err();
+        let refused = register_without_certificate(&manager).await.err();
         let code = refused.map(|status| status.code());
         ensure!(code == Some(Code::Unauthenticated), "{code:?}");
 
         let mirror = TestMember::join(scene, &cluster.manager, Role::Mirror, "guest").await?;
         let scheduler = TestMember::join(scene, &cluster.manager, Role::Scheduler, "other").await?;
         for port in ports(&cluster)? {
-            ensure!(mirror.is_welcome(&port).await, "{}", port.name);
-            let admitted = scheduler.is_welcome(&port).await;
+            ensure!(mirror.is_accepted_by(&port).await, "{}", port.name);
+            let admitted = scheduler.is_accepted_by(&port).await;
             ensure!(
                 admitted == (port.address == manager.address),
                 "a scheduler at {}",
@@ -129,7 +129,7 @@ fn calls() -> Result<Vec<String>> {
         "catalog.proto",
         "swarms.proto",
     ];
-    let descriptors = protox::compile(files, [place::workspace().join("proto/wire")])?;
+    let descriptors = protox::compile(files, [machine::workspace().join("proto/wire")])?;
     let services = descriptors.file.iter().flat_map(|file| {
         let package = file.package();
         file.service.iter().map(move |service| (package, service))
@@ -156,7 +156,7 @@ fn calls_without_a_certificate_are_refused() {
             "{calls:?}"
         );
         for call in &calls {
-            let refused = call_as_stranger(&manager, call).await.err();
+            let refused = call_without_certificate(&manager, call).await.err();
             let code = refused.map(|status| status.code());
             let manager_services = [".Manager/", ".Authority/", ".Catalog/"];
             let is_manager_call = manager_services
@@ -176,7 +176,7 @@ fn calls_without_a_certificate_are_refused() {
             .filter(|port| port.address != manager.address)
         {
             for call in &calls {
-                let refused = call_as_stranger(port, call).await.err();
+                let refused = call_without_certificate(port, call).await.err();
                 let code = refused.map(|status| status.code());
                 // The connection is closed without a more specific status.
                 let is_closed = matches!(
@@ -226,7 +226,7 @@ fn a_real_client_pulls_through_a_cluster_with_certificates() {
             let skopeo = Skopeo::new(scene, &format!("skopeo-{}", mirror.name()), NAME, &address)?;
             skopeo.copy(image, &image.reference(NAME)).await?;
         }
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         for process in processes(&cluster) {
             let metrics = process.metrics().await?;
             let insecure = metrics.require("darner_identity_insecure")?;
@@ -263,8 +263,8 @@ fn a_revocation_reaches_every_process_within_a_minute() {
         }
         let (manager, others) = ports.split_last().context("no ports")?;
         for port in others {
-            ensure!(!guest.is_welcome(port).await, "{}", port.name);
-            ensure!(other.is_welcome(port).await, "{}", port.name);
+            ensure!(!guest.is_accepted_by(port).await, "{}", port.name);
+            ensure!(other.is_accepted_by(port).await, "{}", port.name);
         }
         // The manager accepts guests so that they can join, and refuses their other calls.
         let refused = guest.register(manager, Role::Mirror, "guest").await.err();
@@ -299,10 +299,10 @@ fn a_revoked_node_rejoins_with_a_new_token() {
         wait::until_true("the node to register again", || registered() > before).await?;
         let took = renewed.elapsed();
         ensure!(took < Duration::from_secs(10), "{took:?}");
-        cluster.attended().await?;
+        cluster.wait_for_nodes().await?;
         let image = &upstream.images.middle;
         cluster.pull_everywhere(image).await?;
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -321,10 +321,10 @@ fn members_join_a_manager_that_has_lost_everything() {
             let what = format!("a new certificate for {}", process.name());
             wait::until_true(&what, || has_logged(process, "certificate renewed")).await?;
         }
-        cluster.attended().await?;
+        cluster.wait_for_nodes().await?;
         let image = &upstream.images.middle;
         cluster.pull_everywhere(image).await?;
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -363,7 +363,7 @@ fn rotating_the_authority_fails_no_pull() {
         let image = &upstream.images.big;
         let clients = cluster.clients()?;
         let rotate = async {
-            interrupted_pull::under_way(&upstream, image).await?;
+            interrupted_pull::wait_for_partial_pull(&upstream, image).await?;
             cluster.manager.manage(&["rotate-authority"])?;
             for process in processes(&cluster) {
                 wait::until_true("the new authority to be trusted", || trusts(process, 2)).await?;
@@ -375,7 +375,7 @@ fn rotating_the_authority_fails_no_pull() {
         let late = join_mirror(scene, &upstream, &cluster.manager, "late").await?;
         upstream.throttle(None);
         TestClient::new(&late, NAME)?.pull(image).await?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         let from_upstream = late.metrics().await?;
         let from_upstream = from_upstream.sum("darner_fetched_bytes_total", "source=\"upstream\"");
         ensure!(from_upstream == 0.0, "{from_upstream} bytes from upstream");

@@ -5,7 +5,7 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::image::TestImage;
-use darner_e2e::operator::{self, ask, told};
+use darner_e2e::operator::{self, run_darner, run_json};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
@@ -21,7 +21,7 @@ async fn until_listed(
     let what = format!("{} on {nodes} nodes, whole on {complete}", image.repository);
     let name = format!("{NAME}/{}:{}", image.repository, image.tag);
     let found = wait::until(&what, async || {
-        let images = told(scene, &["images", &name]).ok()?;
+        let images = run_json(scene, &["images", &name]).ok()?;
         let images = images.as_array()?.clone();
         let mut candidates = images.into_iter();
         candidates.find(|entry| entry["nodes"] == nodes && entry["complete_nodes"] == complete)
@@ -44,14 +44,14 @@ async fn check_lookup_by_index(
     client.blob(image, image.own_config()?).await?;
     let name = format!("{NAME}/{}:any@{index}", image.repository);
     wait::until("the node to be found by the image's index", async || {
-        let nodes = told(scene, &["images", "nodes", &index]).ok()?;
+        let nodes = run_json(scene, &["images", "nodes", &index]).ok()?;
         let mut nodes = nodes.as_array()?.iter();
         nodes.any(|entry| entry["node"] == "mirror-2").then_some(())
     })
     .await?;
-    let details = told(scene, &["images", "show", &index])?;
+    let details = run_json(scene, &["images", "show", &index])?;
     ensure!(details["digest"] == manifest.to_string(), "{details}");
-    let images = told(scene, &["images", &name])?;
+    let images = run_json(scene, &["images", &name])?;
     ensure!(images[0]["digest"] == manifest.to_string(), "{images}");
     Ok(())
 }
@@ -63,7 +63,7 @@ fn the_command_and_api_list_which_nodes_hold_which_images() {
         let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         operator::set_up(scene, &cluster.manager)?;
         let image = &upstream.images.middle;
-        let initial = told(scene, &["images"])?;
+        let initial = run_json(scene, &["images"])?;
         ensure!(initial.as_array().is_some_and(Vec::is_empty), "{initial}");
 
         TestClient::new(&cluster.mirrors[0], NAME)?
@@ -84,7 +84,7 @@ fn the_command_and_api_list_which_nodes_hold_which_images() {
         let found = until_listed(scene, image, 3, 2).await?;
         let digest = found["digest"].as_str().context("no digest")?;
         let shares = wait::until("the single layer to be reported", async || {
-            let nodes = told(scene, &["images", "nodes", digest]).ok()?;
+            let nodes = run_json(scene, &["images", "nodes", digest]).ok()?;
             let nodes = nodes.as_array()?.clone();
             let partial = nodes.iter().find(|node| node["complete"] == false)?;
             let held = partial["blobs"]
@@ -95,12 +95,12 @@ fn the_command_and_api_list_which_nodes_hold_which_images() {
         });
         let share = shares.await?;
         ensure!(share["held_bytes"] == image.largest()?.size, "{share}");
-        let details = told(scene, &["images", "show", digest])?;
+        let details = run_json(scene, &["images", "show", digest])?;
         ensure!(
             details["blobs"].as_array().map(Vec::len) == Some(image.blobs.len()),
             "{details}"
         );
-        let table = ask(scene, &["images", "--node", "mirror-2"], "")?;
+        let table = run_darner(scene, &["images", "--node", "mirror-2"], "")?;
         let table = String::from_utf8(table.stdout)?;
         ensure!(
             table.contains(digest) && table.starts_with("IMAGE"),
@@ -140,7 +140,7 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
         let found = until_listed(scene, image, 3, 3).await?;
         until_listed(scene, other, 3, 3).await?;
         let digest = found["digest"].as_str().context("no digest")?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
 
         cluster.seeds[0].stop().await?;
         until_listed(scene, image, 2, 2).await?;
@@ -149,7 +149,7 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
             let held = held(scene, node, image);
             ensure!(held == all, "{} holds {held} of {all}", node.name());
         }
-        let removed = told(scene, &["images", "rm", digest, "--wait"])?;
+        let removed = run_json(scene, &["images", "rm", digest, "--wait"])?;
         ensure!(removed["done"] == 2 && removed["nodes"] == 2, "{removed}");
         for node in &cluster.mirrors {
             ensure!(held(scene, node, image) == 0, "{} holds some", node.name());
@@ -157,7 +157,7 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
         // The seed applies the removal that it missed.
         cluster.seeds[0].restart().await?;
         let done = wait::until("the seed to remove it, too", async || {
-            let all = told(scene, &["images", "removals"]).ok()?;
+            let all = run_json(scene, &["images", "removals"]).ok()?;
             let removal = all
                 .as_array()?
                 .iter()
@@ -167,18 +167,18 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
         });
         done.await?;
         wait::until("no node to hold the image", async || {
-            let images = told(scene, &["images", "--digest", digest]).ok()?;
+            let images = run_json(scene, &["images", "--digest", digest]).ok()?;
             images.as_array()?.is_empty().then_some(())
         })
         .await?;
         until_listed(scene, other, 3, 3).await?;
-        let again = ask(scene, &["images", "rm", digest], "")?;
+        let again = run_darner(scene, &["images", "rm", digest], "")?;
         ensure!(again.status.code() == Some(1), "{again:?}");
 
         // The next pulls read the image from upstream again, once in total.
-        let before = upstream.ledger().blob_bytes(image);
+        let before = upstream.request_log().blob_bytes(image);
         cluster.pull_everywhere(image).await?;
-        let read = upstream.ledger().blob_bytes(image) - before;
+        let read = upstream.request_log().blob_bytes(image) - before;
         ensure!(
             read == image.bytes(),
             "{read} of {} bytes were read again",
@@ -188,13 +188,13 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
 
         // Remove a single layer: the next pull reads only that layer again.
         let layer = image.blobs.last().context("no layer")?;
-        let removed = told(scene, &["tasks", "rm", &layer.digest.to_string(), "--wait"])?;
+        let removed = run_json(scene, &["tasks", "rm", &layer.digest.to_string(), "--wait"])?;
         ensure!(removed["done"] == 3, "{removed}");
         for node in cluster.mirrors.iter().chain(&cluster.seeds) {
             ensure!(held(scene, node, image) == all - 1, "{}", node.name());
         }
         cluster.pull_everywhere(image).await?;
-        let again = upstream.ledger().blob_bytes(image) - before - read;
+        let again = upstream.request_log().blob_bytes(image) - before - read;
         ensure!(again == layer.size, "{again} bytes were read again");
         Ok(())
     });

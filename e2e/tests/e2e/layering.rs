@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::place;
+use darner_e2e::machine;
 
 /// What each member may use of the others, other than for its own tests.
 const CRATES: [(&str, &[&str]); 9] = [
@@ -153,7 +153,7 @@ const IMPURE: [&str; 6] = [
 
 #[test]
 fn crates_depend_only_downwards() -> Result<()> {
-    let root: toml::Table = read(&place::workspace().join("Cargo.toml"))?.parse()?;
+    let root: toml::Table = read(&machine::workspace().join("Cargo.toml"))?.parse()?;
     let members = root["workspace"]["members"].as_array().context("members")?;
     let members: BTreeSet<_> = members
         .iter()
@@ -162,7 +162,7 @@ fn crates_depend_only_downwards() -> Result<()> {
     let ruled: BTreeSet<_> = CRATES.iter().map(|(name, _)| *name).collect();
     ensure!(members == ruled, "members {members:?}, rules for {ruled:?}");
     for (member, allowed) in CRATES {
-        let manifest = place::workspace().join(member).join("Cargo.toml");
+        let manifest = machine::workspace().join(member).join("Cargo.toml");
         let manifest: toml::Table = read(&manifest)?.parse()?;
         for table in ["dependencies", "build-dependencies"] {
             let Some(table) = manifest.get(table).and_then(toml::Value::as_table) else {
@@ -247,7 +247,7 @@ fn every_outside_library_has_its_owner() -> Result<()> {
             let owned = owners.iter().any(|owner| path.starts_with(owner));
             ensure!(owned, "{path} uses {library}, which belongs to {owners:?}");
         }
-        ensure!(used, "nobody uses {library}: its rule is out of date");
+        ensure!(used, "no file uses {library}: its rule is out of date");
     }
     Ok(())
 }
@@ -309,7 +309,7 @@ fn sources(members: &[&str]) -> Result<Vec<(PathBuf, String)>> {
 }
 
 fn walk(directory: &Path, found: &mut Vec<(PathBuf, String)>) -> Result<()> {
-    let here = place::workspace().join(directory);
+    let here = machine::workspace().join(directory);
     for entry in fs::read_dir(&here).with_context(|| here.display().to_string())? {
         let entry = entry?;
         let path = directory.join(entry.file_name());

@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{TestCluster, attended, join_with, mirror_settings, seeds};
+use darner_e2e::cluster::{TestCluster, wait_for_nodes, join_with, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::operator::told;
-use darner_e2e::preheating::{name, operated, sum};
+use darner_e2e::operator::run_json;
+use darner_e2e::preheating::{name, log_in_and_wait_for_nodes, sum};
 use darner_e2e::scene;
 use darner_e2e::upstream::{NAME, TestUpstream};
 use futures_util::future::try_join_all;
@@ -29,7 +29,7 @@ fn pulls_succeed_from_a_rate_limited_seed() {
             let role = if name == "seed" { "seed" } else { "mirror" };
             started.push(join_with(scene, &cluster.manager, settings, (role, name)).await?);
         }
-        attended(&cluster.scheduler, nodes.len()).await?;
+        wait_for_nodes(&cluster.scheduler, nodes.len()).await?;
         let clients = started[1..]
             .iter()
             .map(|mirror| TestClient::new(mirror, NAME));
@@ -39,7 +39,7 @@ fn pulls_succeed_from_a_rate_limited_seed() {
         for pulled in try_join_all(pulls).await? {
             ensure!(pulled.cuts == 0, "{pulled:?}");
         }
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -48,14 +48,14 @@ fn a_preheat_obeys_the_rate_limit() {
     scene::run("limits_preheat", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(0)).await?;
-        let cluster = operated(scene, cluster).await?;
+        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         let mut nodes: Vec<Darner> = Vec::new();
         for name in ["one", "two"] {
             let settings =
                 mirror_settings(scene, &upstream, name)?.set("limits.download", "100 KB");
             nodes.push(join_with(scene, &cluster.manager, settings, ("mirror", name)).await?);
         }
-        attended(&cluster.scheduler, nodes.len()).await?;
+        wait_for_nodes(&cluster.scheduler, nodes.len()).await?;
         let image = &upstream.images.multi;
         let arguments = [
             "preheat",
@@ -64,7 +64,7 @@ fn a_preheat_obeys_the_rate_limit() {
             "linux/amd64",
             "--wait",
         ];
-        let job = told(scene, &arguments)?;
+        let job = run_json(scene, &arguments)?;
         ensure!(job["phase"] == "done", "{job}");
         let platform_bytes: u64 = image.own_blobs()?.iter().map(|blob| blob.size).sum();
         ensure!(sum(&job, "bytes") == 2 * platform_bytes, "{job}");

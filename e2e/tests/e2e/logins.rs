@@ -12,7 +12,7 @@ use darner_e2e::image::TestImage;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::skopeo::Skopeo;
 use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{darner, place, process, raw};
+use darner_e2e::{darner, machine, process, raw};
 use tempfile::TempDir;
 
 const PASSWORD: &str = "canary-password-of-a-caller";
@@ -47,7 +47,7 @@ fn with_logins(settings: TestSettings) -> TestSettings {
 
 fn check_no_secret_leaked(scene: &Scene, up: &Darner) -> Result<()> {
     check_no_secret_logged(up)?;
-    scene.holds_none_of("data-up", &SECRETS)
+    scene.check_no_secrets_in("data-up", &SECRETS)
 }
 
 fn check_no_secret_logged(process: &Darner) -> Result<()> {
@@ -85,7 +85,7 @@ async fn check_skopeo_login(scene: &Scene, auth: TestUpstreamAuth) -> Result<()>
     for scope in [format!("{mirror}/{NAME}"), mirror.clone()] {
         let alice = with_account(scene, &alice, &scope, ACCOUNT)?;
         alice.copy(&image, &reference).await?;
-        let (bytes, image_bytes) = (upstream.ledger().blob_bytes(&image), image.bytes());
+        let (bytes, image_bytes) = (upstream.request_log().blob_bytes(&image), image.bytes());
         ensure!(
             bytes == image_bytes,
             "upstream sent {bytes} for {image_bytes} bytes"
@@ -155,7 +155,7 @@ impl Podman {
             self.mirror
         );
         std::fs::write(&registries, text)?;
-        let mut command = Command::new(place::required_tool("podman")?);
+        let mut command = Command::new(machine::required_tool("podman")?);
         command.arg("--root").arg(directory.join("root"));
         command.arg("--runroot").arg(self.run.path());
         command.args(["--storage-driver", "vfs"]).args(arguments);
@@ -179,7 +179,7 @@ impl Podman {
             .run(&["pull", "--quiet", &image.reference(NAME)])
             .await?;
         ensure!(pulled.status.success(), "{pulled:?}");
-        let (bytes, image_bytes) = (upstream.ledger().blob_bytes(image), image.bytes());
+        let (bytes, image_bytes) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(
             bytes == image_bytes,
             "upstream sent {bytes} for {image_bytes} bytes"
@@ -238,7 +238,7 @@ fn podman_on_two_nodes_gets_a_private_image_from_a_seed_that_checked_the_token()
             check_no_secret_logged(process)?;
         }
         for name in ["mirror-1", "mirror-2", "seed-1"] {
-            scene.holds_none_of(format!("data-{name}"), &SECRETS)?;
+            scene.check_no_secrets_in(format!("data-{name}"), &SECRETS)?;
         }
         Ok(())
     });
@@ -283,7 +283,7 @@ fn public_images_need_no_account() {
         std::fs::write(root.join("etc/docker/daemon.json"), mirrors)?;
         let dockerd = Dockerd::start(scene, &root).await?;
         dockerd.pull(&image.repository, &image.tag).await?;
-        let (bytes, image_bytes) = (upstream.ledger().blob_bytes(image), image.bytes());
+        let (bytes, image_bytes) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(
             bytes == image_bytes,
             "upstream sent {bytes} for {image_bytes} bytes"

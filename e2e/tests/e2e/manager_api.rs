@@ -11,9 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, join_mirror, seeds};
 use darner_e2e::darner::{self, Darner, TestSettings};
-use darner_e2e::operator::{PASSWORD, ask, set_up, setup_link, start, told};
+use darner_e2e::operator::{PASSWORD, run_darner, set_up, setup_link, start, run_json};
 use darner_e2e::postgres::Postgres;
-use darner_e2e::preheating::{SLOW, name, operated};
+use darner_e2e::preheating::{SLOW, name, log_in_and_wait_for_nodes};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
@@ -31,9 +31,9 @@ fn code(output: &Output) -> Option<i32> {
 }
 
 fn token(scene: &Scene) -> Result<String> {
-    let kept: serde_json::Value =
+    let login: serde_json::Value =
         serde_json::from_slice(&std::fs::read(scene.path("login.json"))?)?;
-    Ok(kept["token"].as_str().context("no token")?.to_owned())
+    Ok(login["token"].as_str().context("no token")?.to_owned())
 }
 
 /// Lists the nodes: the response's status, and their names.
@@ -45,8 +45,8 @@ async fn nodes(manager: &Darner, token: &str) -> Result<(u16, Vec<String>)> {
         .send()
         .await?;
     let status = answer.status().as_u16();
-    let told: serde_json::Value = serde_json::from_slice(&answer.bytes().await?)?;
-    let items = told["items"].as_array().into_iter().flatten();
+    let parsed: serde_json::Value = serde_json::from_slice(&answer.bytes().await?)?;
+    let items = parsed["items"].as_array().into_iter().flatten();
     let names = items.filter_map(|item| Some(item["id"].as_str()?.to_owned()));
     Ok((status, names.collect()))
 }
@@ -55,8 +55,8 @@ async fn nodes(manager: &Darner, token: &str) -> Result<(u16, Vec<String>)> {
 async fn degraded(manager: &Darner) -> Result<Option<String>> {
     let (status, body) = manager.admin("/readyz").await?;
     ensure!(status == 200, "not ready: {body}");
-    let told: serde_json::Value = serde_json::from_str(&body)?;
-    Ok(told["degraded"]["database"].as_str().map(str::to_owned))
+    let parsed: serde_json::Value = serde_json::from_str(&body)?;
+    Ok(parsed["degraded"]["database"].as_str().map(str::to_owned))
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn the_first_administrator_logs_in_and_the_commands_answer() {
     scene::run("manager_login", async |scene| {
         let mut manager =
             Darner::start(scene, "manager", "manager", &settings(scene, "manager")).await?;
-        let early = ask(scene, &["nodes"], "")?;
+        let early = run_darner(scene, &["nodes"], "")?;
         ensure!(code(&early) == Some(5), "not logged in: {early:?}");
         set_up(scene, &manager)?;
         let mode = std::fs::metadata(scene.path("login.json"))?
@@ -72,35 +72,35 @@ fn the_first_administrator_logs_in_and_the_commands_answer() {
             .mode();
         ensure!(mode & 0o777 == 0o600, "{mode:o}");
         let link = setup_link(&manager)?;
-        let again = ask(
+        let again = run_darner(
             scene,
             &["login", "--user", "eve", "--setup", &link],
             PASSWORD,
         )?;
         ensure!(code(&again) == Some(5), "the link works twice: {again:?}");
 
-        let status = ask(scene, &["status", "-o", "json"], "")?;
+        let status = run_darner(scene, &["status", "-o", "json"], "")?;
         ensure!(code(&status) == Some(3), "no scheduler: {status:?}");
-        let told: serde_json::Value = serde_json::from_slice(&status.stdout)?;
-        ensure!(told["healthy"] == false && told["mirrors"] == 0, "{told}");
-        let users = ask(
+        let parsed: serde_json::Value = serde_json::from_slice(&status.stdout)?;
+        ensure!(parsed["healthy"] == false && parsed["mirrors"] == 0, "{parsed}");
+        let users = run_darner(
             scene,
             &["user", "create", "bob", "--role", "operator"],
             PASSWORD,
         )?;
         ensure!(users.status.success(), "{users:?}");
-        let role = ask(scene, &["user", "role", "bob", "viewer"], "")?;
+        let role = run_darner(scene, &["user", "role", "bob", "viewer"], "")?;
         ensure!(role.status.success(), "{role:?}");
-        let users = ask(scene, &["user", "list"], "")?;
+        let users = run_darner(scene, &["user", "list"], "")?;
         let expected = "NAME  ROLE\nann   admin\nbob   viewer\n";
         ensure!(users.stdout == expected.as_bytes(), "{users:?}");
-        let admins = ask(scene, &["user", "list", "--role", "admin"], "")?;
+        let admins = run_darner(scene, &["user", "list", "--role", "admin"], "")?;
         ensure!(admins.stdout == b"NAME  ROLE\nann   admin\n", "{admins:?}");
-        let last = ask(scene, &["user", "remove", "ann"], "")?;
+        let last = run_darner(scene, &["user", "remove", "ann"], "")?;
         ensure!(code(&last) == Some(1), "the last administrator: {last:?}");
 
         let api = manager.url("api")?;
-        let wrong = ask(scene, &["login", &api, "--user", "bob"], "wrong password\n")?;
+        let wrong = run_darner(scene, &["login", &api, "--user", "bob"], "wrong password\n")?;
         ensure!(code(&wrong) == Some(5), "{wrong:?}");
         let log = manager.output();
         let secret = token(scene)?;
@@ -108,8 +108,8 @@ fn the_first_administrator_logs_in_and_the_commands_answer() {
             ensure!(!log.contains(secret), "a secret is in the log");
         }
         manager.stop().await?;
-        let away = ask(scene, &["nodes"], "")?;
-        ensure!(code(&away) == Some(4), "{away:?}");
+        let unreachable_output = run_darner(scene, &["nodes"], "")?;
+        ensure!(code(&unreachable_output) == Some(4), "{unreachable_output:?}");
         Ok(())
     });
 }
@@ -157,13 +157,13 @@ fn several_managers_share_a_database_and_go_on_without_it() {
         let mirror = join_mirror(scene, &upstream, &one, "node").await?;
         let client = TestClient::new(&mirror, NAME)?;
         client.pull(&upstream.images.tiny).await?;
-        // Heard by the one, known to the other, with the same accounts.
-        let knows = async |manager: &Darner| {
+        // The node registers with one manager. The other lists it, and accepts the same token.
+        let lists_node = async |manager: &Darner| {
             let (status, names) = nodes(manager, &token).await.ok()?;
             (status == 200 && names == ["node"]).then_some(())
         };
-        wait::until("the other to hear of the node", async || {
-            knows(&other).await
+        wait::until("the other manager to list the node", async || {
+            lists_node(&other).await
         })
         .await?;
 
@@ -173,20 +173,20 @@ fn several_managers_share_a_database_and_go_on_without_it() {
             (status == 503).then_some(())
         };
         wait::until("503 without the database", unavailable).await?;
-        let worse = async || degraded(&one).await.ok().flatten();
-        wait::until("degraded health", worse).await?;
+        let is_degraded = async || degraded(&one).await.ok().flatten();
+        wait::until("degraded health", is_degraded).await?;
         client.pull(&upstream.images.middle).await?;
         postgres.resume().await?;
-        let better = async || degraded(&one).await.ok()?.is_none().then_some(());
-        wait::until("good health", better).await?;
-        wait::until("the same answer", async || knows(&other).await).await?;
+        let is_healthy = async || degraded(&one).await.ok()?.is_none().then_some(());
+        wait::until("good health", is_healthy).await?;
+        wait::until("the same answer", async || lists_node(&other).await).await?;
 
         one.kill()?;
-        let forgets = async || {
+        let lists_no_node = async || {
             let (status, names) = nodes(&other, &token).await.ok()?;
             (status == 200 && names.is_empty()).then_some(())
         };
-        wait::until("who only the dead one heard to be dropped", forgets).await?;
+        wait::until("the nodes of the killed manager to be dropped", lists_no_node).await?;
         Ok(())
     });
 }
@@ -226,15 +226,15 @@ fn a_manager_starts_on_a_full_disk_and_recovers_once_there_is_space() {
             while file.write_all(&vec![0; size]).is_ok() {}
         }
         manager.restart().await?;
-        let worse = async || degraded(&manager).await.ok().flatten();
-        wait::until("degraded health", worse).await?;
-        // It answers, and cannot take anything new.
+        let is_degraded = async || degraded(&manager).await.ok().flatten();
+        wait::until("degraded health", is_degraded).await?;
+        // The manager serves reads, although it cannot write.
         let token = token(scene)?;
         ensure!(nodes(&manager, &token).await?.0 == 200);
         drop(file);
         std::fs::remove_file(&filler)?;
-        let better = async || degraded(&manager).await.ok()?.is_none().then_some(());
-        wait::until("good health", better).await?;
+        let is_healthy = async || degraded(&manager).await.ok()?.is_none().then_some(());
+        wait::until("good health", is_healthy).await?;
         ensure!(nodes(&manager, &token).await?.0 == 200);
         manager.stop().await?;
         drop(disk);
@@ -242,13 +242,13 @@ fn a_manager_starts_on_a_full_disk_and_recovers_once_there_is_space() {
     });
 }
 
-/// The state of the cluster as `darner status` tells it, and its exit status.
+/// The state of the cluster as `darner status` reports it, and its exit status.
 fn status(scene: &Scene) -> Result<(serde_json::Value, Option<i32>)> {
-    let output = ask(scene, &["status", "-o", "json"], "")?;
-    let told: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    let output = run_darner(scene, &["status", "-o", "json"], "")?;
+    let parsed: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     // No process has left.
-    ensure!(told["gone"] == serde_json::json!([]), "{told}");
-    Ok((told, code(&output)))
+    ensure!(parsed["gone"] == serde_json::json!([]), "{parsed}");
+    Ok((parsed, code(&output)))
 }
 
 #[test]
@@ -256,21 +256,21 @@ fn status_names_a_registry_that_is_down_until_it_is_back() {
     scene::run("manager_status", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        let cluster = operated(scene, cluster).await?;
+        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         client.pull(&upstream.images.middle).await?;
         let healthy = async || {
-            let (told, code) = status(scene).ok()?;
-            (told["health"] == "ok" && code == Some(0)).then_some(())
+            let (parsed, code) = status(scene).ok()?;
+            (parsed["health"] == "ok" && code == Some(0)).then_some(())
         };
-        wait::until("the cluster to be well", healthy).await?;
+        wait::until("the cluster to be healthy", healthy).await?;
         upstream.off();
         let mut images = 0;
         let named = wait::until("the registry to be named", async || {
             images += 1;
             let _ = client.get(&format!("team/new-{images}/manifests/1")).await;
-            let (told, code) = status(scene).ok()?;
-            (told["health"] == "degraded" && code == Some(3)).then_some(told)
+            let (parsed, code) = status(scene).ok()?;
+            (parsed["health"] == "degraded" && code == Some(3)).then_some(parsed)
         });
         let problem = &named.await?["problems"][0];
         let what = problem["what"].as_str().unwrap_or_default();
@@ -281,7 +281,7 @@ fn status_names_a_registry_that_is_down_until_it_is_back() {
             client.pull(&upstream.images.big).await.ok()?;
             healthy().await
         };
-        wait::until("the cluster to be well again", again).await
+        wait::until("the cluster to be healthy again", again).await
     });
 }
 
@@ -290,33 +290,33 @@ fn the_preheat_command_waits_until_interrupted() {
     scene::run("manager_preheat", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        let _cluster = operated(scene, cluster).await?;
+        let _cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         upstream.throttle(Some(SLOW));
         let name = name(&upstream.images.big);
-        let begun = ask(scene, &["preheat", &name], "")?;
-        let id = String::from_utf8(begun.stdout)?;
+        let created = run_darner(scene, &["preheat", &name], "")?;
+        let id = String::from_utf8(created.stdout)?;
         let id = id.strip_suffix('\n').context("no line")?;
         ensure!(
             !id.is_empty() && !id.contains(char::is_whitespace),
             "{id:?}"
         );
-        let listed = ask(scene, &["job", "list", "-q"], "")?;
+        let listed = run_darner(scene, &["job", "list", "-q"], "")?;
         ensure!(listed.stdout == format!("{id}\n").as_bytes(), "{listed:?}");
 
         let waiting = start(scene, &["job", "wait", id], "")?;
-        // It says how far the job is, without a terminal too.
+        // The command prints progress even without a terminal.
         tokio::time::sleep(Duration::from_secs(2)).await;
         kill_process(Pid::from_child(&waiting), Signal::INT)?;
         let ended = waiting.wait_with_output()?;
-        let said = String::from_utf8(ended.stderr)?;
-        ensure!(ended.status.code() == Some(130), "{said}");
+        let stderr = String::from_utf8(ended.stderr)?;
+        ensure!(ended.status.code() == Some(130), "{stderr}");
         for part in ["0 of 2 done", "goes on", &format!("darner job cancel {id}")] {
-            ensure!(said.contains(part), "{part}: {said}");
+            ensure!(stderr.contains(part), "{part}: {stderr}");
         }
-        let job = told(scene, &["job", "show", id])?;
+        let job = run_json(scene, &["job", "show", id])?;
         ensure!(job["phase"] == "running", "{job}");
         upstream.throttle(None);
-        let waited = told(scene, &["job", "wait", id])?;
+        let waited = run_json(scene, &["job", "wait", id])?;
         ensure!(waited["phase"] == "done", "{waited}");
         Ok(())
     });

@@ -7,15 +7,15 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds, up_settings};
 use darner_e2e::darner::Darner;
-use darner_e2e::getting;
+use darner_e2e::file_commands;
 use darner_e2e::hostile::{MaliciousPeer, PeerFault};
 use darner_e2e::hub::{
     self, BRANCH, CLIENTS, COMMIT, DATASET, GATED, MODEL, ModelHub, PATH, TOKEN, VOCABULARY,
     WEIGHTS,
 };
 use darner_e2e::image::TestBlob;
-use darner_e2e::operator::{self, ask, told};
-use darner_e2e::preheating::{operated, sum};
+use darner_e2e::operator::{self, run_darner, run_json};
+use darner_e2e::preheating::{log_in_and_wait_for_nodes, sum};
 use darner_e2e::process::{finish, run};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::TestUpstream;
@@ -34,30 +34,30 @@ fn snapshot(scene: &Scene, node: &Darner, version: &str, repository: &str) -> Re
     Ok(python)
 }
 
-/// Runs it, and says where the files are.
-async fn complete(hub: &ModelHub, download: Command) -> Result<PathBuf> {
+/// Returns the directory with the downloaded files.
+async fn download_and_check(hub: &ModelHub, download: Command) -> Result<PathBuf> {
     let output = run(download).await?;
     let directory = String::from_utf8(output.stdout)?;
     let directory = PathBuf::from(directory.trim());
-    hub.is_in(&directory)?;
+    hub.check_downloaded_to(&directory)?;
     Ok(directory)
 }
 
 /// A node with everything in one process.
-async fn one(scene: &Scene, hub: &ModelHub) -> Result<Darner> {
+async fn start_node(scene: &Scene, hub: &ModelHub) -> Result<Darner> {
     let upstream = TestUpstream::start(scene).await?;
-    let settings = hub.known_to(up_settings(scene, &upstream)?);
+    let settings = hub.add_as_upstream(up_settings(scene, &upstream)?);
     let settings = settings.set("models.listen", "127.0.0.1:0");
     Darner::start(scene, "up", "up", &settings).await
 }
 
 /// All nodes of a cluster download the model at the same moment, with clients of both ages.
-async fn everywhere(scene: &Scene, hub: &ModelHub, cluster: &TestCluster) -> Result<()> {
+async fn download_on_all_nodes(scene: &Scene, hub: &ModelHub, cluster: &TestCluster) -> Result<()> {
     let nodes = cluster.seeds.iter().chain(&cluster.mirrors).enumerate();
     let downloads = nodes.map(async |(number, node)| {
         let download = snapshot(scene, node, CLIENTS[number % CLIENTS.len()], MODEL)?;
-        let came = complete(hub, download).await;
-        came.with_context(|| node.name().to_owned())
+        let result = download_and_check(hub, download).await;
+        result.with_context(|| node.name().to_owned())
     });
     try_join_all(downloads).await.map(drop)
 }
@@ -67,8 +67,8 @@ fn a_model_is_read_from_the_hub_once_and_served_while_the_hub_is_down() {
     scene::run("models_once", async |scene| {
         let mut hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(2).mirrors(6)).await?;
-        everywhere(scene, &hub, &cluster).await?;
-        hub.read_once()?;
+        download_on_all_nodes(scene, &hub, &cluster).await?;
+        hub.check_read_once()?;
         hub.kill();
         // Clients with an empty cache, by the branch and by the commit.
         let node = &cluster.mirrors[0];
@@ -76,7 +76,7 @@ fn a_model_is_read_from_the_hub_once_and_served_while_the_hub_is_down() {
             let mut download = snapshot(scene, node, version, MODEL)?;
             download.env("HF_HOME", scene.make_directory(format!("later-{version}"))?);
             download.arg(format!("revision={revision}"));
-            complete(&hub, download).await?;
+            download_and_check(&hub, download).await?;
         }
         Ok(())
     });
@@ -90,15 +90,15 @@ fn files_that_revisions_and_repositories_share_are_read_and_stored_once() {
         let [first, second] = &cluster.mirrors[..] else {
             anyhow::bail!("not two mirrors");
         };
-        complete(&hub, snapshot(scene, first, CLIENTS[0], MODEL)?).await?;
+        download_and_check(&hub, snapshot(scene, first, CLIENTS[0], MODEL)?).await?;
         let mut branch = snapshot(scene, second, CLIENTS[0], MODEL)?;
         branch.arg(format!("revision={}", BRANCH.0));
-        let directory = complete(&hub, branch).await?;
+        let directory = download_and_check(&hub, branch).await?;
         ensure!(directory.ends_with(BRANCH.1), "{directory:?}");
         let mut dataset = snapshot(scene, second, CLIENTS[1], DATASET)?;
         dataset.arg("repo_type=dataset");
-        complete(&hub, dataset).await?;
-        hub.read_once()?;
+        download_and_check(&hub, dataset).await?;
+        hub.check_read_once()?;
         let stored = second.metrics().await?.sum("darner_store_bytes", "");
         let twice = hub.size() + hub.content(VOCABULARY)?.len() as u64;
         ensure!(stored > 0.0 && stored < twice as f64, "{stored} bytes");
@@ -112,7 +112,7 @@ fn a_model_is_served_while_the_hub_hangs() {
         let hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(1).mirrors(2)).await?;
         let first = snapshot(scene, &cluster.mirrors[0], CLIENTS[0], MODEL)?;
-        complete(&hub, first).await?;
+        download_and_check(&hub, first).await?;
         hub.hang();
         let before = hub.seen().len();
         let url = format!(
@@ -126,7 +126,7 @@ fn a_model_is_served_while_the_hub_hangs() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let second = snapshot(scene, &cluster.mirrors[1], CLIENTS[1], MODEL)?;
-        complete(&hub, second).await.map(drop)
+        download_and_check(&hub, second).await.map(drop)
     });
 }
 
@@ -134,7 +134,7 @@ fn a_model_is_served_while_the_hub_hangs() {
 fn wrong_bytes_of_the_hub_reach_no_client() {
     scene::run("models_corrupt", async |scene| {
         let hub = ModelHub::start()?;
-        let node = one(scene, &hub).await?;
+        let node = start_node(scene, &hub).await?;
         let client = reqwest::Client::builder().no_proxy().build()?;
         let base = format!("{}{PATH}/{MODEL}/resolve/main", node.url("registry")?);
         let read = async |path: &str| {
@@ -167,24 +167,24 @@ fn downloads_continue_when_the_hub_goes_down_or_refuses() {
         let mut hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(1).mirrors(3)).await?;
         let first = snapshot(scene, &cluster.mirrors[0], CLIENTS[0], MODEL)?;
-        complete(&hub, first).await?;
+        download_and_check(&hub, first).await?;
         hub.allow(0);
         let second = snapshot(scene, &cluster.mirrors[1], CLIENTS[0], MODEL)?;
-        complete(&hub, second).await?;
+        download_and_check(&hub, second).await?;
         let mut last = snapshot(scene, &cluster.mirrors[2], CLIENTS[1], MODEL)?;
         let home = scene.make_directory("last")?;
         last.env("HF_HOME", &home);
         let name = MODEL.replace('/', "--");
         let reference = home.join(format!("hub/models--{name}/refs/main"));
-        let goes = async {
+        let kill_hub = async {
             wait::until_true("the last download to begin", || reference.exists()).await?;
             hub.kill();
             Ok(())
         };
-        let (output, gone): (_, Result<()>) = tokio::join!(run(last), goes);
-        gone?;
+        let (output, killed): (_, Result<()>) = tokio::join!(run(last), kill_hub);
+        killed?;
         let directory = String::from_utf8(output?.stdout)?;
-        hub.is_in(directory.trim().as_ref())
+        hub.check_downloaded_to(directory.trim().as_ref())
     });
 }
 
@@ -196,7 +196,7 @@ fn a_gated_model_is_served_only_to_authorised_clients() {
         for node in &cluster.mirrors {
             let mut download = snapshot(scene, node, CLIENTS[0], GATED)?;
             download.env("HF_TOKEN", TOKEN);
-            complete(&hub, download).await?;
+            download_and_check(&hub, download).await?;
             for token in [None, Some("hf_another")] {
                 let mut refused = snapshot(scene, node, CLIENTS[0], GATED)?;
                 refused.env(
@@ -225,7 +225,7 @@ fn a_gated_model_is_served_only_to_authorised_clients() {
                 ensure!(refused.status() == status, "{path}: {refused:?}");
             }
         }
-        scene.holds_none_of("", &[TOKEN])
+        scene.check_no_secrets_in("", &[TOKEN])
     });
 }
 
@@ -235,7 +235,7 @@ fn wrong_bytes_of_a_peer_reach_no_client() {
         let hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(1).mirrors(2).plain()).await?;
         let first = snapshot(scene, &cluster.mirrors[0], CLIENTS[0], MODEL)?;
-        complete(&hub, first).await?;
+        download_and_check(&hub, first).await?;
         let honest = cluster.seeds[0].address("pieces")?;
         let scheduler = cluster.scheduler.url("scheduler")?;
         let mut blobs = Vec::new();
@@ -249,9 +249,9 @@ fn wrong_bytes_of_a_peer_reach_no_client() {
         }
         let liar = MaliciousPeer::start(PeerFault::WrongBytes, &scheduler, honest, &blobs).await?;
         let second = snapshot(scene, &cluster.mirrors[1], CLIENTS[0], MODEL)?;
-        complete(&hub, second).await?;
-        ensure!(liar.asked() > 0, "the liar was never asked");
-        hub.read_once()
+        download_and_check(&hub, second).await?;
+        ensure!(liar.request_count() > 0, "the liar was never asked");
+        hub.check_read_once()
     });
 }
 
@@ -259,12 +259,12 @@ fn wrong_bytes_of_a_peer_reach_no_client() {
 fn datasets_ranges_and_other_hub_requests_work() {
     scene::run("models_requests", async |scene| {
         let hub = ModelHub::start()?;
-        let node = one(scene, &hub).await?;
+        let node = start_node(scene, &hub).await?;
         let base = format!("{}{PATH}", node.url("registry")?);
         for version in CLIENTS {
             let mut download = snapshot(scene, &node, version, DATASET)?;
             download.arg("repo_type=dataset");
-            complete(&hub, download).await?;
+            download_and_check(&hub, download).await?;
             // As the library of datasets reads.
             let mut files = hub::python(scene, version, &node)?;
             let script = format!(
@@ -332,19 +332,19 @@ fn a_model_is_preheated_on_every_node() {
     scene::run("models_preheat", async |scene| {
         let mut hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(1).mirrors(2)).await?;
-        let cluster = operated(scene, cluster).await?;
+        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         let model = format!("hf://{MODEL}");
-        let job = told(scene, &["preheat", &model, "--wait"])?;
+        let job = run_json(scene, &["preheat", &model, "--wait"])?;
         ensure!(job["phase"] == "done", "{job}");
         ensure!(sum(&job, "bytes") == 3 * hub.size(), "{job}");
-        hub.read_once()?;
-        let listed = ask(scene, &["job", "list"], "")?;
+        hub.check_read_once()?;
+        let listed = run_darner(scene, &["job", "list"], "")?;
         let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
         ensure!(listed.contains(&format!("{model}@main")), "{listed}");
         hub.kill();
         for node in &cluster.mirrors {
             let download = snapshot(scene, node, CLIENTS[0], MODEL)?;
-            complete(&hub, download).await?;
+            download_and_check(&hub, download).await?;
         }
         Ok(())
     });
@@ -357,17 +357,17 @@ fn a_gated_model_is_preheated_with_the_nodes_token() {
         let upstream = TestUpstream::start(scene).await?;
         let token = scene.path("hub.token");
         std::fs::write(&token, TOKEN)?;
-        let settings = hub.known_to(up_settings(scene, &upstream)?);
+        let settings = hub.add_as_upstream(up_settings(scene, &upstream)?);
         let settings = settings.of_upstream("username", "darner");
         let settings = settings.of_upstream("password_file", token.display().to_string());
         let node = Darner::start(scene, "up", "up", &settings).await?;
         operator::set_up(scene, &node)?;
         let members = async || {
-            let nodes = told(scene, &["nodes"]).ok()?;
+            let nodes = run_json(scene, &["nodes"]).ok()?;
             (nodes.as_array()?.len() == 2).then_some(())
         };
         wait::until("the node and its scheduler to be members", members).await?;
-        let job = told(scene, &["preheat", &format!("hf://{GATED}"), "--wait"])?;
+        let job = run_json(scene, &["preheat", &format!("hf://{GATED}"), "--wait"])?;
         ensure!(sum(&job, "bytes") == hub.size(), "{job}");
         let file = format!(
             "{}{PATH}/{GATED}/resolve/main/config.json",
@@ -378,8 +378,8 @@ fn a_gated_model_is_preheated_with_the_nodes_token() {
         ensure!(refused.status() == 401, "{refused:?}");
         let mut download = snapshot(scene, &node, CLIENTS[1], GATED)?;
         download.env("HF_TOKEN", TOKEN);
-        complete(&hub, download).await?;
-        hub.read_once()
+        download_and_check(&hub, download).await?;
+        hub.check_read_once()
     });
 }
 
@@ -387,7 +387,7 @@ fn a_gated_model_is_preheated_with_the_nodes_token() {
 fn all_files_of_a_model_come_without_the_hubs_own_tools() {
     scene::run("models_get", async |scene| {
         let hub = ModelHub::start()?;
-        let node = one(scene, &hub).await?;
+        let node = start_node(scene, &hub).await?;
         // As `hf auth login` stores it.
         std::fs::write(scene.make_directory("login")?.join("token"), TOKEN)?;
         for (model, token, home) in [
@@ -396,18 +396,18 @@ fn all_files_of_a_model_come_without_the_hubs_own_tools() {
             (GATED, "", "login"),
         ] {
             let directory = scene.path(format!("{model}-{home}"));
-            let mut get = getting::get(&node, &format!("hf://{model}@main"), &directory)?;
+            let mut get = file_commands::get(&node, &format!("hf://{model}@main"), &directory)?;
             get.arg("--only-mirror").env("HF_TOKEN", token);
             get.env("HF_HOME", scene.path(home));
-            let listed = getting::printed(&run(get).await?);
+            let listed = file_commands::printed(&run(get).await?);
             let line = format!(
                 "{}  {VOCABULARY}",
                 Digest::sha256(&hub.content(VOCABULARY)?)
             );
             ensure!(listed.contains(&line), "{listed}");
-            hub.is_in(&directory)?;
+            hub.check_downloaded_to(&directory)?;
         }
-        let mut refused = getting::get(&node, &format!("hf://{GATED}"), &scene.path("refused"))?;
+        let mut refused = file_commands::get(&node, &format!("hf://{GATED}"), &scene.path("refused"))?;
         refused.arg("--only-mirror").env("HF_TOKEN", "");
         refused.env("HF_HOME", scene.path("none"));
         let output = finish(refused).await?;
@@ -425,7 +425,7 @@ fn a_model_of_the_real_hub() {
         print(hub.snapshot_download(sys.argv[1], allow_patterns=['*.json', 'vocab.txt', 'model.safetensors']))";
     scene::run("models_real", async |scene| {
         let directory = |name: &str| scene.make_directory(name);
-        let mut direct = hub::client_as_set(CLIENTS[0])?;
+        let mut direct = hub::client_with_host_settings(CLIENTS[0])?;
         direct
             .env("HF_HOME", directory("direct")?)
             .args(["-c", LOAD, REAL]);
@@ -437,20 +437,20 @@ fn a_model_of_the_real_hub() {
         let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?;
         let node = Darner::start(scene, "up", "up", &settings).await?;
-        let mut through = hub::client_as_set(CLIENTS[0])?;
-        through
+        let mut mirrored = hub::client_with_host_settings(CLIENTS[0])?;
+        mirrored
             .env("HF_HOME", directory("through")?)
             .args(["-c", LOAD, REAL]);
-        through.env("HF_ENDPOINT", format!("{}{PATH}", node.url("registry")?));
-        let through = run(through).await?;
+        mirrored.env("HF_ENDPOINT", format!("{}{PATH}", node.url("registry")?));
+        let mirrored = run(mirrored).await?;
         let files = |output: Output| {
             let path = String::from_utf8(output.stdout)?;
-            getting::files_below(path.trim().as_ref())
+            file_commands::files_below(path.trim().as_ref())
         };
-        let (direct, through) = (files(direct)?, files(through)?);
+        let (direct, mirrored) = (files(direct)?, files(mirrored)?);
         ensure!(
-            !direct.is_empty() && direct == through,
-            "{direct:?}, {through:?}"
+            !direct.is_empty() && direct == mirrored,
+            "{direct:?}, {mirrored:?}"
         );
         let held = node.metrics().await?.sum("darner_store_bytes", "");
         ensure!(held > 90e6, "{held} bytes are held");

@@ -11,10 +11,10 @@ use darner_e2e::containerd::{Containerd, ContainerdHost};
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::nginx::Nginx;
 use darner_e2e::process::{self, TestProcess};
-use darner_e2e::strict::{HOST, trusts};
+use darner_e2e::strict::{HOST, with_ca_file};
 use darner_e2e::tunnel::Tunnel;
 use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{place, scene, wait};
+use darner_e2e::{machine, scene, wait};
 
 #[test]
 fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
@@ -22,7 +22,7 @@ fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
         let upstream = TestUpstream::start(scene).await?;
         let authority = TestAuthority::new(scene, "authority")?;
         let pair = authority.certify("registry", &[HOST])?;
-        let address: SocketAddr = place::fixed_port()?.parse()?;
+        let address: SocketAddr = machine::fixed_port()?.parse()?;
         let server = format!(
             "server {{ listen {address} ssl; ssl_certificate {}; ssl_certificate_key {};\n\
              location / {{ proxy_pass {}; }} }}\n",
@@ -33,7 +33,7 @@ fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
         let _private_registry = Nginx::start(scene, "house", &server, address).await?;
         let tunnel = Tunnel::start(&format!("{HOST}:443"), address).await?;
         let settings = up_settings(scene, &upstream)?.registries("*");
-        let settings = trusts(settings, authority.file());
+        let settings = with_ca_file(settings, authority.file());
         let environment = [("HTTPS_PROXY", tunnel.url()), ("NO_PROXY", String::new())];
         let environment = environment
             .each_ref()
@@ -43,7 +43,7 @@ fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
         let image = &upstream.images.middle;
         containerd.pull(&image.reference(HOST)).await?;
         containerd.check_blobs(&image.blobs)?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         Ok(())
     });
 }

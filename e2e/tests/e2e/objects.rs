@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::getting::{digest_of, files_below, get, printed};
+use darner_e2e::file_commands::{digest_of, files_below, get, printed};
 use darner_e2e::objects::{ObjectStorage, StorageUser};
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
@@ -48,7 +48,7 @@ async fn check_read_once(scene: &Scene, storage: ObjectStorage) -> Result<()> {
     let upstream = TestUpstream::start(scene).await?;
     let shape = seeds(1).mirrors(2);
     let host = storage.host();
-    let cluster = TestCluster::start_beside_host(scene, &upstream, shape, host).await?;
+    let cluster = TestCluster::start_with_route(scene, &upstream, shape, host).await?;
     for node in &cluster.mirrors {
         let output = scene.path(format!("got-{}", node.name()));
         let mut command = get(node, &storage.url(MODEL), &output)?;

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use darner_e2e::place::workspace as root;
+use darner_e2e::machine::workspace as root;
 
 fn policy() -> toml::Table {
     let text = std::fs::read_to_string(root().join("deny.toml")).expect("deny.toml");

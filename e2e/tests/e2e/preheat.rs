@@ -4,8 +4,8 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::SOURCE;
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
 use darner_e2e::image::TestImage;
-use darner_e2e::operator::{ask, told};
-use darner_e2e::preheating::{SLOW, begin, name, operated, sum, until};
+use darner_e2e::operator::{run_darner, run_json};
+use darner_e2e::preheating::{SLOW, begin, name, log_in_and_wait_for_nodes, sum, until};
 use darner_e2e::registry::{DistributionRegistry, Pusher};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
@@ -18,7 +18,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
 async fn cluster(scene: &Scene, upstream: &TestUpstream) -> Result<TestCluster> {
     let cluster = TestCluster::start(scene, upstream, seeds(2).mirrors(3)).await?;
-    operated(scene, cluster).await
+    log_in_and_wait_for_nodes(scene, cluster).await
 }
 
 /// Pulls through every mirror, and checks that upstream gets no blob request.
@@ -27,10 +27,10 @@ async fn pull_without_upstream(
     upstream: &TestUpstream,
     image: &TestImage,
 ) -> Result<()> {
-    let before = upstream.ledger().blob_bytes(image);
+    let before = upstream.request_log().blob_bytes(image);
     let blob_requests = |upstream: &TestUpstream| {
         let blobs = image.blobs.iter();
-        let blob_requests = blobs.map(|blob| upstream.ledger().of_blob(&blob.digest).len());
+        let blob_requests = blobs.map(|blob| upstream.request_log().of_blob(&blob.digest).len());
         blob_requests.sum::<usize>()
     };
     let requests = blob_requests(upstream);
@@ -45,7 +45,7 @@ async fn pull_without_upstream(
         }
     }
     cluster.pull_everywhere(image).await?;
-    ensure!(upstream.ledger().blob_bytes(image) == before);
+    ensure!(upstream.request_log().blob_bytes(image) == before);
     ensure!(
         blob_requests(upstream) == requests,
         "upstream was asked for blobs"
@@ -68,18 +68,18 @@ fn an_image_is_on_every_node_and_upstream_was_read_once() {
         })
         .await?;
         upstream.throttle(None);
-        let awaited_job = told(scene, &["job", "wait", &id])?;
+        let awaited_job = run_json(scene, &["job", "wait", &id])?;
         ensure!(awaited_job["phase"] == "done", "{awaited_job}");
         ensure!(sum(&awaited_job, "bytes") == total_bytes, "{awaited_job}");
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         pull_without_upstream(&cluster, &upstream, image).await?;
 
-        let again = told(scene, &["preheat", &name, "--wait"])?;
+        let again = run_json(scene, &["preheat", &name, "--wait"])?;
         ensure!(again["phase"] == "done", "{again}");
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
 
         let missing = format!("{NAME}/no/such:image");
-        let failed = ask(scene, &["preheat", &missing, "--wait", "-o", "json"], "")?;
+        let failed = run_darner(scene, &["preheat", &missing, "--wait", "-o", "json"], "")?;
         ensure!(failed.status.code() == Some(1), "{failed:?}");
         let job: Value = serde_json::from_slice(&failed.stdout)?;
         ensure!(job["phase"] == "failed", "{job}");
@@ -87,7 +87,7 @@ fn an_image_is_on_every_node_and_upstream_was_read_once() {
             let why = item["why"].as_str().unwrap_or_default();
             ensure!(why.starts_with("upstream has no such image"), "{item}");
         }
-        let invalid_name = ask(scene, &["preheat", "r.test/A", "--wait"], "")?;
+        let invalid_name = run_darner(scene, &["preheat", "r.test/A", "--wait"], "")?;
         ensure!(invalid_name.status.code() == Some(1), "{invalid_name:?}");
         Ok(())
     });
@@ -118,7 +118,7 @@ fn a_preheat_uses_the_latest_push_of_a_tag() {
         let registry =
             DistributionRegistry::start(&scene.path(""), &scene.path("storage"), false).await?;
         let pusher = registry.pusher();
-        let upstream = TestUpstream::before(scene, registry).await?;
+        let upstream = TestUpstream::in_front_of(scene, registry).await?;
         let cluster = cluster(scene, &upstream).await?;
         let clients = cluster.clients()?;
         let (tag, name) = ("team/app/manifests/latest", format!("{NAME}/team/app"));
@@ -127,11 +127,11 @@ fn a_preheat_uses_the_latest_push_of_a_tag() {
                 client.get(tag).await?;
             }
             let digest = push(&pusher, "team/app", layer).await?.to_string();
-            let job = told(scene, &["preheat", &name, "--wait"])?;
+            let job = run_json(scene, &["preheat", &name, "--wait"])?;
             ensure!(job["phase"] == "done", "{job}");
             ensure!(job["digests"] == json!([digest]), "not {digest}: {job}");
             let id = job["id"].as_str().context("no id")?;
-            let stdout = ask(scene, &["job", "show", id], "")?;
+            let stdout = run_darner(scene, &["job", "show", id], "")?;
             let stdout = String::from_utf8(stdout.stdout)?;
             ensure!(stdout.matches(&digest).count() == 5, "{stdout}");
             for client in &clients {
@@ -174,12 +174,12 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
         ];
         cluster.seeds.push(seed);
         cluster.mirrors.extend(mirrors);
-        cluster.attended().await?;
-        let cluster = operated(scene, cluster).await?;
+        cluster.wait_for_nodes().await?;
+        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some(OPERATOR.to_owned())));
 
         let image = &upstream.images.middle;
-        let finished = ask(
+        let finished = run_darner(
             scene,
             &["preheat", &name(image), "--wait", "-o", "json"],
             "",
@@ -194,7 +194,7 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
             ensure!(item["state"] == state && why.contains(expected), "{job}");
         }
         ensure!(sum(&job, "bytes") == 3 * image.bytes(), "{job}");
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
 
         // Preheated private content still requires authorisation.
         let blob = image.blob_path(&image.blobs[0]);
@@ -206,7 +206,7 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
             ensure!(cached.header(SOURCE)? == "store", "{}", cached.describe());
             alice.pull(image).await?;
         }
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -222,12 +222,12 @@ fn a_manager_that_was_killed_finishes_its_jobs() {
         cluster.manager.kill()?;
         upstream.throttle(None);
         cluster.manager.restart().await?;
-        let awaited_job = told(scene, &["job", "wait", &id])?;
+        let awaited_job = run_json(scene, &["job", "wait", &id])?;
         ensure!(awaited_job["phase"] == "done", "{awaited_job}");
         let attempts = awaited_job["items"].as_array().into_iter().flatten();
         let mut attempts = attempts.map(|item| item["attempt"].as_u64());
         ensure!(attempts.all(|attempt| attempt == Some(1)), "{awaited_job}");
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         pull_without_upstream(&cluster, &upstream, image).await
     });
 }
@@ -241,19 +241,19 @@ fn a_job_is_cancelled_and_retried() {
         upstream.throttle(Some(SLOW));
         let id = begin(scene, &name(image))?;
         until(scene, &id, "progress", |job| sum(job, "bytes") > 0).await?;
-        let cancelled = ask(scene, &["job", "cancel", &id], "")?;
+        let cancelled = run_darner(scene, &["job", "cancel", &id], "")?;
         ensure!(cancelled.status.success(), "{cancelled:?}");
-        let job = told(scene, &["job", "show", &id])?;
+        let job = run_json(scene, &["job", "show", &id])?;
         ensure!(job["phase"] == "cancelled", "{job}");
-        let awaited_job = ask(scene, &["job", "wait", &id], "")?;
+        let awaited_job = run_darner(scene, &["job", "wait", &id], "")?;
         ensure!(awaited_job.status.code() == Some(1), "{awaited_job:?}");
 
         upstream.throttle(None);
-        let retried = ask(scene, &["job", "retry", &id], "")?;
+        let retried = run_darner(scene, &["job", "retry", &id], "")?;
         ensure!(retried.status.success(), "{retried:?}");
-        let awaited_job = told(scene, &["job", "wait", &id])?;
+        let awaited_job = run_json(scene, &["job", "wait", &id])?;
         ensure!(awaited_job["phase"] == "done", "{awaited_job}");
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         pull_without_upstream(&cluster, &upstream, image).await
     });
 }
@@ -266,17 +266,17 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
         let digest = web.put("signed/model.bin", size, (1, 100))?;
         let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(2).mirrors(3);
-        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
-        let cluster = operated(scene, cluster).await?;
+        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
+        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         let url = web.signed("signed/model.bin", "operator");
-        let job = told(scene, &["preheat", &url, "--wait"])?;
+        let job = run_json(scene, &["preheat", &url, "--wait"])?;
         ensure!(job["phase"] == "done", "{job}");
         ensure!(sum(&job, "bytes") == 5 * size, "{job}");
         ensure!(web.bytes_of("signed/model.bin")? <= size + size / 100);
         // The job does not reveal the URL's signature.
         let id = job["id"].as_str().context("no id")?;
         for arguments in [&["job", "show", id][..], &["job", "list"]] {
-            let json = told(scene, arguments)?.to_string();
+            let json = run_json(scene, arguments)?.to_string();
             ensure!(json.contains("signed/model.bin"), "{json}");
             ensure!(!json.contains("X-Sig"), "{json}");
         }
@@ -287,7 +287,7 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
         ] {
             // The list comes from the database, where a job's end is recorded a moment later.
             wait::until("the job to be listed", async || {
-                let found = told(scene, &[&["job", "list"], flags].concat()).ok()?;
+                let found = run_json(scene, &[&["job", "list"], flags].concat()).ok()?;
                 (found.as_array()?.len() == expected).then_some(())
             })
             .await
@@ -311,7 +311,7 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
                 "cannot be reached",
             ),
         ] {
-            let failed = ask(scene, &["preheat", &url, "--wait", "-o", "json"], "")?;
+            let failed = run_darner(scene, &["preheat", &url, "--wait", "-o", "json"], "")?;
             ensure!(failed.status.code() == Some(1), "{failed:?}");
             let job: Value = serde_json::from_slice(&failed.stdout)?;
             let items = job["items"].as_array().context("no items")?;

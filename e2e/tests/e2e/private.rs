@@ -35,7 +35,7 @@ async fn check_secrecy(scene: &Scene, up: &Darner, secrets: &[&str]) -> Result<(
         ensure!(!metrics.contains(secret), "{secret} is in the metrics");
     }
     ensure!(logs.contains("\"TRACE\""), "trace logging is off");
-    scene.holds_none_of("data-up", secrets)
+    scene.check_no_secrets_in("data-up", secrets)
 }
 
 #[test]
@@ -51,10 +51,10 @@ fn private_content_is_cached_and_served_only_to_authorised_clients() {
         let before = stranger.get(&path).await?;
 
         alice.pull(&image).await?;
-        let first = upstream.ledger().blob_bytes(&image);
+        let first = upstream.request_log().blob_bytes(&image);
         ensure!(first == image.bytes(), "{first} of {}", image.bytes());
         alice.pull(&image).await?;
-        let second = upstream.ledger().blob_bytes(&image);
+        let second = upstream.request_log().blob_bytes(&image);
         ensure!(second == first, "it is read from upstream again");
 
         let refused = stranger.get(&path).await?;
@@ -125,7 +125,7 @@ fn a_member_cannot_read_private_content_with_the_operators_credentials() {
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let image = &upstream.images.tiny;
         check_hidden_from_peers(&up, image).await?;
-        let sent = upstream.ledger().blob_bytes(image);
+        let sent = upstream.request_log().blob_bytes(image);
         ensure!(sent == 0, "upstream sent {sent} bytes");
         Ok(())
     });
@@ -141,7 +141,7 @@ fn credentials_are_not_carried_to_the_host_a_redirect_names() {
         let alice = TestClient::new(&up, NAME)?.with_credentials(USER, PASSWORD);
         alice.pull(&upstream.images.multi).await?;
         check_secrecy(scene, &up, &[PASSWORD, &BASIC[6..], SIGNATURE]).await?;
-        let requests = upstream.ledger().requests();
+        let requests = upstream.request_log().requests();
         let redirected = requests.iter().filter(|request| request.redirected);
         let mut count = 0;
         for request in redirected {
@@ -162,12 +162,12 @@ fn content_readable_with_an_anonymous_token_is_public_and_cached() {
         let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.middle;
         client.pull(image).await?;
-        let request_count = upstream.ledger().count();
+        let request_count = upstream.request_log().count();
         client.pull(image).await?;
         ensure!(
-            upstream.ledger().count() == request_count,
+            upstream.request_log().count() == request_count,
             "{}",
-            upstream.ledger().describe()
+            upstream.request_log().describe()
         );
         check_secrecy(scene, &up, &[TOKEN]).await
     });

@@ -39,7 +39,7 @@ fn check_secrecy(scene: &Scene, cluster: &TestCluster) -> Result<()> {
             ensure!(!process.output().contains(secret), "{}", process.name());
         }
     }
-    scene.holds_none_of("", &[ALICE, BOB])
+    scene.check_no_secrets_in("", &[ALICE, BOB])
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn a_private_image_is_read_from_upstream_once_for_all_authorised_clients() {
             .map(|client| client.with_token(ALICE))
             .collect();
         try_join_all(clients.iter().map(|client| client.pull(image))).await?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         for client in &clients {
             let blob = image.blob_path(&image.blobs[0]);
             wait::until("the node to cache the blob", async || {
@@ -126,7 +126,7 @@ impl SeedClient<'_> {
             .uri(format!("{PRIVATE_PREFIX}/resolve"))
             .header("host", "seed")
             .body(Bytes::from(body))?;
-        let (status, body) = self.guest.ask(self.port, request).await?;
+        let (status, body) = self.guest.send_request(self.port, request).await?;
         ensure!(status == 200, "{status}");
         Ok(wire::PrivateReply::decode(body)?.try_into()?)
     }
@@ -143,7 +143,7 @@ impl SeedClient<'_> {
         if let Some(ticket) = ticket {
             request = request.header(TICKET, ticket);
         }
-        self.guest.ask(self.port, request.body(Bytes::new())?).await
+        self.guest.send_request(self.port, request.body(Bytes::new())?).await
     }
 }
 
@@ -213,7 +213,7 @@ fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
             .uri(format!("/v1/tasks/{blob}/pieces?want=0-0"))
             .header("host", "seed")
             .body(Bytes::new())?;
-        let (status, _) = one.guest.ask(&port, open).await?;
+        let (status, _) = one.guest.send_request(&port, open).await?;
         ensure!(status == 404, "{status}");
         // A ticket opens the piece only for its holder and its content.
         let reply = one

@@ -40,7 +40,7 @@ impl PasswordSharingRoles {
         let mirrors = try_join_all(mirrors).await?;
         cluster.seeds.push(seed);
         cluster.mirrors.extend(mirrors);
-        cluster.attended().await?;
+        cluster.wait_for_nodes().await?;
         Ok(cluster)
     }
 }
@@ -88,7 +88,7 @@ fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
         refused("wrong").await?;
         let alice = with_password(&clients, PASSWORD);
         try_join_all(alice.iter().map(|client| client.pull(image))).await?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         let (granted, _) = ticket_counts(&cluster).await?;
         ensure!(granted >= 3.0, "{granted} tickets");
         refused("wrong").await?;
@@ -98,7 +98,7 @@ fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
         refused(PASSWORD).await?;
         let alice = with_password(&clients, NEW_PASSWORD);
         try_join_all(alice.iter().map(|client| client.pull(image))).await?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
 
         for process in cluster.seeds.iter().chain(&cluster.mirrors) {
             let logs = process.output();
@@ -112,7 +112,7 @@ fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
                 process.name()
             );
         }
-        scene.holds_none_of("", &PASSWORD_PREFIXES)
+        scene.check_no_secrets_in("", &PASSWORD_PREFIXES)
     });
 }
 
@@ -158,7 +158,7 @@ async fn check_each_mirror_reads_upstream(
     let (clients, image) = (cluster.clients()?, &upstream.images.middle);
     let alice = with_password(&clients, PASSWORD);
     try_join_all(alice.iter().map(|client| client.pull(image))).await?;
-    let ratio = upstream.ledger().ratio(image);
+    let ratio = upstream.request_log().ratio(image);
     ensure!((ratio - 3.0).abs() < 0.01, "{ratio}");
     Ok(())
 }

@@ -13,7 +13,7 @@ use darner_e2e::process::{self, run};
 use darner_e2e::scene::Scene;
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::web::Web;
-use darner_e2e::{place, raw, scene};
+use darner_e2e::{machine, raw, scene};
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;
 use reqwest::{Method, Proxy, Response, StatusCode, redirect};
@@ -25,7 +25,7 @@ const BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
 
 /// curl through a node's proxy; prints the status on standard output.
 fn curl(node: &Darner, url: &str, output: &Path) -> Result<Command> {
-    let mut command = Command::new(place::required_tool("curl")?);
+    let mut command = Command::new(machine::required_tool("curl")?);
     command.args(["--silent", "--show-error", "--max-time", "50"]);
     command.args(["--write-out", "%{http_code} %{http_connect}"]);
     command.arg("--proxy").arg(node.url("proxy")?);
@@ -44,7 +44,7 @@ fn curl_gets_a_file_of_the_swarm_and_nothing_that_no_route_allows() {
         let small = web.put("open/file", MIB, (2, 100))?;
         let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let cluster = TestCluster::start_beside(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
         let curls = cluster.mirrors.iter().map(async |node| {
             let url = web.signed("signed/file", node.name());
             let output = scene.path(format!("curl-{}", node.name()));
@@ -128,7 +128,7 @@ fn headers_and_redirects_of_a_host_reach_its_clients() {
         let digest = web.put("told/file", size, (1, 100))?;
         let upstream = TestUpstream::start(scene).await?;
         let cluster =
-            TestCluster::start_beside(scene, &upstream, seeds(1).mirrors(2), &web).await?;
+            TestCluster::start_with_web(scene, &upstream, seeds(1).mirrors(2), &web).await?;
         let header_of = |response: &Response, name: &str| {
             let values = response.headers().get_all(name).iter();
             let values: Vec<_> = values.filter_map(|value| value.to_str().ok()).collect();
@@ -216,7 +216,7 @@ fn a_client_that_reads_in_parts_notices_another_version() {
         let web = Web::start(scene, "0").await?;
         let upstream = TestUpstream::start(scene).await?;
         let cluster =
-            TestCluster::start_beside(scene, &upstream, seeds(1).mirrors(1), &web).await?;
+            TestCluster::start_with_web(scene, &upstream, seeds(1).mirrors(1), &web).await?;
         let client = client(&cluster.mirrors[0])?;
         for path in ["open/file", "mine/file"] {
             check_version_change(&web, &client, path).await?;
@@ -252,7 +252,7 @@ async fn check_private_pull(
         pull_output.contains("Downloaded newer image"),
         "{pull_output}"
     );
-    upstream.read_once(&image)?;
+    upstream.check_read_once(&image)?;
     let served = up.metrics().await?.sum("darner_served_bytes_total", "");
     ensure!(served >= image.bytes() as f64, "{served} bytes were served");
     Ok(image)
@@ -277,7 +277,7 @@ fn dockerd_pulls_a_private_image_of_another_registry() {
         again.args(["--user", LOGIN]);
         let status = run(again).await?.stdout;
         ensure!(status.starts_with(b"200"), "{status:?}");
-        upstream.read_once(&image)?;
+        upstream.check_read_once(&image)?;
         let anonymous = process::finish(curl(&up, &url, &scene.path("none"))?).await?;
         ensure!(anonymous.stdout.starts_with(b"401"), "{anonymous:?}");
         Ok(())
@@ -287,7 +287,7 @@ fn dockerd_pulls_a_private_image_of_another_registry() {
 /// Creates a certificate authority as the manual describes, limited to the registry's name.
 async fn authority(scene: &Scene) -> Result<(PathBuf, PathBuf)> {
     let (certificate, key) = (scene.path("ca.pem"), scene.path("ca.key"));
-    let mut openssl = Command::new(place::required_tool("openssl")?);
+    let mut openssl = Command::new(machine::required_tool("openssl")?);
     openssl.args(["req", "-x509", "-newkey", "ec", "-nodes", "-days", "2"]);
     openssl.args([
         "-pkeyopt",
@@ -333,7 +333,7 @@ fn dockerd_pulls_through_intercepted_https() {
             .arg(&certificate);
         let status = run(again).await?.stdout;
         ensure!(status == b"200 200", "{status:?}");
-        upstream.read_once(&image)?;
+        upstream.check_read_once(&image)?;
         // A client that does not trust the authority fails.
         let stranger = process::finish(curl(&up, &url, &scene.path("none"))?).await?;
         ensure!(!stranger.status.success(), "{stranger:?}");

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds, up_settings};
 use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::Darner;
-use darner_e2e::place;
+use darner_e2e::machine;
 use darner_e2e::process::run;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
@@ -19,7 +19,7 @@ const MIB: u64 = 1 << 20;
 /// A cluster of one seed and two mirrors, beside a web server.
 async fn start_cluster(scene: &Scene, web: &Web) -> Result<TestCluster> {
     let upstream = TestUpstream::start(scene).await?;
-    TestCluster::start_beside(scene, &upstream, seeds(1).mirrors(2), web).await
+    TestCluster::start_with_web(scene, &upstream, seeds(1).mirrors(2), web).await
 }
 
 /// Checks that a file was sent once for all clients.
@@ -48,7 +48,7 @@ fn pip_installs_what_the_cluster_read_once() {
         let web = Web::start(scene, "0").await?;
         let name = "demo-1.0-py3-none-any.whl";
         let wheel = scene.path(name);
-        let mut make = Command::new(place::required_tool("python3")?);
+        let mut make = Command::new(machine::required_tool("python3")?);
         make.args(["-c", WHEEL]).arg(&wheel);
         run(make).await?;
         let bytes = std::fs::read(&wheel)?;
@@ -56,7 +56,7 @@ fn pip_installs_what_the_cluster_read_once() {
         index(&web, name, &Digest::sha256(&bytes))?;
         let cluster = start_cluster(scene, &web).await?;
         let python = scene.path("python");
-        let mut make = Command::new(place::required_tool("python3")?);
+        let mut make = Command::new(machine::required_tool("python3")?);
         make.args(["-m", "venv"]).arg(&python);
         run(make).await?;
         for node in &cluster.mirrors {
@@ -101,7 +101,7 @@ async fn repository(scene: &Scene, web: &Web) -> Result<u64> {
     web.put("scratch/data", 8 * MIB, (5, 100))?;
     std::fs::copy(web.file("scratch/data"), tree.join("usr/share/demo/data"))?;
     let package = scene.path("demo.deb");
-    let mut build = Command::new(place::required_tool("dpkg-deb")?);
+    let mut build = Command::new(machine::required_tool("dpkg-deb")?);
     build.args(["--root-owner-group", "-Znone", "--build"]);
     build.arg(&tree).arg(&package);
     run(build).await?;
@@ -119,7 +119,7 @@ async fn repository(scene: &Scene, web: &Web) -> Result<u64> {
 
 /// apt, isolated from this machine's configuration and state.
 fn apt(directory: &Path, proxy: &str, arguments: &[&str]) -> Result<Command> {
-    let mut apt = Command::new(place::required_tool("apt-get")?);
+    let mut apt = Command::new(machine::required_tool("apt-get")?);
     for (key, value) in [
         ("Dir::Etc", "etc"),
         ("Dir::State", "state"),
@@ -178,17 +178,17 @@ fn containerd_pulls_through_it_without_any_mirror_configured() {
         let settings = up_settings(scene, &upstream)?.set("proxy.listen", "127.0.0.1:0");
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let proxy = up.url("proxy")?;
-        let containerd = Containerd::start_through(scene, "containerd", &proxy).await?;
-        containerd.reach(NAME, &format!("http://{NAME}"))?;
+        let containerd = Containerd::start_with_proxy(scene, "containerd", &proxy).await?;
+        containerd.set_server(NAME, &format!("http://{NAME}"))?;
         let image = &upstream.images.middle;
         let reference = image.reference(NAME);
         containerd.pull(&reference).await?;
         containerd.check_blobs(&image.blobs)?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         // The second pull is served from the cache.
         containerd.remove(image, &reference).await?;
         containerd.pull(&reference).await?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         let served = up.metrics().await?.sum("darner_served_bytes_total", "");
         ensure!(served >= 2.0 * image.bytes() as f64, "{served}");
         Ok(())

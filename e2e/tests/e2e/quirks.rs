@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{add_scheduler, attended, join_with, manager_settings};
-use darner_e2e::cluster::{unknowing_settings, up_settings_at};
+use darner_e2e::cluster::{add_scheduler, wait_for_nodes, join_with, manager_settings};
+use darner_e2e::cluster::{settings_without_upstream, up_settings_at};
 use darner_e2e::containerd::Containerd;
 use darner_e2e::copier::{Copier, Tool};
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::docker::Dockerd;
 use darner_e2e::image::TestImage;
-use darner_e2e::place;
+use darner_e2e::machine;
 use darner_e2e::podman::{Podman, Program};
 use darner_e2e::quirks::{self, FIRST, NOWHERE, Quirk, QuirkyRegistry};
 use darner_e2e::runtime::{ContainerdClient, ImagePull, LoginFiles, PullUser, TestRuntime};
@@ -84,10 +84,10 @@ async fn start_cluster(scene: &Scene, registries: &[QuirkyRegistry]) -> Result<V
     let scheduler = add_scheduler(scene, &manager, "scheduler").await?;
     let mut nodes = Vec::new();
     for role in ["seed", "mirror"] {
-        let settings = with_upstreams(unknowing_settings(scene, role)?, registries);
+        let settings = with_upstreams(settings_without_upstream(scene, role)?, registries);
         nodes.push(join_with(scene, &manager, settings, (role, role)).await?);
     }
-    attended(&scheduler, nodes.len()).await?;
+    wait_for_nodes(&scheduler, nodes.len()).await?;
     nodes.extend([scheduler, manager]);
     Ok(nodes)
 }
@@ -113,7 +113,7 @@ impl QuirksFixture<'_> {
                 let (name, url) = (registry.name(), registry.url());
                 match &base {
                     Some(mirror) => daemon.fall_back(&name, mirror, &format!("{url}/{NOWHERE}"))?,
-                    None => daemon.reach(&name, &url)?,
+                    None => daemon.set_server(&name, &url)?,
                 }
             }
             route.containerd = Some(Arc::new(daemon));
@@ -164,7 +164,7 @@ impl QuirksFixture<'_> {
             image,
             registry: &client.registry,
             by_digest: false,
-            who: PullUser::Anonymous,
+            user: PullUser::Anonymous,
         };
         let tries = if quirk.is_slow {
             SLOW_REGISTRY_ATTEMPTS
@@ -213,7 +213,7 @@ impl QuirksFixture<'_> {
                 let checked = check_manifest_headers(route, registry, image).await;
                 failures.extend(checked.err().map(|error| ("a client", route.name, error)));
             }
-            registry.later();
+            registry.expire_tokens();
         }
         let failures = failures.into_iter();
         let report = failures.map(|(client, route, error)| {
@@ -267,7 +267,7 @@ async fn check_manifest_headers(
 
 #[test]
 fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
-    let full_run = place::setting("DARNER_EVERY_QUIRK").is_some();
+    let full_run = machine::setting("DARNER_EVERY_QUIRK").is_some();
     let limit = if full_run { 8 * LIMIT } else { LIMIT };
     scene::run_for("quirks", limit, async |scene| {
         let list = quirks::LIST

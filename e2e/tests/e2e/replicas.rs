@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::balancer::Balancer;
 use darner_e2e::cluster::{mirror_settings, node};
 use darner_e2e::darner::{Darner, TestSettings, field, messages};
-use darner_e2e::operator::{self, ask, told};
+use darner_e2e::operator::{self, run_darner, run_json};
 use darner_e2e::postgres::Postgres;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
@@ -94,7 +94,7 @@ fn jobs_of_a_killed_manager_finish_and_run_once() {
         })
         .await?;
         let lists_all_nodes =
-            async || (told(scene, &["nodes"]).ok()?.as_array()?.len() == 5).then_some(());
+            async || (run_json(scene, &["nodes"]).ok()?.as_array()?.len() == 5).then_some(());
         for manager in [&one, &other] {
             log_in_at(scene, manager)?;
             wait::until("every manager to know of every node", lists_all_nodes).await?;
@@ -107,11 +107,11 @@ fn jobs_of_a_killed_manager_finish_and_run_once() {
             log_in_at(scene, if number % 2 == 0 { &one } else { &other })?;
             let image = [&images.middle, &images.multi, &images.tiny][number % 3];
             let to = ["nodes", "seeds"][number % 2];
-            let job = told(scene, &["preheat", &image.reference(NAME), "--to", to])?;
+            let job = run_json(scene, &["preheat", &image.reference(NAME), "--to", to])?;
             ids.push(job["id"].as_str().context("no id")?.to_owned());
         }
         let has_progress = async || {
-            let job = told(scene, &["job", "show", &ids[0]]).ok()?;
+            let job = run_json(scene, &["job", "show", &ids[0]]).ok()?;
             let items = job["items"].as_array()?.iter();
             let bytes: u64 = items.filter_map(|item| item["bytes"].as_u64()).sum();
             (bytes > 0 && job["phase"] == "running").then_some(())
@@ -121,7 +121,7 @@ fn jobs_of_a_killed_manager_finish_and_run_once() {
         log_in_at(scene, &other)?;
         upstream.throttle(None);
         for id in &ids {
-            let finished = ask(scene, &["job", "wait", id, "-o", "json"], "")?;
+            let finished = run_darner(scene, &["job", "wait", id, "-o", "json"], "")?;
             let job: Value = serde_json::from_slice(&finished.stdout)?;
             ensure!(job["phase"] == "done", "{job}");
             for item in job["items"].as_array().context("no items")? {
@@ -135,7 +135,7 @@ fn jobs_of_a_killed_manager_finish_and_run_once() {
             ensure!(repeated.is_empty(), "{}: {repeated:?}", node.name());
         }
         for image in [&images.middle, &images.tiny] {
-            upstream.read_once(image)?;
+            upstream.check_read_once(image)?;
         }
         Ok(())
     });

@@ -4,11 +4,11 @@
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{
-    add_scheduler, attended, join_with, manager_settings, unknowing_settings,
+    add_scheduler, wait_for_nodes, join_with, manager_settings, settings_without_upstream,
 };
 use darner_e2e::darner::Darner;
 use darner_e2e::image::TestImage;
-use darner_e2e::operator::{self, ask, told};
+use darner_e2e::operator::{self, run_darner, run_json};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
@@ -35,7 +35,7 @@ impl UnconfiguredCluster {
         let manager = Darner::start(scene, "manager", "manager", &settings).await?;
         operator::set_up(scene, &manager)?;
         let node = async |role: &'static str, name: &'static str| {
-            let settings = unknowing_settings(scene, name)?.set("log.filter", "debug");
+            let settings = settings_without_upstream(scene, name)?.set("log.filter", "debug");
             join_with(scene, &manager, settings, (role, name)).await
         };
         let cluster = Self {
@@ -47,7 +47,7 @@ impl UnconfiguredCluster {
             ],
             manager,
         };
-        attended(&cluster.scheduler, 3).await?;
+        wait_for_nodes(&cluster.scheduler, 3).await?;
         Ok(cluster)
     }
 
@@ -75,7 +75,7 @@ fn manifest(image: &TestImage) -> String {
 }
 
 fn run_ok(scene: &Scene, arguments: &[&str], input: &str) -> Result<()> {
-    let output = ask(scene, arguments, input)?;
+    let output = run_darner(scene, arguments, input)?;
     ensure!(output.status.success(), "{arguments:?}: {output:?}");
     Ok(())
 }
@@ -104,16 +104,16 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
             let pulled = TestClient::new(mirror, NAME)?.pull(image).await;
             pulled.with_context(|| mirror.name().to_owned())?;
         }
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
 
         // The seed sends the login to the token endpoint; mirrors do not have it.
-        let requests = upstream.ledger().requests();
+        let requests = upstream.request_log().requests();
         let tokens = requests
             .iter()
             .filter(|request| request.path.starts_with("/token"));
         let credentials: Vec<_> = tokens.map(|token| token.authorization.as_deref()).collect();
         ensure!(credentials.contains(&Some(BASIC)), "{credentials:?}");
-        let cluster_json = told(scene, &["cluster", "show", "default"])?;
+        let cluster_json = run_json(scene, &["cluster", "show", "default"])?;
         let rule = &cluster_json["rules"]["upstreams"][0];
         ensure!(
             rule["username"] == USER && rule["tag_ttl_seconds"] == 30,
@@ -121,9 +121,9 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         );
         ensure!(!cluster_json.to_string().contains(PASSWORD));
         // Without flags the command shows the settings and changes nothing.
-        let printed = told(scene, &["cluster", "registry", "default", NAME])?;
+        let printed = run_json(scene, &["cluster", "registry", "default", NAME])?;
         ensure!(printed[0] == *rule, "{printed}");
-        ensure!(told(scene, &["cluster", "show", "default"])? == cluster_json);
+        ensure!(run_json(scene, &["cluster", "show", "default"])? == cluster_json);
         for process in cluster
             .mirrors
             .iter()
@@ -133,19 +133,19 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
             let leaked = output.contains(PASSWORD) || output.contains(&BASIC[6..]);
             ensure!(!leaked, "{}", process.name());
         }
-        scene.holds_none_of("", &[PASSWORD, &BASIC[6..]])?;
+        scene.check_no_secrets_in("", &[PASSWORD, &BASIC[6..]])?;
 
         // A restarted seed gets the password again, even though the configuration has not changed.
-        let before = upstream.ledger().requests().len();
+        let before = upstream.request_log().requests().len();
         // Kill the seed, so that it does not deregister and stays the same member.
         cluster.seed.kill()?;
-        attended(&cluster.scheduler, 2).await?;
+        wait_for_nodes(&cluster.scheduler, 2).await?;
         cluster.seed.restart().await?;
-        attended(&cluster.scheduler, 3).await?;
+        wait_for_nodes(&cluster.scheduler, 3).await?;
         TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(&upstream.images.multi)
             .await?;
-        let requests = upstream.ledger().requests();
+        let requests = upstream.request_log().requests();
         let since = requests[before..].iter();
         let tokens = since.filter(|request| request.path.starts_with("/token"));
         let credentials: Vec<_> = tokens.map(|token| token.authorization.as_deref()).collect();
@@ -203,7 +203,7 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
             .wait_for_status_everywhere(&image.blob_path(blob), 404)
             .await?;
         let wanted = format!("{repository}:{}", image.tag);
-        let job = ask(scene, &["preheat", &wanted, "--wait"], "")?;
+        let job = run_darner(scene, &["preheat", &wanted, "--wait"], "")?;
         ensure!(job.status.code() == Some(1), "{job:?}");
         run_ok(
             scene,
@@ -249,7 +249,7 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
             vec!["registry", "nowhere", "quay.io"],
             vec!["limit", "default"],
         ] {
-            let refused = ask(scene, &[&["cluster"][..], &bad].concat(), "")?;
+            let refused = run_darner(scene, &[&["cluster"][..], &bad].concat(), "")?;
             ensure!(!refused.status.success(), "{bad:?}");
         }
         cluster.wait_for_status_everywhere(&path, 200).await

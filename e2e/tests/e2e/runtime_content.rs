@@ -21,7 +21,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
 use darner_e2e::test_member::{Port, TestMember};
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{operator, place, preheating, process, tree, wait};
+use darner_e2e::{operator, machine, preheating, process, tree, wait};
 use darner_proto::id::Role;
 use http::{Method, Request};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
@@ -95,7 +95,7 @@ impl<'a> RuntimeContentCluster<'a> {
                 "manager.address",
                 format!("https://{}", manager.address("manager")?),
             );
-        let mut command = Command::new(place::required_tool("unshare")?);
+        let mut command = Command::new(machine::required_tool("unshare")?);
         command.args([
             "--mount",
             "--propagation",
@@ -106,7 +106,7 @@ impl<'a> RuntimeContentCluster<'a> {
             "sh",
         ]);
         command
-            .arg(place::darner()?)
+            .arg(machine::darner()?)
             .arg(self.scene.make_directory("node/data")?);
         command.arg(root).arg(manager.join_token("mirror")?);
         Darner::start_by(self.scene, "warm", "mirror", &settings, command).await
@@ -118,10 +118,10 @@ impl<'a> RuntimeContentCluster<'a> {
 
     /// Pulls through `mirror`, with no byte of a blob from the registry.
     async fn pull_from_cluster(&self, mirror: &Darner, image: &TestImage) -> Result<()> {
-        let ledger = self.upstream.ledger();
-        let sent = ledger.blob_bytes(image);
+        let request_log = self.upstream.request_log();
+        let sent = request_log.blob_bytes(image);
         TestClient::new(mirror, NAME)?.pull(image).await?;
-        ensure!(ledger.blob_bytes(image) == sent, "{}", ledger.describe());
+        ensure!(request_log.blob_bytes(image) == sent, "{}", request_log.describe());
         Ok(())
     }
 }
@@ -135,11 +135,11 @@ async fn metric(node: &Darner, name: &str) -> Option<f64> {
 }
 
 /// Waits for the bytes that the node's store takes, and the bytes that it reads from the runtime's files.
-async fn until_held(node: &Darner, what: &str, is_so: impl Fn(f64, f64) -> bool) -> Result<()> {
+async fn until_held(node: &Darner, what: &str, condition: impl Fn(f64, f64) -> bool) -> Result<()> {
     wait::until_within(SETTLED, what, async || {
         let metrics = node.metrics().await.ok()?;
         let sum = |name| metrics.sum(name, "");
-        is_so(sum("darner_store_bytes"), sum("darner_store_shared_bytes")).then_some(())
+        condition(sum("darner_store_bytes"), sum("darner_store_shared_bytes")).then_some(())
     })
     .await
 }
@@ -165,14 +165,14 @@ fn containerds_content_is_shared_and_stored_once() {
         operator::set_up(scene, &rig.cluster.manager)?;
         wait::until("`images` and `status` to know the image", async || {
             let digest = before.digest.to_string();
-            let nodes = operator::told(scene, &["images", "nodes", &digest]).ok()?;
+            let nodes = operator::run_json(scene, &["images", "nodes", &digest]).ok()?;
             let mut nodes = nodes.as_array()?.iter();
             nodes.find(|node| node["node"] == "warm" && node["complete"] == true)?;
-            let status = operator::told(scene, &["status"]).ok()?;
+            let status = operator::run_json(scene, &["status"]).ok()?;
             (status["shared_bytes"].as_u64()? >= before.bytes()).then_some(())
         })
         .await?;
-        let sent = rig.upstream.ledger().blob_bytes(before);
+        let sent = rig.upstream.request_log().blob_bytes(before);
         let new = rig.empty_mirror("new").await?;
         rig.pull_from_cluster(&new, before).await?;
         let job = preheating::begin(scene, &preheating::name(before))?;
@@ -182,7 +182,7 @@ fn containerds_content_is_shared_and_stored_once() {
             preheating::sum(&job, "bytes") >= 2 * before.bytes(),
             "{job}"
         );
-        ensure!(rig.upstream.ledger().blob_bytes(before) == sent);
+        ensure!(rig.upstream.request_log().blob_bytes(before) == sent);
         until_held(&warm, "preheating makes no copy", |own, _| own < 1e5).await?;
 
         containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
@@ -247,11 +247,11 @@ fn private_content_is_not_announced() {
         containerd
             .pull_as(&private.reference(NAME), Some((user, password)))
             .await?;
-        let asked = rig.upstream.ledger().count();
+        let requests_before = rig.upstream.request_log().count();
         let warm = rig.warm_mirror(containerd.root()).await?;
         wait::until_true("the registry refuses an anonymous request", || {
-            let requests = rig.upstream.ledger().requests();
-            let mut requests = requests[asked..].iter();
+            let requests = rig.upstream.request_log().requests();
+            let mut requests = requests[requests_before..].iter();
             requests.any(|one| one.path.contains("/blobs/") && one.status == 401)
         })
         .await?;
@@ -271,7 +271,7 @@ fn private_content_is_not_announced() {
             let request = Request::get(path)
                 .header("host", "warm")
                 .body(Bytes::new())?;
-            let (status, _) = member.ask(&Port::of(&warm, "pieces")?, request).await?;
+            let (status, _) = member.send_request(&Port::of(&warm, "pieces")?, request).await?;
             ensure!(status == expected, "{}: {status}", image.repository);
         }
         Ok(())
@@ -330,7 +330,7 @@ impl LoopDisk {
     async fn mount(scene: &Scene, kind: &str) -> Result<Self> {
         let (file, path) = (scene.path("disk"), scene.make_directory("node")?);
         File::create(&file)?.set_len(1 << 30)?;
-        let mut mkfs = Command::new(place::required_tool(&format!("mkfs.{kind}"))?);
+        let mut mkfs = Command::new(machine::required_tool(&format!("mkfs.{kind}"))?);
         mkfs.arg("-q").arg(&file);
         process::run(mkfs).await?;
         let mut mount = Command::new("mount");
@@ -357,7 +357,7 @@ impl Drop for LoopDisk {
 
 /// Whether every extent of the file also belongs to another file.
 async fn shares_blocks(file: &Path) -> Result<bool> {
-    let mut filefrag = Command::new(place::required_tool("filefrag")?);
+    let mut filefrag = Command::new(machine::required_tool("filefrag")?);
     filefrag.arg("-sv").arg(file);
     let output = String::from_utf8(process::run(filefrag).await?.stdout)?;
     let extents: Vec<_> = output.lines().filter(|line| line.contains("..")).collect();
@@ -439,7 +439,7 @@ async fn discards(
     let name = format!("{release:?}-{}", arguments[0]);
     let host = ContainerdHost::of(&system, rig.scene, &name).await?;
     let darner = async |arguments: &[&str]| {
-        let mut command = host.command(&place::darner()?.display().to_string())?;
+        let mut command = host.command(&machine::darner()?.display().to_string())?;
         command.args(arguments);
         process::run(command).await
     };

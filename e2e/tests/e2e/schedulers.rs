@@ -3,7 +3,7 @@
 use anyhow::Result;
 use darner_e2e::cluster::{ClusterShape, TestCluster, add_scheduler, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::interrupted_pull::{pull_while, start, under_way};
+use darner_e2e::interrupted_pull::{pull_while, start, wait_for_partial_pull};
 use darner_e2e::{scene, wait};
 
 const SHAPE: ClusterShape = seeds(2).mirrors(3);
@@ -33,7 +33,7 @@ fn one_of_two_schedulers_is_killed_in_the_middle_of_a_pull() {
         let TestCluster { mut scheduler, .. } = cluster;
         let mut second = second;
         pull_while(&clients, image, async {
-            under_way(&upstream, image).await?;
+            wait_for_partial_pull(&upstream, image).await?;
             // Kill the scheduler that has tasks.
             if task_count(&scheduler).await? > 0.0 {
                 scheduler.kill()
@@ -42,7 +42,7 @@ fn one_of_two_schedulers_is_killed_in_the_middle_of_a_pull() {
             }
         })
         .await?;
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -54,7 +54,7 @@ fn a_scheduler_is_added_in_the_middle_of_a_pull() {
         let clients = cluster.clients()?;
         let mut second = None;
         pull_while(&clients, image, async {
-            under_way(&upstream, image).await?;
+            wait_for_partial_pull(&upstream, image).await?;
             let added = add_scheduler(scene, &cluster.manager, "scheduler-2").await?;
             wait_for_all_nodes(&added).await?;
             // Keep it running until the pulls finish.
@@ -63,6 +63,6 @@ fn a_scheduler_is_added_in_the_middle_of_a_pull() {
         })
         .await?;
         drop(second);
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }

@@ -11,7 +11,7 @@ use darner_e2e::darner::Darner;
 use darner_e2e::docker::Dockerd;
 use darner_e2e::scene::Scene;
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{darner, place, process, scene, skopeo, tree};
+use darner_e2e::{darner, machine, process, scene, skopeo, tree};
 use rustix::process::{Pid, Signal, kill_process};
 
 fn on_host(subcommand: &str, root: &Path) -> Result<Command> {
@@ -64,7 +64,7 @@ fn containerd_pulls_through_the_mirror_and_teardown_restores_its_files() {
         let containerd = host.start().await?;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)?;
-        let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
+        let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
         let served = up.metrics().await?.sum("darner_served_bytes_total", "");
         ensure!(served >= whole as f64, "the mirror served {served} bytes");
@@ -85,11 +85,11 @@ fn a_mirror_that_cannot_get_the_image_leaves_everything_as_it_was() {
         let before = tree::read(&root)?;
         let absent = format!("{NAME}/nobody/has:this");
         let failed = process::finish(set_up(&root, &mirror, &absent)?).await?;
-        let said = String::from_utf8_lossy(&failed.stderr).into_owned();
+        let printed = String::from_utf8_lossy(&failed.stderr).into_owned();
         ensure!(failed.status.code() == Some(1), "{failed:?}");
         ensure!(
-            said.contains("rolled back") && said.contains("404"),
-            "{said}"
+            printed.contains("rolled back") && printed.contains("404"),
+            "{printed}"
         );
         ensure!(tree::read(&root)? == before, "files are not as they were");
 
@@ -106,7 +106,7 @@ fn a_mirror_that_cannot_get_the_image_leaves_everything_as_it_was() {
 fn the_next_run_rolls_back_a_killed_run() {
     scene::run("setup_killed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        // Takes the connection and says nothing, so that every run is killed before its end.
+        // Accepts the connection and never responds, so that every run is killed before its end.
         let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
         let mirror = format!("http://{}", silent.local_addr()?);
         let host = ContainerdHost::new(scene, "containerd").await?;
@@ -128,17 +128,17 @@ fn the_next_run_rolls_back_a_killed_run() {
         run.kill()?;
         run.wait()?;
         ensure!(tree::read(&root)? != before, "it was killed too early");
-        let look = process::finish({
+        let dry_run = process::finish({
             let mut command = on_host("teardown", &root)?;
             command.args(["--dry-run", "-o", "json"]);
             command
         });
-        let look = look.await?;
-        let told: serde_json::Value = serde_json::from_slice(&look.stdout)?;
-        let recovered = told["recovered"].as_array().context("recovered")?;
+        let dry_run = dry_run.await?;
+        let report: serde_json::Value = serde_json::from_slice(&dry_run.stdout)?;
+        let recovered = report["recovered"].as_array().context("recovered")?;
         ensure!(
-            look.status.code() == Some(6) && recovered.len() == 2,
-            "{told}"
+            dry_run.status.code() == Some(6) && recovered.len() == 2,
+            "{report}"
         );
         let done = text(&process::run(on_host("teardown", &root)?).await?);
         ensure!(done.contains("interrupted run"), "{done}");
@@ -174,30 +174,30 @@ fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
             let output = process::finish(command).await?;
             Ok((output.status.code(), text(&output)))
         };
-        let (status, said) = doctor(&image).await?;
+        let (status, printed) = doctor(&image).await?;
         // Built-in registries may be unreachable.
-        ensure!(status == Some(0), "{said}");
+        ensure!(status == Some(0), "{printed}");
         for line in [
             format!("ok       mirror {mirror}: answers"),
             format!("ok       upstream {NAME} ({url}): has {image}, read without credentials"),
             format!("ok       round-trip {image}: the mirror has it for every runtime"),
             "is set up, in 2 files".to_owned(),
         ] {
-            ensure!(said.contains(&line), "no {line:?} in\n{said}");
+            ensure!(printed.contains(&line), "no {line:?} in\n{printed}");
         }
-        let (status, said) = doctor(&format!("{NAME}/nobody/has:this")).await?;
-        ensure!(status == Some(1), "{said}");
-        ensure!(said.contains("BROKEN   upstream"), "{said}");
-        ensure!(said.contains("BROKEN   round-trip"), "{said}");
-        let (status, said) = doctor("other.test/a:b").await?;
-        ensure!(status == Some(1), "{said}");
-        ensure!(said.contains("add an [[upstream]]"), "{said}");
+        let (status, printed) = doctor(&format!("{NAME}/nobody/has:this")).await?;
+        ensure!(status == Some(1), "{printed}");
+        ensure!(printed.contains("BROKEN   upstream"), "{printed}");
+        ensure!(printed.contains("BROKEN   round-trip"), "{printed}");
+        let (status, printed) = doctor("other.test/a:b").await?;
+        ensure!(status == Some(1), "{printed}");
+        ensure!(printed.contains("add an [[upstream]]"), "{printed}");
         up.kill()?;
-        let (status, said) = doctor(&image).await?;
-        ensure!(status == Some(1), "{said}");
+        let (status, printed) = doctor(&image).await?;
+        ensure!(status == Some(1), "{printed}");
         ensure!(
-            said.contains(&format!("BROKEN   mirror {mirror}")),
-            "{said}"
+            printed.contains(&format!("BROKEN   mirror {mirror}")),
+            "{printed}"
         );
         Ok(())
     });
@@ -233,7 +233,7 @@ fn set_up_skopeo_pulls_through_the_mirror() {
         let image = &upstream.images.middle;
         let copy = skopeo::copy_on(&root, &image.reference(name), &scene.path("copied"))?;
         process::run(copy).await?;
-        let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
+        let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
         let mut teardown = darner::command()?;
         teardown.args(["teardown", "podman", "--root"]).arg(&root);
@@ -267,7 +267,7 @@ fn dockers_builder_gets_base_images_from_the_mirror() {
         let dockerd = Dockerd::start(scene, &root).await?;
         let image = &upstream.images.middle;
         dockerd.build_on(&image.reference("docker.io")).await?;
-        let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
+        let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
         Ok(())
     });
@@ -290,24 +290,24 @@ fn a_running_dockerd_is_configured_and_restored_without_a_restart() {
         let before = tree::read(&root)?;
         ensure!(dockerd.mirrors().await?.is_empty(), "it has mirrors");
 
-        let mut setup = dockerd.beside(&place::darner()?)?;
+        let mut setup = dockerd.command_in_namespaces(&machine::darner()?)?;
         setup.args(["setup", "docker", "--mirror", &mirror]);
         setup.args(["--probe", &upstream.images.tiny.reference("docker.io")]);
         let done = text(&process::run(setup).await?);
         ensure!(done.contains("reloaded dockerd"), "{done}");
         ensure!(done.contains("is available to Docker"), "{done}");
-        let told = format!("{mirror}/");
+        let expected_mirror = format!("{mirror}/");
         darner_e2e::wait::until("dockerd knows the mirror", async || {
             let mirrors = dockerd.mirrors().await.ok()?;
-            (mirrors == [told.clone()]).then_some(())
+            (mirrors == [expected_mirror.clone()]).then_some(())
         })
         .await?;
         let image = &upstream.images.middle;
         dockerd.pull(&image.repository, &image.tag).await?;
-        let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
+        let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
 
-        let mut teardown = dockerd.beside(&place::darner()?)?;
+        let mut teardown = dockerd.command_in_namespaces(&machine::darner()?)?;
         teardown.args(["teardown", "docker"]);
         process::run(teardown).await?;
         darner_e2e::wait::until("dockerd knows no mirror", async || {
@@ -346,24 +346,24 @@ fn the_doctor_tries_the_configured_credentials() {
             let output = process::finish(command).await?;
             Ok((output.status.code(), text(&output)))
         };
-        let (status, said) = doctor(&config).await?;
-        ensure!(status == Some(0), "{said}");
+        let (status, printed) = doctor(&config).await?;
+        ensure!(status == Some(0), "{printed}");
         let read = format!("has {image}, read with the configured credentials");
-        ensure!(said.contains(&read), "{said}");
-        ensure!(said.contains("note     round-trip"), "{said}");
+        ensure!(printed.contains(&read), "{printed}");
+        ensure!(printed.contains("note     round-trip"), "{printed}");
         // Clients may bring their own credentials.
         let without = scene.path("without.toml");
         fs::write(&without, up_settings(scene, &upstream)?.text())?;
-        let (status, said) = doctor(&without).await?;
-        ensure!(status == Some(0), "{said}");
-        ensure!(said.contains("note     upstream"), "{said}");
+        let (status, printed) = doctor(&without).await?;
+        ensure!(status == Some(0), "{printed}");
+        ensure!(printed.contains("note     upstream"), "{printed}");
         fs::write(&password, "canary-of-yesterday")?;
-        let (status, said) = doctor(&config).await?;
-        ensure!(status == Some(1), "{said}");
+        let (status, printed) = doctor(&config).await?;
+        ensure!(status == Some(1), "{printed}");
         let refused = format!("BROKEN   upstream {NAME} ({})", upstream.url());
-        ensure!(said.contains(&refused), "{said}");
-        ensure!(said.contains("401"), "{said}");
-        ensure!(!said.contains("canary"), "a secret is told");
+        ensure!(printed.contains(&refused), "{printed}");
+        ensure!(printed.contains("401"), "{printed}");
+        ensure!(!printed.contains("canary"), "the output contains a secret");
         Ok(())
     });
 }

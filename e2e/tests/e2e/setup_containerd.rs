@@ -14,19 +14,19 @@ use darner_e2e::nginx::DockerHub;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
 use darner_e2e::upstream::TestUpstream;
-use darner_e2e::{after_setup, place, process, tree};
+use darner_e2e::{after_setup, machine, process, tree};
 use toml::{Table, Value};
 
 const HUB: &str = "docker.io";
 /// A registry that can be pulled from only by a host file of its own.
-const HOUSE: &str = "house.test:8443";
+const PRIVATE_REGISTRY: &str = "house.test:8443";
 const CRI: &str = "[plugins.\"io.containerd.grpc.v1.cri\"]";
 const REGISTRY: &str = "[plugins.\"io.containerd.grpc.v1.cri\".registry]";
 
 /// A kind of configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sample {
-    /// Without a word about registries.
+    /// Without registry settings.
     Plain,
     /// As Docker's package has it, with the CRI plugin switched on.
     WithoutVersion,
@@ -50,8 +50,8 @@ impl Sample {
         Self::Unimported,
     ];
 
-    /// The files in /etc/containerd. `base` keeps containerd to the scene, `house` is where [`HOUSE`] is.
-    fn files(self, base: &str, house: &str) -> Vec<(&'static str, String)> {
+    /// The files in /etc/containerd. `base` keeps containerd to the scene, `private_registry` is where [`PRIVATE_REGISTRY`] is.
+    fn files(self, base: &str, private_registry: &str) -> Vec<(&'static str, String)> {
         let config = |text: String| ("config.toml", text);
         let imports = "imports = [\"/etc/containerd/conf.d/*.toml\"]";
         let section = base.find(CRI).map_or("", |at| &base[at..]);
@@ -61,7 +61,7 @@ impl Sample {
         });
         let drop_in = format!("version = 2\n{section}{}", runtimes.concat());
         let drop_in = ("conf.d/99-nvidia.toml", drop_in);
-        let host_file = format!("server = \"{house}\"\n");
+        let host_file = format!("server = \"{private_registry}\"\n");
         match self {
             Self::Plain => vec![config(base.to_owned())],
             Self::WithoutVersion => {
@@ -143,7 +143,7 @@ impl ContainerdSetupFixture<'_> {
     /// Whether an image can be pulled from each registry, as the kubelet does it.
     async fn pull(&self, containerd: &Containerd) -> Result<[bool; 2]> {
         let mut pulled = [false; 2];
-        for (registry, is_pulled) in [HUB, HOUSE].into_iter().zip(&mut pulled) {
+        for (registry, is_pulled) in [HUB, PRIVATE_REGISTRY].into_iter().zip(&mut pulled) {
             let reference = self.image().reference(registry);
             *is_pulled = containerd.pull(&reference).await.is_ok();
             if *is_pulled {
@@ -161,7 +161,7 @@ impl ContainerdSetupFixture<'_> {
             .sum("darner_served_bytes_total", ""))
     }
 
-    async fn try_on(&self, sample: Sample) -> Result<ContainerdSetupAttempt> {
+    async fn check_setup(&self, sample: Sample) -> Result<ContainerdSetupAttempt> {
         let host = ContainerdHost::of(&self.system, self.scene, &format!("{sample:?}")).await?;
         for (name, text) in sample.files(&host.settings()?, &self.upstream.url()) {
             let path = host.etc().join(name);
@@ -171,21 +171,21 @@ impl ContainerdSetupFixture<'_> {
         let files = tree::read(&host.etc())?;
         let pulled = self.pull(&self.start(&host).await?).await?;
         ensure!(pulled[0], "nothing could be pulled before");
-        let before = believed(&host).await?;
+        let before = effective_config(&host).await?;
 
-        let mut setup = host.command(&place::darner()?.display().to_string())?;
+        let mut setup = host.command(&machine::darner()?.display().to_string())?;
         setup.args(["setup", "containerd", "--mirror", &self.up.url("registry")?]);
         setup.args(["--probe", &self.image().reference(HUB)]);
         // Some releases come without any authorities.
         setup.env("SSL_CERT_FILE", self.hub.authority());
         let done = process::finish(setup).await?;
-        let said = String::from_utf8_lossy(&done.stdout).into_owned();
+        let printed = String::from_utf8_lossy(&done.stdout).into_owned();
         let is_refused = sample.is_refused(self.release);
         ensure!(done.status.success() != is_refused, "{done:?}");
-        ensure!(said.contains("refused containerd") == is_refused, "{said}");
-        ensure!((tree::read(&host.etc())? == files) == is_refused, "{said}");
+        ensure!(printed.contains("refused containerd") == is_refused, "{printed}");
+        ensure!((tree::read(&host.etc())? == files) == is_refused, "{printed}");
 
-        let after = believed(&host).await?;
+        let after = effective_config(&host).await?;
         let changed = after
             .iter()
             .filter(|(key, value)| before.get(*key) != Some(value));
@@ -195,17 +195,17 @@ impl ContainerdSetupFixture<'_> {
             .all(|key| key.ends_with(".registry.config_path"));
         ensure!(
             is_expected && before.len() == after.len(),
-            "containerd believes {changed:?}"
+            "setup changed these containerd settings: {changed:?}"
         );
 
         let containerd = self.start(&host).await?;
         let served = self.served().await?;
         ensure!(
             self.pull(&containerd).await? == pulled,
-            "other pulls with the mirror"
+            "pull results differ with the mirror running"
         );
-        let is_asked = self.served().await? > served;
-        ensure!(is_asked != is_refused, "the mirror was asked: {is_asked}");
+        let mirror_was_used = self.served().await? > served;
+        ensure!(mirror_was_used != is_refused, "the mirror was asked: {mirror_was_used}");
         Ok(ContainerdSetupAttempt {
             sample,
             host,
@@ -216,13 +216,13 @@ impl ContainerdSetupFixture<'_> {
     }
 
     /// With the mirror stopped.
-    async fn go_on(&self, tried: ContainerdSetupAttempt) -> Result<()> {
+    async fn check_without_mirror(&self, tried: ContainerdSetupAttempt) -> Result<()> {
         let ContainerdSetupAttempt {
             host, containerd, ..
         } = tried;
         ensure!(
             self.pull(&containerd).await? == tried.pulled,
-            "other pulls without the mirror"
+            "pull results differ with the mirror stopped"
         );
         let reference = self.image().reference(HUB);
         if !tried.sample.is_refused(self.release) && tried.sample != Sample::DropIn {
@@ -234,10 +234,10 @@ impl ContainerdSetupFixture<'_> {
         let distrusting = host.start().await?;
         ensure!(
             distrusting.pull(&reference).await.is_err(),
-            "it trusts any Docker Hub"
+            "containerd accepted an untrusted certificate for Docker Hub"
         );
 
-        let mut teardown = host.command(&place::darner()?.display().to_string())?;
+        let mut teardown = host.command(&machine::darner()?.display().to_string())?;
         teardown.args(["teardown", "containerd"]);
         process::run(teardown).await?;
         ensure!(
@@ -249,7 +249,7 @@ impl ContainerdSetupFixture<'_> {
 }
 
 /// containerd's effective configuration, by the path of each value.
-async fn believed(host: &ContainerdHost) -> Result<BTreeMap<String, Value>> {
+async fn effective_config(host: &ContainerdHost) -> Result<BTreeMap<String, Value>> {
     let mut dump = host.command("containerd")?;
     dump.args(["config", "dump"]);
     let output = process::run(dump).await?;
@@ -278,13 +278,13 @@ fn set_up_pulls_and_trusts_as_before(name: &str, release: Release) {
         let upstream = TestUpstream::start(scene).await?;
         let hub = DockerHub::start(scene, &upstream.url()).await?;
         let names = scene.path("names");
-        let house = HOUSE.split(':').next().unwrap_or_default();
+        let private_registry = PRIVATE_REGISTRY.split(':').next().unwrap_or_default();
         fs::write(
             &names,
-            format!("{}127.0.0.1 {house}\n", fs::read_to_string(hub.hosts())?),
+            format!("{}127.0.0.1 {private_registry}\n", fs::read_to_string(hub.hosts())?),
         )?;
         let settings = up_settings(scene, &upstream)?.upstream(HUB, &upstream.url());
-        let mut ground = ContainerdSetupFixture {
+        let mut fixture = ContainerdSetupFixture {
             scene,
             release,
             system: System::of(release, Path::new(&names)),
@@ -295,21 +295,21 @@ fn set_up_pulls_and_trusts_as_before(name: &str, release: Release) {
         let mut tried = Vec::new();
         for sample in Sample::ALL {
             tried.push(
-                ground
-                    .try_on(sample)
+                fixture
+                    .check_setup(sample)
                     .await
                     .with_context(|| format!("{sample:?}"))?,
             );
         }
-        ground.up.kill()?;
+        fixture.up.kill()?;
         for tried in tried {
             let sample = tried.sample;
-            ground
-                .go_on(tried)
+            fixture
+                .check_without_mirror(tried)
                 .await
                 .with_context(|| format!("{sample:?}, mirror stopped"))?;
         }
-        after_setup::record(&ground.system, "containerd", "containerd", "every registry").await
+        after_setup::record(&fixture.system, "containerd", "containerd", "every registry").await
     });
 }
 

@@ -16,7 +16,7 @@ use darner_e2e::nginx::DockerHub;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
 use darner_e2e::upstream::TestUpstream;
-use darner_e2e::{after_setup, place, process, tree, wait};
+use darner_e2e::{after_setup, machine, process, tree, wait};
 use parking_lot::Mutex;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -37,7 +37,7 @@ struct DockerHost {
     mirror: Option<JoinSet<()>>,
     hub: DockerHub,
     /// Its certificate is of an authority that Docker does not trust.
-    false_hub: DockerHub,
+    impostor_hub: DockerHub,
     /// Where Docker Hub's address leads.
     hub_target: Arc<Mutex<SocketAddr>>,
     _hub: JoinSet<()>,
@@ -71,7 +71,7 @@ impl DockerHost {
             .upstream(OTHER, &upstream.url());
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let hub = DockerHub::start(scene, &upstream.url()).await?;
-        let false_hub = DockerHub::start_as(scene, "false-hub", &upstream.url()).await?;
+        let impostor_hub = DockerHub::start_as(scene, "false-hub", &upstream.url()).await?;
         let names = scene.path("names");
         let text = format!("127.0.0.1 localhost\n{HUB} registry-1.docker.io {OTHER}\n");
         fs::write(&names, text)?;
@@ -88,7 +88,7 @@ impl DockerHost {
             up,
             mirror: None,
             hub,
-            false_hub,
+            impostor_hub,
             _hub: forward(https, hub_target.clone()),
             hub_target,
             upstream,
@@ -104,7 +104,7 @@ impl DockerHost {
 
     /// `darner` on this host.
     fn darner(&self, arguments: &[&str]) -> Result<Command> {
-        let mut command = self.dockerd.beside(&place::darner()?)?;
+        let mut command = self.dockerd.command_in_namespaces(&machine::darner()?)?;
         // The releases beside this machine's own have no authorities.
         command.env("SSL_CERT_FILE", self.hub.authority());
         command.args(arguments);
@@ -122,12 +122,12 @@ impl DockerHost {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    fn lead_hub_to(&self, hub: &DockerHub) {
+    fn route_hub_to(&self, hub: &DockerHub) {
         *self.hub_target.lock() = hub.address();
     }
 
     /// Waits until dockerd has read its settings again.
-    async fn has_mirrors(&self, wanted: bool) -> Result<()> {
+    async fn wait_for_mirrors(&self, wanted: bool) -> Result<()> {
         wait::until("dockerd has read its settings", async || {
             let mirrors = self.dockerd.mirrors().await.ok()?;
             (mirrors.is_empty() != wanted).then_some(())
@@ -146,19 +146,19 @@ impl DockerHost {
 
     /// Checks that Docker pulls from Docker Hub, and sends a false one no request.
     async fn trusts_only_docker_hub(&self, image: &TestImage) -> Result<()> {
-        self.lead_hub_to(&self.false_hub);
-        let before = self.false_hub.nginx.asked()?.len();
+        self.route_hub_to(&self.impostor_hub);
+        let before = self.impostor_hub.nginx.requests()?.len();
         let pulled = self.pull(image, &image.repository).await;
         let built = self.dockerd.build_on(&image.reference("docker.io")).await;
-        let asked = self.false_hub.nginx.asked()?.split_off(before);
-        self.lead_hub_to(&self.hub);
+        let hub_requests = self.impostor_hub.nginx.requests()?.split_off(before);
+        self.route_hub_to(&self.hub);
         ensure!(pulled.is_err() && built.is_err(), "{pulled:?}, {built:?}");
-        ensure!(asked.is_empty(), "the false one was asked: {asked:?}");
+        ensure!(hub_requests.is_empty(), "the impostor got requests: {hub_requests:?}");
         self.pull(image, &image.repository).await
     }
 
     /// Checks that the mirror sends an image, and Docker Hub nothing.
-    async fn asks_the_mirror(&self, image: &TestImage, repository: &str) -> Result<()> {
+    async fn check_pulls_from_mirror(&self, image: &TestImage, repository: &str) -> Result<()> {
         let served = async || {
             Ok::<_, anyhow::Error>(
                 self.up
@@ -167,12 +167,12 @@ impl DockerHost {
                     .sum("darner_served_bytes_total", ""),
             )
         };
-        let (before, asked) = (served().await?, self.hub.nginx.asked()?.len());
+        let (before, hub_requests) = (served().await?, self.hub.nginx.requests()?.len());
         self.pull(image, repository).await?;
         let (served, whole) = (served().await? - before, image.bytes() as f64);
         ensure!(served >= whole, "the mirror sent {served} bytes of {whole}");
-        let asked = self.hub.nginx.asked()?.split_off(asked);
-        ensure!(asked.is_empty(), "Docker Hub was asked: {asked:?}");
+        let hub_requests = self.hub.nginx.requests()?.split_off(hub_requests);
+        ensure!(hub_requests.is_empty(), "Docker Hub was asked: {hub_requests:?}");
         Ok(())
     }
 }
@@ -187,15 +187,15 @@ fn pulls_and_trusts_as_before(name: &str, release: Release, store: ImageStore) {
         host.start_mirror()?;
         host.set_up().await?;
         if store == ImageStore::Layers {
-            host.has_mirrors(true).await?;
+            host.wait_for_mirrors(true).await?;
         }
-        host.asks_the_mirror(&images.middle, &images.middle.repository)
+        host.check_pulls_from_mirror(&images.middle, &images.middle.repository)
             .await?;
         let registries = match store {
             ImageStore::Layers => "Docker Hub",
             ImageStore::Containerd => {
                 let repository = format!("{OTHER}/{}", images.middle.repository);
-                host.asks_the_mirror(&images.middle, &repository).await?;
+                host.check_pulls_from_mirror(&images.middle, &repository).await?;
                 "registries that the mirror knows by itself, and those named"
             }
         };
@@ -203,7 +203,7 @@ fn pulls_and_trusts_as_before(name: &str, release: Release, store: ImageStore) {
         host.trusts_only_docker_hub(&images.multi).await?;
 
         process::run(host.darner(&["teardown", "docker"])?).await?;
-        host.has_mirrors(false).await?;
+        host.wait_for_mirrors(false).await?;
         let is_link = host.root.join("etc/docker/daemon.json").is_symlink();
         ensure!(
             is_link && tree::read(&host.root)? == before,
@@ -253,19 +253,19 @@ fn a_mirror_entry_that_disables_tls_checks_for_docker_hub_is_reported_and_fixed(
         let settings = fs::read_to_string(&path)?.replacen('{', &mirrors, 1);
         fs::write(&path, settings)?;
         host.dockerd.reload()?;
-        host.has_mirrors(true).await?;
-        host.lead_hub_to(&host.false_hub);
+        host.wait_for_mirrors(true).await?;
+        host.route_hub_to(&host.impostor_hub);
         host.pull(image, &image.repository)
             .await
             .context("doctor reports a fault that is none")?;
         let fault = "BROKEN   tls /etc/docker/daemon.json";
-        let said = host.doctor().await?;
-        ensure!(said.contains(fault), "{said}");
+        let printed = host.doctor().await?;
+        ensure!(printed.contains(fault), "{printed}");
 
         host.start_mirror()?;
         host.set_up().await?;
-        let said = host.doctor().await?;
-        ensure!(!said.contains(fault), "{said}");
+        let printed = host.doctor().await?;
+        ensure!(!printed.contains(fault), "{printed}");
         host.mirror = None;
         host.trusts_only_docker_hub(image).await
     });

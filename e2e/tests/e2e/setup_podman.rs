@@ -85,9 +85,9 @@ impl Programs {
             let pulled = self.pull(program, image).await?;
             ensure!(pulled.status.success(), "{program}: {pulled:?}");
             let refused = self.pull(program, &blocked).await?;
-            let said = String::from_utf8_lossy(&refused.stderr);
-            let is_refused = !refused.status.success() && said.contains("is blocked");
-            ensure!(is_refused, "{program}: {said}");
+            let stderr = String::from_utf8_lossy(&refused.stderr);
+            let is_refused = !refused.status.success() && stderr.contains("is blocked");
+            ensure!(is_refused, "{program}: {stderr}");
         }
         Ok(())
     }
@@ -107,7 +107,7 @@ fn settings(open: &str) -> [String; 2] {
 }
 
 /// Compares what Podman says of registries before and after.
-fn is_believed_as_before(before: &Map<String, Value>, after: &Map<String, Value>) -> Result<()> {
+fn check_settings_unchanged(before: &Map<String, Value>, after: &Map<String, Value>) -> Result<()> {
     let hub = &after["docker.io"];
     ensure!(hub["Insecure"] == false, "Docker Hub: {hub}");
     for (name, table) in before {
@@ -142,12 +142,12 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
         let every = (releases.len() * PROGRAMS.len()) as u64;
         // All programs pull, and `copies` copies come from the registry itself.
         let pull = async |copies: u64| -> Result<()> {
-            let before = upstream.ledger().blob_bytes(image);
+            let before = upstream.request_log().blob_bytes(image);
             let pulls = releases
                 .iter()
                 .map(|programs| programs.pull_and_refuse(&reference));
             try_join_all(pulls).await?;
-            let read = upstream.ledger().blob_bytes(image) - before;
+            let read = upstream.request_log().blob_bytes(image) - before;
             let expected = copies * image.bytes();
             ensure!(read == expected, "{read} bytes for {copies} copies");
             Ok(())
@@ -167,7 +167,7 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
             process::run(setup).await?;
             for (programs, before) in releases.iter().zip(before) {
                 let after = programs.registries().await?;
-                is_believed_as_before(&before, &after)?;
+                check_settings_unchanged(&before, &after)?;
             }
             pull(from_registry).await?;
             up.kill()?;

@@ -14,7 +14,7 @@ use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::docker::Dockerd;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{darner, place, process, skopeo, tree, wait};
+use darner_e2e::{darner, machine, process, skopeo, tree, wait};
 use darner_service::identity::local::LocalTlsServer;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -58,14 +58,14 @@ impl Impostor {
             TcpListener::bind(port).await.ok()
         });
         let listener = listener.await?;
-        let (told, mut listening) = (Arc::new(ImpostorCounts::default()), JoinSet::new());
-        let seen = told.clone();
+        let (counts, mut listening) = (Arc::new(ImpostorCounts::default()), JoinSet::new());
+        let seen = counts.clone();
         listening.spawn(async move {
             while let Ok((tcp, _)) = listener.accept().await {
                 let mut first = [0];
-                let begun = tcp.peek(&mut first).await;
+                let peeked = tcp.peek(&mut first).await;
                 // A client may probe the port and disconnect.
-                if !matches!(begun, Ok(1)) {
+                if !matches!(peeked, Ok(1)) {
                     continue;
                 }
                 seen.connections.fetch_add(1, Ordering::Relaxed);
@@ -75,7 +75,7 @@ impl Impostor {
             }
         });
         Ok(Self {
-            seen: told,
+            seen: counts,
             _listening: listening,
         })
     }
@@ -115,7 +115,7 @@ fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
         let image = &upstream.images.middle;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)?;
-        let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
+        let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
         let served = up.metrics().await?.sum("darner_served_bytes_total", "");
         ensure!(served >= whole as f64, "the mirror served {served} bytes");
@@ -126,12 +126,12 @@ fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
         let other = &upstream.images.multi;
         containerd.pull(&other.reference(NAME)).await?;
         let (connections, deceived) = impostor.seen();
-        ensure!(connections > 0, "it was not asked");
+        ensure!(connections > 0, "the runtime did not connect to the impostor");
         ensure!(deceived == 0, "{deceived} of {connections} were deceived");
 
         let certificate = fs::read(etc.join("certs.d/darner-ca.crt"))?;
-        let told = String::from_utf8(certificate)?;
-        ensure!(told.contains("BEGIN CERTIFICATE") && !told.contains("PRIVATE"));
+        let pem = String::from_utf8(certificate)?;
+        ensure!(pem.contains("BEGIN CERTIFICATE") && !pem.contains("PRIVATE"));
         let mut teardown = darner::command()?;
         teardown
             .args(["teardown", "containerd", "--root"])
@@ -160,7 +160,7 @@ fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
         let image = &upstream.images.middle;
         let copy = |name: &str| skopeo::copy_on(&root, &image.reference(NAME), &scene.path(name));
         process::run(copy("copied")?).await?;
-        let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
+        let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
 
         let port = up.address("registry")?;
@@ -170,7 +170,7 @@ fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
         let failed = process::finish(copy("not-copied")?).await?;
         ensure!(!failed.status.success(), "{failed:?}");
         let (connections, deceived) = impostor.seen();
-        ensure!(connections > 0, "it was not asked");
+        ensure!(connections > 0, "the runtime did not connect to the impostor");
         ensure!(deceived == 0, "{deceived} of {connections} were deceived");
         let mut teardown = darner::command()?;
         teardown.args(["teardown", "podman", "--root"]).arg(&root);
@@ -194,21 +194,21 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
         fs::write(root.join("etc/docker/daemon.json"), "{}\n")?;
         let dockerd = Dockerd::start(scene, &root).await?;
         let before = tree::read(&root)?;
-        let mut setup = dockerd.beside(&place::darner()?)?;
+        let mut setup = dockerd.command_in_namespaces(&machine::darner()?)?;
         set_up(&mut setup, "docker", &up, &authority)?;
         setup.args(["--probe", &upstream.images.tiny.reference("docker.io")]);
         let done = process::run(setup).await?;
         let done = String::from_utf8_lossy(&done.stdout).into_owned();
         ensure!(done.contains("accepts any certificate"), "{done}");
-        let told = format!("{}/", secured(&up)?);
+        let expected_mirror = format!("{}/", secured(&up)?);
         wait::until("dockerd knows the mirror", async || {
             let mirrors = dockerd.mirrors().await.ok()?;
-            (mirrors == [told.clone()]).then_some(())
+            (mirrors == [expected_mirror.clone()]).then_some(())
         })
         .await?;
         let image = &upstream.images.middle;
         dockerd.pull(&image.repository, &image.tag).await?;
-        let (bytes, whole) = (upstream.ledger().blob_bytes(image), image.bytes());
+        let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
 
         // Check that the warning is true.
@@ -218,9 +218,9 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
         let other = &upstream.images.multi;
         let _ = dockerd.pull(&other.repository, &other.tag).await;
         let (_, deceived) = impostor.seen();
-        ensure!(deceived > 0, "it takes no certificate but the mirror's");
+        ensure!(deceived > 0, "dockerd rejected the impostor, so the warning is out of date");
 
-        let mut teardown = dockerd.beside(&place::darner()?)?;
+        let mut teardown = dockerd.command_in_namespaces(&machine::darner()?)?;
         teardown.args(["teardown", "docker"]);
         process::run(teardown).await?;
         ensure!(tree::read(&root)? == before, "files are not as they were");
@@ -242,15 +242,15 @@ fn a_mirror_without_tls_is_reported_and_nothing_is_changed() {
             setup.arg("--root").arg(&root);
             setup.args(["--probe", &upstream.images.tiny.reference(NAME)]);
             let failed = process::finish(setup).await?;
-            let said = String::from_utf8_lossy(&failed.stderr).into_owned();
-            anyhow::Ok((failed.status.code().context("killed")?, said))
+            let stderr = String::from_utf8_lossy(&failed.stderr).into_owned();
+            anyhow::Ok((failed.status.code().context("killed")?, stderr))
         };
-        let (status, said) = run(&scene.path("data-up/registry-tls/authority.pem")).await?;
-        ensure!(status == 1 && said.contains("tls = true"), "{said}");
+        let (status, stderr) = run(&scene.path("data-up/registry-tls/authority.pem")).await?;
+        ensure!(status == 1 && stderr.contains("tls = true"), "{stderr}");
         let elsewhere = scene.make_directory("elsewhere")?;
         LocalTlsServer::open(&elsewhere, [127, 0, 0, 1].into())?;
-        let (status, said) = run(&elsewhere.join("authority.pem")).await?;
-        ensure!(status == 4 && said.contains("rolled back"), "{said}");
+        let (status, stderr) = run(&elsewhere.join("authority.pem")).await?;
+        ensure!(status == 4 && stderr.contains("rolled back"), "{stderr}");
         ensure!(tree::read(&root)? == before, "files are not as they were");
         Ok(())
     });

@@ -16,7 +16,7 @@ use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
 use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH, USER};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::skopeo::Skopeo;
-use darner_e2e::strict::{HOST, SecondHost, StrictRegistry, shows, trusts};
+use darner_e2e::strict::{HOST, SecondHost, StrictRegistry, with_client_certificate, with_ca_file};
 use darner_e2e::tunnel::Tunnel;
 use darner_e2e::upstream::NAME;
 use darner_e2e::wait;
@@ -59,7 +59,7 @@ fn skopeo(scene: &Scene, up: &Darner) -> Result<Skopeo> {
 
 /// Returns the registry's requests, checking that each used its path prefix, HTTP/2 and the client certificate.
 fn checked_requests(strict: &StrictRegistry) -> Result<Vec<NginxRequest>> {
-    let requests = strict.asked()?;
+    let requests = strict.requests()?;
     ensure!(!requests.is_empty(), "the registry was not asked");
     for request in &requests {
         let is_valid = request.path.starts_with("/team/registry/v2/")
@@ -106,7 +106,7 @@ fn a_strict_registry_is_read_once_for_all_clients() {
     scene::run("strict_read", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::Mirror).await?;
-        let settings = strict.let_in(up_settings_at(scene, &strict.url())?);
+        let settings = strict.with_client_tls(up_settings_at(scene, &strict.url())?);
         let up = start(scene, "up", settings, &[]).await?;
         let images = [&scene.images().middle, &scene.images().multi];
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
@@ -120,7 +120,7 @@ fn a_strict_registry_is_read_once_for_all_clients() {
             check_sent_once(|| checked_requests(&strict), image).await?;
         }
         ensure!(
-            strict.asked_of_other()?.is_empty(),
+            strict.second_host_requests()?.is_empty(),
             "the second host got a request"
         );
         Ok(())
@@ -132,14 +132,14 @@ fn the_client_certificate_goes_to_the_registry_and_not_to_its_storage() {
     scene::run("strict_storage", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::Storage).await?;
-        let settings = strict.let_in(up_settings_at(scene, &strict.url())?);
+        let settings = strict.with_client_tls(up_settings_at(scene, &strict.url())?);
         let up = start(scene, "up", settings, &[system_roots(&strict)?]).await?;
         let image = &scene.images().multi;
         let skopeo = skopeo(scene, &up)?;
         skopeo.copy(image, &image.reference(NAME)).await?;
         checked_requests(&strict)?;
-        check_sent_once(|| strict.asked_of_other(), image).await?;
-        for request in strict.asked_of_other()? {
+        check_sent_once(|| strict.second_host_requests(), image).await?;
+        for request in strict.second_host_requests()? {
             ensure!(request.certificate == "NONE", "{request:?}");
         }
         Ok(())
@@ -160,12 +160,12 @@ fn blobs_may_be_in_a_storage_without_tls() {
     scene::run("strict_plain_storage", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::PlainStorage).await?;
-        let settings = strict.let_in(up_settings_at(scene, &strict.url())?);
+        let settings = strict.with_client_tls(up_settings_at(scene, &strict.url())?);
         let up = start(scene, "up", settings, &[]).await?;
         let image = &scene.images().middle;
         let skopeo = skopeo(scene, &up)?;
         skopeo.copy(image, &image.reference(NAME)).await?;
-        check_sent_once(|| strict.asked_of_other(), image).await
+        check_sent_once(|| strict.second_host_requests(), image).await
     });
 }
 
@@ -199,8 +199,8 @@ fn upstream_mirrors_are_tried_first_and_a_broken_one_is_skipped() {
             let mirrors = std::iter::once(broken).chain(others.clone());
             let mirrors = toml::Value::Array(mirrors.map(Into::into).collect());
             let settings = up_settings_at(scene, &strict.url())?.of_upstream("mirrors", mirrors);
-            let up = start(scene, name, strict.let_in(settings), &[]).await?;
-            let before = (strict.asked()?.len(), strict.asked_of_other()?.len());
+            let up = start(scene, name, strict.with_client_tls(settings), &[]).await?;
+            let before = (strict.requests()?.len(), strict.second_host_requests()?.len());
             let skopeo = skopeo(scene, &up)?;
             skopeo.copy(image, &image.reference(NAME)).await?;
             ensure!(
@@ -210,12 +210,12 @@ fn upstream_mirrors_are_tried_first_and_a_broken_one_is_skipped() {
             logged_error(&up, "a mirror of the registry does not answer").context(name)?;
             if others.is_empty() {
                 check_sent_once(|| checked_requests(&strict), image).await?;
-                ensure!(strict.asked_of_other()?.len() == before.1);
+                ensure!(strict.second_host_requests()?.len() == before.1);
                 continue;
             }
-            check_sent_once(|| strict.asked_of_other(), image).await?;
-            ensure!(strict.asked()?.len() == before.0, "{:?}", strict.asked()?);
-            for request in strict.asked_of_other()? {
+            check_sent_once(|| strict.second_host_requests(), image).await?;
+            ensure!(strict.requests()?.len() == before.0, "{:?}", strict.requests()?);
+            for request in strict.second_host_requests()? {
                 ensure!(
                     request.certificate == "NONE",
                     "the client certificate reached the registry's mirror: {request:?}"
@@ -276,11 +276,11 @@ fn incomplete_settings_are_logged_and_nothing_is_served() {
         let forged = stranger.certify("forged", &[])?;
         let settings = |url: &str| up_settings_at(scene, url);
         let url_of_registry = strict.url();
-        let no_certificate = trusts(settings(&url_of_registry)?, strict.authority());
-        let forged_one = shows(no_certificate.clone(), &forged);
-        let other_authority = trusts(strict.let_in(settings(&url_of_registry)?), stranger.file());
-        let no_authority = shows(settings(&url_of_registry)?, strict.pair());
-        let other_name = strict.let_in(settings(&strict.url_of("localhost"))?);
+        let no_certificate = with_ca_file(settings(&url_of_registry)?, strict.authority());
+        let forged_one = with_client_certificate(no_certificate.clone(), &forged);
+        let other_authority = with_ca_file(strict.with_client_tls(settings(&url_of_registry)?), stranger.file());
+        let no_authority = with_client_certificate(settings(&url_of_registry)?, strict.pair());
+        let other_name = strict.with_client_tls(settings(&strict.url_of("localhost"))?);
         let unknown = "invalid peer certificate: UnknownIssuer";
         for (name, settings, why) in [
             ("no-certificate", no_certificate, "answered 400"),
@@ -291,7 +291,7 @@ fn incomplete_settings_are_logged_and_nothing_is_served() {
         ] {
             refused(scene, name, settings, why).await.context(name)?;
         }
-        for request in strict.asked()? {
+        for request in strict.requests()? {
             ensure!(request.status == 400, "{request:?}");
         }
         Ok(())
@@ -312,10 +312,10 @@ fn an_aborted_handshake_is_explained() {
         let storage = &scene.images().storage;
         let registry = DistributionRegistry::start_as(location, storage, true, &access).await?;
         let url = format!("https://{}", registry.address());
-        let settings = trusts(up_settings_at(scene, &url)?, authority.file());
+        let settings = with_ca_file(up_settings_at(scene, &url)?, authority.file());
         let why = "wants to be shown a certificate: client_cert_file";
         refused(scene, "without", settings.clone(), why).await?;
-        let settings = shows(settings, &clients.certify("client", &[])?);
+        let settings = with_client_certificate(settings, &clients.certify("client", &[])?);
         let up = start(scene, "with", settings, &[]).await?;
         let image = &scene.images().multi;
         skopeo(scene, &up)?
@@ -340,8 +340,8 @@ fn a_pattern_applies_to_unlisted_registries() {
         let tunnel = Tunnel::start(&format!("{HOST}:443"), registry.address()).await?;
         let settings = up_settings_at(scene, "http://127.0.0.1:9")?;
         let settings = settings.registries("*.behind-the-proxy.example");
-        let settings = trusts(settings, authority.file());
-        let settings = shows(settings, &clients.certify("client", &[])?);
+        let settings = with_ca_file(settings, authority.file());
+        let settings = with_client_certificate(settings, &clients.certify("client", &[])?);
         let up = start(scene, "up", settings, &[("HTTPS_PROXY", &tunnel.url())]).await?;
         let image = &scene.images().multi;
         TestClient::new(&up, HOST)?.pull(image).await?;
@@ -360,7 +360,7 @@ fn the_callers_password_decides_access_despite_the_client_certificate() {
         std::fs::write(&users, format!("{USER}:{PASSWORD_HASH}\n"))?;
         let access = RegistryAccess::Password(users);
         let strict = StrictRegistry::start(scene, &access, SecondHost::Mirror).await?;
-        let settings = strict.let_in(up_settings_at(scene, &strict.url())?);
+        let settings = strict.with_client_tls(up_settings_at(scene, &strict.url())?);
         let up = start(scene, "up", settings, &[]).await?;
         let image = &scene.images().middle;
         let reference = image.reference(NAME);
@@ -393,7 +393,7 @@ fn a_proxy_from_the_environment_tunnels_to_the_registry() {
         let host = format!("{HOST}:{}", strict.address().port());
         let tunnel = Tunnel::start(&host, strict.address()).await?;
         let image = &scene.images().multi;
-        let settings = strict.let_in(up_settings_at(scene, &strict.url_of(HOST))?);
+        let settings = strict.with_client_tls(up_settings_at(scene, &strict.url_of(HOST))?);
         // No name server knows the host: it is reached through the proxy or not at all.
         let reached = async |name: &str, environment: &[(&str, &str)]| -> Result<bool> {
             let up = start(scene, name, settings.clone(), environment).await?;
@@ -411,7 +411,7 @@ fn a_proxy_from_the_environment_tunnels_to_the_registry() {
         let proxy = format!("http://alice:canary-5ecre7@{}", tunnel.address());
         ensure!(reached("proxied", &[("HTTPS_PROXY", &proxy)]).await?);
         check_sent_once(|| checked_requests(&strict), image).await?;
-        let requests = tunnel.asked();
+        let requests = tunnel.requests();
         ensure!(!requests.is_empty());
         for head in &requests {
             ensure!(head.starts_with(&format!("CONNECT {host} ")), "{head}");
@@ -428,7 +428,7 @@ fn a_proxy_from_the_environment_tunnels_to_the_registry() {
             ("NO_PROXY", "other.example,10.0.0.0/8"),
         ];
         ensure!(reached("others", &others).await?);
-        let before = tunnel.asked().len();
+        let before = tunnel.requests().len();
         for (name, environment) in [
             ("none", &[][..]),
             ("http-only", &[("HTTP_PROXY", proxy.as_str())]),
@@ -443,7 +443,7 @@ fn a_proxy_from_the_environment_tunnels_to_the_registry() {
         ] {
             ensure!(!reached(name, environment).await?, "{name}");
         }
-        ensure!(tunnel.asked().len() == before, "{:?}", tunnel.asked());
+        ensure!(tunnel.requests().len() == before, "{:?}", tunnel.requests());
         Ok(())
     });
 }

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::operator::{self, ask, told};
+use darner_e2e::operator::{self, run_darner, run_json};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
@@ -12,15 +12,15 @@ use serde_json::Value;
 /// Slow enough to observe the download.
 const SLOW: u64 = 2 << 20;
 
-/// The list has the layer where it is looked for, and not elsewhere.
-fn list_is_narrowed(scene: &Scene, repository: &str, layer: &str) -> Result<()> {
+/// Only filters that match the layer list it.
+fn check_list_filters(scene: &Scene, repository: &str, layer: &str) -> Result<()> {
     for (flags, expected) in [
         (&["--registry", NAME, "--repository", repository][..], true),
         (&["--kind", "layer"], true),
         (&["--kind", "file"], false),
         (&["--registry", "other.example"], false),
     ] {
-        let found = told(scene, &[&["tasks"], flags].concat())?;
+        let found = run_json(scene, &[&["tasks"], flags].concat())?;
         let found = found.as_array().context("no list")?;
         let has = found.iter().any(|one| one["id"] == layer);
         ensure!(has == expected, "{flags:?}: {found:?}");
@@ -28,9 +28,9 @@ fn list_is_narrowed(scene: &Scene, repository: &str, layer: &str) -> Result<()> 
     Ok(())
 }
 
-/// As lines and as a table.
-fn top_shows_it(scene: &Scene) -> Result<()> {
-    let top = ask(scene, &["top", "--times", "2", "-o", "json"], "")?;
+/// Checks `darner top` as JSON lines and as a table.
+fn check_top(scene: &Scene) -> Result<()> {
+    let top = run_darner(scene, &["top", "--times", "2", "-o", "json"], "")?;
     let lines: Vec<Value> = String::from_utf8(top.stdout)?
         .lines()
         .map(serde_json::from_str)
@@ -39,7 +39,7 @@ fn top_shows_it(scene: &Scene) -> Result<()> {
         lines.len() == 2 && lines[1]["tasks"].is_array(),
         "{lines:?}"
     );
-    let top = ask(scene, &["top", "--times", "1"], "")?;
+    let top = run_darner(scene, &["top", "--times", "1"], "")?;
     let text = String::from_utf8(top.stdout)?;
     ensure!(
         text.contains("2 mirrors, 1 seeds") && !text.contains('\u{1b}'),
@@ -50,8 +50,8 @@ fn top_shows_it(scene: &Scene) -> Result<()> {
 
 /// An operator can see each node's version during an upgrade.
 async fn versions_are_listed(scene: &Scene) -> Result<()> {
-    wait::until("every member to tell its version", async || {
-        let members = told(scene, &["nodes"]).ok()?;
+    wait::until("every member to report its version", async || {
+        let members = run_json(scene, &["nodes"]).ok()?;
         let mut members = members.as_array()?.iter();
         let all = members.len() == 4 && members.all(|one| one["version"].is_string());
         all.then_some(())
@@ -62,12 +62,12 @@ async fn versions_are_listed(scene: &Scene) -> Result<()> {
 /// Without a scheduler, the state of downloads is unknown.
 async fn downloads_are_unknown(scene: &Scene) -> Result<()> {
     for command in [&["tasks"][..], &["top", "--times", "1"]] {
-        let asked = wait::until("it to be said that nobody can tell", async || {
-            let asked = ask(scene, command, "").ok()?;
-            (asked.status.code() == Some(4)).then_some(asked)
+        let output = wait::until("the command to report that downloads are unknown", async || {
+            let output = run_darner(scene, command, "").ok()?;
+            (output.status.code() == Some(4)).then_some(output)
         });
-        let said = String::from_utf8(asked.await?.stderr)?;
-        ensure!(said.contains("are not known"), "{said}");
+        let stderr = String::from_utf8(output.await?.stderr)?;
+        ensure!(stderr.contains("are not known"), "{stderr}");
     }
     Ok(())
 }
@@ -89,9 +89,9 @@ fn a_running_pull_is_listed_with_its_progress() {
             }
             anyhow::Ok(())
         };
-        let looking = async {
-            let seen = wait::until("the largest layer on its way", async || {
-                let task = told(scene, &["tasks", "show", &layer]).ok()?;
+        let watching = async {
+            let seen = wait::until("the largest layer to be downloading", async || {
+                let task = run_json(scene, &["tasks", "show", &layer]).ok()?;
                 let nodes = task["participants"].as_array()?.clone();
                 let node = |name: &str| nodes.iter().find(|one| one["node"] == name).cloned();
                 let (seed, mirror) = (node("seed-1")?, node("mirror-1")?);
@@ -109,17 +109,17 @@ fn a_running_pull_is_listed_with_its_progress() {
             let source = format!("{NAME}/{}", image.repository);
             ensure!(task["sources"][0] == source, "{task}");
 
-            let all = told(scene, &["tasks"])?;
+            let all = run_json(scene, &["tasks"])?;
             let listed = all.as_array().context("no list")?.iter();
             ensure!(listed.clone().any(|one| one["id"] == layer), "{all}");
-            list_is_narrowed(scene, &image.repository, &layer)?;
-            top_shows_it(scene)?;
+            check_list_filters(scene, &image.repository, &layer)?;
+            check_top(scene)?;
             upstream.throttle(None);
             anyhow::Ok(())
         };
-        tokio::try_join!(pulling, looking)?;
-        wait::until("nothing to be on its way", async || {
-            let all = told(scene, &["tasks"]).ok()?;
+        tokio::try_join!(pulling, watching)?;
+        wait::until("all downloads to finish", async || {
+            let all = run_json(scene, &["tasks"]).ok()?;
             let moving = all
                 .as_array()?
                 .iter()
@@ -127,7 +127,7 @@ fn a_running_pull_is_listed_with_its_progress() {
             (!moving).then_some(())
         })
         .await?;
-        let none = ask(scene, &["tasks", "show", "sha256:00"], "")?;
+        let none = run_darner(scene, &["tasks", "show", "sha256:00"], "")?;
         ensure!(none.status.code() == Some(1), "{none:?}");
         versions_are_listed(scene).await?;
         cluster.scheduler.stop().await?;

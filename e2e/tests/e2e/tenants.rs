@@ -304,5 +304,5 @@ async fn check_no_secret_leaked(scene: &Scene, rig: &Rig) -> Result<()> {
     let (logs, metrics) = (rig.up.output(), rig.up.metrics().await?.text);
     ensure!(!logs.contains(CANARY), "a secret is in a log");
     ensure!(!metrics.contains(CANARY), "a secret is in the metrics");
-    scene.holds_none_of("data-up", &[CANARY])
+    scene.check_no_secrets_in("data-up", &[CANARY])
 }

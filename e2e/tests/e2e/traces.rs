@@ -216,7 +216,7 @@ fn a_pull_is_one_trace_across_mirror_peer_and_seed() {
         let mut first = node(rig, "mirror-1", Some(&collector)).await?;
         let mut second = node(rig, "mirror-2", Some(&collector)).await?;
         let mut untraced = node(rig, "mirror-3", None).await?;
-        cluster::attended(&cluster.scheduler, 4).await?;
+        cluster::wait_for_nodes(&cluster.scheduler, 4).await?;
         ensure!(has_exporter_thread(&first)? && !has_exporter_thread(&untraced)?);
 
         let image = &upstream.images.middle;

@@ -46,21 +46,21 @@ async fn pull_twice(
     );
     containerd.check_blobs(&image.blobs)?;
     containerd.unpacked_layers(image)?;
-    let bytes = upstream.ledger().blob_bytes(image);
+    let bytes = upstream.request_log().blob_bytes(image);
     ensure!(
         bytes == image.bytes(),
         "upstream sent {bytes} for {} bytes:\n{}",
         image.bytes(),
-        upstream.ledger().describe()
+        upstream.request_log().describe()
     );
-    let request_count = upstream.ledger().count();
+    let request_count = upstream.request_log().count();
     containerd.remove(image, reference).await?;
     containerd.pull(reference).await?;
     containerd.check_blobs(&image.blobs)?;
     ensure!(
-        upstream.ledger().count() == request_count,
+        upstream.request_log().count() == request_count,
         "the second pull asked upstream:\n{}",
-        upstream.ledger().describe()
+        upstream.request_log().describe()
     );
     Ok(())
 }
@@ -75,7 +75,7 @@ fn containerd_pulls_and_unpacks_an_image_of_some_hundred_megabytes() {
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)?;
         containerd.unpacked_layers(image)?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         Ok(())
     });
 }
@@ -101,8 +101,8 @@ fn crictl_ctr_and_skopeo_pull_an_index_of_many_platforms() {
         for image in [image, &upstream.images.middle, &upstream.images.tiny] {
             skopeo.copy(image, &image.reference(NAME)).await?;
             skopeo.copy(image, &image.digest_reference(NAME)).await?;
-            let ratio = upstream.ledger().ratio(image);
-            ensure!(ratio <= 1.0, "{ratio}:\n{}", upstream.ledger().describe());
+            let ratio = upstream.request_log().ratio(image);
+            ensure!(ratio <= 1.0, "{ratio}:\n{}", upstream.request_log().describe());
         }
         Ok(())
     });

@@ -20,14 +20,14 @@ async fn pull_from_the_one_holder(
 ) -> Result<()> {
     let image = upstream.images.middle.clone();
     upstream.off();
-    let sent = upstream.ledger().blob_bytes(&image);
+    let sent = upstream.request_log().blob_bytes(&image);
     TestClient::new(&cluster.mirrors[1], NAME)?
         .pull(&image)
         .await?;
     TestClient::new(&cluster.mirrors[2], NAME)?
         .pull_by_digest(&image)
         .await?;
-    ensure!(upstream.ledger().blob_bytes(&image) == sent);
+    ensure!(upstream.request_log().blob_bytes(&image) == sent);
     Ok(())
 }
 
@@ -62,14 +62,14 @@ fn a_tag_resolves_after_the_seed_that_resolved_it_is_down() {
         let owner = usize::from(manifest_requests[1] > manifest_requests[0]);
         // The other seed learns the tag a moment later.
         let other = TestClient::new(&cluster.seeds[1 - owner], NAME)?;
-        let requests = upstream.ledger().count();
+        let requests = upstream.request_log().count();
         wait::until("the other seed to know the tag", async || {
             let known = get_by_tag(&other, &image).await.ok()?;
             (known.header("x-darner-source").ok()? == "store").then_some(())
         })
         .await?;
         ensure!(
-            upstream.ledger().count() == requests,
+            upstream.request_log().count() == requests,
             "the other seed sent a request upstream"
         );
         cluster.seeds[owner].kill()?;
@@ -121,7 +121,7 @@ async fn start_with_clock(
     clock: &Clock,
 ) -> Result<Darner> {
     let mut command = darner::command()?;
-    clock.give(&mut command);
+    clock.apply_to(&mut command);
     Darner::start_by(scene, name, "up", settings, command).await
 }
 
@@ -195,7 +195,7 @@ mod timed {
             let upstream = TestUpstream::start(scene).await?;
             let clock = Clock::new(scene, "up")?;
             let mut command = darner::command()?;
-            clock.give(&mut command);
+            clock.apply_to(&mut command);
             let settings = up_settings(scene, &upstream)?;
             let up = Darner::start_by(scene, "up", "up", &settings, command).await?;
             let image = &scene.images().multi;

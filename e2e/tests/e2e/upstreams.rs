@@ -128,7 +128,7 @@ fn a_project_of_a_cache_stands_for_the_registry() {
         let client = TestClient::new(&up, NAME)?;
         let image = &upstream.images.tiny;
         client.pull(image).await?;
-        upstream.read_once(image)?;
+        upstream.check_read_once(image)?;
         let path = format!("{}/tags/list", image.repository);
         let tags = client.get(&path).await?;
         ensure!(tags.status == 200, "{}", tags.describe());
@@ -154,7 +154,7 @@ fn a_mirror_of_the_registry_is_tried_first_and_skipped_while_it_is_down() {
         let settings = settings.of_upstream("mirrors", mirrors);
         let up = Darner::start(scene, "up", "up", &settings).await?;
         TestClient::new(&up, NAME)?.pull(image).await?;
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -175,7 +175,7 @@ fn all_nodes_back_off_when_a_registry_throttles_one() {
             ensure!(response.status == 503, "{}", response.describe());
         }
         // Some registries limit `HEAD` alone.
-        let requests = upstream.ledger().requests();
+        let requests = upstream.request_log().requests();
         let requests: Vec<_> = requests
             .iter()
             .map(|request| request.method.as_str())
@@ -183,7 +183,7 @@ fn all_nodes_back_off_when_a_registry_throttles_one() {
         ensure!(
             requests == ["HEAD", "GET"],
             "{}",
-            upstream.ledger().describe()
+            upstream.request_log().describe()
         );
         let metrics = cluster.seeds[0].metrics().await?;
         let limited = metrics.sum("darner_upstream_rate_limited_total", "");
@@ -206,11 +206,11 @@ fn one_head_request_resolves_a_tag_for_the_whole_cluster() {
                 ensure!(response.status == 200, "{}", response.describe());
             }
         }
-        let requests = upstream.ledger().requests();
+        let requests = upstream.request_log().requests();
         let by_tag = requests
             .iter()
             .filter(|request| request.path.ends_with(&image.tag));
-        ensure!(by_tag.count() == 1, "{}", upstream.ledger().describe());
+        ensure!(by_tag.count() == 1, "{}", upstream.request_log().describe());
         Ok(())
     });
 }

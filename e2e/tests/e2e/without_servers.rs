@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::Darner;
-use darner_e2e::interrupted_pull::under_way;
+use darner_e2e::interrupted_pull::wait_for_partial_pull;
 use darner_e2e::lookup::MemberQueries;
 use darner_e2e::members;
 use darner_e2e::scene::{self, Scene};
@@ -55,12 +55,12 @@ mod timed {
             let doomed = TestClient::new(&victim, NAME)?;
             let pulls = try_join_all(runtimes.iter().map(|runtime| runtime.pull(&reference)));
             let killed = async {
-                under_way(&upstream, image).await?;
+                wait_for_partial_pull(&upstream, image).await?;
                 victim.kill()?;
                 let killed = Instant::now();
                 let key = held.largest()?.digest;
                 let victim_id = "member-6".parse()?;
-                let last = queries.until_nobody_names(&victim_id, key).await?;
+                let last = queries.wait_until_unlisted(&victim_id, key).await?;
                 let listed_for = last.saturating_duration_since(killed);
                 Ok::<_, anyhow::Error>((listed_for, queries.slowest()))
             };
@@ -78,7 +78,7 @@ mod timed {
             for runtime in &runtimes {
                 runtime.check_blobs(&image.blobs)?;
             }
-            let ratio = upstream.ledger().ratio(image);
+            let ratio = upstream.request_log().ratio(image);
             // A killed lease holder may take with it bytes that only it had read.
             ensure!(ratio <= 1.5, "{ratio}");
             Ok(())
@@ -99,11 +99,11 @@ mod timed {
                 runtime.unpacked_layers(&image)?;
             }
             drop(runtimes);
-            let ratio = upstream.ledger().ratio(&image);
+            let ratio = upstream.request_log().ratio(&image);
             println!("{ratio} of the image left upstream");
-            ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.ledger().describe());
+            ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.request_log().describe());
             upstream.off();
-            let sent = upstream.ledger().blob_bytes(&image);
+            let sent = upstream.request_log().blob_bytes(&image);
             let seventh = members::join(scene, &upstream, "member-7", Some(&members[3])).await?;
             let all: Vec<_> = members.iter().chain([&seventh]).collect();
             members::settled(&all).await?;
@@ -113,7 +113,7 @@ mod timed {
                 runtime.pull(reference).await?;
                 runtime.check_blobs(&image.blobs)?;
             }
-            ensure!(upstream.ledger().blob_bytes(&image) == sent);
+            ensure!(upstream.request_log().blob_bytes(&image) == sent);
             Ok(())
         });
     }

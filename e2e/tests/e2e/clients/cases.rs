@@ -26,7 +26,7 @@ pub(super) struct Case {
     pub(super) registry: &'static str,
     pub(super) image: fn(&TestImages) -> &TestImage,
     pub(super) by_digest: bool,
-    pub(super) who: PullUser,
+    pub(super) user: PullUser,
     pub(super) outcome: Outcome,
 }
 
@@ -45,7 +45,7 @@ const fn public(name: &'static str, registry: &'static str, by_digest: bool) -> 
         registry,
         image: multi,
         by_digest,
-        who: PullUser::Anonymous,
+        user: PullUser::Anonymous,
         outcome: Outcome::Pulled,
     }
 }
@@ -54,7 +54,7 @@ const fn public(name: &'static str, registry: &'static str, by_digest: bool) -> 
 const fn private(
     name: &'static str,
     registry: &'static str,
-    who: PullUser,
+    user: PullUser,
     outcome: Outcome,
 ) -> Case {
     Case {
@@ -62,7 +62,7 @@ const fn private(
         registry,
         image: tiny,
         by_digest: false,
-        who,
+        user,
         outcome,
     }
 }
@@ -81,7 +81,7 @@ pub(super) const ALL_UP: [Case; 11] = [
     public("public, blobs elsewhere", ELSEWHERE, false),
     public("public, by token", TOKEN, false),
     private(
-        "private, nobody",
+        "private, anonymous",
         BASIC,
         PullUser::Anonymous,
         Outcome::Refused,
@@ -94,7 +94,7 @@ pub(super) const ALL_UP: [Case; 11] = [
     ),
     private("private", BASIC, PullUser::Alice, Outcome::Pulled),
     private(
-        "private, by token, nobody",
+        "private, by token, anonymous",
         TOKEN,
         PullUser::Anonymous,
         Outcome::Refused,
@@ -116,23 +116,23 @@ pub(super) const ALL_UP: [Case; 11] = [
 /// With the registries down, the mirror serves public content. It asks for a password itself, and serves private
 /// content to clients whose password the registry accepted earlier.
 pub(super) const UPSTREAM_DOWN: [Case; 6] = [
-    public("upstream away: public", NAME, false),
-    public("upstream away: public, by digest", NAME, true),
-    public("upstream away: public, by token", TOKEN, false),
+    public("upstream down: public", NAME, false),
+    public("upstream down: public, by digest", NAME, true),
+    public("upstream down: public, by token", TOKEN, false),
     private(
-        "upstream away: private, nobody",
+        "upstream down: private, anonymous",
         BASIC,
         PullUser::Anonymous,
         Outcome::Refused,
     ),
     private(
-        "upstream away: private, wrong password",
+        "upstream down: private, wrong password",
         BASIC,
         PullUser::Impostor,
         Outcome::Refused,
     ),
     private(
-        "upstream away: private",
+        "upstream down: private",
         BASIC,
         PullUser::Alice,
         Outcome::PulledFromMirror,
@@ -142,16 +142,16 @@ pub(super) const UPSTREAM_DOWN: [Case; 6] = [
 pub(super) const HANGING: Case = public("mirror hangs for a while", TOKEN, false);
 /// With the mirror down, clients behave as if none were configured.
 pub(super) const MIRROR_DOWN: [Case; 4] = [
-    public("mirror away: public", TOKEN, false),
-    public("mirror away: public, by digest", TOKEN, true),
+    public("mirror down: public", TOKEN, false),
+    public("mirror down: public, by digest", TOKEN, true),
     private(
-        "mirror away: private, by token",
+        "mirror down: private, by token",
         TOKEN,
         PullUser::Alice,
         Outcome::Pulled,
     ),
     private(
-        "mirror away: private, wrong",
+        "mirror down: private, wrong",
         TOKEN,
         PullUser::Impostor,
         Outcome::Refused,

@@ -8,7 +8,7 @@ use darner_e2e::runtime::{ImagePull, LoginFiles};
 use futures_util::{StreamExt as _, stream};
 
 use super::cases::{Case, Outcome};
-use super::stations::{Client, Station};
+use super::versions::{Client, ClientGroup};
 
 /// A client that has not given up by now never will.
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
@@ -63,7 +63,7 @@ impl Table<'_> {
             image: (case.image)(self.images),
             registry: case.registry,
             by_digest: case.by_digest,
-            who: case.who,
+            user: case.user,
         }
     }
 
@@ -98,12 +98,12 @@ impl Table<'_> {
     /// Runs every client with every case that it supports.
     pub(super) async fn run(
         &self,
-        stations: &[Station],
+        groups: &[ClientGroup],
         cases: &[Case],
         scenario: &str,
     ) -> Result<()> {
         let started = Instant::now();
-        let station = async |clients: &Station| {
+        let group = async |clients: &ClientGroup| {
             let mut report = Report::default();
             for client in clients {
                 let cases = cases.iter().filter(|case| client.supports(case));
@@ -116,11 +116,11 @@ impl Table<'_> {
             report
         };
         let mut report = Report::default();
-        let mut running = stream::iter(stations)
-            .map(station)
+        let mut running = stream::iter(groups)
+            .map(group)
             .buffer_unordered(CONCURRENCY);
-        while let Some(station_report) = running.next().await {
-            report.merge(station_report);
+        while let Some(group_report) = running.next().await {
+            report.merge(group_report);
         }
         report.close(scenario, started)
     }

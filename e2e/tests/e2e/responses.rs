@@ -137,12 +137,12 @@ fn ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right() {
             .await?;
         ensure!(outside.status == 416, "{}", outside.describe());
         ensure!(outside.header("content-range")? == format!("bytes */{size}"));
-        let requests = upstream.ledger().of_blob(&blob.digest);
+        let requests = upstream.request_log().of_blob(&blob.digest);
         let bytes: u64 = requests.iter().map(|request| request.bytes).sum();
         ensure!(
             bytes as f64 <= blob.size as f64 * 1.01,
             "{}",
-            upstream.ledger().describe()
+            upstream.request_log().describe()
         );
         Ok(())
     });
@@ -158,16 +158,16 @@ fn concurrent_clients_of_one_node_cause_one_upstream_read() {
             .map(|_| TestClient::new(&up, NAME))
             .collect::<Result<_>>()?;
         try_join_all(clients.iter().map(|client| client.pull(image))).await?;
-        let ledger = upstream.ledger();
+        let request_log = upstream.request_log();
         ensure!(
-            ledger.blob_bytes(image) == image.bytes(),
+            request_log.blob_bytes(image) == image.bytes(),
             "{}",
-            ledger.describe()
+            request_log.describe()
         );
-        let mut manifests = ledger.requests();
+        let mut manifests = request_log.requests();
         manifests.retain(|request| request.path.contains("/manifests/"));
         // One HEAD or GET of the tag, one GET of the manifest, one probe.
-        ensure!(manifests.len() <= 3, "{}", ledger.describe());
+        ensure!(manifests.len() <= 3, "{}", request_log.describe());
         Ok(())
     });
 }
@@ -213,7 +213,7 @@ fn the_first_byte_does_not_wait_for_the_whole_blob() {
         let request = client.request(http::Method::GET, &image.blob_path(blob));
         let mut response = request.send().await?;
         response.chunk().await?.context("no first byte")?;
-        let sent = upstream.ledger().blob_bytes(image);
+        let sent = upstream.request_log().blob_bytes(image);
         ensure!(
             sent < blob.size / 2,
             "the first byte came after {sent} of {} bytes",

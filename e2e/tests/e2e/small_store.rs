@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::{SOURCE, TestClient};
-use darner_e2e::cluster::{ClusterShape, TestCluster, attended, join_with, mirror_settings, seeds};
+use darner_e2e::cluster::{ClusterShape, TestCluster, wait_for_nodes, join_with, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
@@ -27,7 +27,7 @@ async fn start(
         let joined = join_with(scene, &cluster.manager, settings, ("mirror", &name));
         small.push(joined.await?);
     }
-    attended(
+    wait_for_nodes(
         &cluster.scheduler,
         shape.seeds + shape.mirrors + small.len(),
     )
@@ -45,7 +45,7 @@ fn a_blob_on_a_seed_is_pulled_without_upstream() {
             .pull(&image)
             .await?;
         upstream.off();
-        let sent = upstream.ledger().blob_bytes(&image);
+        let sent = upstream.request_log().blob_bytes(&image);
         let client = TestClient::new(&small[0], NAME)?;
         let pulled = client.pull(&image).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
@@ -65,7 +65,7 @@ fn a_blob_on_a_seed_is_pulled_without_upstream() {
                 .any(|window| window == &whole.body[bytes.clone()]);
             ensure!(is_present, "{bytes:?}: {}", parts.describe());
         }
-        ensure!(upstream.ledger().blob_bytes(&image) == sent);
+        ensure!(upstream.request_log().blob_bytes(&image) == sent);
         Ok(())
     });
 }
@@ -81,7 +81,7 @@ fn a_cold_blob_is_read_from_upstream_once() {
             .map(|mirror| TestClient::new(mirror, NAME))
             .collect::<Result<_>>()?;
         try_join_all(clients.iter().map(|client| client.pull(image))).await?;
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -94,7 +94,7 @@ fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
         TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(image)
             .await?;
-        let sent = upstream.ledger().blob_bytes(image);
+        let sent = upstream.request_log().blob_bytes(image);
         let layer = image.largest()?;
         let holders = format!("{}/holders/{}", small[0].url("registry")?, layer.digest);
         wait::until("the seed and the mirror hold it", async || {
@@ -117,7 +117,7 @@ fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
             }
         }
         ensure!(hash.finish() == layer.digest, "after {length} bytes");
-        let reread_bytes = upstream.ledger().blob_bytes(image) - sent;
+        let reread_bytes = upstream.request_log().blob_bytes(image) - sent;
         ensure!(
             reread_bytes > 0 && reread_bytes < layer.size * 3 / 4,
             "{reread_bytes} of {}",

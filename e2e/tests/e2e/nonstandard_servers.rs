@@ -16,7 +16,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{Html, IntoResponse as _, Response};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
-use darner_e2e::getting::{digest_of, files_below, get};
+use darner_e2e::file_commands::{digest_of, files_below, get};
 use darner_e2e::process;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::TestUpstream;
@@ -35,12 +35,12 @@ const RATE: u64 = 200_000;
 const SMALL: usize = 40_000;
 
 /// A web server with non-standard behaviour, stopped on drop.
-struct OddServer {
+struct NonstandardServer {
     address: SocketAddr,
     _serving: JoinSet<()>,
 }
 
-impl OddServer {
+impl NonstandardServer {
     async fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
@@ -109,7 +109,7 @@ async fn start_up(scene: &Scene, host: SocketAddr, limit: Option<u64>) -> Result
 #[test]
 fn unavailable_files_are_reported_and_the_rest_is_downloaded() {
     scene::run("odd_directory", async |scene| {
-        let server = OddServer::start().await?;
+        let server = NonstandardServer::start().await?;
         let up = start_up(scene, server.address, None).await?;
         let output = scene.path("out");
         let mut command = get(&up, &server.url("d/"), &output)?;
@@ -138,7 +138,7 @@ fn unavailable_files_are_reported_and_the_rest_is_downloaded() {
 #[test]
 fn files_that_cannot_be_shared_are_still_downloaded() {
     scene::run("odd_files", async |scene| {
-        let server = OddServer::start().await?;
+        let server = NonstandardServer::start().await?;
         let up = start_up(scene, server.address, None).await?;
         let files = [
             ("latest", CONTENT),
@@ -173,7 +173,7 @@ fn files_that_cannot_be_shared_are_still_downloaded() {
 #[test]
 fn a_limit_makes_downloads_slower_and_none_fail() {
     scene::run("odd_limit", async |scene| {
-        let server = OddServer::start().await?;
+        let server = NonstandardServer::start().await?;
         let up = start_up(scene, server.address, Some(RATE)).await?;
         let expected = Digest::sha256(&[b'x'; SIZE]);
         let gets = (0..12).map(async |number| {
@@ -193,7 +193,7 @@ fn a_limit_makes_downloads_slower_and_none_fail() {
 #[test]
 fn fifty_downloads_share_a_small_limit() {
     scene::run("odd_small_limit", async |scene| {
-        let server = OddServer::start().await?;
+        let server = NonstandardServer::start().await?;
         let up = start_up(scene, server.address, Some(100_000)).await?;
         let proxy = reqwest::Proxy::all(up.url("proxy")?)?;
         let client = reqwest::Client::builder().proxy(proxy).build()?;

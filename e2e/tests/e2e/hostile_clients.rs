@@ -10,7 +10,7 @@ use darner_e2e::cluster::{in_plain_text, mirror_settings, start_up, up_settings}
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{alone, place, raw};
+use darner_e2e::{netns, machine, raw};
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -160,7 +160,7 @@ fn five_thousand_malformed_requests_have_the_right_status_and_cost_nothing() {
             all.len()
         );
         ensure!(growth < 8e6, "memory grows by {growth}");
-        let requests = upstream.ledger().describe();
+        let requests = upstream.request_log().describe();
         ensure!(
             requests.is_empty(),
             "unexpected upstream requests:\n{requests}"
@@ -177,13 +177,13 @@ fn malformed_requests_cause_no_outgoing_connection() {
     scene::run("rough_alone", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let settings = in_plain_text(mirror_settings(scene, &upstream, "mirror")?);
-        let mut command = alone::command()?;
-        command.arg(place::darner()?);
+        let mut command = netns::command()?;
+        command.arg(machine::darner()?);
         let mirror = Darner::start_by(scene, "mirror", "mirror", &settings, command).await?;
         let (process, address) = (mirror.id(), mirror.address("registry")?);
         let all = malformed();
-        let before = alone::begun(process)?;
-        let sent = alone::within(process, async || {
+        let before = netns::opened_connections(process)?;
+        let sent = netns::within(process, async || {
             let send = async |case: &Malformed| {
                 raw::request(address, "GET", &case.target, "")
                     .await
@@ -197,7 +197,7 @@ fn malformed_requests_cause_no_outgoing_connection() {
             }
             Ok(count)
         })?;
-        let after = alone::begun(process)?;
+        let after = netns::opened_connections(process)?;
         ensure!(sent == all.len() as u64);
         let connections = after.connections - before.connections;
         ensure!(
@@ -211,11 +211,11 @@ fn malformed_requests_cause_no_outgoing_connection() {
         // Control: a valid request is forwarded, to a registry that is down.
         let image = &upstream.images.tiny;
         let target = format!("/v2/{}/manifests/{}?ns={NAME}", image.repository, image.tag);
-        let response = alone::within(process, async || {
+        let response = netns::within(process, async || {
             raw::request(address, "GET", &target, "").await
         })?;
         ensure!(response.status == 503, "{}", response.describe());
-        let new_connections = alone::begun(process)?.connections - after.connections;
+        let new_connections = netns::opened_connections(process)?.connections - after.connections;
         ensure!(new_connections > 1, "{new_connections} connections");
         Ok(())
     });
@@ -302,7 +302,7 @@ fn requests_cannot_be_smuggled() {
             ensure!(responses == 1, "{name}: {responses} responses:\n{response}");
             ensure!(response.starts_with("HTTP/1.1 400 "), "{name}:\n{response}");
         }
-        let requests = upstream.ledger().describe();
+        let requests = upstream.request_log().describe();
         ensure!(
             requests.is_empty(),
             "unexpected upstream requests:\n{requests}"
@@ -400,7 +400,7 @@ mod timed {
             // Shells and service managers start processes with a soft limit of 1024 files.
             let mut command = std::process::Command::new("sh");
             command.args(["-ec", "ulimit -Sn 1024; exec \"$@\"", "sh"]);
-            command.arg(place::darner()?);
+            command.arg(machine::darner()?);
             let up = Darner::start_by(scene, "up", "up", &settings, command).await?;
             let address = up.address("registry")?;
             let image = &upstream.images.tiny;
@@ -425,7 +425,7 @@ mod timed {
             let during = latencies(&client, &path, 1000).await?;
             let bytes_per_connection = (memory(&up).await? - memory_before) / f64::from(IDLE);
             println!(
-                "p99 {:?} before, {:?} beside {IDLE} idle connections, {:?} with {SLOW} dawdling ones too; \
+                "p99 {:?} before, {:?} beside {IDLE} idle connections, {:?} with {SLOW} slow ones too; \
                  {bytes_per_connection:.0} bytes for each",
                 p99(&before),
                 p99(&beside_idle),

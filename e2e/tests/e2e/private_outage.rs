@@ -27,12 +27,12 @@ async fn with_passwords(scene: &Scene) -> Result<TestUpstream> {
     let users = scene.path("htpasswd");
     std::fs::write(&users, format!("{USER}:{PASSWORD_HASH}\n"))?;
     let directory = scene.path("");
-    let place = (directory.as_path(), "registry-password");
+    let location = (directory.as_path(), "registry-password");
     let storage = &scene.images().storage;
     let registry =
-        DistributionRegistry::start_as(place, storage, true, &RegistryAccess::Password(users))
+        DistributionRegistry::start_as(location, storage, true, &RegistryAccess::Password(users))
             .await?;
-    TestUpstream::before(scene, registry).await
+    TestUpstream::in_front_of(scene, registry).await
 }
 
 /// A registry of two tenants: each has a token for one image.
@@ -47,7 +47,7 @@ async fn with_tokens(scene: &Scene) -> Result<TestUpstream> {
 
 /// A rule that matches every request.
 fn rule_for_all(fault: InjectedFault) -> InjectionRule {
-    InjectionRule::new("/v2/", fault).for_everybody()
+    InjectionRule::new("/v2/", fault).before_auth()
 }
 
 /// The path of the image's tag.
@@ -164,7 +164,7 @@ async fn check_outage_access(
     let image = scene.images().multi.clone();
     let Callers { alice, strangers } = callers(&TestClient::new(&up, NAME)?);
     alice.pull(&image).await?;
-    upstream.read_once(&image)?;
+    upstream.check_read_once(&image)?;
     upstream.rule(rule_for_all(InjectedFault::Status(502)));
     check_served(&alice, &image).await.context("502")?;
     check_reveals_nothing(&image, &strangers)
@@ -197,7 +197,7 @@ async fn check_outage_access(
     check_reveals_nothing(&image, &strangers)
         .await
         .context("429")?;
-    upstream.read_once(&image)?;
+    upstream.check_read_once(&image)?;
     // Grants are kept only in memory.
     upstream.off();
     up.stop().await?;
@@ -244,7 +244,7 @@ fn in_an_outage_only_the_right_tenants_token_gets_cached_content() {
 async fn start_with_clock(scene: &Scene, upstream: &TestUpstream) -> Result<(Darner, Clock)> {
     let clock = Clock::new(scene, "up")?;
     let mut command = darner::command()?;
-    clock.give(&mut command);
+    clock.apply_to(&mut command);
     let settings = up_settings(scene, upstream)?;
     let up = Darner::start_by(scene, "up", "up", &settings, command).await?;
     Ok((up, clock))
@@ -266,10 +266,10 @@ fn a_grant_expires_after_an_hour() {
         // A request by digest is not revalidated for five minutes.
         let blob = image.blob_path(image.largest()?);
         for (minutes, expected) in [(4, 0), (6, 1), (8, 0)] {
-            let before = upstream.ledger().count();
+            let before = upstream.request_log().count();
             let response = clients_at(minutes)?[0].get(&blob).await?;
             ensure!(response.status == 200, "{}", response.describe());
-            let requests = upstream.ledger().requests();
+            let requests = upstream.request_log().requests();
             let mut authenticated = requests[before..].to_vec();
             authenticated.retain(|request| request.authorization.is_some());
             ensure!(
@@ -296,10 +296,10 @@ fn a_grant_expires_after_an_hour() {
         }
         // The content is still cached for clients that the registry authorises.
         upstream.on().await?;
-        let before = upstream.ledger().blob_bytes(&image);
+        let before = upstream.request_log().blob_bytes(&image);
         let [alice, stranger] = clients_at(24 * 60 + 1)?;
         alice.pull(&image).await?;
-        ensure!(upstream.ledger().blob_bytes(&image) == before);
+        ensure!(upstream.request_log().blob_bytes(&image) == before);
         let refused = stranger.get(&blob).await?;
         ensure!(refused.status == 401, "{}", refused.describe());
         Ok(())
@@ -337,7 +337,7 @@ fn in_an_outage_only_a_node_with_a_grant_gets_the_rest_from_its_seed() {
         check_reveals_nothing(&image, &others)
             .await
             .context("others")?;
-        upstream.read_once(&image)
+        upstream.check_read_once(&image)
     });
 }
 

@@ -37,7 +37,7 @@ impl ClientsFixture {
         let users = scene.path("htpasswd");
         std::fs::write(&users, format!("{USER}:{PASSWORD_HASH}\n"))?;
         let basic = registry("registry-basic", RegistryAccess::Password(users)).await?;
-        let basic = TestUpstream::before(scene, basic).await?;
+        let basic = TestUpstream::in_front_of(scene, basic).await?;
         let public = [&images.multi, &images.middle];
         let policy = TokenPolicy {
             user: USER.to_owned(),
@@ -46,7 +46,7 @@ impl ClientsFixture {
         };
         let tokens = TokenServer::start(&scene.path(""), policy).await?;
         let token = registry("registry-token", tokens.access()).await?;
-        let token = TestUpstream::before(scene, token).await?;
+        let token = TestUpstream::in_front_of(scene, token).await?;
         let behind = registry("registry-behind", RegistryAccess::Open).await?;
         let elsewhere = RedirectingRegistry::start(scene, behind.address()).await?;
         let hub = DockerHub::start(scene, &token.url()).await?;

@@ -35,10 +35,10 @@ impl SchedulerObserver {
     async fn start(scheduler: &Darner, blob: &TestBlob) -> Result<Self> {
         let address = "127.0.0.1:9".parse()?;
         let session =
-            SimulatedNode::attend(&scheduler.url("scheduler")?, "onlooker", address).await?;
+            SimulatedNode::open_session(&scheduler.url("scheduler")?, "onlooker", address).await?;
         let keys = Vec::new();
         let listed = NodeMessage::Inventory { keys, listed: true };
-        session.say(listed).await?;
+        session.send(listed).await?;
         let pieces = Geometry::of(blob.size).pieces();
         let join = Join {
             task: blob.digest,
@@ -47,7 +47,7 @@ impl SchedulerObserver {
             held: PieceSet::empty(pieces),
             lease: None,
         };
-        session.say(NodeMessage::Join(join)).await?;
+        session.send(NodeMessage::Join(join)).await?;
         Ok(Self {
             session,
             blob: blob.clone(),
@@ -62,9 +62,9 @@ impl SchedulerObserver {
     async fn look_up(&mut self) -> Result<()> {
         self.last_request += 1;
         let (request, key) = (self.last_request, self.blob.digest);
-        self.session.say(NodeMessage::Find { request, key }).await?;
+        self.session.send(NodeMessage::Find { request, key }).await?;
         loop {
-            match self.session.hear().await? {
+            match self.session.receive().await? {
                 SchedulerMessage::Found {
                     request: answered,
                     holders,

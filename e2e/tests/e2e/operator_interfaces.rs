@@ -9,7 +9,7 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, node, seeds, start_up, up_settings};
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{place, process, scene, wait};
+use darner_e2e::{machine, process, scene, wait};
 use rustix::process::Signal;
 
 #[test]
@@ -61,7 +61,7 @@ fn every_role_serves_health_and_metrics_that_promtool_accepts() {
 }
 
 async fn lint(metrics: &str) -> Result<()> {
-    let promtool = place::required_tool("promtool")?;
+    let promtool = machine::required_tool("promtool")?;
     let metrics = metrics.to_owned();
     let output: Output = tokio::task::spawn_blocking(move || -> Result<Output> {
         let mut child = Command::new(promtool)
@@ -86,7 +86,7 @@ async fn lint(metrics: &str) -> Result<()> {
 
 /// Checks that every metric is in the reference, with its type.
 fn check_documented(metrics: &str) -> Result<()> {
-    let page = std::fs::read_to_string(place::workspace().join("docs/reference/metrics.md"))?;
+    let page = std::fs::read_to_string(machine::workspace().join("docs/reference/metrics.md"))?;
     for line in metrics.lines() {
         let Some((name, kind)) = line
             .strip_prefix("# TYPE ")
@@ -262,7 +262,7 @@ fn a_running_response_is_finished_before_the_process_ends() {
         upstream.throttle(Some(8 << 20));
         let (pulled, exit_status) = tokio::join!(client.blob(image, blob), async {
             wait::until_true("half of the blob", || {
-                upstream.ledger().blob_bytes(image) > blob.size / 2
+                upstream.request_log().blob_bytes(image) > blob.size / 2
             })
             .await?;
             up.end(Signal::TERM).await
@@ -359,7 +359,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn up_is_ready_within_a_second_and_tells_how_to_point_runtimes_at_it() {
+    fn up_is_ready_within_a_second_and_prints_how_to_point_runtimes_at_it() {
         scene::run("surfaces_up", async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             let started = Instant::now();
@@ -379,16 +379,16 @@ mod timed {
             let client = TestClient::new(&up, NAME)?;
             let image = &upstream.images.multi;
             client.pull(image).await?;
-            let request_count = upstream.ledger().count();
+            let request_count = upstream.request_log().count();
 
             let status = up.end(Signal::INT).await?;
             ensure!(status.code() == Some(0), "Ctrl-C: {status}");
             up.restart().await?;
             TestClient::new(&up, NAME)?.pull_by_digest(image).await?;
             ensure!(
-                upstream.ledger().count() == request_count,
+                upstream.request_log().count() == request_count,
                 "{}",
-                upstream.ledger().describe()
+                upstream.request_log().describe()
             );
             let mode = std::os::unix::fs::PermissionsExt::mode(
                 &std::fs::metadata(scene.path("data-up/store"))?.permissions(),

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::place;
+use crate::machine;
 
 /// The connections opened in a namespace so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,8 +20,8 @@ pub struct OpenedConnections {
 
 /// Runs the command that follows in such a namespace.
 pub fn command() -> Result<Command> {
-    place::required_tool("ip")?;
-    let mut command = Command::new(place::required_tool("unshare")?);
+    machine::required_tool("ip")?;
+    let mut command = Command::new(machine::required_tool("unshare")?);
     command.args(["--net", "sh", "-ec"]);
     command.arg("ip link set lo up\nip route add default dev lo\nexec \"$@\"");
     command.arg("sh");
@@ -29,7 +29,7 @@ pub fn command() -> Result<Command> {
 }
 
 /// The connections and datagrams that were started in the namespace of `process`.
-pub fn begun(process: u32) -> Result<OpenedConnections> {
+pub fn opened_connections(process: u32) -> Result<OpenedConnections> {
     let text = std::fs::read_to_string(format!("/proc/{process}/net/snmp"))?;
     let count = |protocol: &str, name: &str| {
         let mut lines = text.lines().filter_map(|line| line.strip_prefix(protocol));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use darner_e2e::containerd::Containerd;
 use darner_e2e::docker::{Dockerd, DockerdOptions, ImageStore};
-use darner_e2e::place;
+use darner_e2e::machine;
 use darner_e2e::podman::{Podman, Program};
 use darner_e2e::runtime::{ContainerdClient, TestRuntime};
 use darner_e2e::scene::Scene;
@@ -13,7 +13,7 @@ use darner_e2e::skopeo::Skopeo;
 use darner_e2e::system::{Release, System};
 
 use super::cases::{Case, TOKEN};
-use super::ground::ClientsFixture;
+use super::fixture::ClientsFixture;
 
 /// A client of one version.
 pub(super) struct Client {
@@ -37,17 +37,17 @@ pub(super) enum Recovers {
 }
 
 /// Clients that share a daemon, and so must run one after the other.
-pub(super) type Station = Vec<Client>;
+pub(super) type ClientGroup = Vec<Client>;
 
 /// All clients of a release.
 pub(super) async fn clients_of(
     release: Release,
     scene: &Scene,
     fixture: &ClientsFixture,
-) -> Result<Vec<Station>> {
+) -> Result<Vec<ClientGroup>> {
     let system = System::of(release, fixture.hub.hosts());
     let mirror = fixture.mirror.url("registry")?;
-    let mut stations = vec![containerds(&system, release, scene, fixture).await?];
+    let mut groups = vec![containerds(&system, release, scene, fixture).await?];
     let version = system.version("dockerd").await?;
     let stores: &[ImageStore] = match release {
         Release::Bookworm | Release::Trixie => &[ImageStore::Layers],
@@ -63,7 +63,7 @@ pub(super) async fn clients_of(
         let directory = format!("docker-{release:?}-{store:?}");
         let layers = *store == ImageStore::Layers;
         let daemon = Dockerd::start_of(&system, scene, &directory, options).await?;
-        stations.push(vec![Client {
+        groups.push(vec![Client {
             name,
             runtime: TestRuntime::Docker(Arc::new(daemon)),
             sends_credentials: layers,
@@ -83,12 +83,12 @@ pub(super) async fn clients_of(
             program.name(),
             system.version(program.name()).await?
         );
-        stations.push(vec![bypassing_client(name, TestRuntime::Podman(podman))]);
+        groups.push(vec![bypassing_client(name, TestRuntime::Podman(podman))]);
     }
     let skopeo = Skopeo::of(&system, scene, &format!("skopeo-{release:?}"), &conf)?;
     let name = format!("skopeo {}", system.version("skopeo").await?);
-    stations.push(vec![bypassing_client(name, TestRuntime::Skopeo(skopeo))]);
-    Ok(stations)
+    groups.push(vec![bypassing_client(name, TestRuntime::Skopeo(skopeo))]);
+    Ok(groups)
 }
 
 /// Podman, Buildah and skopeo do not send a registry's credentials to its mirror.
@@ -106,7 +106,7 @@ async fn containerds(
     release: Release,
     scene: &Scene,
     fixture: &ClientsFixture,
-) -> Result<Station> {
+) -> Result<ClientGroup> {
     let mirror = fixture.mirror.url("registry")?;
     let name = format!("containerd-{release:?}");
     let daemon = Containerd::start_of(system.clone(), scene, &name, &mirror).await?;
@@ -127,7 +127,7 @@ async fn containerds(
     };
     let interfaces = interfaces.into_iter();
     let available = interfaces.filter(|interface| {
-        *interface != ContainerdClient::Crictl || place::tool("crictl").is_some()
+        *interface != ContainerdClient::Crictl || machine::tool("crictl").is_some()
     });
     Ok(available.map(client).collect())
 }

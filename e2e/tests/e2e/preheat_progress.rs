@@ -8,9 +8,9 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::image::{TestImage, of_size};
-use darner_e2e::operator::told;
-use darner_e2e::place;
-use darner_e2e::preheating::{SLOW, begin, begin_with, name, operated, sum, until};
+use darner_e2e::operator::run_json;
+use darner_e2e::machine;
+use darner_e2e::preheating::{SLOW, begin, begin_with, name, log_in_and_wait_for_nodes, sum, until};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 use rustix::fs::SeekFrom;
@@ -126,14 +126,14 @@ fn check_complete(scene: &Scene, node: &str, image: &TestImage) -> Result<()> {
 
 /// Returns an upstream and the image to preheat. e2e/bench uses an unthrottled image of one gigabyte.
 async fn upstream_and_image(scene: &Scene) -> Result<(TestUpstream, TestImage)> {
-    let Some(mib) = place::setting("DARNER_IMAGE_MIB") else {
+    let Some(mib) = machine::setting("DARNER_IMAGE_MIB") else {
         let upstream = TestUpstream::start(scene).await?;
         upstream.throttle(Some(4 * SLOW));
         let image = upstream.images.middle.clone();
         return Ok((upstream, image));
     };
     let (registry, image) = of_size(&scene.path(""), mib.parse()?).await?;
-    Ok((TestUpstream::before(scene, registry).await?, image))
+    Ok((TestUpstream::in_front_of(scene, registry).await?, image))
 }
 
 #[test]
@@ -142,12 +142,12 @@ fn what_a_job_says_of_eight_nodes_is_on_their_disks() {
         let (upstream, image) = upstream_and_image(scene).await?;
         let image = &image;
         let cluster = TestCluster::start(scene, &upstream, seeds(2).mirrors(6)).await?;
-        let _cluster = operated(scene, cluster).await?;
+        let _cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         let id = begin(scene, &name(image))?;
         let (mut progress, mut polls, started) =
             (ReportedJobProgress::default(), 0, Instant::now());
         let ended = loop {
-            let job = told(scene, &["job", "show", &id])?;
+            let job = run_json(scene, &["job", "show", &id])?;
             progress.check(scene, &job, image)?;
             if job["phase"] != "running" {
                 break job;
@@ -161,10 +161,10 @@ fn what_a_job_says_of_eight_nodes_is_on_their_disks() {
             progress.layers.values().any(|bytes| *bytes > 0),
             "{progress:?}"
         );
-        let ratio = upstream.ledger().ratio(image);
+        let ratio = upstream.request_log().ratio(image);
         let (mib, took) = (image.bytes() >> 20, started.elapsed());
         println!("{mib} MiB to 8 nodes in {took:.1?}, upstream {ratio:.3}, {polls} polls");
-        ensure!(ratio == 1.0, "{ratio}:\n{}", upstream.ledger().describe());
+        ensure!(ratio == 1.0, "{ratio}:\n{}", upstream.request_log().describe());
         Ok(())
     });
 }
@@ -175,12 +175,12 @@ fn a_job_obeys_its_rate_limit() {
     scene::run("preheat_rate", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1)).await?;
-        let cluster = operated(scene, cluster).await?;
+        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         let image = &upstream.images.middle;
         let (rate, started) = (1 << 20, Instant::now());
         let limited = [&name(image), "--to", "seeds", "--rate", "1MiB"];
         let id = begin_with(scene, &limited)?;
-        let job = told(scene, &["job", "show", &id])?;
+        let job = run_json(scene, &["job", "show", &id])?;
         ensure!(job["bytes_per_second"] == rate, "{job}");
         until(scene, &id, "some seconds at that rate", |job| {
             let max_bytes = rate * (started.elapsed().as_secs() + 2);
@@ -198,7 +198,7 @@ fn a_job_obeys_its_rate_limit() {
             .pull(image)
             .await?;
         let took = started.elapsed();
-        let awaited_job = told(scene, &["job", "wait", &id])?;
+        let awaited_job = run_json(scene, &["job", "wait", &id])?;
         ensure!(awaited_job["phase"] == "done", "{awaited_job}");
         ensure!(
             took < time_limit,

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{TestCluster, attended, join_with, mirror_settings, seeds};
+use darner_e2e::cluster::{TestCluster, wait_for_nodes, join_with, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::interrupted_pull::{pull_while, start, under_way};
+use darner_e2e::interrupted_pull::{pull_while, start, wait_for_partial_pull};
 use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
 use darner_e2e::scene;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
@@ -32,7 +32,7 @@ fn a_seed_is_killed_and_only_what_it_alone_held_is_read_again() {
         let (seeds, mirrors) = (&mut cluster.seeds, &cluster.mirrors);
         let lost = RefCell::new(0);
         pull_while(&clients, image, async {
-            under_way(&upstream, image).await?;
+            wait_for_partial_pull(&upstream, image).await?;
             // The seed that has read more is the greater loss.
             let (first, second) = (
                 upstream_bytes(&seeds[0]).await?,
@@ -45,20 +45,20 @@ fn a_seed_is_killed_and_only_what_it_alone_held_is_read_again() {
             }
             seeds[victim].kill()?;
             // Bytes that upstream has sent beyond what one survivor holds may be read again.
-            let sent = upstream.ledger().blob_bytes(image);
+            let sent = upstream.request_log().blob_bytes(image);
             *lost.borrow_mut() = sent.saturating_sub(held);
             Ok(())
         })
         .await?;
         let reread_bytes = upstream
-            .ledger()
+            .request_log()
             .blob_bytes(image)
             .saturating_sub(image.bytes());
         let lost = lost.into_inner();
         ensure!(
             reread_bytes <= lost + SLACK,
             "{reread_bytes} bytes read again, {lost} were lost:\n{}",
-            upstream.ledger().describe()
+            upstream.request_log().describe()
         );
         Ok(())
     });
@@ -86,19 +86,19 @@ fn another_seed_reads_what_upstream_refuses_to_the_first() {
         let registry = (&*directory, "refusing-registry");
         let registry =
             DistributionRegistry::start_as(registry, storage, true, &RegistryAccess::Open).await?;
-        let refusing = TestUpstream::before(scene, registry).await?;
+        let refusing = TestUpstream::in_front_of(scene, registry).await?;
         refusing
             .rule(InjectionRule::new("/blobs/", InjectedFault::Status(403)).method(Method::GET));
         let settings = mirror_settings(scene, &refusing, "refused")?;
         let _refused = join_with(scene, &cluster.manager, settings, ("seed", "refused")).await?;
-        attended(&cluster.scheduler, 3).await?;
+        wait_for_nodes(&cluster.scheduler, 3).await?;
         let image = &upstream.images.multi;
         let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         client.pull(image).await?;
         // With this many blobs, each seed ranks first for some.
-        let mut requests = refusing.ledger().requests().into_iter();
+        let mut requests = refusing.request_log().requests().into_iter();
         ensure!(requests.any(|request| request.status == 403));
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -119,13 +119,13 @@ fn the_scheduler_is_killed_and_started_again() {
         let clients = cluster.clients()?;
         let scheduler = &mut cluster.scheduler;
         pull_while(&clients, image, async {
-            under_way(&upstream, image).await?;
+            wait_for_partial_pull(&upstream, image).await?;
             scheduler.kill()?;
             scheduler.restart().await
         })
         .await?;
-        cluster.attended().await?;
-        upstream.read_once(image)
+        cluster.wait_for_nodes().await?;
+        upstream.check_read_once(image)
     });
 }
 
@@ -142,13 +142,13 @@ fn a_mirror_is_killed() {
         let (doomed_pull, other_pulls) = tokio::join!(
             doomed.pull(image),
             pull_while(survivors, image, async {
-                under_way(&upstream, image).await?;
+                wait_for_partial_pull(&upstream, image).await?;
                 first.kill()
             })
         );
         other_pulls?;
         ensure!(doomed_pull.is_err(), "a dead mirror served its client");
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -159,7 +159,7 @@ fn the_manager_is_down_from_the_start_of_the_pull() {
         cluster.manager.kill()?;
         let image = &upstream.images.middle;
         cluster.pull_everywhere(image).await?;
-        upstream.read_once(image)
+        upstream.check_read_once(image)
     });
 }
 
@@ -170,7 +170,7 @@ fn a_mirror_that_starts_without_its_manager_uses_the_last_configuration() {
         cluster.manager.kill()?;
         cluster.mirrors[0].stop().await?;
         cluster.mirrors[0].restart().await?;
-        cluster.attended().await?;
+        cluster.wait_for_nodes().await?;
         let image = &upstream.images.tiny;
         cluster.pull_everywhere(image).await?;
         let read = upstream_bytes(&cluster.mirrors[0]).await?;
@@ -194,7 +194,7 @@ mod timed {
             let settings = settings.set("pieces.advertise", address.to_string());
             let _unreachable =
                 join_with(scene, &cluster.manager, settings, ("seed", "far")).await?;
-            attended(&cluster.scheduler, 2).await?;
+            wait_for_nodes(&cluster.scheduler, 2).await?;
             let client = TestClient::new(&cluster.mirrors[0], NAME)?;
             client.pull(&upstream.images.tiny).await?;
             let started = Instant::now();
@@ -206,14 +206,14 @@ mod timed {
     }
 
     #[test]
-    fn the_scheduler_is_gone_before_the_pull_and_stays_away() {
+    fn pulls_succeed_while_the_scheduler_stays_down() {
         scene::run("loss_of_the_scheduler_for_good", async |scene| {
             let (upstream, mut cluster) = start(scene, seeds(2).mirrors(3)).await?;
             cluster.scheduler.kill()?;
             let image = &upstream.images.middle;
             cluster.pull_everywhere(image).await?;
             // The digest's owner seed reads for all.
-            upstream.read_once(image)?;
+            upstream.check_read_once(image)?;
             let image = &upstream.images.multi;
             let started = Instant::now();
             cluster.pull_everywhere(image).await?;
@@ -222,7 +222,7 @@ mod timed {
                 took < PULL_LIMIT,
                 "without a scheduler, a small image took {took:?}"
             );
-            upstream.read_once(image)
+            upstream.check_read_once(image)
         });
     }
 
@@ -239,7 +239,7 @@ mod timed {
                 ..
             } = &mut cluster;
             pull_while(&[client], image, async {
-                under_way(&upstream, image).await?;
+                wait_for_partial_pull(&upstream, image).await?;
                 for process in [manager, scheduler].into_iter().chain(seeds) {
                     process.kill()?;
                 }

@@ -19,7 +19,7 @@ fn a_pull_through_the_proxy_is_counted_to_the_byte() {
             pulled.bytes == image.bytes() && pulled.cuts == 0,
             "{pulled:?}"
         );
-        ensure!(upstream.ledger().blob_bytes(&image) == image.bytes());
+        ensure!(upstream.request_log().blob_bytes(&image) == image.bytes());
         upstream.off();
         ensure!(client.pull(&image).await.is_err(), "upstream is not off");
         upstream.on().await?;
@@ -56,7 +56,7 @@ fn injected_faults_behave_as_named() {
         ensure!(redirected.status == 307 && largest.digest.matches(&body));
         ensure!(
             upstream
-                .ledger()
+                .request_log()
                 .requests()
                 .iter()
                 .any(|request| request.redirected)
@@ -96,10 +96,10 @@ async fn pull_and_check(upstream: &TestUpstream, containerd: &Containerd) -> Res
     ensure!(containerd.has(&reference).await?);
     containerd.check_blobs(&image.blobs)?;
     containerd.unpacked_layers(image)?;
-    let before = upstream.ledger().blob_bytes(image);
+    let before = upstream.request_log().blob_bytes(image);
     containerd.remove(image, &reference).await?;
     containerd.pull(&reference).await?;
-    let reread_bytes = upstream.ledger().blob_bytes(image) - before;
+    let reread_bytes = upstream.request_log().blob_bytes(image) - before;
     ensure!(
         reread_bytes == image.bytes(),
         "the second pull took {reread_bytes} bytes"

@@ -26,7 +26,7 @@ pub(crate) enum Node {
 
 /// A node and a registry with some blobs, independent of the shared servers.
 #[derive(Debug)]
-pub(crate) struct Alone {
+pub(crate) struct StandaloneNode {
     pub(crate) mirror: Server,
     pub(crate) blobs: Vec<Blob>,
     /// The URL path of the manifest that lists the blobs.
@@ -38,13 +38,13 @@ pub(crate) struct Alone {
     _runtime: tokio::runtime::Runtime,
 }
 
-impl Alone {
+impl StandaloneNode {
     /// Starts the node in the data directory `data-<name>`, which may already exist.
     pub(crate) fn start(directory: &Path, name: &str, node: Node, sizes: &[u64]) -> Result<Self> {
         Self::start_with(directory, name, node, sizes, |settings| settings)
     }
 
-    /// As [`Alone::start`]; `customise` adds settings.
+    /// As [`StandaloneNode::start`]; `customise` adds settings.
     pub(crate) fn start_with(
         directory: &Path,
         name: &str,
@@ -86,7 +86,7 @@ impl Alone {
         let settings = customise(settings);
         let mut children = Vec::new();
         let pid = servers::spawn(directory, name, command, &settings, &mut children)?;
-        let alone = Self {
+        let standalone = Self {
             mirror: Server {
                 name: name.to_owned(),
                 address,
@@ -101,8 +101,8 @@ impl Alone {
             _runtime: runtime,
         };
         wait(name, || Ok(std::net::TcpStream::connect(address).is_ok()))?;
-        load::read(&Target::file(address, &alone.manifest))?;
-        Ok(alone)
+        load::read(&Target::file(address, &standalone.manifest))?;
+        Ok(standalone)
     }
 
     /// The node's response to `GET /metrics`.
@@ -131,7 +131,7 @@ impl Alone {
     }
 }
 
-impl Drop for Alone {
+impl Drop for StandaloneNode {
     fn drop(&mut self) {
         servers::end(&mut self.children);
     }
