@@ -76,7 +76,7 @@ pub struct MirrorServer {
     rules: AppliedRules,
     repair: Repair,
     orders: Orders,
-    shelf: HeldImagesReporter,
+    held_images_reporter: HeldImagesReporter,
     runtime: Option<(RuntimeContent, RuntimeImageList)>,
     remover: Remover,
     listening: ListenMetrics,
@@ -190,7 +190,7 @@ impl MirrorServer {
             tasks,
             leases,
             orders: directory.orders().clone(),
-            shelf: shelf(&store, private.as_ref(), &directory),
+            held_images_reporter: held_images_reporter(&store, private.as_ref(), &directory),
             runtime: runtime(settings, &store, private.as_ref(), resolver),
             remover: remover(&store, private.as_ref(), &directory),
             store,
@@ -232,7 +232,7 @@ impl MirrorServer {
             rules,
             repair,
             orders,
-            shelf,
+            held_images_reporter,
             runtime,
             remover,
             listening,
@@ -258,7 +258,7 @@ impl MirrorServer {
         shutdown.spawn(rules.follow(shutdown.clone()));
         shutdown.spawn(repair.run(shutdown.clone()));
         shutdown.spawn(preheat.carry_out(orders, shutdown.clone()));
-        shutdown.spawn(shelf.tell(shutdown.clone()));
+        shutdown.spawn(held_images_reporter.report_changes(shutdown.clone()));
         shutdown.spawn(remover.carry_out(shutdown.clone()));
         if let Some((content, images)) = runtime {
             shutdown.spawn(content.follow(shutdown.clone()));
@@ -296,7 +296,7 @@ fn preheat(
 }
 
 /// Reports the contents of both stores to the manager.
-fn shelf(
+fn held_images_reporter(
     store: &ContentStore,
     private: Option<&PrivateServing>,
     directory: &Directory,

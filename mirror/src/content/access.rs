@@ -46,7 +46,7 @@ use links::PrivateLinks;
 pub struct PrivateAccess {
     grants: Mutex<Grants>,
     key: hmac::Key,
-    began: Instant,
+    started_at: Instant,
     store: ContentStore,
     links: PrivateLinks,
     credentials: CredentialCache,
@@ -67,7 +67,7 @@ impl PrivateAccess {
         Ok(Self {
             grants: Mutex::default(),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
-            began: Instant::now(),
+            started_at: Instant::now(),
             links: PrivateLinks::new(store.clone()),
             store,
             credentials: CredentialCache::default(),
@@ -102,10 +102,10 @@ impl PrivateAccess {
         authorization: Option<&HeaderValue>,
         passwords: bool,
     ) -> GrantCaller {
-        let Some(shown) = authorization else {
+        let Some(credential) = authorization else {
             return GrantCaller::Anonymous;
         };
-        if !passwords && is_basic(shown) {
+        if !passwords && is_basic(credential) {
             return GrantCaller::Exposed;
         }
         let mut context = hmac::Context::with_key(&self.key);
@@ -114,26 +114,26 @@ impl PrivateAccess {
             context.update(&(part.len() as u64).to_be_bytes());
             context.update(part.as_bytes());
         }
-        context.update(shown.as_bytes());
+        context.update(credential.as_bytes());
         let mut key = [0; 32];
         key.copy_from_slice(context.sign().as_ref());
         GrantCaller::Shown(GrantKey(key))
     }
 
     /// The first step for a request.
-    pub fn begin(&self, ask: &AccessAttempt) -> AccessStep {
-        self.grants().begin(self.now(), ask)
+    pub fn begin(&self, attempt: &AccessAttempt) -> AccessStep {
+        self.grants().begin(self.now(), attempt)
     }
 
     /// The next step after upstream's response.
-    pub fn proved(&self, ask: &AccessAttempt, proof: UpstreamVerdict) -> AccessStep {
+    pub fn proved(&self, attempt: &AccessAttempt, proof: UpstreamVerdict) -> AccessStep {
         let now = self.now();
-        self.grants().proved(now, ask, proof)
+        self.grants().proved(now, attempt, proof)
     }
 
     /// The first step while upstream is known to be unreachable.
-    pub fn without_upstream(&self, ask: &AccessAttempt) -> AccessStep {
-        self.grants().without_upstream(self.now(), ask)
+    pub fn without_upstream(&self, attempt: &AccessAttempt) -> AccessStep {
+        self.grants().without_upstream(self.now(), attempt)
     }
 
     /// The remaining lifetime of the caller's grant.
@@ -161,11 +161,11 @@ impl PrivateAccess {
     }
 
     fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 }
 
-fn kept(result: Result<(), StoreError>) {
+fn log_store_failure(result: Result<(), StoreError>) {
     match result {
         Ok(()) | Err(StoreError::Held(_) | StoreError::Full { .. }) => {}
         Err(error) => tracing::warn!(%error, "private content is not stored"),
@@ -185,14 +185,14 @@ pub fn life(authorization: Option<&HeaderValue>) -> Duration {
     struct Claims {
         exp: u64,
     }
-    let ends = || {
+    let time_to_expiry = || {
         let token = authorization?.to_str().ok()?.split_once(' ')?.1;
         let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
         let claims: Claims = serde_json::from_slice(&claims).ok()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
         Some(Duration::from_secs(claims.exp).saturating_sub(now))
     };
-    ends().map_or(GRANT_LIFETIME, |left| left.min(GRANT_LIFETIME))
+    time_to_expiry().map_or(GRANT_LIFETIME, |left| left.min(GRANT_LIFETIME))
 }
 
 #[cfg(test)]
@@ -226,21 +226,21 @@ mod tests {
         let (access, _directory) = access();
         let canary = HeaderValue::from_static("Bearer canary-5ecre7");
         let other = HeaderValue::from_static("Bearer canary-5ecre8");
-        let caller = |source, shown| access.caller(&source, Some(shown), true);
+        let caller = |source, credential| access.caller(&source, Some(credential), true);
         let me = caller(source("a.test", "b/c"), &canary);
         assert_eq!(me, caller(source("a.test", "b/c"), &canary));
         assert_ne!(me, caller(source("a.test", "b/c"), &other));
         assert_ne!(me, caller(source("a.test", "b"), &canary));
         assert_ne!(me, caller(source("b.test", "b/c"), &canary));
-        let ask = AccessAttempt {
+        let attempt = AccessAttempt {
             caller: me,
             target: grants::AccessTarget::Unlinked,
         };
         let life = GRANT_LIFETIME;
-        access.proved(&ask, UpstreamVerdict::Granted { life });
+        access.proved(&attempt, UpstreamVerdict::Granted { life });
         assert_eq!(access.held(), 1);
-        let shown = format!("{access:?} {me:?}");
-        assert!(!shown.contains("canary"), "{shown}");
+        let debug = format!("{access:?} {me:?}");
+        assert!(!debug.contains("canary"), "{debug}");
     }
 
     #[tokio::test]
@@ -253,8 +253,8 @@ mod tests {
             ("Basic YTpi", true, false),
             ("Bearer t", false, false),
         ] {
-            let shown = HeaderValue::from_static(text);
-            let caller = access.caller(&source, Some(&shown), passwords);
+            let credential = HeaderValue::from_static(text);
+            let caller = access.caller(&source, Some(&credential), passwords);
             assert_eq!(
                 caller == GrantCaller::Exposed,
                 exposed,
@@ -269,16 +269,16 @@ mod tests {
         let (access, _directory) = access();
         let (access, source) = (Arc::new(access), source("a.test", "b"));
         let [password, token] = ["Basic YTpi", "Bearer t"].map(HeaderValue::from_static);
-        for (is_set, seeds_proved) in [(true, true), (true, false), (false, true)] {
+        for (is_set, seeds_authenticated) in [(true, true), (true, false), (false, true)] {
             let mut settings =
                 UpstreamSettings::new("a.test".parse().unwrap(), "https://a.test", 1);
             settings.seeds_see_passwords = is_set;
             let (metrics, shutdown) = (MetricsRegistry::default(), ProcessShutdown::default());
             let upstreams = Upstreams::new(&[settings], &metrics, &shutdown).unwrap();
             let with = (&metrics, &shutdown);
-            let checker = AccessChecker::new(access.clone(), upstreams, seeds_proved, with);
+            let checker = AccessChecker::new(access.clone(), upstreams, seeds_authenticated, with);
             let travels = checker.travels(&source, &password);
-            assert_eq!(travels, is_set && seeds_proved);
+            assert_eq!(travels, is_set && seeds_authenticated);
             assert!(checker.travels(&source, &token));
         }
     }
@@ -295,8 +295,8 @@ mod tests {
         assert_eq!(life(Some(&token(now.as_secs() + 9999))), GRANT_LIFETIME);
         assert_eq!(life(Some(&token(5))), Duration::ZERO);
         for opaque in ["Bearer opaque", "Basic YTpi", "Bearer a.b.c", "x"] {
-            let shown = HeaderValue::from_static(opaque);
-            assert_eq!(life(Some(&shown)), GRANT_LIFETIME, "{opaque}");
+            let credential = HeaderValue::from_static(opaque);
+            assert_eq!(life(Some(&credential)), GRANT_LIFETIME, "{opaque}");
         }
     }
 }

@@ -183,7 +183,7 @@ impl Downloads {
                 tracker: TaskTracker::new(),
                 precedence: AwaitedDownloads::default(),
                 intake: UpstreamIntake::default(),
-                passing: Arc::new(Semaphore::new(passing::MAX_PASSING)),
+                passing: Arc::new(Semaphore::new(passing::MAX_PASS_THROUGHS)),
             }),
         }
     }
@@ -205,7 +205,7 @@ impl Downloads {
 
     /// Like [`Downloads::open_from`], for background downloads: throttled to `limit` unless a client wants the same
     /// content.
-    pub async fn open_slowly(
+    pub async fn open_throttled(
         &self,
         digest: &Digest,
         size: u64,
@@ -252,8 +252,8 @@ impl Downloads {
                     let _ = live.events.send(DownloadEvent::Supplied(source)).await;
                 }
                 match limit {
-                    Some(limit) => live.shared.pace.slow_down(limit),
-                    None => live.shared.pace.hurry(),
+                    Some(limit) => live.shared.pace.set_limit(limit),
+                    None => live.shared.pace.lift_limit(),
                 }
                 let reader = self.inner.next_reader.fetch_add(1, Ordering::Relaxed);
                 Ok(OpenedContent::Arriving(DownloadFollower::new(
@@ -297,17 +297,17 @@ impl Downloads {
 
     /// Records that these pieces were uploaded to children.
     pub fn copied(&self, digest: &Digest, pieces: Range<u32>) {
-        self.note(digest, DownloadEvent::Copied { pieces });
+        self.send_hint(digest, DownloadEvent::Copied { pieces });
     }
 
     /// Records that a child requested pieces that a client is waiting for.
     pub fn wanted(&self, digest: &Digest) {
-        self.note(digest, DownloadEvent::Wanted);
+        self.send_hint(digest, DownloadEvent::Wanted);
     }
 
     /// Records how many children follow this download.
     pub fn followed(&self, digest: &Digest, children: u32) {
-        self.note(digest, DownloadEvent::Followed { children });
+        self.send_hint(digest, DownloadEvent::Followed { children });
     }
 
     /// Adds a source to a running download.
@@ -320,7 +320,7 @@ impl Downloads {
     }
 
     /// Sends a hint to a download. It is dropped if the queue is full, which is harmless.
-    fn note(&self, digest: &Digest, event: DownloadEvent) {
+    fn send_hint(&self, digest: &Digest, event: DownloadEvent) {
         let cell = self.inner.live.lock().get(digest).cloned();
         if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
             let _ = live.events.try_send(event);
@@ -410,11 +410,11 @@ impl Downloads {
     /// ones must find its download.
     fn forget(&self, digest: &Digest, cell: &Arc<OnceCell<RunningDownload>>) {
         /// The references held by the map and by the caller.
-        const OURS: usize = 2;
+        const OWN_REFERENCES: usize = 2;
         let mut live = self.inner.live.lock();
         let present = live.get(digest);
         if present.is_some_and(|present| Arc::ptr_eq(present, cell))
-            && Arc::strong_count(cell) == OURS
+            && Arc::strong_count(cell) == OWN_REFERENCES
         {
             live.remove(digest);
         }
@@ -438,7 +438,7 @@ impl Downloads {
             let Some(sources) = retry_sources(&context.shared, sources) else {
                 return;
             };
-            tasks.read_clean(&context.shared.task, size, sources).await;
+            tasks.retry_from_upstream(&context.shared.task, size, sources).await;
         };
         let tracked = self.inner.tracker.track_future(download);
         self.inner.parts.shutdown.spawn(tracked);
@@ -446,7 +446,7 @@ impl Downloads {
     }
 
     /// Retries from upstream only, after a digest mismatch whose cause is unknown.
-    async fn read_clean(&self, digest: &Digest, size: u64, sources: Vec<ContentOrigin>) {
+    async fn retry_from_upstream(&self, digest: &Digest, size: u64, sources: Vec<ContentOrigin>) {
         let Ok(partial) = self.inner.parts.store.begin(digest, size).await else {
             return;
         };
@@ -455,7 +455,7 @@ impl Downloads {
         match self.inner.live.lock().entry(*digest) {
             // A client has already started a new download, which is as good.
             Entry::Occupied(_) => return,
-            Entry::Vacant(place) => place.insert(Arc::new(OnceCell::new_with(Some(live)))),
+            Entry::Vacant(vacant) => vacant.insert(Arc::new(OnceCell::new_with(Some(live)))),
         };
         self.inner.parts.metrics.began();
         let start = DownloadStart {
@@ -499,7 +499,7 @@ impl Downloads {
             credentials: parts.credentials.clone(),
             signer: parts.signer.clone(),
             signers: Arc::default(),
-            vouched: Arc::default(),
+            trusted_runs: Arc::default(),
             metrics: parts.metrics.clone(),
             precedence: self.inner.precedence.clone(),
             intake: self.inner.intake.clone(),

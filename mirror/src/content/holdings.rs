@@ -30,7 +30,7 @@ use manifest::platform_of;
 /// Debounces changes, so that a pull causes only a few scans.
 const DEBOUNCE: Duration = Duration::from_secs(1);
 /// The platform that buildx gives to attestations, which are not runnable images.
-const OF_NO_PLATFORM: &str = "unknown/unknown";
+const ATTESTATION_PLATFORM: &str = "unknown/unknown";
 /// The periodic scan finds changes that store nothing, such as a moved tag.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -58,15 +58,15 @@ impl HeldImagesReporter {
     }
 
     /// Scans whenever a store has changed, until the process drains.
-    pub(crate) async fn tell(self, shutdown: ProcessShutdown) {
+    pub(crate) async fn report_changes(self, shutdown: ProcessShutdown) {
         let mut public = self.store.events();
         let mut private = self.private.as_ref().map(ContentStore::events);
-        let mut looks = interval(SCAN_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut scan_timer = interval(SCAN_INTERVAL);
+        scan_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut known = ParsedManifests::new();
         loop {
             tokio::select! {
-                _ = looks.tick() => {}
+                _ = scan_timer.tick() => {}
                 () = changed(&mut public) => {}
                 () = async { match &mut private {
                     Some(private) => changed(private).await,
@@ -81,11 +81,11 @@ impl HeldImagesReporter {
             public = public.resubscribe();
             private = private.map(|events| events.resubscribe());
             let stores = (self.store.clone(), self.private.clone());
-            let looked = tokio::task::spawn_blocking(move || {
-                let snapshot = look(&stores, &mut known);
+            let scanned = tokio::task::spawn_blocking(move || {
+                let snapshot = scan_stores(&stores, &mut known);
                 (snapshot, known)
             });
-            let Ok((snapshot, read)) = looked.await else {
+            let Ok((snapshot, read)) = scanned.await else {
                 return;
             };
             known = read;
@@ -102,7 +102,7 @@ async fn changed(events: &mut Receiver<StoreEvent>) {
 }
 
 /// Lists the held images. `known` caches parsed manifests between scans.
-fn look(
+fn scan_stores(
     (store, private): &(ContentStore, Option<ContentStore>),
     known: &mut ParsedManifests,
 ) -> HoldingsSnapshot {
@@ -155,7 +155,7 @@ impl HeldImagesScan {
             );
             let platform = platforms.get(&facts.digest).map(String::as_str);
             let facts = self.with_platform(store, facts, platform);
-            if facts.platform == OF_NO_PLATFORM {
+            if facts.platform == ATTESTATION_PLATFORM {
                 continue;
             }
             let digest = facts.digest;

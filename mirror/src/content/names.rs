@@ -55,11 +55,11 @@ pub(crate) const MAX_MANIFEST: u64 = 4 << 20;
 /// After this time without an answer from upstream, a stale answer is used if there is one.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this time a node that has just started has found a scheduler and other nodes.
-const STARTING: Duration = Duration::from_secs(2);
+const STARTUP_GRACE: Duration = Duration::from_secs(2);
 /// How long upstream's "not found" for kept content is cached; the registry's `tag_ttl` applies if it is shorter.
-const MISSING_FOR: Duration = Duration::from_secs(10);
+const NOT_FOUND_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of cached "not found" answers.
-const MISSING: u64 = 10_000;
+const MAX_NOT_FOUND: u64 = 10_000;
 
 /// The node's resolver. Clones share it.
 #[derive(Debug, Clone)]
@@ -76,7 +76,7 @@ struct ResolverInner {
     flights: Flights<Lookup, LookupAnswer>,
     /// When upstream last answered "not found" for content that may be kept.
     missing: LazyCache<(Source, ResolveTarget), Instant>,
-    out_of_order: outage_probe::RegistryOutages,
+    outages: outage_probe::RegistryOutages,
     started: Instant,
     shutdown: ProcessShutdown,
 }
@@ -127,8 +127,8 @@ impl Resolver {
                 swarm: swarm.clone(),
                 peers,
                 flights: Flights::new(shutdown),
-                missing: LazyCache::expiring(MISSING, MISSING_FOR),
-                out_of_order: outage_probe::out_of_order(),
+                missing: LazyCache::expiring(MAX_NOT_FOUND, NOT_FOUND_TTL),
+                outages: outage_probe::outages(),
                 started: Instant::now(),
                 shutdown: shutdown.clone(),
             }),
@@ -153,7 +153,7 @@ impl Resolver {
         };
         match answer {
             LookupAnswer::Found(found) if found.stale => LookupAnswer::Unavailable {
-                detail: "upstream cannot be asked what the tag means now".to_owned(),
+                detail: "cannot resolve the tag: upstream is unavailable".to_owned(),
             },
             answer => answer,
         }
@@ -289,11 +289,11 @@ impl Resolver {
                 (upstream.tag_stale(), STRETCHED_FOR)
             }
         };
-        let lives = RecordLifetimes {
+        let lifetimes = RecordLifetimes {
             tag: (upstream.tag_ttl(), tag),
             public: (PUBLIC_FOR, public),
         };
-        records.look(source, target, limit, lives).await
+        records.look_up_record(source, target, limit, lifetimes).await
     }
 
     /// Joins the look-up in progress, or starts one.
@@ -308,12 +308,12 @@ impl Resolver {
             let Lookup { source, target, .. } = &lookup;
             match by {
                 LookupVia::Upstream => upstream::ask(&resolver, source, target).await,
-                LookupVia::Owner | LookupVia::Owners => resolver.find_out(source, target, by).await,
+                LookupVia::Owner | LookupVia::Owners => resolver.resolve_uncached(source, target, by).await,
             }
         })
     }
 
-    async fn find_out(
+    async fn resolve_uncached(
         &self,
         source: &Source,
         target: &ResolveTarget,
@@ -344,8 +344,8 @@ impl Resolver {
             LookupVia::Owner | LookupVia::Upstream => Vec::new(),
         };
         let mut search = LookupPlan::new(owners);
-        while let Some(place) = search.next(self.is_out_of_reach(source)) {
-            let answer = match &place {
+        while let Some(step) = search.next(self.is_out_of_reach(source)) {
+            let answer = match &step {
                 LookupStep::Owner(host) => {
                     let request = self.request(source, target, ResolveMode::Owner);
                     self.ask_node(host, &request, SILENT_AFTER).await
@@ -358,12 +358,12 @@ impl Resolver {
             };
             match answer {
                 None => {}
-                Some(LookupAnswer::Pending) => search.pending(place),
+                Some(LookupAnswer::Pending) => search.pending(step),
                 Some(LookupAnswer::Unavailable { detail }) => search.unavailable(detail),
                 Some(answer) => return answer,
             }
         }
-        let started = self.inner.started + STARTING;
+        let started = self.inner.started + STARTUP_GRACE;
         if Instant::now() < started {
             tokio::time::sleep_until(started).await;
             if let Some(found) = self.last_known(source, target).await {
@@ -376,7 +376,7 @@ impl Resolver {
     }
 
     async fn ask_upstream(&self, source: &Source, target: &ResolveTarget) -> LookupAnswer {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let answer = timeout(
             UPSTREAM_TIMEOUT,
             self.join(source, target, LookupVia::Upstream),
@@ -384,7 +384,7 @@ impl Resolver {
         .await;
         answer.unwrap_or_else(|_| {
             if let Some(upstream) = self.inner.upstreams.get(&source.registry) {
-                upstream.given_up(began);
+                upstream.given_up(started_at);
             }
             LookupAnswer::Pending
         })

@@ -20,7 +20,7 @@ use crate::content::store::{ContentStore, RecordsToRemove, RepositoryRecords, St
 mod tests;
 
 /// The delay before a failed removal is retried.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Applies removal orders to the stores.
 #[derive(Debug)]
@@ -54,9 +54,9 @@ impl Remover {
                 if removal.number <= done {
                     continue;
                 }
-                while !self.one(removal).await {
+                while !self.apply_removal(removal).await {
                     tokio::select! {
-                        () = tokio::time::sleep(PAUSE) => {}
+                        () = tokio::time::sleep(RETRY_DELAY) => {}
                         () = shutdown.draining() => return,
                     }
                 }
@@ -71,7 +71,7 @@ impl Remover {
     }
 
     /// Returns `false` if the removal must be retried.
-    async fn one(&self, removal: Removal) -> bool {
+    async fn apply_removal(&self, removal: Removal) -> bool {
         let before = SystemTime::now().checked_sub(removal.age);
         let Some(before) = before else {
             return true;
@@ -128,11 +128,11 @@ fn plan(store: &ContentStore, key: &Digest) -> RemovalPlan {
     }
     // Indexes that list it are removed too, since their tags resolve to it.
     let indexes = manifests.iter().filter(|(_, other)| lists(other, key));
-    let mut gone: BTreeSet<_> = indexes.map(|(digest, _)| *digest).collect();
-    gone.extend(&images);
+    let mut to_remove: BTreeSet<_> = indexes.map(|(digest, _)| *digest).collect();
+    to_remove.extend(&images);
     let needed: BTreeSet<_> = manifests
         .iter()
-        .filter(|(digest, _)| !gone.contains(*digest))
+        .filter(|(digest, _)| !to_remove.contains(*digest))
         .flat_map(|(_, other)| blobs(other))
         .collect();
     let blobs: BTreeSet<_> = images
@@ -141,7 +141,7 @@ fn plan(store: &ContentStore, key: &Digest) -> RemovalPlan {
         .flat_map(blobs)
         .filter(|blob| !needed.contains(blob))
         .collect();
-    with_records(&repositories, gone, &blobs)
+    with_records(&repositories, to_remove, &blobs)
 }
 
 /// Every manifest that is held.

@@ -19,11 +19,11 @@ use crate::content::names::Resolver;
 use crate::content::store::{ContentStore, LinkRecord, StoreEvent};
 
 /// The length of the repair queue; further damaged content is fetched on demand.
-const WAITING: usize = 1024;
+const QUEUE_LENGTH: usize = 1024;
 /// Repositories that one content is tried from.
 const MAX_SOURCES: usize = 4;
 /// Delays before each retry, to wait for restarting nodes and unreachable registries.
-const PAUSES: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(120)];
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(120)];
 
 /// Fetches damaged content again.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl Repair {
 
     /// Repairs until the process drains.
     pub(crate) async fn run(self, shutdown: ProcessShutdown) {
-        let (lost, waiting) = mpsc::channel(WAITING);
+        let (lost, waiting) = mpsc::channel(QUEUE_LENGTH);
         let listening = listen(self.store.clone(), lost);
         tokio::select! {
             () = listening => {}
@@ -95,9 +95,9 @@ impl Repair {
 
     async fn repair(&self, digest: &Digest, size: u64) -> bool {
         let sources = self.sources(digest);
-        let attempts = 0..=PAUSES.len();
+        let attempts = 0..=RETRY_DELAYS.len();
         for attempt in attempts {
-            if let Some(pause) = attempt.checked_sub(1).and_then(|last| PAUSES.get(last)) {
+            if let Some(pause) = attempt.checked_sub(1).and_then(|last| RETRY_DELAYS.get(last)) {
                 tokio::time::sleep(*pause).await;
             }
             for (source, link) in &sources {
@@ -128,12 +128,12 @@ impl Repair {
             }
             return;
         }
-        let came = match self.tasks.open(digest, size, source).await {
+        let result = match self.tasks.open(digest, size, source).await {
             Ok(OpenedContent::Arriving(arriving)) => arriving.stored().await,
             Ok(OpenedContent::Stored(_) | OpenedContent::Bypass) => Ok(()),
             Err(error) => Err(error),
         };
-        if let Err(error) = came {
+        if let Err(error) = result {
             tracing::debug!(%digest, %source, %error, "cannot fetch lost content");
         }
     }

@@ -126,7 +126,7 @@ impl RuntimeContent {
             let is_settled = now.duration_since(file.first_seen) >= SETTLED_AFTER;
             match (self.holder(digest), file.state) {
                 (_, RuntimeFileState::Corrupt) => {}
-                (Some(store), _) if store.is_of_runtime(digest) => open += 1,
+                (Some(store), _) if store.is_runtime_backed(digest) => open += 1,
                 (Some(_), _) if is_settled => duplicates.push(*digest),
                 (None, RuntimeFileState::Unused) if public.contains(digest) => new.push(*digest),
                 _ => {}

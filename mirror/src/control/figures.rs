@@ -7,7 +7,7 @@ use darner_service::directory::orders::Orders;
 use darner_service::metrics::MetricsRegistry;
 
 /// Adds the current values of `metrics` to each keep-alive of `orders`.
-pub(crate) fn tell(orders: &Orders, metrics: &MetricsRegistry) {
+pub(crate) fn report(orders: &Orders, metrics: &MetricsRegistry) {
     let metrics = metrics.clone();
     // Two processes of one node never start in the same millisecond.
     let now = SystemTime::now().duration_since(UNIX_EPOCH);

@@ -28,7 +28,7 @@ use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use wanted::not_kept;
+use wanted::not_stored_error;
 
 use crate::content::blocked::Blocklist;
 use crate::content::downloads::Downloads;
@@ -39,7 +39,7 @@ use crate::sources::upstream::Upstreams;
 
 /// Blobs of one image that are downloaded at the same time: as many as containerd fetches, so that
 /// an order is no heavier than a pull.
-const BLOBS_AT_ONCE: usize = MAX_COMING;
+const MAX_CONCURRENT_BLOBS: usize = MAX_COMING;
 /// The interval at which the progress of downloads is read: that of keep-alives.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// An order without progress for this long fails, and is retried later.
@@ -77,7 +77,7 @@ impl Preheater {
                 () = shutdown.draining() => break,
             }
             let now = given.borrow_and_update().clone();
-            let fresh = board.lock().only(&now);
+            let fresh = board.lock().retain_orders(&now);
             for order in fresh {
                 let id = order.id.clone();
                 let limit = board.lock().limit(&order);
@@ -103,35 +103,35 @@ impl Preheater {
         tracing::info!(job, what = %order.target, attempt, "preheating");
         let preheat = self.clone();
         let carried_out = async move {
-            let note = |progress, outcome| {
+            let record = |progress, outcome| {
                 let mut board = board.lock();
-                board.note(&order.id, progress, outcome);
+                board.record(&order.id, progress, outcome);
                 orders.tell(board.reports.values().cloned().collect());
             };
-            preheat.one(&order, limit, note).await;
+            preheat.run_order(&order, limit, record).await;
         };
         shutdown.spawn(carried_out).abort_handle()
     }
 
-    async fn one(
+    async fn run_order(
         &self,
         order: &Order,
         limit: Option<BandwidthLimit>,
-        note: impl Fn(OrderProgress, OrderOutcome),
+        record: impl Fn(OrderProgress, OrderOutcome),
     ) {
-        let held = self.hold(order, limit, |progress| {
-            note(progress, OrderOutcome::Running)
+        let held = self.download_all(order, limit, |progress| {
+            record(progress, OrderOutcome::Running)
         });
         match held.await {
             Ok(progress) => {
                 tracing::info!(what = %order.target, bytes = progress.bytes, "preheated");
-                note(progress, OrderOutcome::Done);
+                record(progress, OrderOutcome::Done);
             }
             Err(failure) => {
                 let why = with_causes(&failure);
                 tracing::warn!(what = %order.target, why, "preheating failed");
                 let for_good = failure.is_permanent();
-                note(
+                record(
                     OrderProgress::default(),
                     OrderOutcome::Failed { why, for_good },
                 );
@@ -139,11 +139,11 @@ impl Preheater {
         }
     }
 
-    async fn hold(
+    async fn download_all(
         &self,
         order: &Order,
         limit: Option<BandwidthLimit>,
-        note: impl Fn(OrderProgress),
+        record: impl Fn(OrderProgress),
     ) -> Result<OrderProgress, PreheatError> {
         let wanted = match &order.target {
             OrderTarget::Image {
@@ -161,43 +161,43 @@ impl Preheater {
         let blobs = blobs.into_iter().map(|(digest, size)| {
             let (wanted, limit) = (wanted.clone(), limit.clone());
             async move {
-                let came = wanted.blob(&digest, size, limit).await;
-                came.map(|()| digest)
+                let result = wanted.blob(&digest, size, limit).await;
+                result.map(|()| digest)
             }
         });
-        let mut coming = stream::iter(blobs).buffer_unordered(BLOBS_AT_ONCE);
-        let mut here = HashSet::new();
-        let mut looks = interval(PROGRESS_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut last, mut moved) = (OrderProgress::default(), Instant::now());
+        let mut in_flight = stream::iter(blobs).buffer_unordered(MAX_CONCURRENT_BLOBS);
+        let mut completed = HashSet::new();
+        let mut progress_timer = interval(PROGRESS_INTERVAL);
+        progress_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut last, mut progressed_at) = (OrderProgress::default(), Instant::now());
         loop {
             tokio::select! {
-                come = coming.next() => match come {
-                    Some(come) => { here.insert(come?); }
+                finished = in_flight.next() => match finished {
+                    Some(finished) => { completed.insert(finished?); }
                     None => break,
                 },
-                _ = looks.tick() => {}
+                _ = progress_timer.tick() => {}
             }
-            let now = wanted.progress(&here);
+            let now = wanted.progress(&completed);
             if now != last {
-                (last, moved) = (now.clone(), Instant::now());
-                note(now);
-            } else if moved.elapsed() > STALL_TIMEOUT {
+                (last, progressed_at) = (now.clone(), Instant::now());
+                record(now);
+            } else if progressed_at.elapsed() > STALL_TIMEOUT {
                 return Err(PreheatError::Stalled);
             }
         }
         let mut all = wanted.manifests.iter().chain(wanted.blobs.keys());
         let store = &wanted.tasks.parts().store;
         match all.find(|digest| store.size_of(digest).is_none()) {
-            Some(gone) => Err(not_kept(store, gone)),
-            None => Ok(wanted.progress(&here)),
+            Some(missing) => Err(not_stored_error(store, missing)),
+            None => Ok(wanted.progress(&completed)),
         }
     }
 }
 
 impl OrderBoard {
     /// Drops orders that are no longer in `orders`, and returns the new ones.
-    fn only(&mut self, orders: &[Order]) -> Vec<Order> {
+    fn retain_orders(&mut self, orders: &[Order]) -> Vec<Order> {
         let given = |id: &OrderId| orders.iter().any(|order| order.id == *id);
         self.reports.retain(|id, _| given(id));
         self.running.retain(|id, running| {
@@ -236,7 +236,7 @@ impl OrderBoard {
     }
 
     /// Ignores orders that were dropped.
-    fn note(&mut self, id: &OrderId, progress: OrderProgress, outcome: OrderOutcome) {
+    fn record(&mut self, id: &OrderId, progress: OrderProgress, outcome: OrderOutcome) {
         if let Some(report) = self.reports.get_mut(id) {
             report.progress = progress;
             report.outcome = outcome;
@@ -265,16 +265,16 @@ mod tests {
             bytes_per_second: None,
         };
         let mut board = OrderBoard::default();
-        assert_eq!(board.only(&[order(1)]), [order(1)]);
-        assert_eq!(board.only(&[order(1)]), []);
-        board.note(&order(1).id, OrderProgress::default(), OrderOutcome::Done);
+        assert_eq!(board.retain_orders(&[order(1)]), [order(1)]);
+        assert_eq!(board.retain_orders(&[order(1)]), []);
+        board.record(&order(1).id, OrderProgress::default(), OrderOutcome::Done);
         assert_eq!(
-            board.only(&[order(1)]),
+            board.retain_orders(&[order(1)]),
             [],
             "a finished order is reported until the manager withdraws it"
         );
-        assert_eq!(board.only(&[order(2)]), [order(2)]);
-        board.note(&order(1).id, OrderProgress::default(), OrderOutcome::Done);
+        assert_eq!(board.retain_orders(&[order(2)]), [order(2)]);
+        board.record(&order(1).id, OrderProgress::default(), OrderOutcome::Done);
         assert_eq!(board.reports.len(), 1);
     }
 }

@@ -78,8 +78,8 @@ impl AppliedRules {
 
     /// Warns of registries in `[registry] logins` that are not configured.
     fn warn_of_unknown_logins(&self) {
-        let strange = |name: &&RegistryName| self.upstreams.get(name).is_none();
-        for registry in self.logins.iter().filter(strange) {
+        let is_unknown = |name: &&RegistryName| self.upstreams.get(name).is_none();
+        for registry in self.logins.iter().filter(is_unknown) {
             tracing::warn!(%registry, "[registry] logins names a registry that is not configured: add an [[upstream]] of that name here or to the manager's rules");
         }
     }

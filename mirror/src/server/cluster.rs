@@ -113,20 +113,20 @@ pub(super) fn report_state(
     gossip: &Option<GossipHandle>,
     swarm: &SwarmHandle,
 ) {
-    figures::tell(directory.orders(), metrics);
+    figures::report(directory.orders(), metrics);
     directory.orders().tell_health(health);
     health.add_check("store", store.watch());
-    let asked = directory.clone();
-    health.add_check("membership", move || asked.problem());
+    let handle = directory.clone();
+    health.add_check("membership", move || handle.problem());
     if let Some(gossip) = gossip.clone() {
         health.add_check("gossip", move || gossip.problem());
     }
-    let asked = swarm.clone();
-    health.add_check("schedulers", move || asked.trouble());
+    let handle = swarm.clone();
+    health.add_check("schedulers", move || handle.trouble());
 }
 
 pub(super) fn inventory(store: &ContentStore, pieces: PiecesMetrics) -> InventoryCallbacks {
-    let (listed, asked) = (store.clone(), store.clone());
+    let (listed, handle) = (store.clone(), store.clone());
     InventoryCallbacks {
         sending: Arc::new(move || pieces.sending()),
         keys: Arc::new(move || {
@@ -135,8 +135,8 @@ pub(super) fn inventory(store: &ContentStore, pieces: PiecesMetrics) -> Inventor
             keys
         }),
         holds: Arc::new(move |key| {
-            asked.size_of(key).is_some()
-                || asked
+            handle.size_of(key).is_some()
+                || handle
                     .sources()
                     .iter()
                     .any(|source| repository_key(source) == *key)

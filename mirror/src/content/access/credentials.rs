@@ -19,7 +19,7 @@ use tokio::time::Instant;
 const IN_USE_FOR: Duration = Duration::from_secs(5 * 60);
 /// Limit on repositories and on files with credentials; beyond it, the entry that expires first is
 /// dropped.
-const MAX_HELD: usize = 10_000;
+const MAX_ENTRIES: usize = 10_000;
 
 /// One entry for each repository and file. Clones share the entries. `Debug` omits them.
 #[derive(Clone, Default)]
@@ -37,12 +37,12 @@ impl std::fmt::Debug for CredentialCache {
 impl CredentialCache {
     /// Stores credentials for `source` that are valid for `life`, unless there are others that are
     /// valid for longer.
-    pub fn put(&self, source: &Source, shown: &HeaderValue, life: Duration) {
-        let mut shown = shown.clone();
-        shown.set_sensitive(true);
-        let held_for = IN_USE_FOR.max(life);
+    pub fn put(&self, source: &Source, credential: &HeaderValue, life: Duration) {
+        let mut credential = credential.clone();
+        credential.set_sensitive(true);
+        let retention = IN_USE_FOR.max(life);
         self.repositories
-            .put(source.clone(), shown, (life, held_for));
+            .put(source.clone(), credential, (life, retention));
     }
 
     /// The credentials with which to read `source`.
@@ -51,16 +51,16 @@ impl CredentialCache {
     }
 
     /// Drops credentials that upstream refused.
-    pub fn drop_refused(&self, source: &Source, shown: &HeaderValue) {
+    pub fn drop_refused(&self, source: &Source, credential: &HeaderValue) {
         let mut all = self.repositories.0.lock();
-        if all.get(source).is_some_and(|held| held.value == shown) {
+        if all.get(source).is_some_and(|held| held.value == credential) {
             all.remove(source);
         }
     }
 
     /// Stores the headers with which one version of a file can be read.
-    pub fn put_file(&self, key: Digest, shown: HeaderMap, life: Duration) {
-        self.files.put(key, shown, (life, life));
+    pub fn put_file(&self, key: Digest, credential: HeaderMap, life: Duration) {
+        self.files.put(key, credential, (life, life));
     }
 
     /// The headers with which to read a version of a file.
@@ -73,8 +73,8 @@ struct ExpiringMap<K, V>(Arc<Mutex<HashMap<K, ExpiringEntry<V>>>>);
 
 struct ExpiringEntry<V> {
     value: V,
-    counts_until: Instant,
-    until: Instant,
+    valid_until: Instant,
+    evict_at: Instant,
 }
 
 impl<K, V> Clone for ExpiringMap<K, V> {
@@ -90,39 +90,39 @@ impl<K, V> Default for ExpiringMap<K, V> {
 }
 
 impl<K: Clone + Eq + Hash, V: Clone> ExpiringMap<K, V> {
-    fn put(&self, key: K, value: V, (life, held_for): (Duration, Duration)) {
+    fn put(&self, key: K, value: V, (life, retention): (Duration, Duration)) {
         let now = Instant::now();
         let new = ExpiringEntry {
             value,
-            counts_until: now + life,
-            until: now + held_for,
+            valid_until: now + life,
+            evict_at: now + retention,
         };
         let mut all = self.0.lock();
-        if all.len() >= MAX_HELD && !all.contains_key(&key) {
-            all.retain(|_, held| held.until > now);
-            let first = all.iter().min_by_key(|(_, held)| held.until);
+        if all.len() >= MAX_ENTRIES && !all.contains_key(&key) {
+            all.retain(|_, held| held.evict_at > now);
+            let first = all.iter().min_by_key(|(_, held)| held.evict_at);
             let first = first.map(|(key, _)| key.clone());
-            if let Some(first) = first.filter(|_| all.len() >= MAX_HELD) {
+            if let Some(first) = first.filter(|_| all.len() >= MAX_ENTRIES) {
                 all.remove(&first);
             }
         }
         match all.get(&key) {
-            Some(known) if known.counts_until > new.counts_until => {}
+            Some(known) if known.valid_until > new.valid_until => {}
             _ => {
                 all.insert(key, new);
             }
         }
     }
 
-    /// Extends the entry to `on` from now.
-    fn get(&self, key: &K, on: Duration) -> Option<V> {
+    /// Extends the entry to `extension` from now.
+    fn get(&self, key: &K, extension: Duration) -> Option<V> {
         let (mut all, now) = (self.0.lock(), Instant::now());
         let held = all.get_mut(key)?;
-        if held.until <= now {
+        if held.evict_at <= now {
             all.remove(key);
             return None;
         }
-        held.until = held.until.max(now + on);
+        held.evict_at = held.evict_at.max(now + extension);
         Some(held.value.clone())
     }
 }
@@ -174,12 +174,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cached_credentials_are_bounded() {
         let credentials = CredentialCache::default();
-        let shown = HeaderValue::from_static("Bearer a");
-        for number in 0..MAX_HELD as u64 + 5 {
+        let credential = HeaderValue::from_static("Bearer a");
+        for number in 0..MAX_ENTRIES as u64 + 5 {
             let life = IN_USE_FOR + Duration::from_secs(number);
-            credentials.put(&source(&format!("r{number}")), &shown, life);
+            credentials.put(&source(&format!("r{number}")), &credential, life);
         }
-        assert_eq!(credentials.repositories.0.lock().len(), MAX_HELD);
+        assert_eq!(credentials.repositories.0.lock().len(), MAX_ENTRIES);
         assert_eq!(credentials.get(&source("r4")), None);
         assert!(credentials.get(&source("r5")).is_some());
     }

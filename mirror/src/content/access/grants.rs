@@ -109,8 +109,8 @@ pub struct Grants {
 
 impl Grants {
     /// The first step for a request.
-    pub fn begin(&self, now: Duration, ask: &AccessAttempt) -> AccessStep {
-        match (ask.caller, ask.target) {
+    pub fn begin(&self, now: Duration, attempt: &AccessAttempt) -> AccessStep {
+        match (attempt.caller, attempt.target) {
             (GrantCaller::Anonymous, _) => AccessStep::Relay,
             (GrantCaller::Exposed, _) => AccessStep::StepAside,
             (GrantCaller::Shown(key), AccessTarget::Linked) if self.is_live(&key, now) => {
@@ -124,10 +124,10 @@ impl Grants {
     pub fn proved(
         &mut self,
         now: Duration,
-        ask: &AccessAttempt,
+        attempt: &AccessAttempt,
         proof: UpstreamVerdict,
     ) -> AccessStep {
-        let key = match ask.caller {
+        let key = match attempt.caller {
             GrantCaller::Shown(key) => key,
             GrantCaller::Anonymous => return AccessStep::Relay,
             GrantCaller::Exposed => return AccessStep::StepAside,
@@ -137,12 +137,12 @@ impl Grants {
                 self.give(key, now, life.min(GRANT_LIFETIME));
                 AccessStep::Serve { stale: false }
             }
-            UpstreamVerdict::Absent if !ask.target.is_known() => AccessStep::Relay,
+            UpstreamVerdict::Absent if !attempt.target.is_known() => AccessStep::Relay,
             UpstreamVerdict::Refused | UpstreamVerdict::Absent => {
                 self.live.remove(&key);
                 AccessStep::Relay
             }
-            UpstreamVerdict::Unreachable if self.goes_on(&key, now, ask.target) => {
+            UpstreamVerdict::Unreachable if self.is_valid_in_outage(&key, now, attempt.target) => {
                 AccessStep::Serve { stale: true }
             }
             UpstreamVerdict::Unreachable => AccessStep::StepAside,
@@ -151,9 +151,9 @@ impl Grants {
 
     /// The first step if upstream was unreachable a moment ago: clients with a grant need not wait
     /// for it. All others do, since it may respond after all.
-    pub fn without_upstream(&self, now: Duration, ask: &AccessAttempt) -> AccessStep {
-        match (self.begin(now, ask), ask.caller) {
-            (AccessStep::Prove, GrantCaller::Shown(key)) if self.goes_on(&key, now, ask.target) => {
+    pub fn without_upstream(&self, now: Duration, attempt: &AccessAttempt) -> AccessStep {
+        match (self.begin(now, attempt), attempt.caller) {
+            (AccessStep::Prove, GrantCaller::Shown(key)) if self.is_valid_in_outage(&key, now, attempt.target) => {
                 AccessStep::Serve { stale: true }
             }
             (step, _) => step,
@@ -161,7 +161,7 @@ impl Grants {
     }
 
     /// Whether the grant is extended for this target while upstream is unreachable.
-    fn goes_on(&self, key: &GrantKey, now: Duration, target: AccessTarget) -> bool {
+    fn is_valid_in_outage(&self, key: &GrantKey, now: Duration, target: AccessTarget) -> bool {
         let grant = self.live.get(key);
         target.is_known() && grant.is_some_and(|grant| now < grant.given + OUTAGE_GRANT_LIFETIME)
     }
@@ -197,16 +197,16 @@ impl Grants {
         self.live.insert(key, grant);
         self.order.push_back((now, key));
         while let Some((given, key)) = self.order.front().copied() {
-            let is_it = self
+            let is_current = self
                 .live
                 .get(&key)
                 .is_some_and(|grant| grant.given == given);
-            let over = given + OUTAGE_GRANT_LIFETIME <= now;
-            let crowded = self.live.len() > MAX_GRANTS || self.order.len() > 2 * MAX_GRANTS;
-            if is_it && !over && !crowded {
+            let expired = given + OUTAGE_GRANT_LIFETIME <= now;
+            let over_limit = self.live.len() > MAX_GRANTS || self.order.len() > 2 * MAX_GRANTS;
+            if is_current && !expired && !over_limit {
                 break;
             }
-            if is_it {
+            if is_current {
                 self.live.remove(&key);
             }
             self.order.pop_front();

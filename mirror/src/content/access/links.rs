@@ -6,7 +6,7 @@
 //! A malicious registry may confirm anything, so its confirmation only gives access to content that
 //! it has sent itself. Content is therefore linked to repositories of a single registry, from which
 //! alone it is downloaded, or of several registries that have each sent all of it. All reads of the
-//! private store need an [`PrivateReadPermit`].
+//! private store need a [`PrivateReadPermit`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Source};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::kept;
+use super::log_store_failure;
 use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove};
 
 /// Clones share the links.
 #[derive(Debug, Clone)]
 pub struct PrivateLinks {
     store: ContentStore,
-    /// Contents with an [`PrivateReadPermit`], and their number.
+    /// Contents with a [`PrivateReadPermit`], and their number.
     opened: Arc<Mutex<HashMap<Digest, usize>>>,
 }
 
@@ -70,14 +70,14 @@ impl PrivateLinks {
         &self,
         source: &Source,
         (digest, link): (&Digest, &LinkRecord),
-        shown: LinkEvidence,
+        evidence: LinkEvidence,
     ) -> bool {
         let opened = self.opened();
         let linked = self.store.links_to(digest).into_iter();
         let (own, others): (Vec<_>, Vec<_>) = linked
             .map(|(other, _)| (other, *digest))
             .partition(|(other, _)| other.registry == source.registry);
-        let has_sent = shown == LinkEvidence::Bytes && self.store.size_of(digest).is_some();
+        let has_sent = evidence == LinkEvidence::Bytes && self.store.size_of(digest).is_some();
         if own.is_empty() && !has_sent {
             if opened.contains_key(digest) || !self.store.clear(digest) {
                 return false;
@@ -85,12 +85,12 @@ impl PrivateLinks {
             // These registries may have only confirmed it too, and must not get access to what is
             // downloaded now.
             let links = others;
-            kept(self.store.forget(&RecordsToRemove {
+            log_store_failure(self.store.forget(&RecordsToRemove {
                 links,
                 ..RecordsToRemove::default()
             }));
         }
-        kept(self.store.add_links(source, &[(*digest, link.clone())]));
+        log_store_failure(self.store.add_links(source, &[(*digest, link.clone())]));
         true
     }
 
@@ -170,10 +170,10 @@ mod tests {
         assert!(links.add(&alices, (&digest, &link), LinkEvidence::Word));
         assert!(links.open(&hostile, &digest).is_none());
         // Not before the download, during it or afterwards.
-        let opening = links.open(&alices, &digest).unwrap();
+        let permit = links.open(&alices, &digest).unwrap();
         assert!(!links.add(&hostile, (&digest, &link), LinkEvidence::Word));
         let partial = links.store.begin(&digest, link.size).await.unwrap();
-        drop(opening);
+        drop(permit);
         assert!(!links.add(&hostile, (&digest, &link), LinkEvidence::Word));
         drop(partial);
         links.store.put(&digest, bytes).await.unwrap();
@@ -206,7 +206,7 @@ mod tests {
         drop(links.store.begin(&digest, link.size).await.unwrap());
         assert!(links.add(&other, (&digest, &link), LinkEvidence::Word));
         assert!(links.open(&alices, &digest).is_none());
-        let begun = links.store.begin(&digest, link.size).await.unwrap();
-        assert!(begun.restored().0.is_empty());
+        let restarted = links.store.begin(&digest, link.size).await.unwrap();
+        assert!(restarted.restored().0.is_empty());
     }
 }

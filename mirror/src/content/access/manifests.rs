@@ -5,7 +5,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::Source;
 use http::Method;
 
-use super::kept;
+use super::log_store_failure;
 use super::links::LinkEvidence;
 use super::proof::{
     AccessChecker, AccessRequest, KnownContent, collected, manifest_link, media_type,
@@ -35,7 +35,7 @@ pub enum ManifestError {
 impl AccessChecker {
     /// Reads a manifest from the store if it is linked to the repository.
     pub async fn held_manifest(&self, source: &Source, digest: &Digest) -> Option<Bytes> {
-        let _opening = self.access().links().open(source, digest)?;
+        let _permit = self.access().links().open(source, digest)?;
         let content = self.access().store().get(digest)?;
         match content.size() <= MAX_MANIFEST as u64 {
             true => content.read(0..content.size()).await.ok(),
@@ -46,12 +46,12 @@ impl AccessChecker {
     /// Reads a manifest for a client that has access, from the store or from upstream.
     pub async fn manifest(
         &self,
-        asked: &AccessRequest<'_>,
+        access_request: &AccessRequest<'_>,
         known: &KnownContent,
     ) -> Result<PrivateManifest, ManifestError> {
         let digest = &known.digest;
-        if let Some(bytes) = self.held_manifest(asked.source, digest).await {
-            self.shared().given(asked, digest);
+        if let Some(bytes) = self.held_manifest(access_request.source, digest).await {
+            self.shared().enqueue(access_request, digest);
             let media_type = known.link.media_type.clone();
             return Ok(PrivateManifest {
                 media_type,
@@ -62,16 +62,16 @@ impl AccessChecker {
         if known.link.size > MAX_MANIFEST as u64 {
             return Err(ManifestError::TooLarge);
         }
-        let read = self.ask(asked, Method::GET, format!("manifests/{digest}"));
+        let read = self.request_upstream(access_request, Method::GET, format!("manifests/{digest}"));
         let read = read.await.ok_or(ManifestError::Unavailable)?;
         if !(200..300).contains(&read.status) {
             return Err(ManifestError::Refused(Box::new(read)));
         }
         let media_type = media_type(&read.headers).unwrap_or(known.link.media_type.clone());
-        let bytes = collected(read, MAX_MANIFEST, asked.deadline).await;
+        let bytes = collected(read, MAX_MANIFEST, access_request.deadline).await;
         let bytes = bytes.filter(|bytes| digest.matches(bytes));
         let bytes = bytes.ok_or(ManifestError::Unavailable)?;
-        self.keep_manifest(asked, (digest, &media_type), &bytes)
+        self.keep_manifest(access_request, (digest, &media_type), &bytes)
             .await;
         Ok(PrivateManifest {
             media_type,
@@ -84,18 +84,18 @@ impl AccessChecker {
     /// since a manifest can list anything.
     pub async fn keep_manifest(
         &self,
-        asked: &AccessRequest<'_>,
+        access_request: &AccessRequest<'_>,
         (digest, media_type): (&Digest, &str),
         bytes: &Bytes,
     ) {
-        let source = asked.source;
+        let source = access_request.source;
         let (store, links) = (self.access().store(), self.access().links());
         let link = manifest_link(media_type, bytes.len() as u64);
         if links.add(source, (digest, &link), LinkEvidence::Bytes)
-            && let Some(_opening) = links.open(source, digest)
+            && let Some(_permit) = links.open(source, digest)
         {
-            kept(store.put(digest, bytes.clone()).await);
-            self.shared().given(asked, digest);
+            log_store_failure(store.put(digest, bytes.clone()).await);
+            self.shared().enqueue(access_request, digest);
         }
     }
 }

@@ -42,9 +42,9 @@ impl PossessionCheck {
         }
     }
 
-    /// Reads a blob from `source` in the background with the credentials `shown`, and links it if
+    /// Reads a blob from `source` in the background with the credentials `credential`, and links it if
     /// the registry sends it completely.
-    pub(super) fn find_out(&self, source: &Source, blob: (Digest, LinkRecord), shown: HeaderValue) {
+    pub(super) fn check_in_background(&self, source: &Source, blob: (Digest, LinkRecord), credential: HeaderValue) {
         let mut reading = self.reading();
         if reading.len() >= MAX_READS || !reading.insert(blob.0) {
             return;
@@ -54,7 +54,7 @@ impl PossessionCheck {
         self.shutdown.spawn(async move {
             let (digest, link) = &blob;
             let has_sent = tokio::select! {
-                has_sent = possession.read(&source, (digest, link.size), shown) => has_sent,
+                has_sent = possession.read(&source, (digest, link.size), credential) => has_sent,
                 () = possession.shutdown.draining() => None,
             };
             if has_sent.is_some() {
@@ -71,9 +71,9 @@ impl PossessionCheck {
         &self,
         source: &Source,
         (digest, size): (&Digest, u64),
-        shown: HeaderValue,
+        credential: HeaderValue,
     ) -> Option<()> {
-        let upstream = self.upstreams.get(&source.registry)?.as_caller(shown);
+        let upstream = self.upstreams.get(&source.registry)?.as_caller(credential);
         let body = upstream.blob(&source.repository, digest, 0..size, size);
         let mut chunks = body.await.ok()?.stream;
         let mut hasher = digest.hasher();

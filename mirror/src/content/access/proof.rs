@@ -22,7 +22,7 @@ use super::links::LinkEvidence;
 use super::possession_check::PossessionCheck;
 use super::shared_layers::SharedLayers;
 use super::tickets::TICKET_FOR;
-use super::{PrivateAccess, is_basic, kept, life};
+use super::{PrivateAccess, is_basic, log_store_failure, life};
 use crate::content::names::{STRETCHED_FOR, now_ms};
 use crate::content::store::{LinkRecord, TagRecord};
 use crate::sources::upstream::gzip::unpacked;
@@ -83,17 +83,17 @@ pub struct AccessDecision {
 pub struct AccessChecker {
     access: Arc<PrivateAccess>,
     upstreams: Upstreams,
-    seeds_proved: bool,
+    seeds_authenticated: bool,
     possession: PossessionCheck,
     shared: SharedLayers,
 }
 
 impl AccessChecker {
-    /// `seeds_proved` says that certificates prove which nodes are seeds.
+    /// `seeds_authenticated` says that certificates prove which nodes are seeds.
     pub fn new(
         access: Arc<PrivateAccess>,
         upstreams: Upstreams,
-        seeds_proved: bool,
+        seeds_authenticated: bool,
         (metrics, shutdown): (&MetricsRegistry, &ProcessShutdown),
     ) -> Self {
         let links = access.links().clone();
@@ -103,7 +103,7 @@ impl AccessChecker {
             shared,
             access,
             upstreams,
-            seeds_proved,
+            seeds_authenticated,
         };
         shutdown.spawn(asking.run(checker.clone(), shutdown.clone()));
         checker
@@ -117,12 +117,12 @@ impl AccessChecker {
     /// each by its own settings.
     pub fn seeds_see_passwords(&self, registry: &RegistryName) -> bool {
         let upstream = self.upstreams.get(registry);
-        self.seeds_proved && upstream.is_some_and(|upstream| upstream.seeds_see_passwords())
+        self.seeds_authenticated && upstream.is_some_and(|upstream| upstream.seeds_see_passwords())
     }
 
     /// Whether nodes may send these credentials to seeds.
-    pub fn travels(&self, source: &Source, shown: &HeaderValue) -> bool {
-        !is_basic(shown) || self.seeds_see_passwords(&source.registry)
+    pub fn travels(&self, source: &Source, credential: &HeaderValue) -> bool {
+        !is_basic(credential) || self.seeds_see_passwords(&source.registry)
     }
 
     pub(super) fn shared(&self) -> &SharedLayers {
@@ -130,12 +130,12 @@ impl AccessChecker {
     }
 
     /// Decides about a request, and asks upstream if necessary.
-    pub async fn decide(&self, asked: &AccessRequest<'_>) -> AccessDecision {
-        let shown = asked.headers.get(header::AUTHORIZATION);
-        let mut known = self.known(asked);
-        let ask = AccessAttempt {
-            caller: self.access.caller(asked.source, shown, asked.passwords),
-            target: match (asked.target, &known) {
+    pub async fn decide(&self, access_request: &AccessRequest<'_>) -> AccessDecision {
+        let credential = access_request.headers.get(header::AUTHORIZATION);
+        let mut known = self.known(access_request);
+        let attempt = AccessAttempt {
+            caller: self.access.caller(access_request.source, credential, access_request.passwords),
+            target: match (access_request.target, &known) {
                 (ResolveTarget::Manifest(Reference::Tag(_)), known) => grants::AccessTarget::Tag {
                     known: known.is_some(),
                 },
@@ -143,45 +143,45 @@ impl AccessChecker {
                 (_, None) => grants::AccessTarget::Unlinked,
             },
         };
-        let mut step = self.access.begin(&ask);
-        if step == AccessStep::Prove && self.is_away(asked.source) {
-            step = self.access.without_upstream(&ask);
+        let mut step = self.access.begin(&attempt);
+        if step == AccessStep::Prove && self.is_upstream_unreachable(access_request.source) {
+            step = self.access.without_upstream(&attempt);
         }
         if step == AccessStep::Prove {
-            let (proof, told) = self.prove(asked).await;
-            step = self.access.proved(&ask, proof);
-            known = told.or(known);
+            let (proof, described) = self.prove(access_request).await;
+            step = self.access.proved(&attempt, proof);
+            known = described.or(known);
         }
-        let left = self.note(asked.source, shown, (ask.caller, step));
+        let left = self.update_credentials(access_request.source, credential, (attempt.caller, step));
         AccessDecision { step, known, left }
     }
 
     /// Whether the client has a grant that is extended while upstream is unreachable.
-    pub fn goes_on(&self, asked: &AccessRequest<'_>) -> bool {
-        let shown = asked.headers.get(header::AUTHORIZATION);
-        let ask = AccessAttempt {
-            caller: self.access.caller(asked.source, shown, asked.passwords),
+    pub fn goes_on(&self, access_request: &AccessRequest<'_>) -> bool {
+        let credential = access_request.headers.get(header::AUTHORIZATION);
+        let attempt = AccessAttempt {
+            caller: self.access.caller(access_request.source, credential, access_request.passwords),
             target: grants::AccessTarget::Linked,
         };
-        let step = self.access.without_upstream(&ask);
-        self.note(asked.source, shown, (ask.caller, step));
+        let step = self.access.without_upstream(&attempt);
+        self.update_credentials(access_request.source, credential, (attempt.caller, step));
         matches!(step, AccessStep::Serve { .. })
     }
 
-    pub(super) fn is_away(&self, source: &Source) -> bool {
+    pub(super) fn is_upstream_unreachable(&self, source: &Source) -> bool {
         let upstream = self.upstreams.get(&source.registry);
         upstream.is_some_and(|upstream| upstream.is_away())
     }
 
     /// Stores credentials that give access for the lifetime of the grant, and drops those that
     /// upstream refused.
-    fn note(
+    fn update_credentials(
         &self,
         source: &Source,
-        shown: Option<&HeaderValue>,
+        credential: Option<&HeaderValue>,
         (caller, step): (GrantCaller, AccessStep),
     ) -> Duration {
-        let Some(shown) = shown else {
+        let Some(credential) = credential else {
             return Duration::ZERO;
         };
         let credentials = self.access.credentials();
@@ -192,19 +192,19 @@ impl AccessChecker {
                 // Credentials that were refused only for this content are still used for other
                 // reads.
                 if !self.access.holds(caller) {
-                    credentials.drop_refused(source, shown);
+                    credentials.drop_refused(source, credential);
                 }
                 return Duration::ZERO;
             }
         };
-        credentials.put(source, shown, left);
+        credentials.put(source, credential, left);
         left
     }
 
     /// What upstream's earlier responses say about the content.
-    fn known(&self, asked: &AccessRequest<'_>) -> Option<KnownContent> {
-        let (store, source) = (self.access.store(), asked.source);
-        let digest = match asked.target {
+    fn known(&self, access_request: &AccessRequest<'_>) -> Option<KnownContent> {
+        let (store, source) = (self.access.store(), access_request.source);
+        let digest = match access_request.target {
             ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
                 *digest
             }
@@ -217,13 +217,13 @@ impl AccessChecker {
             }
         };
         let link = self.access.links().get(source, &digest)?;
-        let manifest = matches!(asked.target, ResolveTarget::Manifest(_));
+        let manifest = matches!(access_request.target, ResolveTarget::Manifest(_));
         (link.manifest == manifest).then_some(KnownContent { digest, link })
     }
 
     /// Asks upstream with the client's credentials, and stores its description of the content.
-    async fn prove(&self, asked: &AccessRequest<'_>) -> (UpstreamVerdict, Option<KnownContent>) {
-        let Some(answer) = self.ask(asked, Method::HEAD, path_of(asked.target)).await else {
+    async fn prove(&self, access_request: &AccessRequest<'_>) -> (UpstreamVerdict, Option<KnownContent>) {
+        let Some(answer) = self.request_upstream(access_request, Method::HEAD, path_of(access_request.target)).await else {
             return (UpstreamVerdict::Unreachable, None);
         };
         if !(200..300).contains(&answer.status) {
@@ -237,68 +237,68 @@ impl AccessChecker {
             if let Some(refusal) = refusal {
                 return (refusal, None);
             }
-            let (source, status) = (asked.source, answer.status);
+            let (source, status) = (access_request.source, answer.status);
             tracing::warn!(%source, error = format!("it answered {status}"), "upstream did not say whether a client has access");
             return (UpstreamVerdict::Unreachable, None);
         }
-        let life = life(asked.headers.get(header::AUTHORIZATION));
-        let known = described_by(&answer.headers, asked.target);
+        let life = life(access_request.headers.get(header::AUTHORIZATION));
+        let known = described_by(&answer.headers, access_request.target);
         if let Some(known) = &known {
-            self.link(asked, known);
-            if let ResolveTarget::Manifest(Reference::Tag(tag)) = asked.target {
-                self.keep_tag(asked.source, tag, known.digest);
+            self.link(access_request, known);
+            if let ResolveTarget::Manifest(Reference::Tag(tag)) = access_request.target {
+                self.store_tag(access_request.source, tag, known.digest);
             }
         }
         (UpstreamVerdict::Granted { life }, known)
     }
 
     /// Links the content after upstream confirmed it, to this node or to a seed.
-    pub fn link(&self, asked: &AccessRequest<'_>, known: &KnownContent) {
+    pub fn link(&self, access_request: &AccessRequest<'_>, known: &KnownContent) {
         let KnownContent { digest, link } = known;
         let links = self.access.links();
-        let linked = links.add(asked.source, (digest, link), LinkEvidence::Word);
+        let linked = links.add(access_request.source, (digest, link), LinkEvidence::Word);
         // Manifests are sent in response to the request itself.
         if !linked
             && !link.manifest
-            && let Some(shown) = asked.headers.get(header::AUTHORIZATION)
+            && let Some(credential) = access_request.headers.get(header::AUTHORIZATION)
         {
             let blob = (*digest, link.clone());
             let possession = &self.possession;
-            possession.find_out(asked.source, blob, shown.clone());
+            possession.check_in_background(access_request.source, blob, credential.clone());
         }
     }
 
-    fn keep_tag(&self, source: &Source, tag: &Tag, digest: Digest) {
+    fn store_tag(&self, source: &Source, tag: &Tag, digest: Digest) {
         let record = TagRecord {
             digest,
             checked_ms: now_ms(),
         };
-        kept(self.access.store().set_tag(source, tag, &record));
+        log_store_failure(self.access.store().set_tag(source, tag, &record));
     }
 
-    pub(super) async fn ask(
+    pub(super) async fn request_upstream(
         &self,
-        asked: &AccessRequest<'_>,
+        access_request: &AccessRequest<'_>,
         method: Method,
         path: String,
     ) -> Option<Relayed> {
-        let source = asked.source;
+        let source = access_request.source;
         let upstream = self.upstreams.get(&source.registry)?;
         let request = Relay {
             method,
             path: format!("{}/{path}", source.repository),
             query: None,
-            headers: shown(asked.headers),
+            headers: forwarded_headers(access_request.headers),
         };
-        let began = Instant::now();
-        match timeout_at(asked.deadline, upstream.relay(request)).await {
+        let started_at = Instant::now();
+        match timeout_at(access_request.deadline, upstream.relay(request)).await {
             Ok(Ok(relayed)) => Some(relayed),
             Ok(Err(error)) => {
                 tracing::warn!(%source, error = %with_causes(&error), "cannot ask upstream whether a client has access");
                 None
             }
             Err(_) => {
-                upstream.given_up(began);
+                upstream.given_up(started_at);
                 None
             }
         }
@@ -307,14 +307,14 @@ impl AccessChecker {
 
 /// The client's headers for upstream. `Range` is left out, since it would change the size in
 /// upstream's response.
-fn shown(headers: &HeaderMap) -> HeaderMap {
-    let mut shown = HeaderMap::new();
+fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
+    let mut forwarded = HeaderMap::new();
     for name in [header::ACCEPT, header::AUTHORIZATION] {
         if let Some(value) = headers.get(&name) {
-            shown.insert(name, value.clone());
+            forwarded.insert(name, value.clone());
         }
     }
-    shown
+    forwarded
 }
 
 fn path_of(target: &ResolveTarget) -> String {
@@ -343,14 +343,14 @@ pub async fn collected(relayed: Relayed, limit: usize, deadline: Instant) -> Opt
 
 /// Reads the description of the content from upstream's response.
 fn described_by(headers: &HeaderMap, target: &ResolveTarget) -> Option<KnownContent> {
-    let told = || headers.get(CONTENT_DIGEST)?.to_str().ok()?.parse().ok();
+    let header_digest = || headers.get(CONTENT_DIGEST)?.to_str().ok()?.parse().ok();
     let length = headers.get(header::CONTENT_LENGTH)?.to_str().ok()?;
     let size = length.parse().ok()?;
     match target {
         ResolveTarget::Manifest(reference) => {
             let digest = match reference {
                 Reference::Digest(digest) => *digest,
-                Reference::Tag(_) => told()?,
+                Reference::Tag(_) => header_digest()?,
             };
             let link = manifest_link(&media_type(headers)?, size);
             Some(KnownContent { digest, link })

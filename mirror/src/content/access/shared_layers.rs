@@ -45,7 +45,7 @@ pub(super) struct SharedLayers {
 struct PulledManifest {
     source: Source,
     manifest: Digest,
-    shown: HeaderValue,
+    credential: HeaderValue,
     passwords: bool,
 }
 
@@ -69,14 +69,14 @@ impl SharedLayers {
     }
 
     /// Queues a pulled manifest, to check its layers in the background.
-    pub(super) fn given(&self, asked: &AccessRequest<'_>, manifest: &Digest) {
-        if let Some(shown) = asked.headers.get(header::AUTHORIZATION) {
+    pub(super) fn enqueue(&self, access_request: &AccessRequest<'_>, manifest: &Digest) {
+        if let Some(credential) = access_request.headers.get(header::AUTHORIZATION) {
             // If the queue is full, the next pull of the image tries again.
             let _ = self.waiting.try_send(PulledManifest {
-                source: asked.source.clone(),
+                source: access_request.source.clone(),
                 manifest: *manifest,
-                shown: shown.clone(),
-                passwords: asked.passwords,
+                credential: credential.clone(),
+                passwords: access_request.passwords,
             });
         }
     }
@@ -90,7 +90,7 @@ impl SharedLayersTask {
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let asking = async {
             while let Some(pulled) = self.0.recv().await {
-                checker.ask_about_parts(&pulled, &mut pace).await;
+                checker.check_parts(&pulled, &mut pace).await;
             }
         };
         tokio::select! {
@@ -103,7 +103,7 @@ impl SharedLayersTask {
 impl AccessChecker {
     /// Stops at the first refusal: if the repository really has the image, it has all of its
     /// layers.
-    async fn ask_about_parts(&self, pulled: &PulledManifest, pace: &mut Interval) {
+    async fn check_parts(&self, pulled: &PulledManifest, pace: &mut Interval) {
         let mut manifests = vec![pulled.manifest];
         let mut seen = HashSet::new();
         while let Some(digest) = manifests.pop() {
@@ -111,8 +111,8 @@ impl AccessChecker {
             let mut parts = links(&bytes.unwrap_or_default());
             parts.retain(|(part, _)| seen.len() < MAX_PARTS && seen.insert(*part));
             for (part, link) in parts {
-                let is_asked = self.is_only_elsewhere(&pulled.source, &part);
-                if is_asked && !self.has_part(pulled, (part, link.manifest), pace).await {
+                let needs_check = self.is_only_elsewhere(&pulled.source, &part);
+                if needs_check && !self.has_part(pulled, (part, link.manifest), pace).await {
                     return;
                 }
                 manifests.extend(link.manifest.then_some(part));
@@ -134,26 +134,26 @@ impl AccessChecker {
         pace: &mut Interval,
     ) -> bool {
         pace.tick().await;
-        let PulledManifest { source, shown, .. } = pulled;
-        let caller = self.access().caller(source, Some(shown), pulled.passwords);
-        if self.access().left(caller).is_zero() || self.is_away(source) {
+        let PulledManifest { source, credential, .. } = pulled;
+        let caller = self.access().caller(source, Some(credential), pulled.passwords);
+        if self.access().left(caller).is_zero() || self.is_upstream_unreachable(source) {
             return false;
         }
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT, HeaderValue::from_static(MANIFESTS));
-        headers.insert(header::AUTHORIZATION, shown.clone());
+        headers.insert(header::AUTHORIZATION, credential.clone());
         let target = match is_manifest {
             true => ResolveTarget::Manifest(Reference::Digest(part)),
             false => ResolveTarget::Blob(part),
         };
-        let asked = AccessRequest {
+        let access_request = AccessRequest {
             source,
             target: &target,
             headers: &headers,
             passwords: pulled.passwords,
             deadline: Instant::now() + Duration::from_secs(10),
         };
-        let step = self.decide(&asked).await.step;
+        let step = self.decide(&access_request).await.step;
         let has_it = matches!(step, AccessStep::Serve { stale: false });
         let answer = if has_it { "yes" } else { "no" };
         self.shared()

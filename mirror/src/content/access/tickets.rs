@@ -22,8 +22,8 @@ pub const TICKET_FOR: Duration = Duration::from_secs(60);
 /// Keeps these signatures apart from other uses of a key.
 const CONTEXT: &[u8] = b"darner ticket v1\0";
 /// The length of the expiry time, which precedes the repository.
-const ENDS: usize = 8;
-const SIGNATURE: usize = 32;
+const EXPIRY_LENGTH: usize = 8;
+const SIGNATURE_LENGTH: usize = 32;
 
 /// Issues and checks tickets. `Debug` omits the key.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct Tickets {
 pub enum TicketError {
     /// Malformed, issued by another seed, or for another content or node.
     #[error("the ticket is not valid for this content and node")]
-    NotOurs,
+    Invalid,
     #[error("the ticket has expired")]
     Over,
 }
@@ -72,12 +72,12 @@ impl Tickets {
         node: &HostId,
         digest: &Digest,
         source: &Source,
-        ends: Duration,
+        expires_at: Duration,
     ) -> String {
-        let ends = u64::try_from(ends.as_millis()).unwrap_or(u64::MAX);
-        let mut body = ends.to_be_bytes().to_vec();
+        let expires_at = u64::try_from(expires_at.as_millis()).unwrap_or(u64::MAX);
+        let mut body = expires_at.to_be_bytes().to_vec();
         body.extend(format!("{}/{}", source.registry, source.repository).bytes());
-        let signature = hmac::sign(&self.key, &statement(node, digest, &body));
+        let signature = hmac::sign(&self.key, &signed_message(node, digest, &body));
         body.extend(signature.as_ref());
         URL_SAFE_NO_PAD.encode(body)
     }
@@ -100,19 +100,19 @@ impl Tickets {
         (node, digest): (&HostId, &Digest),
     ) -> Result<Source, TicketError> {
         let text = URL_SAFE_NO_PAD.decode(ticket);
-        let text = text.map_err(|_| TicketError::NotOurs)?;
+        let text = text.map_err(|_| TicketError::Invalid)?;
         let (body, signature) = text
-            .split_last_chunk::<SIGNATURE>()
-            .ok_or(TicketError::NotOurs)?;
-        hmac::verify(&self.key, &statement(node, digest, body), signature)
-            .map_err(|_| TicketError::NotOurs)?;
-        let (ends, source) = body
-            .split_first_chunk::<ENDS>()
-            .ok_or(TicketError::NotOurs)?;
-        if now >= Duration::from_millis(u64::from_be_bytes(*ends)) {
+            .split_last_chunk::<SIGNATURE_LENGTH>()
+            .ok_or(TicketError::Invalid)?;
+        hmac::verify(&self.key, &signed_message(node, digest, body), signature)
+            .map_err(|_| TicketError::Invalid)?;
+        let (expires_at, source) = body
+            .split_first_chunk::<EXPIRY_LENGTH>()
+            .ok_or(TicketError::Invalid)?;
+        if now >= Duration::from_millis(u64::from_be_bytes(*expires_at)) {
             return Err(TicketError::Over);
         }
-        parse(source).ok_or(TicketError::NotOurs)
+        parse(source).ok_or(TicketError::Invalid)
     }
 }
 
@@ -124,13 +124,13 @@ fn parse(source: &[u8]) -> Option<Source> {
     })
 }
 
-fn statement(node: &HostId, digest: &Digest, body: &[u8]) -> Vec<u8> {
-    let mut statement = CONTEXT.to_vec();
-    statement.extend((node.as_str().len() as u64).to_be_bytes());
-    statement.extend(node.as_str().bytes());
-    statement.extend(digest.to_wire());
-    statement.extend(body);
-    statement
+fn signed_message(node: &HostId, digest: &Digest, body: &[u8]) -> Vec<u8> {
+    let mut signed_message = CONTEXT.to_vec();
+    signed_message.extend((node.as_str().len() as u64).to_be_bytes());
+    signed_message.extend(node.as_str().bytes());
+    signed_message.extend(digest.to_wire());
+    signed_message.extend(body);
+    signed_message
 }
 
 fn now() -> Duration {
@@ -169,7 +169,7 @@ mod tests {
             mine.check(b"", &a, &one),
             mine.check(&ticket[1..], &a, &one),
         ] {
-            assert_eq!(refused, Err(TicketError::NotOurs));
+            assert_eq!(refused, Err(TicketError::Invalid));
         }
     }
 
@@ -177,28 +177,28 @@ mod tests {
     fn ticket_expires() {
         let tickets = Tickets::new().unwrap();
         let (a, digest) = (node("a"), Digest::sha256(b"1"));
-        let over = tickets.issue_until(&a, &digest, &source(), now());
-        let refused = tickets.check(over.as_bytes(), &a, &digest);
+        let expired = tickets.issue_until(&a, &digest, &source(), now());
+        let refused = tickets.check(expired.as_bytes(), &a, &digest);
         assert_eq!(refused, Err(TicketError::Over));
         let long = tickets.issue(&a, &digest, &source(), Duration::from_secs(1 << 30));
         let text = URL_SAFE_NO_PAD.decode(long).unwrap();
-        let ends = u64::from_be_bytes(*text.first_chunk().unwrap());
-        assert!(Duration::from_millis(ends) <= now() + TICKET_FOR);
+        let expires_at = u64::from_be_bytes(*text.first_chunk().unwrap());
+        assert!(Duration::from_millis(expires_at) <= now() + TICKET_FOR);
     }
 
     proptest! {
         #[test]
-        fn modified_ticket_is_refused(place in 0usize..400, bit in 0u8..8, more in 0usize..3) {
+        fn modified_ticket_is_refused(position in 0usize..400, bit in 0u8..8, more in 0usize..3) {
             let tickets = Tickets::new().unwrap();
             let (a, digest) = (node("a"), Digest::sha256(b"1"));
             let ticket = tickets.issue(&a, &digest, &source(), TICKET_FOR);
             let mut bytes = URL_SAFE_NO_PAD.decode(ticket).unwrap();
-            let place = place % bytes.len();
-            bytes[place] ^= 1 << bit;
+            let position = position % bytes.len();
+            bytes[position] ^= 1 << bit;
             bytes.extend(vec![0; more]);
             let changed = URL_SAFE_NO_PAD.encode(bytes);
             let refused = tickets.check(changed.as_bytes(), &a, &digest);
-            prop_assert_eq!(refused, Err(TicketError::NotOurs));
+            prop_assert_eq!(refused, Err(TicketError::Invalid));
         }
 
         #[test]

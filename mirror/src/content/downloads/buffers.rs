@@ -19,7 +19,7 @@ const MAX_FREE: u64 = 8 << 20;
 const UNIT: u64 = MIN_PIECE_LENGTH;
 /// Larger buffers are not reused and have a separate budget of the same size. Otherwise one huge, slow file could take
 /// the whole pool and block every other download.
-const LARGEST_FREE: u64 = 1 << 20;
+const MAX_POOLED_BUFFER: u64 = 1 << 20;
 
 // A node's two stores hold out-of-order pieces in memory until the earlier ones arrive. They must leave room for at
 // least one piece of the largest size.
@@ -61,7 +61,7 @@ impl Buffers {
     pub(crate) async fn take(&self, length: usize) -> Buffer {
         let units = (length as u64).div_ceil(UNIT).clamp(1, MAX_MEMORY / UNIT);
         let count = u32::try_from(units).unwrap_or(u32::MAX);
-        let counted = match length as u64 > LARGEST_FREE {
+        let counted = match length as u64 > MAX_POOLED_BUFFER {
             true => &self.0.large_units,
             false => &self.0.units,
         };
@@ -88,11 +88,11 @@ impl PieceBufferPool {
     /// reallocating it would cost more and briefly double the memory.
     fn trim(&self, free: &mut Vec<Vec<u8>>) {
         let in_use = u64::try_from(self.in_use.get()).unwrap_or(0);
-        let most = match in_use {
+        let budget = match in_use {
             0 => MAX_FREE,
             in_use => MAX_MEMORY.saturating_sub(in_use),
         };
-        let mut left = most;
+        let mut left = budget;
         let fits = |buffer: &Vec<u8>| {
             let after = left.checked_sub(buffer.capacity() as u64);
             left = after.unwrap_or(0);
@@ -156,7 +156,7 @@ impl Drop for Buffer {
         let mut bytes = std::mem::take(&mut self.bytes);
         let mut free = self.pool.free();
         self.pool.in_use.dec_by(self.held);
-        if bytes.capacity() as u64 <= LARGEST_FREE {
+        if bytes.capacity() as u64 <= MAX_POOLED_BUFFER {
             bytes.clear();
             free.push(bytes);
         }

@@ -61,7 +61,7 @@ pub(super) struct DownloadContext {
     pub(super) credentials: Option<CredentialCache>,
     pub(super) signer: Arc<PieceSigner>,
     pub(super) signers: Arc<RwLock<TrustedSigners>>,
-    pub(super) vouched: Arc<Mutex<HashMap<u32, Arc<PieceRun>>>>,
+    pub(super) trusted_runs: Arc<Mutex<HashMap<u32, Arc<PieceRun>>>>,
     pub(super) metrics: TaskMetrics,
     pub(super) precedence: AwaitedDownloads,
     pub(super) intake: UpstreamIntake,
@@ -91,7 +91,7 @@ impl DownloadContext {
     }
 
     /// Reports bytes of an incomplete piece received from a parent.
-    pub(super) async fn coming(&self, bytes: u64) {
+    pub(super) async fn report_partial_piece(&self, bytes: u64) {
         self.count_received(bytes);
         self.send(DownloadEvent::Coming).await;
     }
@@ -104,7 +104,7 @@ impl DownloadContext {
     }
 
     /// Reports that this node's read is waiting for the registry and has not stalled.
-    pub(super) async fn waits(&self, waiting: Waiting) {
+    pub(super) async fn report_waiting(&self, waiting: Waiting) {
         self.waited(waiting, Duration::ZERO).await;
     }
 
@@ -129,7 +129,7 @@ impl DownloadContext {
             if let Ok(done) = tokio::time::timeout(HEARTBEAT_INTERVAL, &mut waiting).await {
                 return done;
             }
-            self.waits(Waiting::Turn).await;
+            self.report_waiting(Waiting::Turn).await;
             self.send(DownloadEvent::Coming).await;
         }
     }
@@ -157,7 +157,7 @@ impl DownloadContext {
 
     /// A cached trusted run with the same hashes as `run`.
     pub(super) fn known(&self, run: &PieceRun) -> Option<Arc<PieceRun>> {
-        self.vouched
+        self.trusted_runs
             .lock()
             .get(&run.first)
             .filter(|known| known.hashes == run.hashes)
@@ -166,8 +166,8 @@ impl DownloadContext {
 
     /// Caches a trusted run for [`DownloadContext::known`].
     pub(super) fn remember(&self, run: &Arc<PieceRun>) {
-        let mut vouched = self.vouched.lock();
-        vouched.insert(run.first, run.clone());
+        let mut trusted_runs = self.trusted_runs.lock();
+        trusted_runs.insert(run.first, run.clone());
     }
 }
 
@@ -190,7 +190,7 @@ struct DownloadDriver {
     /// One span for all transfers from a parent. Empty if traces are off.
     parent_spans: HashMap<HostId, TraceSpan>,
     /// The number of running downloads last reported to the task.
-    beside: u32,
+    running_downloads: u32,
     priority: DownloadPriority,
     /// The download counts as awaited until this time.
     awaited_until: Duration,
@@ -199,7 +199,7 @@ struct DownloadDriver {
 /// Runs the download to its end and returns its sources. The view's phase holds the outcome.
 pub(super) async fn run(
     context: DownloadContext,
-    beginning: DownloadStart,
+    start_params: DownloadStart,
     events: mpsc::Receiver<DownloadEvent>,
     stops: mpsc::Receiver<DownloadFailure>,
     span: TraceSpan,
@@ -208,7 +208,7 @@ pub(super) async fn run(
     span.text("darner.digest", shared.task);
     span.count("darner.size", shared.geometry.size());
     let (ended, sources) = span
-        .scope(download(context.clone(), beginning, events, stops))
+        .scope(download(context.clone(), start_params, events, stops))
         .await;
     let outcome = match ended {
         Ok(()) => finish(&context).await,
@@ -279,36 +279,36 @@ async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
 
 async fn download(
     context: DownloadContext,
-    beginning: DownloadStart,
+    start_params: DownloadStart,
     mut events: mpsc::Receiver<DownloadEvent>,
     mut stops: mpsc::Receiver<DownloadFailure>,
 ) -> (Result<(), DownloadFailure>, Vec<ContentOrigin>) {
     let shared = context.shared.clone();
     let held = shared.partial.held();
     if held.is_full() {
-        return (Ok(()), beginning.sources);
+        return (Ok(()), start_params.sources);
     }
     let join = Join {
         task: shared.task,
         size: shared.geometry.size(),
-        sources: repositories(&beginning.sources),
+        sources: repositories(&start_params.sources),
         held: held.clone(),
-        lease: beginning.lease.as_ref().map(|(_, lease)| LeaseClaim {
+        lease: start_params.lease.as_ref().map(|(_, lease)| LeaseClaim {
             lease: lease.lease,
             ranges: lease.ranges.clone(),
         }),
     };
     let started = Instant::now();
-    let mut driver = DownloadDriver::new(context.clone(), held, beginning.sources);
+    let mut driver = DownloadDriver::new(context.clone(), held, start_params.sources);
     let mut scheduler_events = context.swarm.join(join).await;
-    if let Some((scheduler, lease)) = beginning.lease {
+    if let Some((scheduler, lease)) = start_params.lease {
         driver.awaited_until = LEASE_GRACE;
         // Only after the join is it known whether this scheduler is responsible for the task.
         let leased = SessionInput::Received(scheduler, SchedulerMessage::Lease(lease));
         context.swarm.tell(leased).await;
     }
     let mut tick = tokio::time::interval(TICK);
-    let mut actions = driver.task.start(Duration::ZERO, beginning.clean);
+    let mut actions = driver.task.start(Duration::ZERO, start_params.clean);
     let ended = loop {
         let now = started.elapsed();
         driver.update_priority(now);
@@ -321,7 +321,7 @@ async fn download(
         let pause = wake.unwrap_or_default().saturating_sub(started.elapsed());
         let event = tokio::select! {
             Some(event) = scheduler_events.recv() => {
-                driver.note_signers(&event);
+                driver.update_signers(&event);
                 DownloadEvent::Scheduler(event)
             }
             Some(event) = events.recv() => event,
@@ -356,7 +356,7 @@ impl DownloadDriver {
             fetches: HashMap::new(),
             reads: HashMap::new(),
             parent_spans: HashMap::new(),
-            beside: 0,
+            running_downloads: 0,
         }
     }
 
@@ -371,7 +371,7 @@ impl DownloadDriver {
     /// Tells the task how many downloads share this node, if that has changed.
     fn share(&mut self, now: Duration) -> Vec<DownloadAction> {
         let downloads = self.context.metrics.running().max(1);
-        if std::mem::replace(&mut self.beside, downloads) == downloads {
+        if std::mem::replace(&mut self.running_downloads, downloads) == downloads {
             return Vec::new();
         }
         self.task.apply(now, DownloadEvent::Beside { downloads })
@@ -379,7 +379,7 @@ impl DownloadDriver {
 
     /// Trusts the signers that the scheduler names. Without a scheduler, the earlier signers and the owners are
     /// trusted.
-    fn note_signers(&self, event: &TaskEvent) {
+    fn update_signers(&self, event: &TaskEvent) {
         let mut trusted = self.context.signers.write();
         match event {
             TaskEvent::Parents { signers, .. } => {
@@ -413,7 +413,7 @@ impl DownloadDriver {
         let context = self.context.clone();
         match action {
             DownloadAction::Subscribe(parent) => {
-                let stop = self.stop_for(|driver| &mut driver.links, parent.id.clone());
+                let stop = self.new_cancel_token(|driver| &mut driver.links, parent.id.clone());
                 let sources = self.task.sources().to_vec();
                 let trace = self.span_of(&parent);
                 self.spawn(
@@ -430,7 +430,7 @@ impl DownloadDriver {
                 parent,
                 want,
             } => {
-                let stop = self.stop_for(|driver| &mut driver.fetches, request);
+                let stop = self.new_cancel_token(|driver| &mut driver.fetches, request);
                 let trace = self.span_of(&parent);
                 self.spawn(
                     stop,
@@ -444,7 +444,7 @@ impl DownloadDriver {
                 sources,
                 beside,
             } => {
-                let stop = self.stop_for(|driver| &mut driver.reads, read);
+                let stop = self.new_cancel_token(|driver| &mut driver.reads, read);
                 self.spawn(stop, read::read(context, read, pieces, (sources, beside)));
             }
             DownloadAction::CancelRead(read) => cancel(&mut self.reads, &read),
@@ -458,7 +458,7 @@ impl DownloadDriver {
                 );
             }
             DownloadAction::Unvouch => {
-                if let Err(error) = context.shared.partial.unvouch().await {
+                if let Err(error) = context.shared.partial.mark_untrusted().await {
                     tracing::warn!(%error, "cannot mark the download as using untrusted hashes");
                     return Some(Err(DownloadFailure::Store));
                 }
@@ -485,7 +485,7 @@ impl DownloadDriver {
         span.as_parent()
     }
 
-    fn stop_for<K: std::hash::Hash + Eq>(
+    fn new_cancel_token<K: std::hash::Hash + Eq>(
         &mut self,
         tokens: impl FnOnce(&mut Self) -> &mut HashMap<K, CancellationToken>,
         key: K,
@@ -556,8 +556,8 @@ mod tests {
         let held = context.shared.partial.held();
         let mut driver = DownloadDriver::new(context, held, Vec::new());
         for number in 0..3 {
-            driver.stop_for(|driver| &mut driver.fetches, number);
-            driver.stop_for(|driver| &mut driver.reads, number);
+            driver.new_cancel_token(|driver| &mut driver.fetches, number);
+            driver.new_cancel_token(|driver| &mut driver.reads, number);
         }
         let end = RequestEnd::Done;
         driver.forget_ended(&DownloadEvent::RequestEnded { request: 0, end });

@@ -74,11 +74,11 @@ async fn follow(
         let mut available = frame.available;
         let mut runs = frame.runs.into_iter().peekable();
         loop {
-            let some = runs.by_ref().take(VERIFY_BATCH);
+            let batch = runs.by_ref().take(VERIFY_BATCH);
             let offered = DownloadEvent::Offered {
                 parent: parent.id.clone(),
                 available: std::mem::take(&mut available),
-                runs: some.map(|run| check_trust(context, run)).collect(),
+                runs: batch.map(|run| check_trust(context, run)).collect(),
                 received_bytes: frame.received_bytes,
             };
             context.send(offered).await;
@@ -153,8 +153,8 @@ impl FetchError {
 }
 
 impl From<PieceWriteError> for FetchError {
-    fn from(unsettled: PieceWriteError) -> Self {
-        match unsettled {
+    fn from(write_error: PieceWriteError) -> Self {
+        match write_error {
             PieceWriteError::WrongBytes => Self::WrongBytes,
             PieceWriteError::Store => Self::Store,
         }
@@ -193,8 +193,8 @@ async fn run_of_pieces(
         true => Wait::Queued,
         false => Wait::Background,
     };
-    let asked = peers.pieces(parent, &shared.task, &ranges, wait);
-    let body = asked.await?;
+    let response = peers.pieces(parent, &shared.task, &ranges, wait);
+    let body = response.await?;
     let pieces = body.pieces.clone();
     let bytes = shared
         .geometry
@@ -219,20 +219,20 @@ async fn receive_pieces(
     want: &[(u32, Arc<PieceRun>)],
     from: ServedFrom,
 ) -> Result<(), FetchError> {
-    let stated: BTreeMap<_, _> = want.iter().cloned().collect();
-    if !pieces.clone().all(|index| stated.contains_key(&index)) {
+    let expected_runs: BTreeMap<_, _> = want.iter().cloned().collect();
+    if !pieces.clone().all(|index| expected_runs.contains_key(&index)) {
         return Err(FetchError::WrongLength);
     }
-    let settling = PieceWriteQueue::begin(incoming.context, from, move |index, piece| {
-        let run = stated.get(&index).ok_or(PieceWriteError::WrongBytes)?;
+    let write_queue = PieceWriteQueue::begin(incoming.context, from, move |index, piece| {
+        let run = expected_runs.get(&index).ok_or(PieceWriteError::WrongBytes)?;
         let hash = run.hashes.get((index - run.first) as usize);
         match hash == Some(&piece_map::hash(piece)) {
             true => Ok(run.clone()),
             false => Err(PieceWriteError::WrongBytes),
         }
     });
-    let received = incoming.take_all(pieces, &settling).await;
-    settling.end().await?;
+    let received = incoming.take_all(pieces, &write_queue).await;
+    write_queue.end().await?;
     received
 }
 
@@ -247,7 +247,7 @@ impl IncomingPieces<'_> {
     async fn take_all(
         &mut self,
         pieces: Range<u32>,
-        settling: &PieceWriteQueue,
+        write_queue: &PieceWriteQueue,
     ) -> Result<(), FetchError> {
         for index in pieces {
             let bytes = self.context.shared.geometry.bytes_of(index);
@@ -256,7 +256,7 @@ impl IncomingPieces<'_> {
                 .take(length.map_err(|_| FetchError::WrongLength)?)
                 .await?;
             TraceParent::current().count("darner.bytes", piece.len() as u64);
-            if !settling.take(index, piece).await {
+            if !write_queue.take(index, piece).await {
                 break;
             }
         }
@@ -268,18 +268,18 @@ impl IncomingPieces<'_> {
         let context = self.context;
         let mut piece = context.throttled(context.buffers.take(length)).await;
         let (mut reported, mut reported_at) = (0, Instant::now());
-        let mut watched = MinThroughputGuard::begin();
+        let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {
-            let read = watched.read(&mut self.body, piece.room(length)).await?;
-            let came = Instant::now();
+            let read = throughput.read(&mut self.body, piece.room(length)).await?;
+            let received_at = Instant::now();
             let limits = async {
                 context.bandwidth.download.take(read as u64).await;
                 context.shared.pace.take(read as u64).await;
             };
             context.throttled(limits).await;
-            watched.extend_deadline(came.elapsed());
+            throughput.extend_deadline(received_at.elapsed());
             if reported_at.elapsed() >= HEARTBEAT_INTERVAL {
-                context.coming((piece.len() - reported) as u64).await;
+                context.report_partial_piece((piece.len() - reported) as u64).await;
                 (reported, reported_at) = (piece.len(), Instant::now());
             }
         }

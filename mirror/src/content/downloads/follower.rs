@@ -1,4 +1,4 @@
-//! A client's reader behind a download: bytes in order, as soon as they may be limit.
+//! A client's reader behind a download: bytes in order, as soon as they may be sent.
 //!
 //! Invariants: a byte is sent only after its piece was verified, unless this node reads it from upstream itself and the
 //! client waits for its first byte. The last 64 KiB are sent only after the whole digest matched, unless the client
@@ -184,13 +184,13 @@ impl DownloadFollower {
         let view = self.shared.view();
         let size = self.shared.geometry.size();
         let piece = self.shared.geometry.piece_at(range.start);
-        // Before `is_unvouched`, which is set before any untrusted piece is written.
+        // Before `has_untrusted_hashes`, which is set before any untrusted piece is written.
         let readable = self.shared.partial.readable(piece);
         let limit = match &view.phase {
             SharedDownloadPhase::Stored(content) => return NextReadable::Stored(content.clone()),
             SharedDownloadPhase::Failed(ended) => return NextReadable::Failed(*ended),
             SharedDownloadPhase::Verified => size,
-            SharedDownloadPhase::Arriving if self.shared.partial.is_unvouched() => 0,
+            SharedDownloadPhase::Arriving if self.shared.partial.has_untrusted_hashes() => 0,
             SharedDownloadPhase::Arriving => {
                 let held_back = size.saturating_sub(HELD_BACK);
                 match self.shared.task.is_of_content() && range.start <= held_back {

@@ -22,15 +22,15 @@ enum DownloadThrottleMode {
 
 impl DownloadThrottle {
     /// Lifts the limit for good, because a client waits for the content.
-    pub(super) fn hurry(&self) {
+    pub(super) fn lift_limit(&self) {
         *self.0.lock() = DownloadThrottleMode::Awaited;
     }
 
     /// Throttles the download to `limit`, unless a client waits for it.
-    pub(super) fn slow_down(&self, limit: BandwidthLimit) {
-        let mut wanted = self.0.lock();
-        if !matches!(*wanted, DownloadThrottleMode::Awaited) {
-            *wanted = DownloadThrottleMode::Limited(limit);
+    pub(super) fn set_limit(&self, limit: BandwidthLimit) {
+        let mut mode = self.0.lock();
+        if !matches!(*mode, DownloadThrottleMode::Awaited) {
+            *mode = DownloadThrottleMode::Limited(limit);
         }
     }
 
@@ -53,23 +53,23 @@ mod tests {
     use super::*;
 
     async fn time_of(pace: &DownloadThrottle, bytes: u64) -> Duration {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         // Each call waits for the bytes of the call before it.
         for _ in 0..2 {
             pace.take(bytes).await;
         }
-        begun.elapsed()
+        started_at.elapsed()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_client_waits_for_is_not_held_back() {
+    async fn awaited_download_is_not_throttled() {
         let pace = DownloadThrottle::default();
         assert_eq!(time_of(&pace, 1 << 20).await, Duration::ZERO);
-        pace.slow_down(BandwidthLimit::of(1 << 20));
+        pace.set_limit(BandwidthLimit::of(1 << 20));
         assert!(time_of(&pace, 1 << 20).await > Duration::from_millis(900));
-        pace.hurry();
+        pace.lift_limit();
         assert_eq!(time_of(&pace, 1 << 20).await, Duration::ZERO);
-        pace.slow_down(BandwidthLimit::of(1 << 20));
+        pace.set_limit(BandwidthLimit::of(1 << 20));
         assert_eq!(time_of(&pace, 1 << 20).await, Duration::ZERO);
     }
 }

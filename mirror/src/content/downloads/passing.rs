@@ -31,7 +31,7 @@ use crate::sources::swarm::{PeerError, Peers};
 
 /// Concurrent pass-through transfers; more are queued. Each holds one or two pieces in memory while its client reads
 /// them.
-pub(super) const MAX_PASSING: usize = 64;
+pub(super) const MAX_PASS_THROUGHS: usize = 64;
 /// How many owners that lack the content are asked to download it.
 const MAX_OWNERS_ASKED: usize = 2;
 /// Fail over to the next node when one makes no progress, or stays busy, for this long.
@@ -72,11 +72,11 @@ impl Downloads {
         bytes: Range<u64>,
     ) -> PeerPassThrough {
         // Never closed.
-        let place = self.inner.passing.clone().acquire_owned().await.ok();
+        let permit = self.inner.passing.clone().acquire_owned().await.ok();
         let swarm = &self.parts().swarm;
         let (holders, owners) = (swarm.find(task).await, swarm.owners());
         let signers = signers(&owners, &holders);
-        let mut hosts = in_order(task, &owners, holders);
+        let mut hosts = candidates(task, &owners, holders);
         hosts.retain(|host| host.id != swarm.me().id);
         let geometry = Geometry::of(size);
         PeerPassThrough {
@@ -89,7 +89,7 @@ impl Downloads {
             trusted_hashes: vec![None; geometry.pieces() as usize],
             hosts: hosts.into_iter().map(Arc::new).collect(),
             offer: None,
-            _permit: place,
+            _permit: permit,
         }
     }
 }
@@ -104,14 +104,14 @@ fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
 }
 
 /// The nodes to try, in order. `holders` come from the scheduler, nearest first.
-fn in_order(task: &Digest, owners: &[Host], mut holders: Vec<Host>) -> Vec<Host> {
+fn candidates(task: &Digest, owners: &[Host], mut holders: Vec<Host>) -> Vec<Host> {
     holders.sort_by_key(|host| host.role != Role::Seed);
-    let getters = rendezvous::order_by_weight(task, owners, |host| host);
-    let getters = getters
+    let downloaders = rendezvous::order_by_weight(task, owners, |host| host);
+    let downloaders = downloaders
         .into_iter()
         .filter(|host| holders.iter().all(|holder| holder.id != host.id));
-    let getters: Vec<_> = getters.take(MAX_OWNERS_ASKED).cloned().collect();
-    holders.extend(getters);
+    let downloaders: Vec<_> = downloaders.take(MAX_OWNERS_ASKED).cloned().collect();
+    holders.extend(downloaders);
     holders
 }
 
@@ -146,7 +146,7 @@ impl PeerPassThrough {
 
     async fn piece(&mut self, host: &Host, index: u32) -> Result<Bytes, FetchError> {
         let hash = self.offered(host, index).await?;
-        let mut body = ask(&self.tasks.parts().peers, (host, &self.task), index).await?;
+        let mut body = request_piece(&self.tasks.parts().peers, (host, &self.task), index).await?;
         let bytes = self.geometry.bytes_of(index);
         let length = bytes.end - bytes.start;
         if (body.size, body.left()) != (self.geometry.size(), length) {
@@ -155,14 +155,14 @@ impl PeerPassThrough {
         let length = usize::try_from(length).map_err(|_| FetchError::WrongLength)?;
         // Not a pooled buffer: a slow client would withhold it from downloads.
         let mut piece = BytesMut::with_capacity(length);
-        let mut watched = MinThroughputGuard::begin();
+        let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {
             let left = length - piece.len();
-            let read = watched.read(&mut body, (&mut piece).limit(left)).await?;
-            let came = Instant::now();
+            let read = throughput.read(&mut body, (&mut piece).limit(left)).await?;
+            let received_at = Instant::now();
             let bandwidth = &self.tasks.parts().bandwidth;
             bandwidth.download.take(read as u64).await;
-            watched.extend_deadline(came.elapsed());
+            throughput.extend_deadline(received_at.elapsed());
         }
         match piece_map::hash(&piece) == hash {
             true => Ok(piece.freeze()),
@@ -185,7 +185,7 @@ impl PeerPassThrough {
                 }
             }
         };
-        let mut moved = Instant::now();
+        let mut progressed_at = Instant::now();
         loop {
             let trusted_hashes = self.trusted_hashes.get(index as usize).copied().flatten();
             if let Some(hash) = trusted_hashes.filter(|_| offer.has.contains(index)) {
@@ -197,9 +197,9 @@ impl PeerPassThrough {
                 return Err(FetchError::WrongLength);
             }
             if frame.received_bytes > offer.received_bytes || frame.waiting.is_some() {
-                moved = Instant::now();
+                progressed_at = Instant::now();
             }
-            if moved.elapsed() > STALL_TIMEOUT {
+            if progressed_at.elapsed() > STALL_TIMEOUT {
                 return Err(FetchError::Slow);
             }
             offer.received_bytes = frame.received_bytes;
@@ -214,10 +214,10 @@ impl PeerPassThrough {
     async fn learn_hashes(&mut self, runs: Vec<PieceRun>) {
         let size = self.geometry.size();
         for run in runs {
-            let (wanted, about) = (&self.wanted, run.indexes());
-            let about = about.start.max(wanted.start)..about.end.min(wanted.end);
-            let about = about.start as usize..about.end.max(about.start) as usize;
-            let Some(trusted_hashes) = self.trusted_hashes.get_mut(about.clone()) else {
+            let (wanted, covered) = (&self.wanted, run.indexes());
+            let covered = covered.start.max(wanted.start)..covered.end.min(wanted.end);
+            let covered = covered.start as usize..covered.end.max(covered.start) as usize;
+            let Some(trusted_hashes) = self.trusted_hashes.get_mut(covered.clone()) else {
                 continue;
             };
             if trusted_hashes.iter().all(Option::is_some) {
@@ -226,12 +226,12 @@ impl PeerPassThrough {
             // Verifying many signatures is slow, so let other tasks run.
             tokio::task::consume_budget().await;
             if self.signers.verify(&self.task, size, &run) {
-                let skipped = about.start - run.first as usize;
-                for (place, hash) in trusted_hashes
+                let skipped = covered.start - run.first as usize;
+                for (slot, hash) in trusted_hashes
                     .iter_mut()
                     .zip(run.hashes.into_iter().skip(skipped))
                 {
-                    place.get_or_insert(hash);
+                    slot.get_or_insert(hash);
                 }
             }
         }
@@ -239,16 +239,16 @@ impl PeerPassThrough {
 }
 
 /// Requests one piece, retrying while the host is busy.
-async fn ask(
+async fn request_piece(
     peers: &Peers,
     (host, task): (&Host, &Digest),
     index: u32,
 ) -> Result<PieceBody, PeerError> {
-    let (want, began) = (index..index + 1, Instant::now());
+    let (want, started_at) = (index..index + 1, Instant::now());
     loop {
-        let asked = peers.pieces(host, task, std::slice::from_ref(&want), Wait::Queued);
-        match asked.await {
-            Err(PeerError::Busy { again }) if began.elapsed() < STALL_TIMEOUT => {
+        let response = peers.pieces(host, task, std::slice::from_ref(&want), Wait::Queued);
+        match response.await {
+            Err(PeerError::Busy { again }) if started_at.elapsed() < STALL_TIMEOUT => {
                 sleep(again.unwrap_or_default().max(BUSY_PAUSE)).await;
             }
             answer => return answer,
@@ -262,29 +262,29 @@ mod tests {
     use crate::sources::swarm::testing::host;
 
     #[test]
-    fn holders_come_first_and_the_seeds_among_them_before_all() {
+    fn holders_are_tried_first_and_seeds_before_mirrors() {
         let task = Digest::sha256(b"x");
         let owners: Vec<_> = (0..4)
             .map(|number| host(&format!("seed-{number}"), Role::Seed))
             .collect();
-        let getters: Vec<_> = rendezvous::order_by_weight(&task, &owners, |host| host);
-        let holder = getters[0].clone();
+        let downloaders: Vec<_> = rendezvous::order_by_weight(&task, &owners, |host| host);
+        let holder = downloaders[0].clone();
         let (near, far) = (host("near", Role::Mirror), host("far", Role::Mirror));
         let holders = vec![near.clone(), far.clone(), holder.clone()];
-        let order = in_order(&task, &owners, holders);
-        let expected = [&holder, &near, &far, getters[1], getters[2]];
+        let order = candidates(&task, &owners, holders);
+        let expected = [&holder, &near, &far, downloaders[1], downloaders[2]];
         assert_eq!(order.iter().collect::<Vec<_>>(), expected);
-        assert_eq!(in_order(&task, &owners, Vec::new()).len(), MAX_OWNERS_ASKED);
+        assert_eq!(candidates(&task, &owners, Vec::new()).len(), MAX_OWNERS_ASKED);
     }
 
     #[test]
     fn mirrors_are_trusted_only_without_seeds() {
         let (seed, mirror) = (host("seed", Role::Seed), host("mirror", Role::Mirror));
-        let counts = |owners: &[Host]| {
+        let is_trusted = |owners: &[Host]| {
             let signers = signers(owners, std::slice::from_ref(&mirror));
             signers.0.contains_key(&mirror.id)
         };
-        assert!(!counts(&[seed]));
-        assert!(counts(&[host("other", Role::Mirror)]));
+        assert!(!is_trusted(&[seed]));
+        assert!(is_trusted(&[host("other", Role::Mirror)]));
     }
 }

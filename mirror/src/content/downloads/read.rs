@@ -28,7 +28,7 @@ use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErro
 const REPORT_BYTES: u64 = 1 << 20;
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a waiting read reports that it is alive; shorter than every stall timeout.
-const WAITING_EVERY: Duration = Duration::from_secs(1);
+const WAITING_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an unavailable registry is retried in the middle of a blob. A client that pulls the blob in one request
 /// would not notice such an outage either.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -36,7 +36,7 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_BACKOFF_STEPS: u32 = 4;
 /// Part of a piece is exposed early only if no more data is ready, because that costs an extra write and read; or if
 /// this much has arrived.
-const SHOWN_AT_ONCE: u64 = MIN_PIECE_LENGTH;
+const EXPOSE_THRESHOLD: u64 = MIN_PIECE_LENGTH;
 /// How often to yield to other tasks on this thread before concluding that no data is ready.
 const YIELDS: u32 = 2;
 /// Resumes without a single new byte before a source is given up.
@@ -81,7 +81,7 @@ pub(super) async fn read(
         }
     }
     let context = reader.context;
-    if reader.settling.end().await.is_err() {
+    if reader.write_queue.end().await.is_err() {
         return context.stop(DownloadFailure::Store).await;
     }
     context.received(reader.unreported).await;
@@ -133,9 +133,9 @@ struct UpstreamRangeReader {
     /// Bytes of the piece that `offset` lies in, from that piece's start.
     piece: Option<Buffer>,
     /// Bytes of that piece already exposed to readers.
-    shown: u64,
+    exposed: u64,
     /// Hashes, signs and writes earlier pieces while this one arrives.
-    settling: PieceWriteQueue,
+    write_queue: PieceWriteQueue,
     start_reported: bool,
     /// Bytes received but not yet reported.
     unreported: u64,
@@ -150,15 +150,15 @@ impl UpstreamRangeReader {
             .shared
             .geometry
             .bytes_of_run(pieces.start, pieces.end - pieces.start);
-        let settling = PieceWriteQueue::begin(&context, ServedFrom::Upstream, sign(&context));
+        let write_queue = PieceWriteQueue::begin(&context, ServedFrom::Upstream, sign(&context));
         Self {
-            settling,
+            write_queue,
             context,
             read,
             offset: bytes.start,
             end: bytes.end,
             piece: None,
-            shown: 0,
+            exposed: 0,
             start_reported: false,
             unreported: 0,
             reported_at: None,
@@ -206,16 +206,16 @@ impl UpstreamRangeReader {
     }
 
     fn may_wait_out(&self, error: &UpstreamError, outage: &ReadOutage) -> bool {
-        let has_begun = self.context.shared.view().received_bytes > 0;
+        let has_started = self.context.shared.view().received_bytes > 0;
         let soon = outage.since.elapsed() < OUTAGE_TIMEOUT;
-        (has_begun || error.is_short_limit()) && soon && error.may_pass()
+        (has_started || error.is_short_limit()) && soon && error.may_pass()
     }
 
     async fn wait_out(&self, outage: &mut ReadOutage) {
         outage.pauses = (outage.pauses + 1).min(MAX_BACKOFF_STEPS);
         for _ in 0..outage.pauses {
-            tokio::time::sleep(WAITING_EVERY).await;
-            self.context.waits(Waiting::Turn).await;
+            tokio::time::sleep(WAITING_REPORT_INTERVAL).await;
+            self.context.report_waiting(Waiting::Turn).await;
         }
     }
 
@@ -242,12 +242,12 @@ impl UpstreamRangeReader {
         let mut stream = body.stream.peekable();
         let mut skip = self.offset.saturating_sub(body.range.start);
         loop {
-            if let Some(index) = self.to_show()
-                && (self.came() >= SHOWN_AT_ONCE || !has_data_ready(&mut stream).await)
+            if let Some(index) = self.piece_to_expose()
+                && (self.piece_bytes() >= EXPOSE_THRESHOLD || !has_data_ready(&mut stream).await)
             {
-                self.show(index).await?;
+                self.expose(index).await?;
             }
-            let Some(chunk) = self.next_of(&mut stream).await else {
+            let Some(chunk) = self.next_chunk(&mut stream).await else {
                 break;
             };
             let mut chunk = match chunk {
@@ -255,7 +255,7 @@ impl UpstreamRangeReader {
                 Err(error) => return Ok(error.to_string()),
             };
             self.received(chunk.len() as u64).await;
-            self.keep_to_limits(chunk.len() as u64).await;
+            self.throttle(chunk.len() as u64).await;
             let skipped = skip.min(chunk.len() as u64);
             skip -= skipped;
             // At most the chunk's length, so it fits.
@@ -267,20 +267,20 @@ impl UpstreamRangeReader {
 
     /// The next bytes. Registries may pause in the middle of a blob. Meanwhile the read reports that it waits, so that
     /// the scheduler does not revoke its lease.
-    async fn next_of(
+    async fn next_chunk(
         &self,
         stream: &mut Peekable<ByteStream>,
     ) -> Option<Result<Bytes, UpstreamError>> {
         loop {
-            match tokio::time::timeout(WAITING_EVERY, stream.next()).await {
+            match tokio::time::timeout(WAITING_REPORT_INTERVAL, stream.next()).await {
                 Ok(next) => return next,
-                Err(_) => self.context.waits(Waiting::Answer).await,
+                Err(_) => self.context.report_waiting(Waiting::Answer).await,
             }
         }
     }
 
     /// Waits until the bandwidth limits allow `bytes` more.
-    async fn keep_to_limits(&self, bytes: u64) {
+    async fn throttle(&self, bytes: u64) {
         let DownloadContext {
             bandwidth, shared, ..
         } = &self.context;
@@ -298,12 +298,12 @@ impl UpstreamRangeReader {
         let opening = self.opened(source);
         tokio::pin!(opening);
         loop {
-            match tokio::time::timeout(WAITING_EVERY, &mut opening).await {
+            match tokio::time::timeout(WAITING_REPORT_INTERVAL, &mut opening).await {
                 Ok(opened) => return opened,
                 Err(_) if self.context.upstreams.has_room(source) => {
-                    self.context.waits(Waiting::Answer).await;
+                    self.context.report_waiting(Waiting::Answer).await;
                 }
-                Err(_) => self.context.waits(Waiting::Turn).await,
+                Err(_) => self.context.report_waiting(Waiting::Turn).await,
             }
         }
     }
@@ -322,11 +322,11 @@ impl UpstreamRangeReader {
             ContentOrigin::File(located) => match credentials {
                 None => upstreams.files().read(located, range, size).await,
                 Some(credentials) => {
-                    let shown = credentials
+                    let credential = credentials
                         .file(&shared.task)
                         .ok_or(ReadError::NoCredential)?;
                     let part = (range, size);
-                    upstreams.files().read_as(located, part, &shown).await
+                    upstreams.files().read_as(located, part, &credential).await
                 }
             },
             ContentOrigin::Repository(source) => {
@@ -337,12 +337,12 @@ impl UpstreamRangeReader {
                 match credentials {
                     None => upstream.blob(repository, digest, range, size).await,
                     Some(credentials) => {
-                        let shown = credentials.get(source).ok_or(ReadError::NoCredential)?;
-                        let caller = upstream.as_caller(shown.clone());
+                        let credential = credentials.get(source).ok_or(ReadError::NoCredential)?;
+                        let caller = upstream.as_caller(credential.clone());
                         let opened = caller.blob(repository, digest, range, size).await;
                         if matches!(&opened, Err(error) if error.kind() == UpstreamErrorKind::Denied)
                         {
-                            credentials.drop_refused(source, &shown);
+                            credentials.drop_refused(source, &credential);
                         }
                         opened
                     }
@@ -384,9 +384,9 @@ impl UpstreamRangeReader {
             piece.extend(&bytes.split_to(now));
             self.offset += now as u64;
             if now as u64 == left {
-                self.shown = 0;
+                self.exposed = 0;
                 let is_new = !self.context.shared.partial.holds(index);
-                if is_new && !self.settling.take(index, piece.freeze()).await {
+                if is_new && !self.write_queue.take(index, piece.freeze()).await {
                     return Err(ReadError::Store);
                 }
             } else {
@@ -397,30 +397,30 @@ impl UpstreamRangeReader {
     }
 
     /// Bytes received of the current piece.
-    fn came(&self) -> u64 {
+    fn piece_bytes(&self) -> u64 {
         self.piece.as_ref().map_or(0, |piece| piece.len() as u64)
     }
 
     /// The current piece, if readers need it for their first byte and it has doubled since it was last exposed.
-    fn to_show(&self) -> Option<u32> {
-        let came = self.came();
+    fn piece_to_expose(&self) -> Option<u32> {
+        let piece_bytes = self.piece_bytes();
         let index = self.context.shared.geometry.piece_at(self.offset);
-        let due = came > 0 && came >= 2 * self.shown;
+        let due = piece_bytes > 0 && piece_bytes >= 2 * self.exposed;
         (due && self.context.shared.view().awaited.contains(&index)).then_some(index)
     }
 
     /// Exposes the received part of a piece to readers.
-    async fn show(&mut self, index: u32) -> Result<(), ReadError> {
+    async fn expose(&mut self, index: u32) -> Result<(), ReadError> {
         let Some(piece) = &self.piece else {
             return Ok(());
         };
         let shared = &self.context.shared;
         // It is less than the piece's length.
-        let old = usize::try_from(self.shown).unwrap_or(usize::MAX);
+        let old = usize::try_from(self.exposed).unwrap_or(usize::MAX);
         let new = Bytes::copy_from_slice(&piece.as_ref()[old..]);
-        let written = shared.partial.write_part(index, self.shown, new).await;
+        let written = shared.partial.write_part(index, self.exposed, new).await;
         written.map_err(|_| ReadError::Store)?;
-        self.shown = piece.len() as u64;
+        self.exposed = piece.len() as u64;
         // Wakes the readers.
         shared.change(|_| ());
         Ok(())

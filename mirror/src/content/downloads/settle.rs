@@ -14,7 +14,7 @@ use super::driver::DownloadContext;
 use super::state::DownloadEvent;
 
 /// The most bytes that may be queued for writing.
-const WAITING: u64 = 2 << 20;
+const MAX_QUEUED_BYTES: u64 = 2 << 20;
 
 /// Why a piece was not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,33 +27,33 @@ pub(super) enum PieceWriteError {
 
 /// A queue of pieces to write to the store. Queued pieces are still written after it is dropped.
 pub(super) struct PieceWriteQueue {
-    came: mpsc::Sender<(u32, Bytes)>,
-    settled: JoinHandle<Result<(), PieceWriteError>>,
+    sender: mpsc::Sender<(u32, Bytes)>,
+    writer: JoinHandle<Result<(), PieceWriteError>>,
 }
 
 impl PieceWriteQueue {
-    /// Starts the writer for pieces from one source. `state` returns the signed hash of each piece, or rejects it.
+    /// Starts the writer for pieces from one source. `signed_hash` returns the signed hash of each piece, or rejects it.
     pub(super) fn begin(
         context: &DownloadContext,
         from: ServedFrom,
-        state: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError> + Send + Sync + 'static,
+        signed_hash: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError> + Send + Sync + 'static,
     ) -> Self {
-        let most = context.shared.geometry.pieces_in(WAITING).max(1) as usize;
-        let (came, mut coming) = mpsc::channel(most);
-        let (context, state) = (context.clone(), Arc::new(state));
+        let capacity = context.shared.geometry.pieces_in(MAX_QUEUED_BYTES).max(1) as usize;
+        let (sender, mut receiver) = mpsc::channel(capacity);
+        let (context, signed_hash) = (context.clone(), Arc::new(signed_hash));
         let shutdown = context.shutdown.clone();
-        let settled = shutdown.spawn(async move {
-            let mut pieces = Vec::with_capacity(most);
-            while coming.recv_many(&mut pieces, most).await > 0 {
+        let writer = shutdown.spawn(async move {
+            let mut pieces = Vec::with_capacity(capacity);
+            while receiver.recv_many(&mut pieces, capacity).await > 0 {
                 context
                     .shared
                     .note_source(pieces.iter().map(|(index, _)| *index), from);
-                let state = state.clone();
-                let state = move |index, piece: &[u8]| state(index, piece);
+                let signed_hash = signed_hash.clone();
+                let signed_hash = move |index, piece: &[u8]| signed_hash(index, piece);
                 let written = context
                     .shared
                     .partial
-                    .write(std::mem::take(&mut pieces), state);
+                    .write(std::mem::take(&mut pieces), signed_hash);
                 let written = written.await.map_err(|_| PieceWriteError::Store)?;
                 announce(&context, written.held, from).await;
                 if let Some(refused) = written.refused {
@@ -62,20 +62,20 @@ impl PieceWriteQueue {
             }
             Ok(())
         });
-        Self { came, settled }
+        Self { sender, writer }
     }
 
     /// Queues a piece; waits if the queue is full. Returns `false` if the writer has stopped: [`PieceWriteQueue::end`] says
     /// why.
     pub(super) async fn take(&self, index: u32, piece: Bytes) -> bool {
-        self.came.send((index, piece)).await.is_ok()
+        self.sender.send((index, piece)).await.is_ok()
     }
 
     /// Waits until all queued pieces are written.
     pub(super) async fn end(self) -> Result<(), PieceWriteError> {
-        drop(self.came);
+        drop(self.sender);
         // The writer panicked, or the process is shutting down.
-        self.settled.await.unwrap_or(Err(PieceWriteError::Store))
+        self.writer.await.unwrap_or(Err(PieceWriteError::Store))
     }
 }
 

@@ -57,7 +57,7 @@ impl HeldManifest {
         }
         if links.iter().any(|(_, link)| link.manifest) {
             let listed = document.manifests.into_iter().filter_map(|entry| {
-                let platform = entry.platform.map(|platform| platform.written());
+                let platform = entry.platform.map(|platform| platform.to_text());
                 Some((entry.digest.parse().ok()?, platform.unwrap_or_default()))
             });
             return Self::Index(listed.collect());
@@ -85,11 +85,11 @@ impl HeldManifest {
 /// The platform that an image's configuration names.
 pub(super) fn platform_of(config: &[u8]) -> Option<String> {
     let platform: HeldManifestPlatform = serde_json::from_slice(config).ok()?;
-    Some(platform.written()).filter(|written| !written.is_empty())
+    Some(platform.to_text()).filter(|text| !text.is_empty())
 }
 
 impl HeldManifestPlatform {
-    fn written(&self) -> String {
+    fn to_text(&self) -> String {
         let words = [&self.os, &self.architecture, &self.variant];
         let words = words.into_iter().filter(|word| !word.is_empty());
         words.map(String::as_str).collect::<Vec<_>>().join("/")

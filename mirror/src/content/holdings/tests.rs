@@ -27,8 +27,8 @@ impl Fixture {
         self.store.set_tag(source, &tag, &record).unwrap();
     }
 
-    fn look(&self) -> HoldingsSnapshot {
-        look(&(self.store.clone(), None), &mut ParsedManifests::new())
+    fn scan_stores(&self) -> HoldingsSnapshot {
+        scan_stores(&(self.store.clone(), None), &mut ParsedManifests::new())
     }
 }
 
@@ -47,7 +47,7 @@ async fn an_image_is_reported_with_tags_platform_and_held_blobs() {
     let manifest = fixture.manifest(&debian, &image(&["one", "two"])).await;
     fixture.tag(&debian, "12", manifest);
     fixture.put("one").await;
-    let snapshot = fixture.look();
+    let snapshot = fixture.scan_stores();
     let key = ImageKey {
         digest: manifest,
         private: true,
@@ -62,7 +62,7 @@ async fn an_image_is_reported_with_tags_platform_and_held_blobs() {
     fixture.store.set_public(&debian, 1).unwrap();
     fixture.put("two").await;
     fixture.put(CONFIG).await;
-    let snapshot = fixture.look();
+    let snapshot = fixture.scan_stores();
     let key = ImageKey {
         private: false,
         ..key
@@ -91,7 +91,7 @@ async fn an_index_is_reported_through_its_images() {
     fixture.tag(&repository, "arm", manifest);
     // The same image in another repository, without tags.
     fixture.manifest(&source("c"), &held).await;
-    let snapshot = fixture.look();
+    let snapshot = fixture.scan_stores();
     assert_eq!(snapshot.images.len(), 1, "{snapshot:?}");
     let image = snapshot.images.values().next().unwrap();
     let names = image.names.iter().map(|name| {
@@ -108,7 +108,7 @@ async fn an_index_is_reported_through_its_images() {
         json!({ "schemaVersion": 2, "manifests": [{ "digest": index.to_string(), "size": 1 }] });
     let above = fixture.manifest(&repository, &above.to_string()).await;
     fixture.tag(&repository, "nested", above);
-    let snapshot = fixture.look();
+    let snapshot = fixture.scan_stores();
     let name = &snapshot.images.values().next().unwrap().names[0];
     assert_eq!(
         name.indexes,
@@ -127,7 +127,7 @@ async fn the_report_is_bounded() {
         let repository = source(&format!("a/r{n}"));
         fixture.manifest(&repository, &image(&[&layer])).await;
     }
-    let snapshot = fixture.look();
+    let snapshot = fixture.scan_stores();
     assert_eq!((snapshot.images.len(), snapshot.left_off), (MAX_IMAGES, 3));
     assert_eq!(snapshot.facts.len(), MAX_IMAGES);
 }

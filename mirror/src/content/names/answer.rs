@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_another_question_is_not_taken() {
+    fn reply_that_does_not_match_the_request_is_rejected() {
         let tag = ResolveTarget::Manifest(Reference::Tag("v1".parse().unwrap()));
         let by_digest =
             |bytes: &[u8]| ResolveTarget::Manifest(Reference::Digest(Digest::sha256(bytes)));

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_has_no_links() {
+    fn unparsable_manifests_have_no_links() {
         let schema1 =
             json!({"schemaVersion": 1, "fsLayers": [{"blobSum": digest(1)}], "layers": []});
         assert!(links_of(&schema1).is_empty());

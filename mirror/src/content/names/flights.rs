@@ -129,12 +129,12 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn callers_at_the_same_time_share_one_look_up_and_later_ones_begin_anew() {
+    async fn concurrent_callers_share_a_look_up_and_later_ones_start_another() {
         let flights = Flights::<u8, u32>::new(&ProcessShutdown::default());
-        let begun = AtomicU32::new(0);
+        let started = AtomicU32::new(0);
         let (release, released) = oneshot::channel::<()>();
         let first = flights.join(1, || {
-            begun.fetch_add(1, Ordering::Relaxed);
+            started.fetch_add(1, Ordering::Relaxed);
             async move {
                 let _ = released.await;
                 7

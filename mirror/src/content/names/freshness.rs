@@ -20,36 +20,36 @@ pub(super) enum RecordFreshness {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordAge {
     pub(super) age_ms: u64,
-    pub(super) standing: RecordFreshness,
+    pub(super) state: RecordFreshness,
 }
 
-/// Rates an answer that upstream gave at `said_ms`. One from the future, left by a clock that was set back, has an
+/// Rates an answer that upstream gave at `answered_ms`. One from the future, left by a clock that was set back, has an
 /// unknown age and is expired.
-pub(super) fn judge(
-    said_ms: u64,
+pub(super) fn classify(
+    answered_ms: u64,
     now_ms: u64,
     (fresh_for, stretched_for): (Duration, Duration),
 ) -> RecordAge {
-    let Some(age_ms) = now_ms.checked_sub(said_ms) else {
+    let Some(age_ms) = now_ms.checked_sub(answered_ms) else {
         return RecordAge {
             age_ms: 0,
-            standing: RecordFreshness::Expired,
+            state: RecordFreshness::Expired,
         };
     };
-    let standing = if age_ms < millis(fresh_for) {
+    let state = if age_ms < millis(fresh_for) {
         RecordFreshness::Fresh
     } else if age_ms < millis(stretched_for) {
         RecordFreshness::Stretched
     } else {
         RecordFreshness::Expired
     };
-    RecordAge { age_ms, standing }
+    RecordAge { age_ms, state }
 }
 
 /// Whether an answer replaces the stored record: if it is no older, or the record is from the future. A record from a
 /// clock that was ahead would otherwise block all updates until its time.
-pub(super) fn replaces(said_ms: u64, known_ms: u64, now_ms: u64) -> bool {
-    said_ms >= known_ms || known_ms > now_ms
+pub(super) fn replaces(answered_ms: u64, known_ms: u64, now_ms: u64) -> bool {
+    answered_ms >= known_ms || known_ms > now_ms
 }
 
 /// How many more milliseconds a "public" verdict of this age is valid: within [`PUBLIC_FOR`], or within
@@ -58,11 +58,11 @@ pub(super) fn public_left(age_ms: u64, stale: bool) -> u64 {
     verdict_life(stale).saturating_sub(age_ms)
 }
 
-/// The inverse of [`public_left`] at the receiving node: the time of the verdict. It counts from `asked_ms`, when the
+/// The inverse of [`public_left`] at the receiving node: the time of the verdict. It counts from `requested_ms`, when the
 /// request was sent, so that transit time never extends the verdict.
-pub(super) fn public_since(asked_ms: u64, left_ms: u64, stale: bool) -> u64 {
+pub(super) fn public_since(requested_ms: u64, left_ms: u64, stale: bool) -> u64 {
     let life = verdict_life(stale);
-    (asked_ms + left_ms.min(life)).saturating_sub(life)
+    (requested_ms + left_ms.min(life)).saturating_sub(life)
 }
 
 fn verdict_life(stale: bool) -> u64 {
@@ -90,29 +90,29 @@ mod tests {
     const TTL: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_statement_ages_from_fresh_through_stretched_to_expired() {
-        let standing = |age: u64| judge(NOW - age, NOW, (TTL, STRETCHED_FOR)).standing;
-        assert_eq!(standing(0), RecordFreshness::Fresh);
-        assert_eq!(standing(59_999), RecordFreshness::Fresh);
-        assert_eq!(standing(60_000), RecordFreshness::Stretched);
-        assert_eq!(standing(24 * 3_600_000 - 1), RecordFreshness::Stretched);
-        assert_eq!(standing(24 * 3_600_000), RecordFreshness::Expired);
+    fn record_ages_from_fresh_to_stale_to_expired() {
+        let state = |age: u64| classify(NOW - age, NOW, (TTL, STRETCHED_FOR)).state;
+        assert_eq!(state(0), RecordFreshness::Fresh);
+        assert_eq!(state(59_999), RecordFreshness::Fresh);
+        assert_eq!(state(60_000), RecordFreshness::Stretched);
+        assert_eq!(state(24 * 3_600_000 - 1), RecordFreshness::Stretched);
+        assert_eq!(state(24 * 3_600_000), RecordFreshness::Expired);
     }
 
     #[test]
     fn a_time_to_live_of_zero_is_never_fresh() {
-        let standing = |lives| judge(NOW, NOW, lives).standing;
-        assert_eq!(standing((Duration::ZERO, TTL)), RecordFreshness::Stretched);
+        let state = |lives| classify(NOW, NOW, lives).state;
+        assert_eq!(state((Duration::ZERO, TTL)), RecordFreshness::Stretched);
         assert_eq!(
-            standing((Duration::ZERO, Duration::ZERO)),
+            state((Duration::ZERO, Duration::ZERO)),
             RecordFreshness::Expired
         );
     }
 
     #[test]
-    fn a_statement_from_the_future_does_not_count() {
+    fn record_from_the_future_is_expired() {
         assert_eq!(
-            judge(NOW + 1, NOW, (TTL, TTL)).standing,
+            classify(NOW + 1, NOW, (TTL, TTL)).state,
             RecordFreshness::Expired
         );
         assert!(replaces(NOW - 1, NOW + 1, NOW) && replaces(NOW, NOW, NOW));
@@ -126,12 +126,12 @@ mod tests {
             transit in 0u64..10_000,
             stale: bool,
         ) {
-            let said = NOW - age;
+            let answered = NOW - age;
             let left = public_left(age, stale);
-            let told = public_since(NOW - transit, left, stale);
-            prop_assert!(left == 0 || told <= said);
+            let forwarded = public_since(NOW - transit, left, stale);
+            prop_assert!(left == 0 || forwarded <= answered);
             let life = if stale { STRETCHED_FOR } else { PUBLIC_FOR };
-            prop_assert!(left > 0 || NOW - told >= millis(life));
+            prop_assert!(left > 0 || NOW - forwarded >= millis(life));
         }
     }
 }

@@ -52,17 +52,17 @@ impl Resolver {
             return held;
         }
         // A tag may have moved since this node heard of it.
-        let told = self
+        let from_holders = self
             .ask_holders(source, target, StalenessLimit::Removed)
             .await;
         held.into_iter()
-            .chain(told)
+            .chain(from_holders)
             .min_by_key(|found| found.age_ms)
     }
 
     /// Fetches a manifest from the mirror that owns the repository. `None` if the owners are seeds, which read upstream
     /// themselves.
-    pub(super) async fn of_mirror(
+    pub(super) async fn manifest_from_mirror(
         &self,
         source: &Source,
         digest: &Digest,
@@ -79,7 +79,7 @@ impl Resolver {
     }
 
     /// Asks the next seed to learn the tag too, so that it stays known if this seed fails.
-    pub(super) fn pass_on(&self, source: &Source, target: &ResolveTarget) {
+    pub(super) fn replicate_to_next_seed(&self, source: &Source, target: &ResolveTarget) {
         let swarm = &self.inner.swarm;
         if swarm.me().role != Role::Seed {
             return;
@@ -103,7 +103,7 @@ impl Resolver {
         request: &ResolveRequest,
         time_limit: Duration,
     ) -> Option<LookupAnswer> {
-        let asked_ms = freshness::now_ms();
+        let requested_ms = freshness::now_ms();
         let reply = match timeout(time_limit, self.inner.peers.resolve(host, request)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) => {
@@ -129,7 +129,7 @@ impl Resolver {
         }
         let answer = accept(reply, &request.target, host);
         match &answer {
-            Some(LookupAnswer::Found(found)) => self.keep(request, found, asked_ms).await,
+            Some(LookupAnswer::Found(found)) => self.record_answer(request, found, requested_ms).await,
             // The seed may not know that the repository was public, so this node checks for an outage itself.
             Some(LookupAnswer::NotPublic) => return Some(self.denied(&request.source).await),
             Some(_) => {}
@@ -141,13 +141,13 @@ impl Resolver {
     }
 
     /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
-    async fn keep(&self, request: &ResolveRequest, found: &PublicContent, asked_ms: u64) {
+    async fn record_answer(&self, request: &ResolveRequest, found: &PublicContent, requested_ms: u64) {
         let records = &self.inner.records;
         let source = &request.source;
         let since = match request.ask {
             // The verdict may be past the usual limits, but it is no older than the answer itself.
-            ResolveMode::Removed => asked_ms.saturating_sub(found.age_ms),
-            _ => freshness::public_since(asked_ms, found.public_ms, found.stale),
+            ResolveMode::Removed => requested_ms.saturating_sub(found.age_ms),
+            _ => freshness::public_since(requested_ms, found.public_ms, found.stale),
         };
         self.keep_public(source, since);
         match &request.target {
@@ -157,10 +157,10 @@ impl Resolver {
                     .keep_manifest(source, &found.digest, &found.media_type, &found.content)
                     .await;
                 if let Reference::Tag(tag) = reference {
-                    let mut checked = asked_ms.saturating_sub(found.age_ms);
+                    let mut checked = requested_ms.saturating_sub(found.age_ms);
                     if found.from != ServedFrom::Seed {
                         // Mirrors pass tags on to each other during an outage; such a tag must never be fresh.
-                        checked = checked.min(asked_ms.saturating_sub(self.fresh_for_ms(source)));
+                        checked = checked.min(requested_ms.saturating_sub(self.fresh_for_ms(source)));
                     }
                     records.keep_tag(source, tag, found.digest, checked);
                 }
@@ -209,11 +209,11 @@ impl Resolver {
             of_records = plan::trusted(target, of_records);
         }
         let holders = plan::holders(of_content, of_records, &swarm.me().id);
-        self.youngest(&holders, (source, target), limit).await
+        self.newest(&holders, (source, target), limit).await
     }
 
     /// The newest answer of these nodes. For a digest, whose content cannot change, the first answer.
-    pub(super) async fn youngest(
+    pub(super) async fn newest(
         &self,
         holders: &[Host],
         (source, target): (&Source, &ResolveTarget),
@@ -224,26 +224,26 @@ impl Resolver {
             StalenessLimit::Fresh | StalenessLimit::Stretched => ResolveMode::Held,
         };
         let request = self.request(source, target, ask);
-        let mut asked: FuturesUnordered<_> = holders
+        let mut requests: FuturesUnordered<_> = holders
             .iter()
             .map(|host| self.ask_node(host, &request, HOLDER_TIMEOUT))
             .collect();
-        let mut youngest: Option<PublicContent> = None;
-        while let Some(answer) = asked.next().await {
+        let mut newest: Option<PublicContent> = None;
+        while let Some(answer) = requests.next().await {
             let Some(LookupAnswer::Found(found)) = answer else {
                 continue;
             };
             if digest_of(target).is_some() {
                 return Some(found);
             }
-            if youngest
+            if newest
                 .as_ref()
                 .is_none_or(|known| found.age_ms < known.age_ms)
             {
-                youngest = Some(found);
+                newest = Some(found);
             }
         }
-        youngest
+        newest
     }
 
     pub(super) fn request(

@@ -17,15 +17,15 @@ use crate::cache::LazyCache;
 /// A registry that has just answered also answers the probe quickly, unless it has an outage.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failed probe is cached.
-const OUT_OF_ORDER_FOR: Duration = Duration::from_secs(10);
+const OUTAGE_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of cached failed probes.
-const MAX_OUT_OF_ORDER: u64 = 1000;
+const MAX_OUTAGES: u64 = 1000;
 
 /// Registries that refuse anonymous access to all public repositories.
 pub(super) type RegistryOutages = LazyCache<RegistryName, ()>;
 
-pub(super) fn out_of_order() -> RegistryOutages {
-    LazyCache::expiring(MAX_OUT_OF_ORDER, OUT_OF_ORDER_FOR)
+pub(super) fn outages() -> RegistryOutages {
+    LazyCache::expiring(MAX_OUTAGES, OUTAGE_TTL)
 }
 
 impl Resolver {
@@ -50,7 +50,7 @@ impl Resolver {
         let mut known = self.inner.records.public(registry);
         let now = freshness::now_ms();
         known.retain(|(_, since)| {
-            freshness::judge(*since, now, (PUBLIC_FOR, lasts)).standing != RecordFreshness::Expired
+            freshness::classify(*since, now, (PUBLIC_FOR, lasts)).state != RecordFreshness::Expired
         });
         let Some(witness) = probe_target(source, &known) else {
             return false;
@@ -60,11 +60,11 @@ impl Resolver {
             if timeout(PROBE_TIMEOUT, asked).await == Ok(true) {
                 return Err(());
             }
-            tracing::warn!(%registry, %source, %witness, "the registry refuses access to public repositories, and is taken for out of order");
+            tracing::warn!(%registry, %source, %witness, "the registry refuses access to public repositories; treating it as an outage");
             Ok(())
         };
-        let out_of_order = &self.inner.out_of_order;
-        let refused = out_of_order.try_get_with(registry.clone(), refused);
+        let outages = &self.inner.outages;
+        let refused = outages.try_get_with(registry.clone(), refused);
         refused.await.is_ok()
     }
 }

@@ -32,7 +32,7 @@ pub(super) enum LookupStep {
 /// The sources that a look-up has not tried yet.
 #[derive(Debug)]
 pub(super) struct LookupPlan {
-    places: VecDeque<LookupStep>,
+    steps: VecDeque<LookupStep>,
     /// Why there is no answer.
     pub(super) detail: String,
 }
@@ -42,7 +42,7 @@ impl LookupPlan {
     pub(super) fn new(owners: Vec<Host>) -> Self {
         let owners = owners.into_iter().map(LookupStep::Owner);
         Self {
-            places: owners
+            steps: owners
                 .chain([LookupStep::Upstream, LookupStep::LastKnown])
                 .collect(),
             detail: "no node answers".to_owned(),
@@ -52,30 +52,30 @@ impl LookupPlan {
     /// The source to try now. The last known answer comes before a registry that was just unreachable: a pull makes
     /// half a dozen look-ups, and each would wait.
     pub(super) fn next(&mut self, is_out_of_reach: bool) -> Option<LookupStep> {
-        if is_out_of_reach && self.places.front() == Some(&LookupStep::Upstream) {
+        if is_out_of_reach && self.steps.front() == Some(&LookupStep::Upstream) {
             self.prefer_last_known();
         }
-        self.places.pop_front()
+        self.steps.pop_front()
     }
 
-    /// `place` is still waiting for a slow registry. Tries a stale answer first, then waits for `place` again.
-    pub(super) fn pending(&mut self, place: LookupStep) {
-        self.places.push_front(place);
+    /// `step` is still waiting for a slow registry. Tries a stale answer first, then waits for `step` again.
+    pub(super) fn pending(&mut self, step: LookupStep) {
+        self.steps.push_front(step);
         self.prefer_last_known();
     }
 
     /// The last source cannot reach upstream. Other owners are skipped, as they would fail too; this node may not.
     pub(super) fn unavailable(&mut self, detail: String) {
         self.detail = detail;
-        self.places
-            .retain(|place| !matches!(place, LookupStep::Owner(_)));
+        self.steps
+            .retain(|step| !matches!(step, LookupStep::Owner(_)));
         self.prefer_last_known();
     }
 
     fn prefer_last_known(&mut self) {
-        if self.places.contains(&LookupStep::LastKnown) {
-            self.places.retain(|place| *place != LookupStep::LastKnown);
-            self.places.push_front(LookupStep::LastKnown);
+        if self.steps.contains(&LookupStep::LastKnown) {
+            self.steps.retain(|step| *step != LookupStep::LastKnown);
+            self.steps.push_front(LookupStep::LastKnown);
         }
     }
 }
@@ -140,30 +140,30 @@ mod tests {
         }
     }
 
-    /// The sources that a look-up tries, given their answers in `said`.
-    fn asked(owners: &[&str], is_out_of_reach: bool, said: &[&str]) -> String {
+    /// The sources that a look-up tries, given their answers in `replies`.
+    fn tried(owners: &[&str], is_out_of_reach: bool, replies: &[&str]) -> String {
         let mut search = LookupPlan::new(owners.iter().map(|name| host(name)).collect());
-        let (mut asked, mut said) = (Vec::new(), said.iter());
-        while let Some(place) = search.next(is_out_of_reach) {
-            asked.push(match &place {
+        let (mut tried, mut replies) = (Vec::new(), replies.iter());
+        while let Some(step) = search.next(is_out_of_reach) {
+            tried.push(match &step {
                 LookupStep::Owner(host) => host.id.to_string(),
                 LookupStep::Upstream => "upstream".to_owned(),
                 LookupStep::LastKnown => "last known".to_owned(),
             });
-            match said.next() {
+            match replies.next() {
                 Some(&"silent") => {}
-                Some(&"pending") => search.pending(place),
+                Some(&"pending") => search.pending(step),
                 Some(&"unavailable") => search.unavailable("no".to_owned()),
                 _ => break,
             }
         }
-        asked.join(", ")
+        tried.join(", ")
     }
 
     #[test]
-    fn each_place_is_asked_in_its_turn() {
+    fn sources_are_tried_in_order() {
         let (silent, pending, unavailable) = ("silent", "pending", "unavailable");
-        for (owners, is_out_of_reach, said, expected) in [
+        for (owners, is_out_of_reach, replies, expected) in [
             (&[][..], false, &[][..], "upstream"),
             (&["a", "b"], false, &[], "a"),
             (&["a", "b"], false, &[silent], "a, b"),
@@ -198,7 +198,7 @@ mod tests {
             (&["a"], true, &[silent, silent], "a, last known, upstream"),
             (&[], true, &[silent, unavailable], "last known, upstream"),
         ] {
-            assert_eq!(asked(owners, is_out_of_reach, said), expected, "{said:?}");
+            assert_eq!(tried(owners, is_out_of_reach, replies), expected, "{replies:?}");
         }
     }
 
@@ -237,12 +237,12 @@ mod tests {
     #[test]
     fn holders_are_asked_once_and_content_first() {
         let me = host("me");
-        let asked = holders(
+        let tried = holders(
             vec![host("a"), me.clone()],
             vec![host("b"), host("a"), host("c"), host("d"), host("e")],
             &me.id,
         );
-        let names: Vec<_> = asked.iter().map(|host| host.id.as_str()).collect();
+        let names: Vec<_> = tried.iter().map(|host| host.id.as_str()).collect();
         assert_eq!(names, ["a", "b", "c", "d"]);
     }
 

@@ -37,10 +37,10 @@ pub(super) struct RecordLifetimes {
 }
 
 impl StalenessLimit {
-    fn admits(self, standing: RecordFreshness) -> bool {
+    fn admits(self, state: RecordFreshness) -> bool {
         match self {
-            Self::Fresh => standing == RecordFreshness::Fresh,
-            Self::Stretched | Self::Removed => standing <= RecordFreshness::Stretched,
+            Self::Fresh => state == RecordFreshness::Fresh,
+            Self::Stretched | Self::Removed => state <= RecordFreshness::Stretched,
         }
     }
 }
@@ -57,26 +57,26 @@ impl Records {
     }
 
     /// Answers from the records, if possible.
-    pub(super) async fn look(
+    pub(super) async fn look_up_record(
         &self,
         source: &Source,
         target: &ResolveTarget,
         limit: StalenessLimit,
-        lives: RecordLifetimes,
+        lifetimes: RecordLifetimes,
     ) -> Option<PublicContent> {
         let now = freshness::now_ms();
-        let public = freshness::judge(self.store.public_since(source)?, now, lives.public);
-        if !limit.admits(public.standing) {
+        let public = freshness::classify(self.store.public_since(source)?, now, lifetimes.public);
+        if !limit.admits(public.state) {
             return None;
         }
         match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
                 let record = self.store.tag(source, tag)?;
-                let said = freshness::judge(record.checked_ms, now, lives.tag);
-                if !limit.admits(said.standing) {
+                let record_age = freshness::classify(record.checked_ms, now, lifetimes.tag);
+                if !limit.admits(record_age.state) {
                     return None;
                 }
-                self.manifest(source, &record.digest, said, public).await
+                self.manifest(source, &record.digest, record_age, public).await
             }
             ResolveTarget::Manifest(Reference::Digest(digest)) => {
                 self.manifest(source, digest, public, public).await
@@ -95,7 +95,7 @@ impl Records {
         &self,
         source: &Source,
         digest: &Digest,
-        said: RecordAge,
+        record_age: RecordAge,
         public: RecordAge,
     ) -> Option<PublicContent> {
         let link = self.store.link(source, digest)?;
@@ -108,7 +108,7 @@ impl Records {
             true => written_type(&content)?,
             false => link.media_type,
         };
-        let found = found(*digest, media_type, size, (said, public));
+        let found = found(*digest, media_type, size, (record_age, public));
         Some(PublicContent { content, ..found })
     }
 
@@ -247,17 +247,17 @@ fn found(
     digest: Digest,
     media_type: String,
     size: u64,
-    (said, public): (RecordAge, RecordAge),
+    (record_age, public): (RecordAge, RecordAge),
 ) -> PublicContent {
     let stale =
-        said.standing != RecordFreshness::Fresh || public.standing != RecordFreshness::Fresh;
+        record_age.state != RecordFreshness::Fresh || public.state != RecordFreshness::Fresh;
     PublicContent {
         digest,
         media_type,
         size,
         content: Bytes::new(),
         from: ServedFrom::Store,
-        age_ms: said.age_ms,
+        age_ms: record_age.age_ms,
         public_ms: freshness::public_left(public.age_ms, stale),
         stale,
     }

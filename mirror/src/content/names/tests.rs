@@ -200,7 +200,7 @@ async fn concurrent_look_ups_are_coalesced() {
 }
 
 #[tokio::test]
-async fn what_is_not_public_is_neither_answered_nor_recorded() {
+async fn private_content_is_neither_resolved_nor_recorded() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     fake.make_private("a");
@@ -215,7 +215,7 @@ async fn what_is_not_public_is_neither_answered_nor_recorded() {
 }
 
 #[tokio::test]
-async fn a_repository_that_turns_private_is_closed_at_the_next_question() {
+async fn repository_that_turns_private_is_refused_at_the_next_look_up() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
@@ -261,7 +261,7 @@ async fn old_registries_and_old_manifests_are_understood() {
 }
 
 #[tokio::test]
-async fn the_owner_asks_for_all_and_all_keep_what_it_says() {
+async fn only_the_owner_asks_upstream_and_all_nodes_cache_the_answer() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
@@ -314,7 +314,7 @@ async fn an_owner_without_upstream_does_not_keep_others_from_it() {
 }
 
 #[tokio::test]
-async fn a_tag_that_was_passed_on_is_no_younger_than_it_is() {
+async fn forwarded_tag_keeps_its_age() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
@@ -351,7 +351,7 @@ async fn a_verdict_that_ran_out_is_renewed_by_one_request() {
 }
 
 #[tokio::test]
-async fn of_several_holders_the_youngest_answer_counts_and_is_kept() {
+async fn newest_answer_of_several_holders_is_used_and_cached() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let older = ResolverTestNode::start("older", &fake, MINUTE, &[]).await;
@@ -375,14 +375,14 @@ async fn of_several_holders_the_youngest_answer_counts_and_is_kept() {
     let holders = [older.host.clone(), younger.host.clone()];
     let answer = node
         .resolver
-        .youngest(&holders, (&source("a"), &v1()), StalenessLimit::Stretched)
+        .newest(&holders, (&source("a"), &v1()), StalenessLimit::Stretched)
         .await;
     assert_eq!(answer.map(|found| found.digest), Some(moved));
     assert_eq!(found(node.held("a", v1()).await).digest, moved);
     let layer = ResolveTarget::Blob(image.layer);
     let answer = node
         .resolver
-        .youngest(&holders, (&source("a"), &layer), StalenessLimit::Stretched)
+        .newest(&holders, (&source("a"), &layer), StalenessLimit::Stretched)
         .await;
     assert_eq!(answer.map(|found| found.size), Some(1000));
     let kept = found(node.resolver.blob(&source("a"), &image.layer).await);
@@ -423,7 +423,7 @@ async fn a_rate_limit_on_one_node_applies_to_all() {
 }
 
 #[tokio::test]
-async fn an_owner_is_told_of_a_limit_that_another_has_met() {
+async fn owner_learns_of_another_nodes_rate_limit() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;

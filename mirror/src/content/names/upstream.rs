@@ -22,23 +22,23 @@ pub(super) async fn ask(
     source: &Source,
     target: &ResolveTarget,
 ) -> LookupAnswer {
-    let asking = match UpstreamLookup::of(resolver, source) {
-        Ok(asking) => asking,
+    let lookup = match UpstreamLookup::of(resolver, source) {
+        Ok(lookup) => lookup,
         Err(detail) => return LookupAnswer::Unavailable { detail },
     };
-    if asking.is_missing(target).await {
+    if lookup.is_missing(target).await {
         return LookupAnswer::NotFound;
     }
-    match asking.ask(target).await {
+    match lookup.ask(target).await {
         Ok(answer) => answer,
-        Err(error) => asking.refused(target, &error).await,
+        Err(error) => lookup.refused(target, &error).await,
     }
 }
 
 /// Asks upstream for a blob's size, ignoring what manifests say.
 pub(super) async fn measure(resolver: &Resolver, source: &Source, digest: &Digest) -> Option<u64> {
-    let asking = UpstreamLookup::of(resolver, source).ok()?;
-    Some(asking.blob(digest).await.ok()?.size)
+    let lookup = UpstreamLookup::of(resolver, source).ok()?;
+    Some(lookup.blob(digest).await.ok()?.size)
 }
 
 struct UpstreamLookup<'a> {
@@ -110,7 +110,7 @@ impl<'a> UpstreamLookup<'a> {
 
     /// One `HEAD` for all nodes; the manifest itself is read only if it is not held.
     async fn tag(&self, tag: &Tag) -> Result<LookupAnswer, UpstreamError> {
-        let asked_ms = freshness::now_ms();
+        let requested_ms = freshness::now_ms();
         let reference = Reference::Tag(tag.clone());
         let repository = &self.source.repository;
         let head = self
@@ -119,8 +119,8 @@ impl<'a> UpstreamLookup<'a> {
             .await?;
         let answer = match head.digest {
             Some(digest) => {
-                self.public(asked_ms);
-                self.named(&digest, &head.media_type).await
+                self.public(requested_ms);
+                self.manifest_by_digest(&digest, &head.media_type).await
             }
             None => LookupAnswer::NotFound,
         };
@@ -132,7 +132,7 @@ impl<'a> UpstreamLookup<'a> {
                     .upstream
                     .manifest(repository, &reference, Access::Anonymous)
                     .await?;
-                LookupAnswer::Found(self.read(read, asked_ms).await)
+                LookupAnswer::Found(self.read(read, requested_ms).await)
             }
             answer => answer,
         };
@@ -140,19 +140,19 @@ impl<'a> UpstreamLookup<'a> {
             return Ok(answer);
         };
         let records = &self.resolver.inner.records;
-        records.keep_tag(self.source, tag, found.digest, asked_ms);
+        records.keep_tag(self.source, tag, found.digest, requested_ms);
         let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
-        self.resolver.pass_on(self.source, &target);
-        let age_ms = freshness::now_ms().saturating_sub(asked_ms);
+        self.resolver.replicate_to_next_seed(self.source, &target);
+        let age_ms = freshness::now_ms().saturating_sub(requested_ms);
         Ok(LookupAnswer::Found(PublicContent { age_ms, ..found }))
     }
 
     /// Gets the manifest for a digest that upstream has just returned.
-    async fn named(&self, digest: &Digest, media_type: &str) -> LookupAnswer {
+    async fn manifest_by_digest(&self, digest: &Digest, media_type: &str) -> LookupAnswer {
         if let Some(found) = self.held_manifest(digest, media_type).await {
             return LookupAnswer::Found(found);
         }
-        if let Some(found) = self.resolver.of_mirror(self.source, digest).await {
+        if let Some(found) = self.resolver.manifest_from_mirror(self.source, digest).await {
             return LookupAnswer::Found(found);
         }
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
@@ -162,7 +162,7 @@ impl<'a> UpstreamLookup<'a> {
     }
 
     async fn manifest(&self, digest: &Digest) -> Result<PublicContent, UpstreamError> {
-        let asked_ms = freshness::now_ms();
+        let requested_ms = freshness::now_ms();
         let reference = Reference::Digest(*digest);
         let repository = &self.source.repository;
         // The bytes are held; upstream only has to confirm that they belong to this repository.
@@ -171,7 +171,7 @@ impl<'a> UpstreamLookup<'a> {
                 .upstream
                 .head_manifest(repository, &reference, Access::Anonymous)
                 .await?;
-            self.public(asked_ms);
+            self.public(requested_ms);
             if let Some(found) = self.held_manifest(digest, &head.media_type).await {
                 return Ok(found);
             }
@@ -180,16 +180,16 @@ impl<'a> UpstreamLookup<'a> {
             .upstream
             .manifest(repository, &reference, Access::Anonymous)
             .await?;
-        Ok(self.read(read, asked_ms).await)
+        Ok(self.read(read, requested_ms).await)
     }
 
     async fn blob(&self, digest: &Digest) -> Result<PublicContent, UpstreamError> {
-        let asked_ms = freshness::now_ms();
+        let requested_ms = freshness::now_ms();
         let size = self
             .upstream
             .head_blob(&self.source.repository, digest, Access::Anonymous)
             .await?;
-        self.public(asked_ms);
+        self.public(requested_ms);
         let records = &self.resolver.inner.records;
         if records
             .linked(self.source, digest)
@@ -203,8 +203,8 @@ impl<'a> UpstreamLookup<'a> {
             size,
             content: bytes::Bytes::new(),
             from: ServedFrom::Upstream,
-            age_ms: freshness::now_ms().saturating_sub(asked_ms),
-            public_ms: freshness::public_left(freshness::now_ms().saturating_sub(asked_ms), false),
+            age_ms: freshness::now_ms().saturating_sub(requested_ms),
+            public_ms: freshness::public_left(freshness::now_ms().saturating_sub(requested_ms), false),
             stale: false,
         })
     }
@@ -230,8 +230,8 @@ impl<'a> UpstreamLookup<'a> {
     }
 
     /// Records a manifest that upstream has just sent.
-    async fn read(&self, manifest: FetchedManifest, asked_ms: u64) -> PublicContent {
-        self.public(asked_ms);
+    async fn read(&self, manifest: FetchedManifest, requested_ms: u64) -> PublicContent {
+        self.public(requested_ms);
         let records = &self.resolver.inner.records;
         records
             .keep_manifest(
@@ -241,7 +241,7 @@ impl<'a> UpstreamLookup<'a> {
                 &manifest.bytes,
             )
             .await;
-        let age_ms = freshness::now_ms().saturating_sub(asked_ms);
+        let age_ms = freshness::now_ms().saturating_sub(requested_ms);
         PublicContent {
             digest: manifest.digest,
             media_type: manifest.media_type,
@@ -254,7 +254,7 @@ impl<'a> UpstreamLookup<'a> {
         }
     }
 
-    fn public(&self, asked_ms: u64) {
-        self.resolver.keep_public(self.source, asked_ms);
+    fn public(&self, requested_ms: u64) {
+        self.resolver.keep_public(self.source, requested_ms);
     }
 }

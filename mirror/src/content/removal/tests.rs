@@ -79,7 +79,7 @@ async fn an_image_is_removed_with_its_tags_and_unshared_blobs() {
 }
 
 #[tokio::test]
-async fn with_an_image_goes_the_index_that_names_it_and_with_an_index_its_images() {
+async fn removing_an_image_removes_its_index_and_vice_versa() {
     let fixture = fixture();
     let (amd, arm) = (image(&["amd"]), image(&["arm"]));
     let both = index(&[&amd, &arm]);

@@ -102,12 +102,12 @@ async fn runtime_content_is_offered_once_known_to_be_public() {
     let third = fixture.put(b"sea");
     publish(&store, REPOSITORY, &third);
     fixture.scan(Duration::ZERO);
-    assert!(store.is_of_runtime(&third));
+    assert!(store.is_runtime_backed(&third));
     fixture.remove(&public);
     fixture.remove(&third);
     fixture.scan(Duration::ZERO);
     assert_eq!(store.keys(), [public]);
-    assert!(!store.is_of_runtime(&public));
+    assert!(!store.is_runtime_backed(&public));
     assert_eq!(read(&store, &public).await, "one");
 }
 
@@ -134,7 +134,7 @@ async fn content_that_came_through_the_mirror_is_offered_after_a_restart() {
     let mut fixture = fixture.restart();
     assert_eq!(fixture.content.public.keys(), []);
     fixture.scan(Duration::ZERO);
-    assert!(fixture.content.public.is_of_runtime(&digest));
+    assert!(fixture.content.public.is_runtime_backed(&digest));
 }
 
 #[tokio::test]
@@ -147,13 +147,13 @@ async fn content_in_store_and_runtime_is_deduplicated() {
     ] {
         download(&store, b"one").await;
         fixture.scan(Duration::ZERO);
-        assert!(!store.is_of_runtime(&digest));
+        assert!(!store.is_runtime_backed(&digest));
         fixture.scan(SETTLED_AFTER);
-        assert!(store.is_of_runtime(&digest));
+        assert!(store.is_runtime_backed(&digest));
         assert_eq!(read(&store, &digest).await, "one");
         fixture.remove(&digest);
         fixture.scan(SETTLED_AFTER);
-        assert!(store.size_of(&digest).is_some() && !store.is_of_runtime(&digest));
+        assert!(store.size_of(&digest).is_some() && !store.is_runtime_backed(&digest));
         store.remove(&[digest]);
         fixture.put(b"one");
     }
@@ -184,7 +184,7 @@ async fn a_corrupt_file_is_not_used_until_the_runtime_has_pulled_it_again() {
     fixture.put(b"one");
     fixture.scan(Duration::ZERO);
     fixture.scan(SETTLED_AFTER);
-    assert!(store.is_of_runtime(&digest));
+    assert!(store.is_runtime_backed(&digest));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use super::{StoreInner, now_ms};
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A file that is not in the index is verified immediately if it has at most this many bytes, which
 /// takes a second or two even on a slow disk. Larger ones are downloaded again.
-const VERIFY_AT_ONCE: u64 = 256 << 20;
+const MAX_INLINE_VERIFY_BYTES: u64 = 256 << 20;
 /// Smaller content gets no journal. Downloading it again after a restart costs less than an
 /// additional file for each small layer, and most layers are small.
 const MIN_JOURNALED: u64 = 4 << 20;
@@ -30,7 +30,7 @@ const MIN_JOURNALED: u64 = 4 << 20;
 enum ExistingDownload {
     Live(Arc<PartialShared>),
     /// A file of an interrupted download, which the caller must now check.
-    Left,
+    Interrupted,
     Nothing,
 }
 
@@ -43,10 +43,10 @@ pub(super) fn begin(
     if size > MAX_SIZE {
         return Err(store.full(size));
     }
-    settle_unverified(store, digest, size)?;
-    let left = match stand(store, digest, size)? {
+    verify_unindexed(store, digest, size)?;
+    let interrupted = match find_existing(store, digest, size)? {
         ExistingDownload::Live(shared) => return Ok(PartialContent { shared }),
-        ExistingDownload::Left => true,
+        ExistingDownload::Interrupted => true,
         ExistingDownload::Nothing => {
             if let Some(present) = reserve(store, digest, size)? {
                 return Ok(present);
@@ -55,14 +55,14 @@ pub(super) fn begin(
         }
     };
     // From here on, the entry in the ledger belongs to this call, which must remove it on failure.
-    match open(store, digest, size, left) {
+    match open(store, digest, size, interrupted) {
         Ok(shared) => {
             let shared = Arc::new(shared);
             let mut ledger = store.ledger.lock();
             if let Some(entry) = ledger.partial(digest) {
                 entry.phase = DownloadPhase::Live(Arc::downgrade(&shared));
             }
-            if !left {
+            if !interrupted {
                 ledger.allocated(size);
             }
             drop(ledger);
@@ -70,7 +70,7 @@ pub(super) fn begin(
             Ok(PartialContent { shared })
         }
         Err(error) => {
-            if !left {
+            if !interrupted {
                 store.ledger.lock().allocated(size);
             }
             store.drop_partial(digest);
@@ -80,14 +80,14 @@ pub(super) fn begin(
 }
 
 /// Verifies a file that is not in the index, since it may be the wanted content.
-fn settle_unverified(
+fn verify_unindexed(
     store: &Arc<StoreInner>,
     digest: &Digest,
     size: u64,
 ) -> Result<(), StoreError> {
     let found = store.ledger.lock().unverified(digest);
     match found {
-        Some(found) if found == size && size <= VERIFY_AT_ONCE => {
+        Some(found) if found == size && size <= MAX_INLINE_VERIFY_BYTES => {
             store.verify_file(digest, size, || false);
         }
         Some(_) => store.drop_unverified(digest),
@@ -99,7 +99,7 @@ fn settle_unverified(
     Ok(())
 }
 
-fn stand(
+fn find_existing(
     store: &Arc<StoreInner>,
     digest: &Digest,
     size: u64,
@@ -113,7 +113,7 @@ fn stand(
         match &partial.phase {
             DownloadPhase::Idle if present == size => {
                 partial.phase = DownloadPhase::Beginning;
-                return Ok(ExistingDownload::Left);
+                return Ok(ExistingDownload::Interrupted);
             }
             DownloadPhase::Idle => {
                 let victim = ledger.drop_idle(digest);
@@ -168,18 +168,18 @@ fn open(
     store: &Arc<StoreInner>,
     digest: &Digest,
     size: u64,
-    left: bool,
+    interrupted: bool,
 ) -> Result<PartialShared, StoreError> {
-    if left {
-        match take_up(store, digest, size) {
-            Ok(Some((files, noted))) => {
-                tracing::info!(%digest, pieces = noted.held.len(), "continuing an interrupted download");
+    if interrupted {
+        match resume_interrupted(store, digest, size) {
+            Ok(Some((files, journaled))) => {
+                tracing::info!(%digest, pieces = journaled.held.len(), "continuing an interrupted download");
                 return Ok(PartialShared::new(
                     store.clone(),
                     *digest,
                     size,
                     files,
-                    noted,
+                    journaled,
                 ));
             }
             Ok(None) => {}
@@ -215,7 +215,7 @@ fn is_resumable(size: u64) -> bool {
 type DownloadFiles = (File, Option<PieceJournal>);
 
 /// Opens an interrupted download, and hashes the pieces that it claims to have.
-fn take_up(
+fn resume_interrupted(
     store: &StoreInner,
     digest: &Digest,
     size: u64,
@@ -228,35 +228,35 @@ fn take_up(
         return Ok(None);
     }
     let journal = disk::open_writable(&store.layout.journal(digest))?;
-    let Some((journal, mut noted)) = PieceJournal::resume(journal, digest, size)? else {
+    let Some((journal, mut journaled)) = PieceJournal::resume(journal, digest, size)? else {
         return Ok(None);
     };
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let geometry = Geometry::of(size);
-    let runs = &noted.runs;
+    let runs = &journaled.runs;
     let is_good = |index: u32, number: u32| {
-        if begun.elapsed() > RESTORE_TIMEOUT {
+        if started_at.elapsed() > RESTORE_TIMEOUT {
             return false;
         }
         let run = usize::try_from(number)
             .ok()
             .and_then(|number| runs.get(number));
         let expected = run.and_then(|run| {
-            let place = usize::try_from(index.checked_sub(run.first)?).ok()?;
-            run.hashes.get(place)
+            let position = usize::try_from(index.checked_sub(run.first)?).ok()?;
+            run.hashes.get(position)
         });
         // An unreadable piece counts as missing.
         let piece = disk::read(&file, geometry.bytes_of(index));
         matches!((expected, piece), (Some(hash), Ok(piece)) if piece_map::hash(&piece) == *hash)
     };
-    noted.held.sort_unstable();
+    journaled.held.sort_unstable();
     let mut good: Vec<(u32, u32)> = Vec::new();
-    for (index, number) in &noted.held {
+    for (index, number) in &journaled.held {
         let known = good.last().is_some_and(|(last, _)| last == index);
         if !known && is_good(*index, *number) {
             good.push((*index, *number));
         }
     }
-    noted.held = good;
-    Ok(Some(((file, Some(journal)), noted)))
+    journaled.held = good;
+    Ok(Some(((file, Some(journal)), journaled)))
 }

@@ -35,9 +35,9 @@ impl ContentStore {
         found.into_iter().map(|(_, records)| records).collect()
     }
 
-    /// Reads content of at most `most` bytes if its digest is right. Blocks.
-    pub fn peek(&self, digest: &Digest, most: u64) -> Option<Bytes> {
-        let size = self.size_of(digest).filter(|size| *size <= most)?;
+    /// Reads content of at most `max_bytes` bytes if its digest is right. Blocks.
+    pub fn peek(&self, digest: &Digest, max_bytes: u64) -> Option<Bytes> {
+        let size = self.size_of(digest).filter(|size| *size <= max_bytes)?;
         let file = self.inner.blob_file(digest).ok()?;
         let bytes = disk::read(&file, 0..size).ok()?;
         digest.matches(&bytes).then(|| bytes.into())

@@ -13,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 use super::{StoreInner, blocking, disk};
 
 /// A limit on parallel checks, so that reports do not slow the disk down.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_CHECKS: usize = 2;
 /// Content that was found intact is not checked again for this long.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The number of recent checks that are remembered; further reports are ignored.
-const REMEMBERED: usize = 1024;
+const MAX_RECENT_CHECKS: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct CorruptionChecks {
@@ -29,7 +29,7 @@ impl Default for CorruptionChecks {
     fn default() -> Self {
         Self {
             recent: Mutex::default(),
-            slots: Semaphore::new(AT_ONCE),
+            slots: Semaphore::new(MAX_CONCURRENT_CHECKS),
         }
     }
 }
@@ -38,13 +38,13 @@ impl CorruptionChecks {
     /// Whether a check may run now; if so, records it.
     fn begin(&self, digest: &Digest) -> bool {
         let mut recent = self.recent.lock();
-        if recent.len() >= REMEMBERED {
-            recent.retain(|_, begun| begun.elapsed() < RECHECK_INTERVAL);
+        if recent.len() >= MAX_RECENT_CHECKS {
+            recent.retain(|_, started_at| started_at.elapsed() < RECHECK_INTERVAL);
         }
         let is_due = recent
             .get(digest)
-            .is_none_or(|begun| begun.elapsed() >= RECHECK_INTERVAL);
-        let runs = is_due && recent.len() < REMEMBERED;
+            .is_none_or(|started_at| started_at.elapsed() >= RECHECK_INTERVAL);
+        let runs = is_due && recent.len() < MAX_RECENT_CHECKS;
         if runs {
             recent.insert(*digest, Instant::now());
         }

@@ -31,7 +31,7 @@ impl DiskFailures {
     }
 
     /// Whether writing is suspended.
-    fn are_many(&self) -> bool {
+    fn writes_are_suspended(&self) -> bool {
         let writes = self.writes.lock();
         let first = writes.front().filter(|_| writes.len() == MAX_FAULTS);
         first.is_some_and(|first| first.elapsed() < FAULT_WINDOW)
@@ -62,10 +62,10 @@ impl StoreInner {
 
     /// Why nothing can be stored, if so.
     pub(super) fn trouble(&self) -> Option<StoreError> {
-        if !self.layout.is_there() {
+        if !self.layout.still_exists() {
             return Some(StoreError::Removed(self.layout.root().to_owned()));
         }
-        self.failures.are_many().then_some(StoreError::Failing)
+        self.failures.writes_are_suspended().then_some(StoreError::Failing)
     }
 
     /// Logs once that nothing can be stored.

@@ -123,11 +123,11 @@ mod tests {
     #[test]
     fn hot_piece_memory_is_bounded() {
         let room = HotPieceBudget::default();
-        let most = usize::try_from(MAX_HOT).unwrap();
-        let all = room.take(most);
+        let max_bytes = usize::try_from(MAX_HOT).unwrap();
+        let all = room.take(max_bytes);
         assert!(all.is_some() && room.take(1).is_none());
         drop(all);
-        assert!(room.take(most + 1).is_none());
+        assert!(room.take(max_bytes + 1).is_none());
         let short: Vec<_> = std::iter::from_fn(|| room.take(1)).collect();
         assert_eq!(short.len() as u64, MAX_HOT / MIN_PIECE_LENGTH);
     }

@@ -51,7 +51,7 @@ pub(super) struct StoreInner {
     pub(super) metrics: StoreMetrics,
     pub(super) hot: HotPieceBudget,
     /// No capacity is configured, so it depends on the free space.
-    by_disk: bool,
+    auto_capacity: bool,
     pub(super) failures: DiskFailures,
     _maintenance: SyncSender<()>,
     _scrub: SyncSender<()>,
@@ -71,7 +71,7 @@ impl StoreInner {
         options: &StoreOptions,
         metrics: &MetricsRegistry,
     ) -> Result<Arc<Self>, StoreError> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let layout = StoreLayout::open(&options.path)?;
         let damaged = damaged_name(&layout.quarantine());
         // Both take long in a large store.
@@ -98,7 +98,7 @@ impl StoreInner {
             checks: CorruptionChecks::default(),
             metrics,
             hot: HotPieceBudget::default(),
-            by_disk: options.capacity.is_none(),
+            auto_capacity: options.capacity.is_none(),
             failures: DiskFailures::default(),
             _maintenance: maintenance,
             _scrub: scrub,
@@ -111,7 +111,7 @@ impl StoreInner {
             blobs = totals.blobs,
             bytes = totals.bytes,
             capacity = limits.capacity,
-            took_ms = begun.elapsed().as_millis(),
+            took_ms = started_at.elapsed().as_millis(),
             "opened the store"
         );
         maintenance::start(&inner, stop)?;
@@ -214,25 +214,25 @@ impl StoreInner {
     /// Withdraws content and moves its file to the quarantine.
     pub(super) fn quarantine(&self, digest: &Digest) {
         let mut ledger = self.ledger.lock();
-        let is_of_runtime = ledger.runtime_blob(digest).is_some();
+        let is_runtime_backed = ledger.runtime_blob(digest).is_some();
         let Some(size) = ledger.remove(digest) else {
             return;
         };
         // There may be no listener.
         let _ = self.events.send(StoreEvent::Withdrawn(*digest));
-        if is_of_runtime {
+        if is_runtime_backed {
             self.report_corrupt_runtime_file(digest);
         } else {
             self.move_to_quarantine(digest);
         }
         let _ = self.events.send(StoreEvent::Damaged(*digest, size));
         self.metrics.totals(ledger.totals());
-        let most = ledger.limits().capacity / QUARANTINE_SHARE;
+        let max_bytes = ledger.limits().capacity / QUARANTINE_SHARE;
         drop(ledger);
         let mut changes = Vec::new();
         recover::forget(digest, &mut changes);
         self.submit_best_effort(changes);
-        self.prune_quarantine(most);
+        self.prune_quarantine(max_bytes);
     }
 
     fn move_to_quarantine(&self, digest: &Digest) {
@@ -246,8 +246,8 @@ impl StoreInner {
         }
     }
 
-    fn prune_quarantine(&self, most: u64) {
-        if let Err(error) = self.layout.prune_quarantine(MAX_QUARANTINED, most) {
+    fn prune_quarantine(&self, max_bytes: u64) {
+        if let Err(error) = self.layout.prune_quarantine(MAX_QUARANTINED, max_bytes) {
             tracing::warn!(%error, "cannot clean up the quarantine");
         }
     }
@@ -353,9 +353,9 @@ impl StoreInner {
     pub(super) fn tidy(&self) {
         self.log_trouble();
         let Ok(space) = self.space() else { return };
-        let ended = self.ended_terms();
+        let ended = self.take_expired_terms();
         let mut ledger = self.ledger.lock();
-        if self.by_disk {
+        if self.auto_capacity {
             ledger.grow(space);
             self.metrics.capacity(ledger.limits().capacity);
         }
@@ -416,9 +416,9 @@ impl StoreInner {
         } else {
             self.move_to_quarantine(digest);
             self.metrics.totals(ledger.totals());
-            let most = ledger.limits().capacity / QUARANTINE_SHARE;
+            let max_bytes = ledger.limits().capacity / QUARANTINE_SHARE;
             drop(ledger);
-            self.prune_quarantine(most);
+            self.prune_quarantine(max_bytes);
         }
     }
 
@@ -453,7 +453,7 @@ impl StoreInner {
 
     /// Releases a download, and keeps its file for later.
     pub(super) fn release_partial(&self, digest: &Digest) {
-        self.ledger.lock().rest(digest, now_ms());
+        self.ledger.lock().mark_idle(digest, now_ms());
         self.partials_changed.notify_all();
     }
 

@@ -70,11 +70,11 @@ impl PieceJournal {
     ) -> io::Result<Option<(Self, JournaledPieces)>> {
         let length = file.metadata()?.len().min(MAX_LENGTH);
         let bytes = disk::read(&file, 0..length)?;
-        let Some((noted, end)) = parse(&bytes, digest, size) else {
+        let Some((journaled, end)) = parse(&bytes, digest, size) else {
             return Ok(None);
         };
         file.set_len(end)?;
-        let numbers = noted
+        let numbers = journaled
             .runs
             .iter()
             .zip(0..)
@@ -83,9 +83,9 @@ impl PieceJournal {
             file,
             end,
             numbers: numbers.collect(),
-            runs: u32::try_from(noted.runs.len()).unwrap_or(u32::MAX),
+            runs: u32::try_from(journaled.runs.len()).unwrap_or(u32::MAX),
         };
-        Ok(Some((journal, noted)))
+        Ok(Some((journal, journaled)))
     }
 
     /// Records a written piece and its signed hash.
@@ -163,38 +163,38 @@ fn first(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 /// The valid records, and the position after them.
 fn parse(bytes: &[u8], digest: &Digest, size: u64) -> Option<(JournaledPieces, u64)> {
     let (kind, mut payload, mut rest) = first(bytes)?;
-    let begun = kind == BEGIN
+    let header_matches = kind == BEGIN
         && payload.try_get_u8().ok()? == VERSION
         && payload.try_get_u64().ok()? == size
         && payload == digest.to_wire();
-    if !begun {
+    if !header_matches {
         return None;
     }
     let pieces = Geometry::of(size).pieces();
-    let mut noted = JournaledPieces::default();
+    let mut journaled = JournaledPieces::default();
     while let Some((kind, payload, after)) = first(rest) {
-        if take(&mut noted, kind, payload, pieces).is_none() {
+        if take(&mut journaled, kind, payload, pieces).is_none() {
             break;
         }
         rest = after;
     }
-    Some((noted, (bytes.len() - rest.len()) as u64))
+    Some((journaled, (bytes.len() - rest.len()) as u64))
 }
 
-fn take(noted: &mut JournaledPieces, kind: u8, mut payload: &[u8], pieces: u32) -> Option<()> {
+fn take(journaled: &mut JournaledPieces, kind: u8, mut payload: &[u8], pieces: u32) -> Option<()> {
     match kind {
         RUN => {
             let [run] = <[PieceRun; 1]>::try_from(decode_runs(payload, pieces)?).ok()?;
-            noted.runs.push(run);
+            journaled.runs.push(run);
         }
         HELD => {
             let index = payload.try_get_u32().ok()?;
             let number = payload.try_get_u32().ok()?;
-            let run = noted.runs.get(usize::try_from(number).ok()?)?;
+            let run = journaled.runs.get(usize::try_from(number).ok()?)?;
             if !run.indexes().contains(&index) {
                 return None;
             }
-            noted.held.push((index, number));
+            journaled.held.push((index, number));
         }
         // Records of unknown kinds can be skipped.
         _ => {}
@@ -236,9 +236,9 @@ mod tests {
         let long = run(0, 40, 1);
         let notes: Vec<_> = (0..40).map(|index| (index, long.clone())).collect();
         let (bytes, digest) = written(&notes);
-        let (noted, end) = parse(&bytes, &digest, SIZE).unwrap();
-        assert_eq!(noted.runs, [long]);
-        assert_eq!(noted.held.len(), 40);
+        let (journaled, end) = parse(&bytes, &digest, SIZE).unwrap();
+        assert_eq!(journaled.runs, [long]);
+        assert_eq!(journaled.held.len(), 40);
         assert_eq!(end, bytes.len() as u64);
         assert!(bytes.len() < 4096, "{}", bytes.len());
     }
@@ -269,13 +269,13 @@ mod tests {
             let (bytes, digest) = written(&notes);
             let mut torn = bytes[..cut.index(bytes.len())].to_vec();
             torn.extend(&garbage);
-            let Some((noted, end)) = parse(&torn, &digest, SIZE) else {
+            let Some((journaled, end)) = parse(&torn, &digest, SIZE) else {
                 return Ok(());
             };
-            prop_assert!(noted.held.len() <= notes.len());
-            for ((index, number), (wrote, run)) in noted.held.iter().zip(&notes) {
+            prop_assert!(journaled.held.len() <= notes.len());
+            for ((index, number), (wrote, run)) in journaled.held.iter().zip(&notes) {
                 prop_assert_eq!(index, wrote);
-                prop_assert_eq!(&noted.runs[*number as usize], run);
+                prop_assert_eq!(&journaled.runs[*number as usize], run);
             }
             // New records follow the last intact one.
             let file = tempfile::tempfile().unwrap();
@@ -287,7 +287,7 @@ mod tests {
             let whole = disk::read(&file, 0..file.metadata().unwrap().len()).unwrap();
             prop_assert!(end as usize <= torn.len());
             let (after, _) = parse(&whole, &digest, SIZE).unwrap();
-            prop_assert_eq!(after.held.len(), noted.held.len() + 1);
+            prop_assert_eq!(after.held.len(), journaled.held.len() + 1);
         }
     }
 
@@ -298,8 +298,8 @@ mod tests {
         begin.extend(SIZE.to_be_bytes());
         begin.extend(digest.to_wire());
         let begin = record(BEGIN, &begin);
-        let noted = [&begin[..], &record(BEGIN + 1, b"payload")[..]].concat();
-        darner_mutate::each("download-journals", &[&begin, &noted], |bytes| {
+        let journaled = [&begin[..], &record(BEGIN + 1, b"payload")[..]].concat();
+        darner_mutate::each("download-journals", &[&begin, &journaled], |bytes| {
             if let Some((_, end)) = parse(bytes, &digest, SIZE) {
                 assert!(end <= bytes.len() as u64 && end >= begin.len() as u64);
             }

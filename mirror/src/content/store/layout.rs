@@ -32,7 +32,7 @@ const PRIVATE_DIRECTORY: u32 = 0o700;
 /// A process that is being replaced releases the store within moments.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// `format` contains one short line.
-const LONGEST_FORMAT: u64 = 64;
+const MAX_FORMAT_LENGTH: u64 = 64;
 const ALGORITHMS: [&str; 3] = ["sha256", "sha512", "file"];
 const LOCK: &str = "lock";
 const JOURNAL_SUFFIX: &str = ".pieces";
@@ -84,7 +84,7 @@ impl StoreLayout {
 
     /// Whether the directory is still the one that was opened. It may have been removed or
     /// unmounted since, or another one mounted over it.
-    pub(super) fn is_there(&self) -> bool {
+    pub(super) fn still_exists(&self) -> bool {
         disk::is_at(&self.lock, &self.root.join(LOCK))
     }
 
@@ -267,7 +267,7 @@ fn make_directory(path: &Path) -> Result<(), StoreError> {
     if found.permissions().mode() & 0o077 != 0 {
         let private = std::fs::Permissions::from_mode(PRIVATE_DIRECTORY);
         std::fs::set_permissions(path, private)
-            .map_err(|error| StoreError::io("close to other users", path, error))?;
+            .map_err(|error| StoreError::io("restrict the permissions of", path, error))?;
     }
     Ok(())
 }
@@ -280,7 +280,7 @@ pub(super) fn check_format(root: &Path) -> Result<bool, StoreError> {
             let length = file.metadata().map(|metadata| metadata.len());
             let length = length
                 .map_err(|error| StoreError::io("read", &path, error))?
-                .min(LONGEST_FORMAT);
+                .min(MAX_FORMAT_LENGTH);
             disk::read(&file, 0..length).map_err(|error| StoreError::io("read", &path, error))?
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => return check_empty(root),
@@ -323,11 +323,11 @@ fn lock(root: &Path) -> Result<File, StoreError> {
     let path = root.join(LOCK);
     let failed = |error: io::Error| StoreError::io("lock", &path, error);
     let file = disk::open_writable(&path).map_err(failed)?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(file),
-            Err(Errno::WOULDBLOCK | Errno::INTR) if begun.elapsed() < LOCK_TIMEOUT => {
+            Err(Errno::WOULDBLOCK | Errno::INTR) if started_at.elapsed() < LOCK_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(20));
             }
             Err(Errno::WOULDBLOCK) => return Err(StoreError::InUse(root.to_owned())),

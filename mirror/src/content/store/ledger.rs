@@ -319,7 +319,7 @@ impl Ledger {
 
     // Files that wait to be verified.
 
-    pub(super) fn suspect(&mut self, digest: Digest, size: u64) {
+    pub(super) fn add_unverified(&mut self, digest: Digest, size: u64) {
         self.used += footprint(size);
         self.unverified.insert(digest, size);
     }
@@ -392,7 +392,7 @@ impl Ledger {
     }
 
     /// Marks the download as not in use.
-    pub(super) fn rest(&mut self, digest: &Digest, now_ms: u64) {
+    pub(super) fn mark_idle(&mut self, digest: &Digest, now_ms: u64) {
         let stamp = self.stamp(now_ms);
         if let Some(partial) = self.partials.get_mut(digest) {
             partial.phase = DownloadPhase::Idle;

@@ -56,9 +56,9 @@ fn check_sizes(store: &Weak<StoreInner>, stop: &Receiver<()>) {
 
 /// Verifies files that are not in the index for one interval. Returns whether there may be more.
 fn verify_unknown(store: &Weak<StoreInner>, stop: &Receiver<()>) -> bool {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let stopped = || stop.try_recv() == Err(TryRecvError::Disconnected);
-    while begun.elapsed() < INTERVAL && !stopped() {
+    while started_at.elapsed() < INTERVAL && !stopped() {
         let Some(held) = store.upgrade() else {
             return false;
         };

@@ -68,7 +68,7 @@ struct PartialState {
     /// The signed hashes of each held piece.
     runs: HashMap<u32, Arc<PieceRun>>,
     /// Whether pieces may have been checked against hashes from untrusted signers.
-    unvouched: bool,
+    untrusted_hashes: bool,
 }
 
 /// How much of a piece can be read.
@@ -88,19 +88,19 @@ enum PartialStage {
 }
 
 impl PartialShared {
-    /// A download into `file`, whose pieces in `noted` were read back and are intact.
+    /// A download into `file`, whose pieces in `journaled` were read back and are intact.
     pub(super) fn new(
         store: Arc<StoreInner>,
         digest: Digest,
         size: u64,
         (file, journal): (File, Option<PieceJournal>),
-        noted: JournaledPieces,
+        journaled: JournaledPieces,
     ) -> Self {
         let geometry = Geometry::of(size);
-        let statements: Vec<_> = noted.runs.into_iter().map(Arc::new).collect();
+        let statements: Vec<_> = journaled.runs.into_iter().map(Arc::new).collect();
         let mut held = PieceSet::empty(geometry.pieces());
         let mut runs = HashMap::new();
-        for (index, number) in noted.held {
+        for (index, number) in journaled.held {
             held.insert(index);
             let run = usize::try_from(number).ok();
             if let Some(run) = run.and_then(|number| statements.get(number)) {
@@ -118,7 +118,7 @@ impl PartialShared {
                 writing: HashSet::new(),
                 early: HashMap::new(),
                 runs,
-                unvouched: false,
+                untrusted_hashes: false,
             }),
             settled: Condvar::new(),
             write_back: Arc::default(),
@@ -214,7 +214,7 @@ impl PartialShared {
         let written = written.map_err(|error| self.failed("sync", error));
         let published = written.and_then(|()| {
             let file = (&self.file, from.as_path());
-            self.note_content();
+            self.store_content_digest();
             self.store.publish(&self.digest, file, self.size())
         });
         if let Err(error) = published {
@@ -236,7 +236,7 @@ impl PartialShared {
     }
 
     /// Stores the digest of a file's bytes, which later checks need.
-    fn note_content(&self) {
+    fn store_content_digest(&self) {
         if self.digest.is_of_content() {
             return;
         }
@@ -361,7 +361,7 @@ impl PartialContent {
     /// is discarded and [`StoreError::Mismatch`] returned.
     pub async fn verify(&self) -> Result<(), StoreError> {
         let shared = self.shared.clone();
-        if shared.is_right() {
+        if shared.digest_matches() {
             return Ok(());
         }
         blocking(move || shared.verify()).await?
@@ -381,20 +381,20 @@ impl PartialContent {
     /// Marks later pieces as unchecked, because their hashes are from untrusted signers: only the
     /// digest of the complete content decides. The journal is emptied, so that a restart does not
     /// use them.
-    pub async fn unvouch(&self) -> Result<(), StoreError> {
+    pub async fn mark_untrusted(&self) -> Result<(), StoreError> {
         let shared = self.shared.clone();
-        shared.state().unvouched = true;
+        shared.state().untrusted_hashes = true;
         let forgotten = blocking(move || match &shared.journal {
             Some(journal) => journal.lock().forget(),
             None => Ok(()),
         });
         let forgotten = forgotten.await?;
-        forgotten.map_err(|error| self.shared.failed("forget what is noted of", error))
+        forgotten.map_err(|error| self.shared.failed("clear the journal of", error))
     }
 
-    /// Whether [`PartialContent::unvouch`] was called.
-    pub fn is_unvouched(&self) -> bool {
-        self.shared.state().unvouched
+    /// Whether [`PartialContent::mark_untrusted`] was called.
+    pub fn has_untrusted_hashes(&self) -> bool {
+        self.shared.state().untrusted_hashes
     }
 
     /// Makes the content durable and visible. The order is: verify, sync, rename, sync the

@@ -34,7 +34,7 @@ impl ContentStore {
 impl StoreInner {
     /// Removes expired terms, and returns the contents to remove with them. Contents that belong to
     /// a repository stay until they are evicted.
-    pub(super) fn ended_terms(&self) -> Vec<Digest> {
+    pub(super) fn take_expired_terms(&self) -> Vec<Digest> {
         let mut ledger = self.ledger.lock();
         let ended = ledger.terms().ended(now_ms());
         let terms = ended.iter().map(|digest| ledger.terms().forget(digest));

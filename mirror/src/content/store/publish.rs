@@ -60,7 +60,7 @@ impl StoreInner {
         let last_use = {
             let mut ledger = self.ledger.lock();
             std::fs::rename(from, &path)
-                .map_err(|error| failed_io("name", &path, error))
+                .map_err(|error| failed_io("rename a file to", &path, error))
                 .map(|()| ledger.stamp(now_ms()))
         };
         let last_use = last_use.map_err(|error| self.write_failed(error, size))?;
@@ -86,12 +86,12 @@ impl StoreInner {
     fn update_index(&self, digest: &Digest, record: BlobRecord) {
         let changes = vec![blob_change(digest, record)];
         // Files without a digest cannot be verified by hashing.
-        let told = if record.size <= SMALL && digest.is_of_content() {
+        let indexed = if record.size <= SMALL && digest.is_of_content() {
             self.index.submit(changes)
         } else {
             self.index.commit(changes)
         };
-        if let Err(error) = told {
+        if let Err(error) = indexed {
             let error = self.counted(error);
             tracing::warn!(%digest, %error, "cannot add content to the index");
         }

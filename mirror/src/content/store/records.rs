@@ -246,19 +246,19 @@ impl StoreRecords {
 
     /// Drops the oldest half of the records if a repository has too many.
     fn trim(&mut self, source: &Source, changes: &mut Vec<IndexChange>) {
-        let most = self.bounds.per_repository;
+        let max_records = self.bounds.per_repository;
         let Some(repository) = self.repositories.get_mut(source) else {
             return;
         };
         let before = repository.tags.len() + repository.links.len();
-        if before <= most {
+        if before <= max_records {
             return;
         }
         let tags = repository.tags.values().map(|tag| tag.set_at);
         let links = repository.links.values().map(|link| link.set_at);
         let mut ages: Vec<u64> = tags.chain(links).collect();
         ages.sort_unstable();
-        let oldest = ages.get(before - most / 2).copied().unwrap_or(u64::MAX);
+        let oldest = ages.get(before - max_records / 2).copied().unwrap_or(u64::MAX);
         repository.tags.retain(|tag, aged| {
             let stays = aged.set_at >= oldest;
             if !stays {

@@ -54,7 +54,7 @@ pub(super) fn recover(
             None if !digest.is_of_content() => layout::remove(&layout.blob(&digest)),
             None => {
                 if let Some(size) = layout.size_of_blob(&digest)? {
-                    ledger.suspect(digest, size);
+                    ledger.add_unverified(digest, size);
                 }
             }
         }

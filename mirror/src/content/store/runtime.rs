@@ -95,7 +95,7 @@ impl ContentStore {
     }
 
     /// Whether the content is read from a file of the runtime.
-    pub(crate) fn is_of_runtime(&self, digest: &Digest) -> bool {
+    pub(crate) fn is_runtime_backed(&self, digest: &Digest) -> bool {
         self.inner.ledger.lock().runtime_blob(digest).is_some()
     }
 

@@ -100,7 +100,7 @@ impl Scrub {
                     ..ScrubPass::default()
                 };
             }
-            self.go_on(&mut pass)?;
+            self.continue_pass(&mut pass)?;
         }
     }
 
@@ -108,8 +108,8 @@ impl Scrub {
     /// verified when it was stored.
     fn restored(&self) -> Result<ScrubPass, ScrubStopped> {
         let store = self.store()?;
-        let kept = store.index.get(IndexTable::State, KEY);
-        if let Some(pass) = kept.and_then(|value| ScrubPass::decode(&value)) {
+        let saved = store.index.get(IndexTable::State, KEY);
+        if let Some(pass) = saved.and_then(|value| ScrubPass::decode(&value)) {
             return Ok(pass);
         }
         let pass = ScrubPass {
@@ -117,12 +117,12 @@ impl Scrub {
             after: None,
             done: true,
         };
-        keep(&store, &pass);
+        save_progress(&store, &pass);
         Ok(pass)
     }
 
     /// Continues a pass to its end.
-    fn go_on(&self, pass: &mut ScrubPass) -> Result<(), ScrubStopped> {
+    fn continue_pass(&self, pass: &mut ScrubPass) -> Result<(), ScrubStopped> {
         let mut buffer = ScrubBuffer::new();
         loop {
             let batch = self
@@ -134,19 +134,19 @@ impl Scrub {
                 break;
             }
             for digest in batch {
-                self.one(&digest, pass, &mut buffer)?;
+                self.scrub_content(&digest, pass, &mut buffer)?;
                 pass.after = Some(digest);
-                keep(&*self.store()?, pass);
+                save_progress(&*self.store()?, pass);
             }
         }
         (pass.after, pass.done) = (None, true);
         let store = self.store()?;
-        keep(&store, pass);
+        save_progress(&store, pass);
         store.metrics.scrubbed_all(now_ms());
         Ok(())
     }
 
-    fn one(
+    fn scrub_content(
         &self,
         digest: &Digest,
         pass: &ScrubPass,
@@ -158,8 +158,8 @@ impl Scrub {
         let mut hasher = digest.hasher();
         let mut at = 0;
         while at < size {
-            self.give_way(pass)?;
-            let begun = Instant::now();
+            self.wait_for_downloads(pass)?;
+            let started_at = Instant::now();
             // At most a chunk, which fits.
             let length = usize::try_from((size - at).min(CHUNK)).unwrap_or(usize::MAX);
             match file.read(at, length, buffer) {
@@ -171,13 +171,13 @@ impl Scrub {
             }
             at += length as u64;
             self.store()?.metrics.scrubbed(length as u64);
-            self.pause(self.schedule.pause_after(begun.elapsed()))?;
+            self.pause(self.schedule.pause_after(started_at.elapsed()))?;
         }
         // Without a known digest, only read errors can be found.
         let expected = self.store()?.content_digest(digest);
         let found = hasher.finish();
-        let right = expected.is_none_or(|expected| expected == found);
-        self.found(digest, &file.file, Ok(right))
+        let intact = expected.is_none_or(|expected| expected == found);
+        self.found(digest, &file.file, Ok(intact))
     }
 
     /// The file and size of a content; `None` if it was removed or cannot be opened, which readers
@@ -215,7 +215,7 @@ impl Scrub {
     }
 
     /// Waits while there are downloads, unless the pass is late.
-    fn give_way(&self, pass: &ScrubPass) -> Result<(), ScrubStopped> {
+    fn wait_for_downloads(&self, pass: &ScrubPass) -> Result<(), ScrubStopped> {
         while !self.schedule.is_late(pass, now_ms()) && self.store()?.ledger.lock().is_busy() {
             self.pause(BUSY_POLL_INTERVAL)?;
         }
@@ -234,7 +234,7 @@ impl Scrub {
     }
 }
 
-fn keep(store: &StoreInner, pass: &ScrubPass) {
+fn save_progress(store: &StoreInner, pass: &ScrubPass) {
     let change = IndexChange::set(IndexTable::State, KEY.to_vec(), pass.encode());
     // Otherwise, a restart reads some content twice.
     if let Err(error) = store.submit(vec![change]) {

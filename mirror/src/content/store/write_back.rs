@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 /// Bytes between two syncs: a tenth of a second for a fast disk. Smaller content is synced once.
-const EVERY: u64 = 32 << 20;
+const SYNC_EVERY_BYTES: u64 = 32 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct WriteBack {
@@ -26,7 +26,7 @@ impl WriteBack {
     /// tokio runtime.
     pub(super) fn wrote(self: &Arc<Self>, file: &Arc<File>, bytes: u64) {
         let unsynced = self.unsynced.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if unsynced < EVERY || self.running.swap(true, Ordering::AcqRel) {
+        if unsynced < SYNC_EVERY_BYTES || self.running.swap(true, Ordering::AcqRel) {
             return;
         }
         self.unsynced.store(0, Ordering::Relaxed);
@@ -71,12 +71,12 @@ mod tests {
     async fn syncs_run_periodically_and_one_at_a_time() {
         let file = Arc::new(tempfile::tempfile().unwrap());
         let write_back = Arc::new(WriteBack::default());
-        write_back.wrote(&file, EVERY - 1);
+        write_back.wrote(&file, SYNC_EVERY_BYTES - 1);
         assert!(!write_back.running.load(Ordering::Acquire));
         let syncing = write_back.failed.lock();
         write_back.wrote(&file, 1);
         assert!(write_back.running.load(Ordering::Acquire));
-        write_back.wrote(&file, 2 * EVERY);
+        write_back.wrote(&file, 2 * SYNC_EVERY_BYTES);
         assert_eq!(Arc::strong_count(&write_back), 2);
         drop(syncing);
         while write_back.running.load(Ordering::Acquire) {

@@ -26,8 +26,8 @@ pub(super) enum PreheatError {
         "{0} is held from another registry already, and is read from this one when it is pulled"
     )]
     Elsewhere(Digest),
-    #[error("the image is not available for {wanted}, only for: {there}")]
-    Platform { wanted: Platform, there: String },
+    #[error("the image is not available for {wanted}, only for: {available}")]
+    Platform { wanted: Platform, available: String },
     #[error("the type of the manifest is not supported")]
     Manifest,
     #[error("the image cannot be resolved: {0}")]
@@ -70,16 +70,16 @@ impl PreheatError {
                 | Self::NotShared
                 | Self::NoSize
                 | Self::NoVersion
-        ) || matches!(self, Self::Refused(status) if !is_passing(*status))
+        ) || matches!(self, Self::Refused(status) if !is_transient(*status))
     }
 }
 
 /// Whether a retry may get another response.
-fn is_passing(status: StatusCode) -> bool {
-    let later = [
+fn is_transient(status: StatusCode) -> bool {
+    let retryable = [
         StatusCode::REQUEST_TIMEOUT,
         StatusCode::TOO_EARLY,
         StatusCode::TOO_MANY_REQUESTS,
     ];
-    status.is_server_error() || later.contains(&status)
+    status.is_server_error() || retryable.contains(&status)
 }

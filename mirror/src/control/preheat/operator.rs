@@ -50,11 +50,11 @@ impl PrivatePreheatReader {
     ) -> Result<FoundManifest, PreheatError> {
         let (target, headers) = (
             ResolveTarget::Manifest(reference.clone()),
-            self.shown().await?,
+            self.request_headers().await?,
         );
-        let asked = self.asking(&target, &headers);
-        let known = self.allowed(&asked).await?;
-        let manifest = self.private.manifest(&asked, &known).await;
+        let request = self.access_request(&target, &headers);
+        let known = self.allowed(&request).await?;
+        let manifest = self.private.manifest(&request, &known).await;
         let manifest = manifest
             .map_err(|_| PreheatError::Unavailable("the manifest was not received".to_owned()))?;
         Ok(FoundManifest {
@@ -69,17 +69,17 @@ impl PrivatePreheatReader {
         &self,
         digest: &Digest,
     ) -> Result<(PrivateReadPermit, u64), PreheatError> {
-        let (target, headers) = (ResolveTarget::Blob(*digest), self.shown().await?);
-        let known = self.allowed(&self.asking(&target, &headers)).await?;
+        let (target, headers) = (ResolveTarget::Blob(*digest), self.request_headers().await?);
+        let known = self.allowed(&self.access_request(&target, &headers)).await?;
         let links = self.private.checker.access().links();
-        let opening = links.open(&self.source, digest);
+        let permit = links.open(&self.source, digest);
         Ok((
-            opening.ok_or(PreheatError::Elsewhere(*digest))?,
+            permit.ok_or(PreheatError::Elsewhere(*digest))?,
             known.link.size,
         ))
     }
 
-    fn asking<'a>(
+    fn access_request<'a>(
         &'a self,
         target: &'a ResolveTarget,
         headers: &'a HeaderMap,
@@ -94,7 +94,7 @@ impl PrivatePreheatReader {
         }
     }
 
-    async fn shown(&self) -> Result<HeaderMap, PreheatError> {
+    async fn request_headers(&self) -> Result<HeaderMap, PreheatError> {
         let credential = self.upstream.own_credential(&self.source.repository).await;
         let credential =
             credential.map_err(|error| PreheatError::Unavailable(with_causes(&error)))?;
@@ -108,9 +108,9 @@ impl PrivatePreheatReader {
         .collect())
     }
 
-    async fn allowed(&self, asked: &AccessRequest<'_>) -> Result<KnownContent, PreheatError> {
-        let decision = self.private.checker.decide(asked).await;
-        let is_tag = matches!(asked.target, ResolveTarget::Manifest(Reference::Tag(_)));
+    async fn allowed(&self, request: &AccessRequest<'_>) -> Result<KnownContent, PreheatError> {
+        let decision = self.private.checker.decide(request).await;
+        let is_tag = matches!(request.target, ResolveTarget::Manifest(Reference::Tag(_)));
         match (decision.step, decision.known) {
             // An old answer for a tag, from before upstream became unreachable, may be another
             // image.

@@ -46,14 +46,14 @@ pub(super) fn chosen(index: &[u8], wanted: Platform) -> Result<Digest, PreheatEr
     match index.manifests.iter().find(is_for) {
         Some(entry) => entry.digest.parse().map_err(|_| PreheatError::Manifest),
         None => {
-            let there = index.manifests.iter().filter_map(|entry| {
+            let available = index.manifests.iter().filter_map(|entry| {
                 // Attestations have the platform "unknown".
                 let known = |platform: &&PlatformEntry| platform.os != "unknown";
                 let platform = entry.platform.as_ref().filter(known)?;
                 Some(format!("{}/{}", platform.os, platform.architecture))
             });
-            let there = there.collect::<Vec<_>>().join(", ");
-            Err(PreheatError::Platform { wanted, there })
+            let available = available.collect::<Vec<_>>().join(", ");
+            Err(PreheatError::Platform { wanted, available })
         }
     }
 }

@@ -199,30 +199,30 @@ impl PreheatContent {
             digest: *digest,
             why: error.to_string(),
         };
-        let mut opening = None;
+        let mut permit = None;
         if let Some(operator) = &self.operator {
-            let (begun, found) = operator.blob(digest).await?;
-            (opening, size) = (Some(begun), found);
+            let (new_permit, found) = operator.blob(digest).await?;
+            (permit, size) = (Some(new_permit), found);
         }
         let (tasks, sources) = (&self.tasks, self.sources.clone());
         let opened = match limit {
-            Some(limit) => tasks.open_slowly(digest, size, sources, limit).await,
+            Some(limit) => tasks.open_throttled(digest, size, sources, limit).await,
             None => tasks.open_from(digest, size, sources).await,
         };
-        drop(opening);
+        drop(permit);
         match opened.map_err(failed)? {
             OpenedContent::Stored(_) => Ok(()),
             OpenedContent::Arriving(arriving) => arriving.stored().await.map_err(failed),
-            OpenedContent::Bypass => Err(not_kept(&tasks.parts().store, digest)),
+            OpenedContent::Bypass => Err(not_stored_error(&tasks.parts().store, digest)),
         }
     }
 
     /// The verified bytes: complete blobs, and pieces of those in progress.
-    pub(super) fn progress(&self, here: &HashSet<Digest>) -> OrderProgress {
+    pub(super) fn progress(&self, completed: &HashSet<Digest>) -> OrderProgress {
         let mut coming = Vec::new();
         let mut bytes = 0;
         for (digest, size) in &self.blobs {
-            if here.contains(digest) {
+            if completed.contains(digest) {
                 bytes += size;
             } else if let Some(shared) = self.tasks.running(digest) {
                 let held = shared.held_bytes();
@@ -241,7 +241,7 @@ impl PreheatContent {
         OrderProgress {
             bytes,
             total_bytes: self.blobs.values().sum(),
-            blobs: count(here.len()),
+            blobs: count(completed.len()),
             total_blobs: count(self.blobs.len()),
             coming,
             manifest: self.branch.or(self.manifests.first().copied()),
@@ -263,7 +263,7 @@ fn commit(branch: &Revision, manifest: &[u8]) -> Option<RepositoryName> {
 }
 
 /// Why content was not stored.
-pub(super) fn not_kept(store: &ContentStore, digest: &Digest) -> PreheatError {
+pub(super) fn not_stored_error(store: &ContentStore, digest: &Digest) -> PreheatError {
     let trouble = store.trouble().map(PreheatError::Store);
     trouble.unwrap_or(PreheatError::NoRoom(*digest))
 }

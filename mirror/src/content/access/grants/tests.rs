@@ -270,7 +270,7 @@ fn tell(
 }
 
 #[test]
-fn every_combination_is_decided_as_the_model_says() {
+fn every_combination_matches_the_model() {
     let ages = [1, 299, 300, 301, 3599, 3600, 4000].map(Duration::from_secs);
     let mut stories = vec![
         Story::None,

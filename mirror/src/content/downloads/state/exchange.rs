@@ -37,7 +37,7 @@ const PER_PARENT: u32 = 2;
 /// entries. With more, parents are always busy and chance decides which child is served.
 const MAX_REQUESTS: u32 = 32;
 /// At most one in this many pieces is hedged, but two of any content.
-const HEDGED_PART: u32 = 20;
+const HEDGE_DIVISOR: u32 = 20;
 /// A request is late after four times the usual transfer time of a piece, within these bounds.
 const LATE_AFTER: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(10);
 /// The same before any piece has been timed.
@@ -68,7 +68,7 @@ struct ParentRequest {
     /// All expected hashes are trusted.
     trusted: bool,
     /// When it was sent, was answered, or last delivered a piece.
-    moved_at: Duration,
+    progressed_at: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl PeerExchange {
             accepts_untrusted: false,
             offset: core.me.as_str().bytes().fold(0xcbf2_9ce4_8422_2325, mix),
             piece_time: None,
-            hedges_left: (core.geometry.pieces() / HEDGED_PART).max(2),
+            hedges_left: (core.geometry.pieces() / HEDGE_DIVISOR).max(2),
         }
     }
 
@@ -404,7 +404,7 @@ impl PeerExchange {
         let timeout = timeout.clamp(LATE_AFTER.start, LATE_AFTER.end);
         self.requests
             .values()
-            .filter(move |request| request.stage == stage && now >= request.moved_at + timeout)
+            .filter(move |request| request.stage == stage && now >= request.progressed_at + timeout)
     }
 
     /// Takes `pieces` out of the late requests. The wait counts as queue time, so that two silent parents do not trade
@@ -413,7 +413,7 @@ impl PeerExchange {
         let late: Vec<_> = self
             .late_requests(core.now, ParentRequestStage::Queued)
             .filter(|late| late.pieces.iter().any(|index| pieces.contains(index)))
-            .map(|late| (late.parent.clone(), core.now - late.moved_at))
+            .map(|late| (late.parent.clone(), core.now - late.progressed_at))
             .collect();
         for (parent, waited) in late {
             if let Some(link) = self.links.get_mut(&parent) {
@@ -443,7 +443,7 @@ impl PeerExchange {
             trusted: self.expected.are_trusted(&pieces),
             pieces,
             is_hedge,
-            moved_at: core.now,
+            progressed_at: core.now,
         };
         self.requests.insert(number, request);
     }
@@ -471,25 +471,25 @@ impl PeerExchange {
             return self.cancel(core, number);
         }
         if let Some(link) = self.links.get_mut(&request.parent) {
-            link.dequeued(core.now.saturating_sub(request.moved_at));
+            link.dequeued(core.now.saturating_sub(request.progressed_at));
         }
         request.stage = ParentRequestStage::Receiving;
         request.pieces = missing;
-        request.moved_at = core.now;
+        request.progressed_at = core.now;
         self.unqueue(core, |index| pieces.contains(&index));
     }
 
     /// Times a piece that is now held, from any source, and forgets it everywhere.
     pub(super) fn piece_arrived(&mut self, core: &mut DownloadCore, index: u32) {
-        let mut last_moved = None;
+        let mut last_progress = None;
         for request in self.requests.values_mut() {
             if request.stage == ParentRequestStage::Receiving && request.pieces.contains(&index) {
                 request.pieces.retain(|one| *one != index);
-                last_moved = last_moved.max(Some(request.moved_at));
-                request.moved_at = core.now;
+                last_progress = last_progress.max(Some(request.progressed_at));
+                request.progressed_at = core.now;
             }
         }
-        if let Some(took) = last_moved.map(|at| core.now.saturating_sub(at)) {
+        if let Some(took) = last_progress.map(|at| core.now.saturating_sub(at)) {
             self.piece_time = Some(smoothed(self.piece_time.unwrap_or(took), took));
         }
         self.unqueue(core, |one| one == index);

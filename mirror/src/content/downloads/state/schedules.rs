@@ -93,13 +93,13 @@ impl RandomDownloadRun {
                     for (index, _) in &want {
                         assert!(self.trusted.contains(*index), "its hash is not trusted");
                     }
-                    let asked = OpenTestFetch {
+                    let fetch = OpenTestFetch {
                         parent: parent.id.to_string(),
                         want: want.iter().map(|(index, _)| *index).collect(),
                         chosen: None,
                     };
-                    assert!(!asked.want.is_empty());
-                    self.open.insert(request, asked);
+                    assert!(!fetch.want.is_empty());
+                    self.open.insert(request, fetch);
                 }
                 DownloadAction::CancelFetch(request) => {
                     self.open.remove(&request);
@@ -109,7 +109,7 @@ impl RandomDownloadRun {
             }
         }
         for (name, _) in NAMES {
-            let of = self.open.values().filter(|asked| asked.parent == name);
+            let of = self.open.values().filter(|fetch| fetch.parent == name);
             assert!(of.count() <= 2, "too many requests to {name}");
         }
     }
@@ -133,10 +133,10 @@ impl RandomDownloadRun {
                 let Some(request) = self.nth(which) else {
                     return;
                 };
-                let asked = self.open.get_mut(&request).expect("open");
-                if asked.chosen.is_none() {
-                    let piece = asked.want[choice % asked.want.len()];
-                    asked.chosen = Some(piece);
+                let fetch = self.open.get_mut(&request).expect("open");
+                if fetch.chosen.is_none() {
+                    let piece = fetch.want[choice % fetch.want.len()];
+                    fetch.chosen = Some(piece);
                     let pieces = piece..piece + 1;
                     self.apply(DownloadEvent::Chosen { request, pieces });
                 }
@@ -182,7 +182,7 @@ impl RandomDownloadRun {
             if self.ended {
                 return;
             }
-            let seed = |(_, asked): &(&u64, &OpenTestFetch)| asked.parent == "seed";
+            let seed = |(_, fetch): &(&u64, &OpenTestFetch)| fetch.parent == "seed";
             let at = self.open.iter().position(|one| seed(&one));
             match at {
                 Some(which) => {
@@ -200,7 +200,7 @@ impl RandomDownloadRun {
                 let silent = self
                     .open
                     .iter()
-                    .position(|(_, asked)| asked.parent != "seed");
+                    .position(|(_, fetch)| fetch.parent != "seed");
                 let end = RequestEnd::Failed(FailureKind::Slow);
                 if let Some(which) = silent {
                     self.take(RandomDownloadStep::End { which, end });

@@ -8,21 +8,21 @@ use darner_proto::id::{Host, HostId};
 use super::DownloadCore;
 
 /// How long a task waits for a scheduler before it falls back.
-const ALONE_GRACE: Duration = Duration::from_secs(1);
+const NO_SCHEDULER_GRACE: Duration = Duration::from_secs(1);
 /// How long an owner that is asked without a scheduler may go without progress.
 const OWNER_GRACE: Duration = Duration::from_secs(3);
 /// Without any progress this long, an untrusted piece map is better than none.
-const UNVOUCHED_AFTER: Duration = Duration::from_millis(1500);
+const ACCEPT_UNTRUSTED_AFTER: Duration = Duration::from_millis(1500);
 /// The same for small content once every parent has announced pieces: its readers lose little by waiting for the whole
 /// digest.
-const SMALL_UNVOUCHED_AFTER: Duration = Duration::from_millis(100);
+const SMALL_ACCEPT_UNTRUSTED_AFTER: Duration = Duration::from_millis(100);
 /// Content up to this size downloads almost instantly.
 const SMALL: u64 = 4 << 20;
 /// Without progress for this long, and with clients waiting, the task reads upstream without a scheduler's lease: a
 /// redundant read is better than a pull that hangs.
-const STUCK_AFTER: Duration = Duration::from_secs(5);
+const FALLBACK_AFTER: Duration = Duration::from_secs(5);
 /// While a parent's read waits at the registry, or its upload queue is full, clients here wait with it this long.
-const WAITING_ELSEWHERE: Duration = Duration::from_secs(30);
+const MAX_WAIT_FOR_PARENT: Duration = Duration::from_secs(30);
 /// Without any progress this long the task fails.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
@@ -60,10 +60,10 @@ impl StallTimers {
         self.parent_added_at = now;
     }
 
-    /// Waiting counts as progress; if `limited`, only for [`WAITING_ELSEWHERE`].
+    /// Waiting counts as progress; if `limited`, only for [`MAX_WAIT_FOR_PARENT`].
     pub(super) fn waiting(&mut self, now: Duration, limited: bool) {
         let since = *self.waiting_since.get_or_insert(now);
-        if !limited || now < since + WAITING_ELSEWHERE {
+        if !limited || now < since + MAX_WAIT_FOR_PARENT {
             self.last_progress = now;
         }
     }
@@ -80,8 +80,8 @@ impl StallTimers {
         all_announced: bool,
     ) -> bool {
         let timeout = match core.geometry.size() <= SMALL && all_announced {
-            true => SMALL_UNVOUCHED_AFTER,
-            false => UNVOUCHED_AFTER,
+            true => SMALL_ACCEPT_UNTRUSTED_AFTER,
+            false => ACCEPT_UNTRUSTED_AFTER,
         };
         core.now >= self.last_progress + timeout
     }
@@ -89,8 +89,8 @@ impl StallTimers {
     /// Whether it is time to read upstream without a scheduler's lease. If so, the wait for the next time begins.
     pub(super) fn take_fallback(&mut self, now: Duration) -> bool {
         // A stream of new parents that deliver nothing delays the fallback only once.
-        let new_parent = self.parent_added_at.min(self.last_progress + STUCK_AFTER);
-        let is_due = now >= self.last_progress.max(self.fell_back_at).max(new_parent) + STUCK_AFTER;
+        let new_parent = self.parent_added_at.min(self.last_progress + FALLBACK_AFTER);
+        let is_due = now >= self.last_progress.max(self.fell_back_at).max(new_parent) + FALLBACK_AFTER;
         if is_due {
             self.fell_back_at = now;
         }
@@ -122,7 +122,7 @@ impl NoSchedulerFallback {
     /// `expected` says that a scheduler may return soon.
     pub(super) fn new(core: &DownloadCore, owners: Vec<Host>, expected: bool) -> Self {
         let grace = match expected {
-            true => core.now + ALONE_GRACE,
+            true => core.now + NO_SCHEDULER_GRACE,
             false => core.now,
         };
         let owners = owners.into_iter().take_while(|owner| owner.id != core.me);

@@ -180,7 +180,7 @@ fn downloads_of_one_node_share_its_requests() {
 }
 
 #[test]
-fn what_the_parent_did_not_choose_is_asked_for_again() {
+fn pieces_not_chosen_by_the_parent_are_requested_again() {
     let mut task = task(8);
     task.apply(at(0), parents(&[("seed", Role::Seed)]));
     let mut open = fetches(&task.apply(at(1), offer("seed", 0..8, true)));
@@ -238,7 +238,7 @@ fn readers_come_first() {
 }
 
 #[test]
-fn a_wrong_byte_ends_a_parent_for_the_task() {
+fn parent_that_sends_wrong_bytes_is_dropped() {
     let mut task = task(8);
     task.apply(at(0), parents(&[("liar", Role::Mirror)]));
     task.apply(at(1), offer("liar", 0..8, true));
@@ -287,7 +287,7 @@ fn a_late_request_is_hedged_at_another_parent_once() {
 }
 
 #[test]
-fn what_waits_too_long_at_one_parent_is_asked_of_another_that_is_idle() {
+fn late_queued_request_moves_to_an_idle_parent() {
     let mut task = task(1);
     task.apply(
         at(0),
@@ -394,7 +394,7 @@ fn owners_that_cannot_be_reached_are_not_waited_for() {
 }
 
 #[test]
-fn a_parent_that_is_lost_with_the_scheduler_does_not_shorten_the_wait_for_that() {
+fn losing_a_parent_does_not_shorten_the_wait_for_a_scheduler() {
     let mut task = task(4);
     task.apply(at(0), parents(&[("s-1", Role::Seed)]));
     let alone = TaskEvent::Alone {

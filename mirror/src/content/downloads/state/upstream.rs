@@ -19,11 +19,11 @@ const READ_BYTES: (u64, u64) = (16 << 20, 64 << 20);
 const READ_PIECES: u32 = 16;
 /// The minimum pieces per request, unless the bandwidth-delay product is more. Parallel requests shrink to this near
 /// the end, so that a sequential client is left waiting for a few pieces and not for whole requests.
-const LAST_PIECES: u32 = 2;
+const MIN_READ_PIECES: u32 = 2;
 /// A read is nearly over when it has this many bytes or pieces left, or less than the bandwidth-delay product. The next
 /// request is sent then, to hide its latency.
-const NEARLY_OVER: u64 = 4 << 20;
-const NEARLY_OVER_PIECES: u32 = 4;
+const NEARLY_DONE_BYTES: u64 = 4 << 20;
+const NEARLY_DONE_PIECES: u32 = 4;
 
 /// The most pieces that only this node may have while children wait. It bounds what must be read again if this node
 /// dies, and is enough to keep its uplink busy.
@@ -41,7 +41,7 @@ const LEAD_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct UnreplicatedPieces {
     /// Read here, and not yet sent to any child.
-    alone: PieceSet,
+    unsent: PieceSet,
     children: u32,
     copied_at: Duration,
 }
@@ -49,19 +49,19 @@ pub(super) struct UnreplicatedPieces {
 impl UnreplicatedPieces {
     fn new(pieces: u32) -> Self {
         Self {
-            alone: PieceSet::empty(pieces),
+            unsent: PieceSet::empty(pieces),
             children: 0,
             copied_at: Duration::ZERO,
         }
     }
 
     fn read(&mut self, index: u32) {
-        self.alone.insert(index);
+        self.unsent.insert(index);
     }
 
     pub(super) fn copied(&mut self, now: Duration, pieces: Range<u32>) {
         for index in pieces {
-            self.alone.remove(index);
+            self.unsent.remove(index);
         }
         self.copied_at = now;
     }
@@ -73,7 +73,7 @@ impl UnreplicatedPieces {
     /// Whether reading pauses until children catch up.
     fn is_long(&self, now: Duration) -> bool {
         self.children > 0
-            && self.alone.len() >= MAX_LEAD
+            && self.unsent.len() >= MAX_LEAD
             && now.saturating_sub(self.copied_at) < LEAD_TIMEOUT
     }
 }
@@ -90,7 +90,7 @@ pub(super) struct UpstreamReader {
     ranged: Option<bool>,
     parallelism: ReadParallelism,
     /// The bandwidth-delay product: bytes that upstream sends within its response latency.
-    ahead: u64,
+    bandwidth_delay_bytes: u64,
     no_extra_read_until: Duration,
     pub(super) lead: UnreplicatedPieces,
 }
@@ -134,7 +134,7 @@ impl UpstreamReader {
             reads: BTreeMap::new(),
             ranged: None,
             parallelism: ReadParallelism::new(),
-            ahead: 0,
+            bandwidth_delay_bytes: 0,
             no_extra_read_until: Duration::ZERO,
             lead: UnreplicatedPieces::new(core.geometry.pieces()),
         }
@@ -337,7 +337,7 @@ impl UpstreamReader {
             return self.reads.is_empty();
         }
         let allowed = self.parallelism.allowed() + usize::from(awaited);
-        self.full_reads(core) < allowed && self.reads.len() < parallelism::MOST
+        self.full_reads(core) < allowed && self.reads.len() < parallelism::MAX_PARALLEL_READS
     }
 
     /// Reads that are not nearly over.
@@ -347,8 +347,8 @@ impl UpstreamReader {
             pieces.filter(|index| !core.held.contains(*index)).count()
         };
         let reads = self.reads.values();
-        let few = core.geometry.pieces_in(NEARLY_OVER.max(self.ahead));
-        let few = few.max(NEARLY_OVER_PIECES);
+        let few = core.geometry.pieces_in(NEARLY_DONE_BYTES.max(self.bandwidth_delay_bytes));
+        let few = few.max(NEARLY_DONE_PIECES);
         reads.filter(|read| missing(read) > few as usize).count()
     }
 
@@ -364,7 +364,7 @@ impl UpstreamReader {
         };
         let received = u64::from(index + 1 - read.pieces.start) * core.geometry.piece_length();
         let took = core.now.saturating_sub(at).as_secs_f64().max(0.001);
-        self.ahead = (received as f64 * latency.as_secs_f64() / took) as u64;
+        self.bandwidth_delay_bytes = (received as f64 * latency.as_secs_f64() / took) as u64;
     }
 
     /// The registry's connection limit is reached. Back off: an additional read would only queue with the first reads
@@ -389,10 +389,10 @@ impl UpstreamReader {
             several => 2 * several,
         };
         let share = left as usize / shares;
-        let most = (2 * self.ahead).clamp(READ_BYTES.0, READ_BYTES.1);
-        let most = core.geometry.pieces_in(most).max(READ_PIECES);
-        let least = core.geometry.pieces_in(self.ahead).clamp(LAST_PIECES, most);
-        let share = share.clamp(least as usize, most as usize);
+        let max_size = (2 * self.bandwidth_delay_bytes).clamp(READ_BYTES.0, READ_BYTES.1);
+        let max_size = core.geometry.pieces_in(max_size).max(READ_PIECES);
+        let min_size = core.geometry.pieces_in(self.bandwidth_delay_bytes).clamp(MIN_READ_PIECES, max_size);
+        let share = share.clamp(min_size as usize, max_size as usize);
         run_end.min(start + share as u32)
     }
 

@@ -32,7 +32,7 @@ struct FakeRegistryState {
 /// The registry. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Fake {
-    shelf: Arc<Mutex<FakeRegistryState>>,
+    registry_state: Arc<Mutex<FakeRegistryState>>,
     pub(crate) address: SocketAddr,
 }
 
@@ -47,7 +47,7 @@ impl Fake {
     pub(crate) async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let fake = Self {
-            shelf: Arc::default(),
+            registry_state: Arc::default(),
             address: listener.local_addr().unwrap(),
         };
         let routes = Router::new().fallback(serve).with_state(fake.clone());
@@ -56,8 +56,8 @@ impl Fake {
         fake
     }
 
-    fn shelf(&self) -> MutexGuard<'_, FakeRegistryState> {
-        self.shelf.lock()
+    fn registry_state(&self) -> MutexGuard<'_, FakeRegistryState> {
+        self.registry_state.lock()
     }
 
     /// A mirror's settings for this registry.
@@ -72,14 +72,14 @@ impl Fake {
     pub(crate) fn put(&self, repository: &str, media_type: &str, bytes: &[u8]) -> Digest {
         let digest = Digest::sha256(bytes);
         let content = (media_type.to_owned(), Bytes::copy_from_slice(bytes));
-        self.shelf()
+        self.registry_state()
             .content
             .insert(format!("{repository}@{digest}"), content);
         digest
     }
 
     pub(crate) fn tag(&self, repository: &str, tag: &str, digest: Digest) {
-        self.shelf()
+        self.registry_state()
             .tags
             .insert(format!("{repository}:{tag}"), digest);
     }
@@ -106,8 +106,8 @@ impl Fake {
 
     /// Serves other bytes of the same length under this digest.
     pub(crate) fn corrupt(&self, repository: &str, digest: &Digest) {
-        let mut shelf = self.shelf();
-        let content = shelf.content.get_mut(&format!("{repository}@{digest}"));
+        let mut registry_state = self.registry_state();
+        let content = registry_state.content.get_mut(&format!("{repository}@{digest}"));
         let (_, bytes) = content.expect("there is such content");
         let mut wrong = bytes.to_vec();
         wrong[0] ^= 1;
@@ -121,41 +121,41 @@ impl Fake {
     /// Makes the repository private, with these accepted `Authorization` values.
     pub(crate) fn allow(&self, repository: &str, shown: &[&str]) {
         let shown = shown.iter().map(|text| (*text).to_owned()).collect();
-        self.shelf().private.insert(repository.to_owned(), shown);
+        self.registry_state().private.insert(repository.to_owned(), shown);
     }
 
     /// Answers everything with this status from now on.
     pub(crate) fn fail(&self, status: Option<StatusCode>) {
-        self.shelf().failing = status;
+        self.registry_state().failing = status;
     }
 
     /// Answers unauthorised requests with 404 from now on.
     pub(crate) fn hide_private(&self) {
-        self.shelf().hides = true;
+        self.registry_state().hides = true;
     }
 
     /// The token service refuses all requests from now on.
     pub(crate) fn refuse_tokens(&self) {
-        self.shelf().without_tokens = true;
+        self.registry_state().without_tokens = true;
     }
 
     /// The repository is empty from now on.
     pub(crate) fn remove(&self, repository: &str) {
-        let mut shelf = self.shelf();
+        let mut registry_state = self.registry_state();
         let of_it =
             |key: &str, end: char| key.strip_prefix(repository)?.strip_prefix(end).map(drop);
-        shelf.content.retain(|key, _| of_it(key, '@').is_none());
-        shelf.tags.retain(|key, _| of_it(key, ':').is_none());
+        registry_state.content.retain(|key, _| of_it(key, '@').is_none());
+        registry_state.tags.retain(|key, _| of_it(key, ':').is_none());
     }
 
     pub(crate) fn hide_digests(&self) {
-        self.shelf().without_digest = true;
+        self.registry_state().without_digest = true;
     }
 
     /// Requests so far that contain `part`, such as `HEAD /v2/a/manifests/`.
     pub(crate) fn asked(&self, part: &str) -> usize {
-        let shelf = self.shelf();
-        shelf
+        let registry_state = self.registry_state();
+        registry_state
             .asked
             .iter()
             .filter(|line| line.contains(part))
@@ -165,32 +165,32 @@ impl Fake {
 
 async fn serve(State(fake): State<Fake>, request: Request) -> Response<Body> {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    let mut shelf = fake.shelf();
+    let mut registry_state = fake.registry_state();
     let status = |status: StatusCode| {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = status;
         response
     };
     if path == "/token" {
-        if shelf.without_tokens {
+        if registry_state.without_tokens {
             return status(StatusCode::UNAUTHORIZED);
         }
         return Response::new(Body::from(r#"{"token":"anonymous"}"#));
     }
-    shelf.asked.push(format!("{method} {path}"));
-    if let Some(failing) = shelf.failing {
+    registry_state.asked.push(format!("{method} {path}"));
+    if let Some(failing) = registry_state.failing {
         return status(failing);
     }
     let rest = path.strip_prefix("/v2/").unwrap_or_default();
     let shown = request.headers().get(header::AUTHORIZATION).cloned();
-    let mut private = shelf.private.iter();
+    let mut private = registry_state.private.iter();
     let guarded = private.find(|(name, _)| rest.starts_with(&format!("{name}/")));
     let refused = guarded.is_some_and(|(_, allowed)| {
         let allows =
             |shown: &header::HeaderValue| allowed.iter().any(|text| shown == text.as_str());
         !shown.as_ref().is_some_and(allows)
     });
-    if refused && shelf.hides {
+    if refused && registry_state.hides {
         return status(StatusCode::NOT_FOUND);
     }
     if refused {
@@ -218,28 +218,28 @@ async fn serve(State(fake): State<Fake>, request: Request) -> Response<Body> {
             .insert(header::LINK, link.parse().unwrap());
         return list;
     }
-    let found = find(&shelf, rest);
+    let found = find(&registry_state, rest);
     let Some((digest, media_type, bytes)) = found else {
         return status(StatusCode::NOT_FOUND);
     };
     let mut response = content(&method, request.headers(), bytes);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, media_type.parse().unwrap());
-    if !shelf.without_digest {
+    if !registry_state.without_digest {
         headers.insert("docker-content-digest", digest.parse().unwrap());
     }
     response
 }
 
-fn find(shelf: &FakeRegistryState, rest: &str) -> Option<(String, String, Bytes)> {
+fn find(registry_state: &FakeRegistryState, rest: &str) -> Option<(String, String, Bytes)> {
     let (repository, reference) = rest
         .split_once("/manifests/")
         .or_else(|| rest.split_once("/blobs/"))?;
-    let digest = match shelf.tags.get(&format!("{repository}:{reference}")) {
+    let digest = match registry_state.tags.get(&format!("{repository}:{reference}")) {
         Some(digest) => digest.to_string(),
         None => reference.to_owned(),
     };
-    let (media_type, bytes) = shelf.content.get(&format!("{repository}@{digest}"))?;
+    let (media_type, bytes) = registry_state.content.get(&format!("{repository}@{digest}"))?;
     Some((digest, media_type.clone(), bytes.clone()))
 }
 

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn while_upstream_is_down_what_it_last_said_is_served_as_stale() {
+async fn stale_answers_are_served_while_upstream_is_down() {
     let fake = Fake::start().await;
     let image = fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
@@ -20,7 +20,7 @@ async fn while_upstream_is_down_what_it_last_said_is_served_as_stale() {
 }
 
 #[tokio::test]
-async fn what_is_known_does_not_wait_again_for_a_registry_that_is_away() {
+async fn cached_answers_do_not_wait_for_an_unreachable_registry() {
     let fake = Fake::start().await;
     fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
@@ -113,7 +113,7 @@ async fn a_repository_is_private_where_another_is_still_public() {
 }
 
 #[tokio::test]
-async fn a_token_from_before_does_not_vouch_for_a_registry_that_gives_none() {
+async fn cached_token_does_not_hide_a_token_service_outage() {
     let fake = Fake::start().await;
     for repository in ["a", "b"] {
         fake.image(repository, 1000);

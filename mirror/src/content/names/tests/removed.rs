@@ -111,11 +111,11 @@ async fn passing_it_on_does_not_extend_its_lifetime() {
         let asked = (&source("a"), &target);
         let away = node
             .resolver
-            .youngest(holders, asked, StalenessLimit::Stretched);
+            .newest(holders, asked, StalenessLimit::Stretched);
         assert!(away.await.is_none());
         let removed = node
             .resolver
-            .youngest(holders, asked, StalenessLimit::Removed);
+            .newest(holders, asked, StalenessLimit::Removed);
         assert!(removed.await.is_some());
         let answer = node.resolver.look_up(&source("a"), target).await;
         assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");

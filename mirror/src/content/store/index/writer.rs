@@ -120,10 +120,10 @@ impl IndexShared {
     }
 
     pub(super) fn get(&self, table: IndexTable, key: &[u8]) -> Option<Vec<u8>> {
-        let place = (table, key.to_vec());
+        let table_key = (table, key.to_vec());
         let queue = self.queue();
         for unwritten in [&queue.waiting, &queue.writing] {
-            if let Some(value) = unwritten.get(&place) {
+            if let Some(value) = unwritten.get(&table_key) {
                 return value.clone();
             }
         }
@@ -244,8 +244,8 @@ impl IndexWriter {
                     tracing::error!(path = %self.0.path.display(), why, "cannot write the index; retrying");
                 }
                 queue.failure = Some(why.into());
-                for (place, value) in batch {
-                    queue.waiting.entry(place).or_insert(value);
+                for (table_key, value) in batch {
+                    queue.waiting.entry(table_key).or_insert(value);
                 }
                 queue.since = Some(Instant::now());
             }

@@ -5,7 +5,7 @@ use super::DiskSpace;
 /// The highest default capacity, chosen so as not to surprise operators who configured none.
 const DEFAULT_CAPACITY: u64 = 100 << 30;
 /// The minimum of the reserve, which is otherwise a twentieth of the disk.
-const LEAST_RESERVE: u64 = 2 << 30;
+const MIN_RESERVE: u64 = 2 << 30;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::content::store) struct StoreLimits {
@@ -25,7 +25,7 @@ impl StoreLimits {
         let available = space.free.saturating_add(used);
         Self {
             capacity: configured.unwrap_or((available / 2).max(used).min(DEFAULT_CAPACITY)),
-            reserve: (space.total / 20).max(LEAST_RESERVE).min(available / 4),
+            reserve: (space.total / 20).max(MIN_RESERVE).min(available / 4),
         }
     }
 }

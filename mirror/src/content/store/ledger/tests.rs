@@ -144,7 +144,7 @@ fn apply(ledger: &mut Ledger, step: &Step) {
                 ledger.begin(digest(number), size, 0);
             }
         }
-        Step::Rest(number) => ledger.rest(&digest(number), 0),
+        Step::Rest(number) => ledger.mark_idle(&digest(number), 0),
         Step::End(number, held) => {
             let size = ledger.partial(&digest(number)).map(|partial| partial.size);
             if let Some(size) = size {
@@ -160,7 +160,7 @@ fn apply(ledger: &mut Ledger, step: &Step) {
             if ledger.size_of(&digest(number)).is_none()
                 && ledger.unverified(&digest(number)).is_none()
             {
-                ledger.suspect(digest(number), size);
+                ledger.add_unverified(digest(number), size);
             }
         }
         Step::Settle(number, good) => {

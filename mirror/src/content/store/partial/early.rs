@@ -27,34 +27,34 @@ impl PartialShared {
         if !self.claim(index)? {
             return Ok(bytes.end - bytes.start);
         }
-        let shown = self.state().early.get(&index).copied().unwrap_or(0);
+        let exposed = self.state().early.get(&index).copied().unwrap_or(0);
         // An earlier read may have got further before it failed.
-        let is_next = from <= shown && shown < end;
-        let new = usize::try_from(shown.saturating_sub(from)).unwrap_or(usize::MAX);
+        let is_next = from <= exposed && exposed < end;
+        let new = usize::try_from(exposed.saturating_sub(from)).unwrap_or(usize::MAX);
         let written = match part.get(new..).filter(|_| is_next) {
-            Some(new) => self.file.write_all_at(new, bytes.start + shown),
+            Some(new) => self.file.write_all_at(new, bytes.start + exposed),
             None => Ok(()),
         };
-        let shown = if is_next { end } else { shown };
+        let exposed = if is_next { end } else { exposed };
         let mut state = self.state();
         state.writing.remove(&index);
         if written.is_ok() {
-            state.early.insert(index, shown);
+            state.early.insert(index, exposed);
         }
         drop(state);
         self.settled.notify_all();
         written.map_err(|error| self.failed("write to", error))?;
-        Ok(shown)
+        Ok(exposed)
     }
 
     /// Whether a piece starts with the bytes that readers may have received. The caller has claimed
     /// it.
-    pub(super) fn agrees(&self, index: u32, piece: &[u8]) -> bool {
-        let shown = self.state().early.get(&index).copied();
-        let Some(shown) = shown.and_then(|shown| usize::try_from(shown).ok()) else {
+    pub(super) fn matches_exposed_bytes(&self, index: u32, piece: &[u8]) -> bool {
+        let exposed = self.state().early.get(&index).copied();
+        let Some(exposed) = exposed.and_then(|exposed| usize::try_from(exposed).ok()) else {
             return true;
         };
-        let mut before = vec![0; shown];
+        let mut before = vec![0; exposed];
         let start = self.geometry.bytes_of(index).start;
         let read = self.file.read_exact_at(&mut before, start);
         read.is_ok() && piece.starts_with(&before)
@@ -66,8 +66,8 @@ impl PartialState {
     pub(super) fn is_early(&self, geometry: &Geometry, range: &Range<u64>) -> bool {
         let index = geometry.piece_at(range.start);
         let start = geometry.bytes_of(index).start;
-        let shown = self.early.get(&index);
-        shown.is_some_and(|shown| range.end <= start + shown)
+        let exposed = self.early.get(&index);
+        exposed.is_some_and(|exposed| range.end <= start + exposed)
     }
 }
 

@@ -40,7 +40,7 @@ impl PartialShared {
     }
 
     /// Whether the digest is complete and matches, so that verification need not wait.
-    pub(super) fn is_right(&self) -> bool {
+    pub(super) fn digest_matches(&self) -> bool {
         let Some(hashing) = self.hashing.try_lock() else {
             return false;
         };

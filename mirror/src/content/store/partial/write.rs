@@ -51,7 +51,7 @@ impl PartialShared {
         if !self.claim(index)? {
             return Ok(());
         }
-        if !self.agrees(index, &piece) {
+        if !self.matches_exposed_bytes(index, &piece) {
             self.state().writing.remove(&index);
             self.settled.notify_all();
             // A later download must not continue with these bytes.
@@ -75,8 +75,8 @@ impl PartialShared {
             // Under the lock, so that hashing finds the piece in memory as soon as it is held.
             let mut hot = self.hot.lock();
             let early = state.held.end_of_run(hot.due()) <= index;
-            let place = (index, self.geometry.piece_length());
-            hot.keep(place, piece, early.then_some(&self.store.hot));
+            let position = (index, self.geometry.piece_length());
+            hot.keep(position, piece, early.then_some(&self.store.hot));
         }
         drop(state);
         self.settled.notify_all();
@@ -129,10 +129,10 @@ impl PartialContent {
                 // readers.
                 shared.hot.lock().give_up();
             }
-            let some = written.as_ref().map_or(0, |written| written.held.len());
+            let written_count = written.as_ref().map_or(0, |written| written.held.len());
             // The caller may have been dropped.
             let _ = sender.send(written);
-            if some > 0 {
+            if written_count > 0 {
                 shared.hash_available();
             }
         });

@@ -230,7 +230,7 @@ fn foreign_directory_is_not_changed() {
 }
 
 #[test]
-fn a_start_that_ended_before_the_format_was_written_is_no_obstacle() {
+fn store_opens_after_an_interrupted_first_start() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("lock"), b"").unwrap();
     std::fs::write(directory.path().join("format.new"), b"darn").unwrap();
@@ -240,7 +240,7 @@ fn a_start_that_ended_before_the_format_was_written_is_no_obstacle() {
 }
 
 #[test]
-fn a_store_has_one_process() {
+fn only_one_process_can_open_a_store() {
     let fixture = fixture(1 << 30);
     let second = open(&fixture.path);
     assert!(matches!(second, Err(StoreError::InUse(_))), "{second:?}");

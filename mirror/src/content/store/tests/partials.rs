@@ -147,15 +147,15 @@ async fn pieces_from_untrusted_signers_are_not_resumed() {
     let store = &fixture.store;
     let sample = Sample::new(LARGE, 1);
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
-    partial.unvouch().await.unwrap();
+    partial.mark_untrusted().await.unwrap();
     sample.write(&partial, [0, 1]).await;
     let next = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert!(next.is_unvouched());
+    assert!(next.has_untrusted_hashes());
     let copy = fixture.path.with_extension("copy");
     copy_directory(&fixture.path, &copy);
     let store = open(&copy).unwrap();
     let after = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert!(!after.is_unvouched() && after.restored().0.is_empty());
+    assert!(!after.has_untrusted_hashes() && after.restored().0.is_empty());
     sample.write(&next, 2..MANY).await;
     assert_eq!(read(&next.commit().await.unwrap()).await, sample.content);
 }

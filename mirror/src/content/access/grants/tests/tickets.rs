@@ -116,7 +116,7 @@ impl Seed {
         }
         let own = !changed && !given.foreign && (node, content) == (given.node, given.content);
         let expected = match own {
-            false => Err(TicketError::NotOurs),
+            false => Err(TicketError::Invalid),
             true if now >= given.ends => Err(TicketError::Over),
             true => Ok(given.source.clone()),
         };

@@ -22,7 +22,7 @@ const DROPPED_FOR: Duration = Duration::from_secs(5);
 /// stays busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 /// The longest backoff, whatever delay the parent names.
-const LONGEST_BUSY: Duration = Duration::from_millis(500);
+const MAX_BUSY_BACKOFF: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct ParentLink {
@@ -146,7 +146,7 @@ impl ParentLink {
             again => again.unwrap_or_default().max(backoff),
         };
         self.busy += 1;
-        self.busy_until = now + pause.min(LONGEST_BUSY);
+        self.busy_until = now + pause.min(MAX_BUSY_BACKOFF);
     }
 
     /// It is asked last from now on, and the scheduler adds another parent.

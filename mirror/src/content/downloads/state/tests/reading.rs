@@ -26,7 +26,7 @@ fn a_reader_waits_for_its_children_but_not_for_ever() {
 
 /// As readers of archives and tables do: the end first, and then something in the middle.
 #[test]
-fn what_a_client_waits_for_is_read_before_what_lies_before_it() {
+fn pieces_at_a_client_position_are_read_first() {
     let cursor = |piece| DownloadEvent::Cursor {
         reader: 7,
         piece: Some(piece),
@@ -122,7 +122,7 @@ fn a_second_read_that_is_refused_does_not_end_the_first() {
 
 /// A node that takes over from a dead lease holder has no pieces yet.
 #[test]
-fn a_new_parent_gets_its_time_to_move() {
+fn new_parent_delays_the_fallback() {
     let mut task = task(200);
     task.apply(at(0), parents(&[("dead", Role::Seed)]));
     let (reader, piece) = (1, Some(0));
@@ -136,7 +136,7 @@ fn a_new_parent_gets_its_time_to_move() {
 }
 
 #[test]
-fn ever_new_parents_do_not_keep_a_client_waiting() {
+fn repeated_new_parents_delay_the_fallback_only_once() {
     let mut task = task(200);
     let (reader, piece) = (1, Some(0));
     task.apply(at(0), DownloadEvent::Cursor { reader, piece });
@@ -169,7 +169,7 @@ fn a_read_queued_at_the_registry_is_not_stalled() {
 }
 
 #[test]
-fn clients_do_not_wait_for_ever_for_another_nodes_turn() {
+fn waiting_for_another_nodes_queued_read_times_out() {
     let mut task = task(200);
     task.apply(at(0), parents(&[("seed", Role::Seed)]));
     let (reader, piece) = (1, Some(0));

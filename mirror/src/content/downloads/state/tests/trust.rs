@@ -25,13 +25,13 @@ fn misled() -> DownloadState {
     let both = [("liar", Role::Mirror), ("seed", Role::Seed)];
     task.apply(at(0), parents(&both));
     task.apply(at(5), offer_with_hash("liar", 0..1000, 9, false));
-    let mut unvouched = false;
+    let mut untrusted_hashes = false;
     for ms in (100..=1700).step_by(100) {
-        unvouched |= task
+        untrusted_hashes |= task
             .apply(at(ms), DownloadEvent::Tick)
             .contains(&DownloadAction::Unvouch);
     }
-    assert!(unvouched);
+    assert!(untrusted_hashes);
     task
 }
 

@@ -16,11 +16,11 @@ use std::time::Duration;
 use super::super::NodeUpstreamTotals;
 
 /// The most parallel reads: enough that a per-connection limit hardly matters.
-pub(super) const MOST: usize = 4;
+pub(super) const MAX_PARALLEL_READS: usize = 4;
 /// Time for a connection to get up to speed before it is measured.
 const WARM_UP: Duration = Duration::from_millis(250);
 /// The length of a measurement.
-const MEASURED: Duration = Duration::from_millis(250);
+const MEASUREMENT_TIME: Duration = Duration::from_millis(250);
 /// The backoff before one more read is tried again; it doubles.
 const MIN_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -80,9 +80,9 @@ impl ReadParallelism {
             ReadParallelismPhase::Measuring { from, bytes } if now < *from => *bytes = node.bytes,
             ReadParallelismPhase::Measuring { from, bytes } => {
                 let took = now.saturating_sub(*from);
-                if took >= MEASURED {
-                    let came = node.bytes.saturating_sub(*bytes);
-                    let (rate, reads) = (came as f64 / took.as_secs_f64(), node.reads);
+                if took >= MEASUREMENT_TIME {
+                    let arrived = node.bytes.saturating_sub(*bytes);
+                    let (rate, reads) = (arrived as f64 / took.as_secs_f64(), node.reads);
                     self.measured(now, node, ReadThroughputSample { rate, reads });
                 }
             }
@@ -94,11 +94,11 @@ impl ReadParallelism {
         self.phase = ReadParallelismPhase::Measuring { from, bytes };
     }
 
-    fn measured(&mut self, now: Duration, node: NodeUpstreamTotals, is: ReadThroughputSample) {
+    fn measured(&mut self, now: Duration, node: NodeUpstreamTotals, sample: ReadThroughputSample) {
         if let Some(before) = self.before.take() {
             // Inconclusive if another download dropped a read meanwhile, so that the total did not rise.
-            let inconclusive = is.reads <= before.reads;
-            if inconclusive || !is_faster(before, is) {
+            let inconclusive = sample.reads <= before.reads;
+            if inconclusive || !is_faster(before, sample) {
                 self.allowed -= 1;
                 return match inconclusive {
                     true => self.measure(now, node),
@@ -106,10 +106,10 @@ impl ReadParallelism {
                 };
             }
         }
-        if self.allowed == MOST {
+        if self.allowed == MAX_PARALLEL_READS {
             return self.pause(now);
         }
-        self.before = Some(is);
+        self.before = Some(sample);
         self.allowed += 1;
         self.measure(now, node);
     }
@@ -122,10 +122,10 @@ impl ReadParallelism {
 }
 
 /// Whether the added reads gained at least half of what linear scaling would. Other downloads may have added reads too.
-fn is_faster(before: ReadThroughputSample, is: ReadThroughputSample) -> bool {
-    let added = is.reads.saturating_sub(before.reads);
+fn is_faster(before: ReadThroughputSample, sample: ReadThroughputSample) -> bool {
+    let added = sample.reads.saturating_sub(before.reads);
     let share = f64::from(added) / f64::from(before.reads.max(1));
-    is.rate >= before.rate * (1.0 + 0.5 * share)
+    sample.rate >= before.rate * (1.0 + 0.5 * share)
 }
 
 #[cfg(test)]
@@ -182,7 +182,7 @@ mod tests {
     fn a_per_connection_limit_gets_the_most_reads() {
         let mut streams = ReadParallelism::new();
         let (allowed, _) = run(&mut streams, 0, 2500, |open| 10_000_000 * open as u64);
-        assert_eq!(allowed, MOST);
+        assert_eq!(allowed, MAX_PARALLEL_READS);
     }
 
     #[test]
@@ -205,7 +205,7 @@ mod tests {
             ReadParallelism::new(),
         ];
         let limited = |open: usize| 5_000_000 * open as u64;
-        assert_eq!(run_all(&mut all, 0, 2500, limited).0, 3 * MOST);
+        assert_eq!(run_all(&mut all, 0, 2500, limited).0, 3 * MAX_PARALLEL_READS);
     }
 
     #[test]
@@ -220,7 +220,7 @@ mod tests {
         let mut streams = ReadParallelism::new();
         assert_eq!(run(&mut streams, 0, 3000, |_| 50_000_000).0, 1);
         let limited = |open: usize| 5_000_000 * open as u64;
-        assert_eq!(run(&mut streams, 3000, 12_000, limited).0, MOST);
+        assert_eq!(run(&mut streams, 3000, 12_000, limited).0, MAX_PARALLEL_READS);
     }
 
     #[test]
@@ -240,16 +240,16 @@ mod tests {
     proptest! {
         #[test]
         fn the_number_of_reads_stays_within_bounds(
-            came in prop::collection::vec((0u64..400, 0u64..1 << 24, any::<bool>()), 1..200)
+            arrived in prop::collection::vec((0u64..400, 0u64..1 << 24, any::<bool>()), 1..200)
         ) {
             let mut streams = ReadParallelism::new();
             let (mut now, mut node) = (Duration::ZERO, NodeUpstreamTotals::default());
-            for (pause, bytes, all) in came {
+            for (pause, bytes, all) in arrived {
                 now += Duration::from_millis(pause);
                 node.bytes += bytes;
                 node.reads = u32::from(all) * 3;
                 streams.received(now, node, all);
-                prop_assert!((1..=MOST).contains(&streams.allowed()));
+                prop_assert!((1..=MAX_PARALLEL_READS).contains(&streams.allowed()));
             }
         }
     }
