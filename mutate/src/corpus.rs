@@ -26,13 +26,13 @@ pub(crate) fn inputs(name: &str) -> Vec<Vec<u8>> {
     clippy::disallowed_methods,
     reason = "how a test is fuzzed is no setting of a process"
 )]
-pub(crate) fn guided<P: FnMut(&[u8])>(name: &str, good: &[&[u8]], mut parse: P) -> P {
+pub(crate) fn run_under_libfuzzer<P: FnMut(&[u8])>(name: &str, good: &[&[u8]], mut parse: P) -> P {
     if std::env::var("DARNER_FUZZ_CORPUS").as_deref() != Ok(name) {
         return parse;
     }
-    let asked = std::env::var("DARNER_FUZZ").unwrap_or_default();
+    let setting = std::env::var("DARNER_FUZZ").unwrap_or_default();
     let mut arguments = vec!["fuzz".to_owned()];
-    arguments.extend(asked.lines().map(str::to_owned));
+    arguments.extend(setting.lines().map(str::to_owned));
     let found = arguments
         .iter()
         .skip(1)

@@ -19,11 +19,11 @@ pub const GUIDED: bool = cfg!(fuzzing);
 /// Inputs of a usual run.
 const INPUTS: u64 = 20_000;
 /// The most mutations stacked on one valid input.
-const DEPTH: u64 = 6;
+const MAX_STACKED_MUTATIONS: u64 = 6;
 /// No input grows longer.
 const MAX_INPUT: usize = 4096;
 /// Byte sequences that parsers tend to misread or miscount.
-const PIECES: [&[u8]; 24] = [
+const FRAGMENTS: [&[u8]; 24] = [
     b"\0",
     b"\xff",
     b"\xc3\x28",
@@ -57,24 +57,24 @@ const PIECES: [&[u8]; 24] = [
 /// When `parse` does.
 pub fn each(name: &str, good: &[&[u8]], parse: impl FnMut(&[u8])) {
     #[cfg(fuzzing)]
-    let parse = corpus::guided(name, good, parse);
-    change_each(good, &corpus::inputs(name), parse);
+    let parse = corpus::run_under_libfuzzer(name, good, parse);
+    mutate_each(good, &corpus::inputs(name), parse);
 }
 
-fn change_each(good: &[&[u8]], saved: &[Vec<u8>], mut parse: impl FnMut(&[u8])) {
+fn mutate_each(good: &[&[u8]], saved: &[Vec<u8>], mut parse: impl FnMut(&[u8])) {
     assert!(!good.is_empty(), "there is nothing to change");
     for input in good.iter().copied().chain(saved.iter().map(Vec::as_slice)) {
-        watched(input, &mut parse);
+        parse_and_report(input, &mut parse);
     }
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
     let (until, mut input) = (MutationLimit::of_run(), good[0].to_vec());
     let mut count = 0;
     while !until.is_reached(count) {
-        if random.below(DEPTH) == 0 || input.len() > MAX_INPUT {
+        if random.below(MAX_STACKED_MUTATIONS) == 0 || input.len() > MAX_INPUT {
             input = random.of(good).to_vec();
         }
-        change(&mut input, good, &mut random);
-        watched(&input, &mut parse);
+        mutate(&mut input, good, &mut random);
+        parse_and_report(&input, &mut parse);
         count += 1;
     }
 }
@@ -96,8 +96,8 @@ impl MutationLimit {
         reason = "the length of a test's run is no setting of a process"
     )]
     fn of_run() -> Self {
-        let asked = std::env::var("DARNER_FUZZ_SECONDS").ok();
-        match asked.and_then(|text| text.parse().ok()) {
+        let setting = std::env::var("DARNER_FUZZ_SECONDS").ok();
+        match setting.and_then(|text| text.parse().ok()) {
             Some(seconds) => Self::Time(Instant::now() + Duration::from_secs(seconds)),
             None => Self::Count(INPUTS),
         }
@@ -105,14 +105,14 @@ impl MutationLimit {
 
     fn is_reached(&self, count: u64) -> bool {
         match self {
-            Self::Count(most) => count >= *most,
+            Self::Count(max) => count >= *max,
             Self::Time(end) => count.is_multiple_of(64) && Instant::now() >= *end,
         }
     }
 }
 
 /// Says what the input was when `parse` panics.
-fn watched(input: &[u8], parse: &mut impl FnMut(&[u8])) {
+fn parse_and_report(input: &[u8], parse: &mut impl FnMut(&[u8])) {
     struct PrintInputOnPanic<'a>(&'a [u8]);
     impl Drop for PrintInputOnPanic<'_> {
         fn drop(&mut self) {
@@ -121,11 +121,11 @@ fn watched(input: &[u8], parse: &mut impl FnMut(&[u8])) {
             }
         }
     }
-    let _witness = PrintInputOnPanic(input);
+    let _guard = PrintInputOnPanic(input);
     parse(input);
 }
 
-fn change(input: &mut Vec<u8>, good: &[&[u8]], random: &mut Random) {
+fn mutate(input: &mut Vec<u8>, good: &[&[u8]], random: &mut Random) {
     let at = random.below(input.len() as u64 + 1) as usize;
     let end = at + random.below((input.len() - at) as u64 + 1).min(16) as usize;
     match random.below(8) {
@@ -143,7 +143,7 @@ fn change(input: &mut Vec<u8>, good: &[&[u8]], random: &mut Random) {
             input.splice(at.., other[from..].iter().copied());
         }
         _ => {
-            let piece: &&[u8] = random.of(&PIECES);
+            let piece: &&[u8] = random.of(&FRAGMENTS);
             input.splice(at..at, piece.iter().copied());
         }
     }
@@ -170,14 +170,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_parser_that_trusts_a_length_is_found_out() {
+    fn mutations_crash_a_parser_that_trusts_a_length() {
         // The first byte says how long the rest is.
         let careless = |bytes: &[u8]| {
             if let [length, rest @ ..] = bytes {
                 let _ = &rest[..usize::from(*length)];
             }
         };
-        let found = std::panic::catch_unwind(|| change_each(&[b"\x03abc"], &[], careless));
+        let found = std::panic::catch_unwind(|| mutate_each(&[b"\x03abc"], &[], careless));
         assert!(found.is_err());
     }
 
@@ -185,7 +185,7 @@ mod tests {
     fn inputs_are_many_and_not_the_same() {
         let mut seen = std::collections::HashSet::new();
         let mut count = 0;
-        change_each(&[b"one=1", b"two: 2"], &[], |bytes| {
+        mutate_each(&[b"one=1", b"two: 2"], &[], |bytes| {
             count += 1;
             seen.insert(bytes.to_vec());
             assert!(bytes.len() < 2 * MAX_INPUT);

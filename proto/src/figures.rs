@@ -21,7 +21,7 @@ const MAX_VERSION: usize = 64;
 const MAX_MESSAGE: usize = 256;
 /// Error messages are sent while the figures stay within this many bytes. Managers refuse keep-alives above 8 KiB, and
 /// reports and shortcomings can take 6,000 bytes.
-const ROOM: usize = 2000;
+const MAX_ENCODED_BYTES: usize = 2000;
 /// The end of the year 9999 as Unix time in seconds; later times cannot be printed.
 const MAX_TIME: u64 = 253_402_300_799;
 
@@ -132,7 +132,7 @@ impl From<&Figures> for wire::Figures {
                 window_seconds: upstream.window_seconds,
                 failed_requests: upstream.failed_requests,
                 last_error: upstream.last_error.as_ref().map(|error| wire::FailedRead {
-                    message: shortened(&error.message, MAX_MESSAGE),
+                    message: truncated(&error.message, MAX_MESSAGE),
                     at_ms: error.at_ms,
                 }),
             });
@@ -149,7 +149,7 @@ impl From<&Figures> for wire::Figures {
             shared_bytes: figures.shared_bytes,
             capacity_bytes: figures.capacity_bytes,
             upstreams: upstreams.collect(),
-            version: shortened(&figures.version, MAX_VERSION),
+            version: truncated(&figures.version, MAX_VERSION),
             run: figures.run,
         };
         drop_oldest_errors(&mut encoded);
@@ -157,9 +157,9 @@ impl From<&Figures> for wire::Figures {
     }
 }
 
-/// Drops error messages until the figures fit their [`ROOM`]. The manager keeps those that it has received.
+/// Drops error messages until the figures fit their [`MAX_ENCODED_BYTES`]. The manager keeps those that it has received.
 fn drop_oldest_errors(figures: &mut wire::Figures) {
-    while figures.encoded_len() > ROOM {
+    while figures.encoded_len() > MAX_ENCODED_BYTES {
         let errors = figures.upstreams.iter_mut().map(|one| &mut one.last_error);
         let oldest = errors.max_by_key(|error| error.as_ref().map(|error| Reverse(error.at_ms)));
         if oldest.and_then(Option::take).is_none() {
@@ -187,7 +187,7 @@ impl TryFrom<wire::Figures> for Figures {
                 failed_requests: upstream.failed_requests,
                 last_error: upstream.last_error.map(|error| FailedRead {
                     // The command line prints it to a terminal.
-                    message: shortened(&error.message, MAX_MESSAGE).replace(char::is_control, " "),
+                    message: truncated(&error.message, MAX_MESSAGE).replace(char::is_control, " "),
                     at_ms: error.at_ms.min(MAX_TIME * 1000),
                 }),
             })
@@ -207,13 +207,13 @@ impl TryFrom<wire::Figures> for Figures {
             shared_bytes: figures.shared_bytes,
             capacity_bytes: figures.capacity_bytes,
             upstreams: upstreams.collect::<Result<_, Invalid>>()?,
-            version: shortened(&figures.version, MAX_VERSION),
+            version: truncated(&figures.version, MAX_VERSION),
             run: figures.run,
         })
     }
 }
 
-fn shortened(text: &str, bytes: usize) -> String {
+fn truncated(text: &str, bytes: usize) -> String {
     text[..text.floor_char_boundary(bytes)].to_owned()
 }
 
@@ -274,7 +274,7 @@ mod tests {
             upstreams: upstreams.collect(),
             ..Figures::default()
         });
-        assert!(encoded.encoded_len() <= ROOM);
+        assert!(encoded.encoded_len() <= MAX_ENCODED_BYTES);
         assert_eq!(encoded.upstreams.len(), MAX_UPSTREAMS);
         let errors = encoded.upstreams.into_iter().flat_map(|one| one.last_error);
         let times: Vec<_> = errors.map(|error| error.at_ms).collect();

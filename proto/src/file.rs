@@ -248,7 +248,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_taken(text in ".{0,60}") {
+        fn parsing_a_validator_never_panics(text in ".{0,60}") {
             let _ = text.parse::<Validator>();
         }
     }

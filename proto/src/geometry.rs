@@ -31,7 +31,7 @@ impl Geometry {
     /// Empty content has no pieces.
     pub const fn of(size: u64) -> Self {
         let mut piece_length = MIN_PIECE_LENGTH;
-        while size.div_ceil(piece_length) > most_pieces(piece_length) {
+        while size.div_ceil(piece_length) > max_pieces(piece_length) {
             piece_length *= 2;
         }
         Self { size, piece_length }
@@ -78,7 +78,7 @@ impl Geometry {
 }
 
 /// How many pieces of this length content may have before longer ones are used.
-const fn most_pieces(piece_length: u64) -> u64 {
+const fn max_pieces(piece_length: u64) -> u64 {
     match piece_length < LARGE_PIECE_LENGTH {
         true => ENOUGH_PIECES,
         false => MAX_PIECES,

@@ -83,7 +83,7 @@ impl TryFrom<wire::GossipMember> for Member {
         let id = wire.id.parse()?;
         let place = match wire.address.is_empty() {
             true => None,
-            false => Some(place(wire.address, wire.scheduler_port, role, wire.labels)?),
+            false => Some(parse_details(wire.address, wire.scheduler_port, role, wire.labels)?),
         };
         Ok(Self {
             id,
@@ -93,7 +93,7 @@ impl TryFrom<wire::GossipMember> for Member {
     }
 }
 
-fn place(
+fn parse_details(
     address: String,
     scheduler_port: u32,
     role: wire::Role,

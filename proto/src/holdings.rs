@@ -197,12 +197,12 @@ impl TryFrom<wire::HoldingsReport> for HoldingsReport {
     }
 }
 
-/// Parses at most `most` items; one invalid item makes the whole list invalid.
+/// Parses at most `limit` items; one invalid item makes the whole list invalid.
 fn all<W, T: TryFrom<W, Error = Invalid>>(
     received: Vec<W>,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<T>, Invalid> {
-    received.into_iter().take(most).map(T::try_from).collect()
+    received.into_iter().take(limit).map(T::try_from).collect()
 }
 
 fn shared<T>(all: Vec<T>) -> Vec<Arc<T>> {
@@ -267,7 +267,7 @@ impl TryFrom<wire::HeldImage> for HeldImage {
             .key
             .ok_or_else(|| Invalid::new("image", "has no key"))?;
         if held.blobs.len() > MAX_BLOBS.div_ceil(8) {
-            return Err(Invalid::new("image", "has more blobs than any may have"));
+            return Err(Invalid::new("image", "has too many blobs"));
         }
         Ok(Self {
             key: key.try_into()?,
@@ -365,8 +365,8 @@ impl TryFrom<wire::ImageBlob> for HeldImageBlob {
     }
 }
 
-fn digests(received: &[bytes::Bytes], most: usize) -> Result<Vec<Digest>, Invalid> {
-    let received = received.iter().take(most);
+fn digests(received: &[bytes::Bytes], limit: usize) -> Result<Vec<Digest>, Invalid> {
+    let received = received.iter().take(limit);
     received.map(|digest| Digest::from_wire(digest)).collect()
 }
 

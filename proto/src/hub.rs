@@ -95,10 +95,10 @@ impl Revision {
         format!("{prefix}{repository}/resolve/{at}/{}", parts.join("/"))
     }
 
-    /// A path of the hub's API: `what` is `revision` for its description, `tree` for its files.
-    pub fn api(&self, what: &str) -> String {
+    /// A path of the hub's API: `endpoint` is `revision` for its description, `tree` for its files.
+    pub fn api(&self, endpoint: &str) -> String {
         let (kind, repository) = (self.kind.plural(), &self.repository);
-        format!("api/{kind}/{repository}/{what}/{}", encoded(&self.revision))
+        format!("api/{kind}/{repository}/{endpoint}/{}", encoded(&self.revision))
     }
 
     #[must_use]
@@ -113,10 +113,10 @@ impl Revision {
     pub fn name(&self) -> Option<RepositoryName> {
         let mut name = self.kind.plural().to_owned();
         for part in self.repository.split('/') {
-            name = format!("{name}/{}", written(part)?);
+            name = format!("{name}/{}", escape_capitals(part)?);
         }
         let revision = (!self.revision.contains(SLASH)).then_some(&self.revision)?;
-        let revision = written(&revision.replace('/', SLASH))?;
+        let revision = escape_capitals(&revision.replace('/', SLASH))?;
         format!("{name}/{revision}").parse().ok()
     }
 
@@ -124,14 +124,14 @@ impl Revision {
     pub fn of_name(name: &str) -> Option<Self> {
         let (kind, rest) = name.split_once('/')?;
         let (repository, revision) = rest.rsplit_once('/')?;
-        let parts: Option<Vec<_>> = repository.split('/').map(read).collect();
+        let parts: Option<Vec<_>> = repository.split('/').map(unescape_capitals).collect();
         let found = Self {
             kind: HubKind::of_plural(kind)?,
             repository: parts.filter(|parts| parts.len() <= 2)?.join("/"),
-            revision: read(revision)?.replace(SLASH, "/"),
+            revision: unescape_capitals(revision)?.replace(SLASH, "/"),
         };
-        let is_it = found.name().is_some_and(|again| again.as_str() == name);
-        is_it.then_some(found)
+        let round_trips = found.name().is_some_and(|again| again.as_str() == name);
+        round_trips.then_some(found)
     }
 }
 
@@ -171,27 +171,27 @@ fn encoded(text: &str) -> String {
     utf8_percent_encode(text, &ENCODED).to_string()
 }
 
-fn written(part: &str) -> Option<String> {
+fn escape_capitals(part: &str) -> Option<String> {
     if part.len() > MAX_NAME || part.contains(CAPITALS) {
         return None;
     }
     let capitals = part.bytes().enumerate();
     let capitals = capitals.filter(|(_, byte)| byte.is_ascii_uppercase());
-    let bits = capitals.fold(0u128, |bits, (place, _)| bits | 1 << place);
-    let small = part.to_ascii_lowercase();
+    let bits = capitals.fold(0u128, |bits, (index, _)| bits | 1 << index);
+    let lowercase = part.to_ascii_lowercase();
     Some(match bits {
-        0 => small,
-        bits => format!("{small}{CAPITALS}{bits:x}"),
+        0 => lowercase,
+        bits => format!("{lowercase}{CAPITALS}{bits:x}"),
     })
 }
 
-fn read(part: &str) -> Option<String> {
-    let Some((small, bits)) = part.split_once(CAPITALS) else {
+fn unescape_capitals(part: &str) -> Option<String> {
+    let Some((lowercase, bits)) = part.split_once(CAPITALS) else {
         return Some(part.to_owned());
     };
     let bits = u128::from_str_radix(bits, 16).ok()?;
-    let letters = small.chars().enumerate().map(|(place, letter)| {
-        let is_capital = place < MAX_NAME && bits >> place & 1 == 1;
+    let letters = lowercase.chars().enumerate().map(|(index, letter)| {
+        let is_capital = index < MAX_NAME && bits >> index & 1 == 1;
         match is_capital {
             true => letter.to_ascii_uppercase(),
             false => letter,
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_have_no_character_that_means_something_else_there() {
+    fn paths_are_percent_encoded() {
         let found: Revision = "hf://datasets/team/data@refs/pr/1".parse().unwrap();
         let path = "datasets/team/data/resolve/refs%2Fpr%2F1/a%20b/c%3Fd.json";
         assert_eq!(found.file("a b/c?d.json"), path);

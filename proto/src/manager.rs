@@ -53,11 +53,11 @@ impl TryFrom<wire::Configuration> for Configuration {
     }
 }
 
-fn hosts(hosts: Vec<wire::Host>, role: Role, most: usize) -> Result<Vec<Host>, Invalid> {
-    if hosts.len() > most {
+fn hosts(hosts: Vec<wire::Host>, role: Role, limit: usize) -> Result<Vec<Host>, Invalid> {
+    if hosts.len() > limit {
         return Err(Invalid::new(
             "configuration",
-            format!("has more than {most} hosts of role {role}"),
+            format!("has more than {limit} hosts of role {role}"),
         ));
     }
     let hosts: Vec<Host> = hosts

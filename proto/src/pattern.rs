@@ -7,10 +7,10 @@ use crate::invalid::Invalid;
 use crate::name::RegistryName;
 
 /// A pattern must end in at least this many labels: names below them belong to one organisation.
-const WHOLE_LABELS: usize = 2;
+const MIN_LITERAL_LABELS: usize = 2;
 
 /// Matches every registry.
-const EVERY: &str = "*";
+const MATCH_ALL: &str = "*";
 
 /// One registry, all that match a pattern such as `*.dkr.ecr.us-east-1.amazonaws.com`, or every
 /// registry.
@@ -28,7 +28,7 @@ impl RegistryPattern {
     }
 
     pub fn is_every(&self) -> bool {
-        self.0 == EVERY
+        self.0 == MATCH_ALL
     }
 
     pub fn covers(&self, name: &RegistryName) -> bool {
@@ -58,7 +58,7 @@ impl FromStr for RegistryPattern {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        if text == EVERY {
+        if text == MATCH_ALL {
             return Ok(Self(text.to_owned()));
         }
         let bad = |why: &str| Err(Invalid::new("registry name", why));
@@ -72,7 +72,7 @@ impl FromStr for RegistryPattern {
             return Ok(Self(text.to_ascii_lowercase()));
         }
         let whole = labels().rev().take_while(|label| *label != "*");
-        if whole.count() < WHOLE_LABELS {
+        if whole.count() < MIN_LITERAL_LABELS {
             return bad(
                 "covers hosts of many organisations: after the last * it needs at least two labels, as in \"*.example.com\"; \"*\" alone is for every registry",
             );

@@ -407,10 +407,10 @@ impl TryFrom<wire::PrivateRequest> for PrivateRequest {
     type Error = Invalid;
 
     fn try_from(request: wire::PrivateRequest) -> Result<Self, Invalid> {
-        let asked = request.request;
-        let asked = asked.ok_or_else(|| Invalid::new("request", "is missing"))?;
+        let inner = request.request;
+        let inner = inner.ok_or_else(|| Invalid::new("request", "is missing"))?;
         Ok(Self {
-            request: asked.try_into()?,
+            request: inner.try_into()?,
             authorization: request.authorization,
         })
     }
@@ -418,11 +418,11 @@ impl TryFrom<wire::PrivateRequest> for PrivateRequest {
 
 impl From<&PrivateReply> for wire::PrivateReply {
     fn from(reply: &PrivateReply) -> Self {
-        let (ticket, life) = reply.ticket.clone().unwrap_or_default();
+        let (ticket, lifetime) = reply.ticket.clone().unwrap_or_default();
         Self {
             reply: Some((&reply.reply).into()),
             ticket,
-            ticket_ms: millis(life),
+            ticket_ms: millis(lifetime),
         }
     }
 }

@@ -72,10 +72,10 @@ impl PieceSigner {
 
     /// Signs the hashes of the pieces of `task` from `first` on.
     pub fn sign(&self, task: &TaskId, size: u64, first: u32, hashes: Vec<PieceHash>) -> PieceRun {
-        let statement = statement(task, size, first, &hashes);
+        let signed_message = signed_message(task, size, first, &hashes);
         PieceRun {
             first,
-            signature: self.pair.sign(&statement).as_ref().to_vec(),
+            signature: self.pair.sign(&signed_message).as_ref().to_vec(),
             hashes,
             signer: self.host.clone(),
         }
@@ -86,7 +86,7 @@ impl PieceSigner {
     /// are, since this node may have checked only some of their pieces.
     pub fn join(&self, task: &TaskId, size: u64, runs: Vec<PieceRun>) -> Vec<PieceRun> {
         let own = |run: &PieceRun| run.signer == self.host && run.hashes.len() == 1;
-        let side_by_side =
+        let adjacent =
             |one: &PieceRun, next: &PieceRun| own(one) && own(next) && one.first + 1 == next.first;
         let join = |group: &[PieceRun]| match group {
             [first, _, ..] => {
@@ -95,7 +95,7 @@ impl PieceSigner {
             }
             _ => group.to_vec(),
         };
-        runs.chunk_by(side_by_side).flat_map(join).collect()
+        runs.chunk_by(adjacent).flat_map(join).collect()
     }
 }
 
@@ -105,9 +105,9 @@ impl TrustedSigners {
         let Some(key) = self.0.get(&run.signer) else {
             return false;
         };
-        let statement = statement(task, size, run.first, &run.hashes);
+        let signed_message = signed_message(task, size, run.first, &run.hashes);
         UnparsedPublicKey::new(&ED25519, key.0)
-            .verify(&statement, &run.signature)
+            .verify(&signed_message, &run.signature)
             .is_ok()
     }
 }
@@ -153,15 +153,15 @@ impl From<&PieceRun> for wire::PieceRun {
     }
 }
 
-fn statement(task: &TaskId, size: u64, first: u32, hashes: &[PieceHash]) -> Vec<u8> {
-    let mut statement = CONTEXT.to_vec();
-    statement.extend(task.to_wire());
-    statement.extend(size.to_be_bytes());
-    statement.extend(first.to_be_bytes());
+fn signed_message(task: &TaskId, size: u64, first: u32, hashes: &[PieceHash]) -> Vec<u8> {
+    let mut signed_message = CONTEXT.to_vec();
+    signed_message.extend(task.to_wire());
+    signed_message.extend(size.to_be_bytes());
+    signed_message.extend(first.to_be_bytes());
     for hash in hashes {
-        statement.extend(hash);
+        signed_message.extend(hash);
     }
-    statement
+    signed_message
 }
 
 #[cfg(test)]

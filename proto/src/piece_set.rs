@@ -90,15 +90,15 @@ impl PieceSet {
         self.insert_words(range, |at| other.words.get(at).copied().unwrap_or(0));
     }
 
-    /// Adds the indexes of `range`, except those set in the words that `but` returns.
+    /// Adds the indexes of `range`, except those set in the words that `excluded` returns.
     #[inline]
-    fn insert_words(&mut self, range: Range<u32>, but: impl Fn(usize) -> u64) {
+    fn insert_words(&mut self, range: Range<u32>, excluded: impl Fn(usize) -> u64) {
         let end = range.end.min(self.pieces);
         let mut start = range.start;
         while start < end {
             let at = (start / WORD) as usize;
             let stop = (start / WORD + 1).saturating_mul(WORD).min(end);
-            let ones = (u64::MAX >> (WORD - (stop - start)) << (start % WORD)) & !but(at);
+            let ones = (u64::MAX >> (WORD - (stop - start)) << (start % WORD)) & !excluded(at);
             let word = &mut self.words[at];
             self.len += (ones & !*word).count_ones();
             *word |= ones;
@@ -176,17 +176,17 @@ impl PieceSet {
     pub fn count(&self, indexes: &[u32], counts: &mut [u8]) {
         let (mut at, mut word) = (usize::MAX, 0);
         for (index, count) in indexes.iter().zip(counts) {
-            let place = (index / WORD) as usize;
-            if place != at {
-                (at, word) = (place, self.words.get(place).copied().unwrap_or(0));
+            let word_index = (index / WORD) as usize;
+            if word_index != at {
+                (at, word) = (word_index, self.words.get(word_index).copied().unwrap_or(0));
             }
             *count = count.saturating_add((word >> (index % WORD) & 1) as u8);
         }
     }
 
-    /// At most `most` indexes in ascending order, after skipping the first `rank`.
-    pub fn some_from(&self, rank: usize, most: usize) -> Vec<u32> {
-        let mut some = Vec::with_capacity(most);
+    /// At most `limit` indexes in ascending order, after skipping the first `rank`.
+    pub fn some_from(&self, rank: usize, limit: usize) -> Vec<u32> {
+        let mut some = Vec::with_capacity(limit);
         let mut skipped = 0;
         for (word, at) in self.words.iter().zip(0u32..) {
             let mut left = *word;
@@ -195,7 +195,7 @@ impl PieceSet {
                 skipped += ones;
                 continue;
             }
-            while left != 0 && some.len() < most {
+            while left != 0 && some.len() < limit {
                 if skipped < rank {
                     skipped += 1;
                 } else {
@@ -203,7 +203,7 @@ impl PieceSet {
                 }
                 left &= left - 1;
             }
-            if some.len() == most {
+            if some.len() == limit {
                 break;
             }
         }
@@ -357,9 +357,9 @@ mod tests {
             both.intersect(&b);
             check(&both, left.intersection(&right).copied().collect());
             for rank in 0..=left.len() + 1 {
-                for most in [0, 1, 48, 200] {
-                    let some = left.iter().copied().skip(rank).take(most);
-                    prop_assert_eq!(a.some_from(rank, most), some.collect::<Vec<_>>());
+                for limit in [0, 1, 48, 200] {
+                    let some = left.iter().copied().skip(rank).take(limit);
+                    prop_assert_eq!(a.some_from(rank, limit), some.collect::<Vec<_>>());
                 }
             }
             check(&a.complement(), (0..pieces).filter(|n| !left.contains(n)).collect());
@@ -378,10 +378,10 @@ mod tests {
         }
 
         #[test]
-        fn a_range_is_its_indexes(pieces in 1u32..300, first in 0u32..300, count in 0u32..300, odd in any::<bool>()) {
+        fn a_range_is_its_indexes(pieces in 1u32..300, first in 0u32..300, count in 0u32..300, prefilled in any::<bool>()) {
             let mut by_range = PieceSet::empty(pieces);
             let mut one_by_one = PieceSet::empty(pieces);
-            for index in (0..pieces).step_by(3).filter(|_| odd) {
+            for index in (0..pieces).step_by(3).filter(|_| prefilled) {
                 by_range.insert(index);
                 one_by_one.insert(index);
             }

@@ -22,7 +22,7 @@ pub const MAX_WHY: usize = 256;
 pub const MAX_COMING: usize = 3;
 const MAX_JOB: usize = 32;
 /// The registry of image names that have none.
-const DOCKER: &str = "docker.io";
+const DEFAULT_REGISTRY: &str = "docker.io";
 /// Longer names of an operating system, architecture or variant are refused.
 const MAX_WORD: usize = 32;
 
@@ -139,9 +139,9 @@ impl FromStr for Image {
             .filter(|(first, _)| first.contains(['.', ':']) || *first == "localhost");
         let (registry, repository) = match registry {
             Some((registry, rest)) => (registry, rest.to_owned()),
-            None => (DOCKER, name.to_owned()),
+            None => (DEFAULT_REGISTRY, name.to_owned()),
         };
-        let repository = match registry == DOCKER && !repository.contains('/') {
+        let repository = match registry == DEFAULT_REGISTRY && !repository.contains('/') {
             true => format!("library/{repository}"),
             false => repository,
         };
@@ -306,7 +306,7 @@ impl From<&OrderReport> for wire::OrderReport {
             blobs: progress.blobs,
             total_blobs: progress.total_blobs,
             outcome: outcome.into(),
-            why: shortened(why),
+            why: truncated(why),
         }
     }
 }
@@ -315,7 +315,7 @@ impl TryFrom<wire::OrderReport> for OrderReport {
     type Error = Invalid;
 
     fn try_from(report: wire::OrderReport) -> Result<Self, Invalid> {
-        let why = shortened(&report.why);
+        let why = truncated(&report.why);
         let outcome = match report.outcome() {
             wire::OrderOutcome::Running => OrderOutcome::Running,
             wire::OrderOutcome::Done => OrderOutcome::Done,
@@ -368,7 +368,7 @@ impl TryFrom<wire::Coming> for BlobInTransfer {
     }
 }
 
-fn shortened(why: &str) -> String {
+fn truncated(why: &str) -> String {
     let end = why.floor_char_boundary(MAX_WHY);
     why[..end].to_owned()
 }
@@ -466,7 +466,7 @@ mod tests {
             for_good: true,
         };
         assert_eq!(converted, report);
-        let nobody = wire::OrderReport::default();
-        assert!(OrderReport::try_from(nobody).is_err());
+        let without_id = wire::OrderReport::default();
+        assert!(OrderReport::try_from(without_id).is_err());
     }
 }

@@ -173,8 +173,8 @@ impl TryFrom<wire::Rules> for Rules {
     type Error = Invalid;
 
     fn try_from(rules: wire::Rules) -> Result<Self, Invalid> {
-        within("upstreams", rules.upstreams.len(), MAX_UPSTREAMS)?;
-        within("blocked", rules.blocked.len(), MAX_BLOCKED)?;
+        check_count("upstreams", rules.upstreams.len(), MAX_UPSTREAMS)?;
+        check_count("blocked", rules.blocked.len(), MAX_BLOCKED)?;
         let upstreams = rules.upstreams.into_iter().map(UpstreamRule::try_from);
         let upstreams: Vec<_> = upstreams.collect::<Result<_, _>>()?;
         for (at, rule) in upstreams.iter().enumerate() {
@@ -205,8 +205,8 @@ impl TryFrom<wire::UpstreamRule> for UpstreamRule {
     type Error = Invalid;
 
     fn try_from(mut rule: wire::UpstreamRule) -> Result<Self, Invalid> {
-        within("mirrors", rule.mirrors.len(), MAX_MIRRORS)?;
-        within(
+        check_count("mirrors", rule.mirrors.len(), MAX_MIRRORS)?;
+        check_count(
             "connections",
             rule.max_connections as usize,
             MAX_CONNECTIONS as usize,
@@ -288,18 +288,18 @@ fn check_authorities(pem: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn check_time(what: &'static str, ms: Option<u64>, most: Duration) -> Result<(), Invalid> {
-    if ms.is_some_and(|ms| Duration::from_millis(ms) > most) {
-        let hours = most.as_secs() / 3600;
+fn check_time(what: &'static str, ms: Option<u64>, max: Duration) -> Result<(), Invalid> {
+    if ms.is_some_and(|ms| Duration::from_millis(ms) > max) {
+        let hours = max.as_secs() / 3600;
         return Err(Invalid::new(what, format!("is more than {hours} hours")));
     }
     Ok(())
 }
 
-fn within(what: &'static str, count: usize, most: usize) -> Result<(), Invalid> {
-    match count <= most {
+fn check_count(what: &'static str, count: usize, max: usize) -> Result<(), Invalid> {
+    match count <= max {
         true => Ok(()),
-        false => Err(Invalid::new(what, format!("are {count}, more than {most}"))),
+        false => Err(Invalid::new(what, format!("are {count}, more than {max}"))),
     }
 }
 

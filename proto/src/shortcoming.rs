@@ -21,8 +21,8 @@ pub struct Shortcoming {
 pub fn to_wire(shortcomings: Vec<Shortcoming>) -> Vec<wire::Shortcoming> {
     let all = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
     all.map(|Shortcoming { part, reason }| wire::Shortcoming {
-        part: shortened(&part, MAX_PART),
-        reason: shortened(&reason, MAX_REASON),
+        part: truncated(&part, MAX_PART),
+        reason: truncated(&reason, MAX_REASON),
     })
     .collect()
 }
@@ -31,13 +31,13 @@ pub fn to_wire(shortcomings: Vec<Shortcoming>) -> Vec<wire::Shortcoming> {
 pub fn from_wire(shortcomings: Vec<wire::Shortcoming>) -> Vec<Shortcoming> {
     let all = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
     all.map(|wire::Shortcoming { part, reason }| Shortcoming {
-        part: shortened(&part, MAX_PART),
-        reason: shortened(&reason, MAX_REASON),
+        part: truncated(&part, MAX_PART),
+        reason: truncated(&reason, MAX_REASON),
     })
     .collect()
 }
 
-fn shortened(text: &str, bytes: usize) -> String {
+fn truncated(text: &str, bytes: usize) -> String {
     text[..text.floor_char_boundary(bytes)].to_owned()
 }
 

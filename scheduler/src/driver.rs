@@ -48,7 +48,7 @@ enum DriverInput {
     Message(SessionId, NodeMessage, Instant),
     Closed(SessionId),
     /// Show one task, or all.
-    Look(Option<TaskId>, oneshot::Sender<Swarms>),
+    View(Option<TaskId>, oneshot::Sender<Swarms>),
 }
 
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl SchedulerRpc for SchedulerService {
         let mut messages = request.into_inner();
         let hello = tokio::time::timeout(HELLO_TIMEOUT, messages.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("no Hello came within 5 s"))??
+            .map_err(|_| Status::deadline_exceeded("no Hello was received within 5 s"))??
             .ok_or_else(|| Status::invalid_argument("the stream ended before its Hello"))?;
         let hello = NodeMessage::try_from(hello)
             .map_err(|invalid| Status::failed_precondition(invalid.to_string()))?;
@@ -158,7 +158,7 @@ impl SwarmsRpc for SchedulerService {
         };
         let stopping = || Status::unavailable("the scheduler is stopping");
         let (reply, swarms) = oneshot::channel();
-        let sent = self.incoming.send(DriverInput::Look(task, reply)).await;
+        let sent = self.incoming.send(DriverInput::View(task, reply)).await;
         sent.map_err(|_| stopping())?;
         let swarms = swarms.await.map_err(|_| stopping())?;
         Ok(Response::new((&swarms).into()))
@@ -244,7 +244,7 @@ impl SchedulerDriver {
                         SchedulerEvent::Message(session, message)
                     }
                     Some(DriverInput::Closed(session)) => SchedulerEvent::Closed(session),
-                    Some(DriverInput::Look(task, reply)) => {
+                    Some(DriverInput::View(task, reply)) => {
                         let swarms = match task {
                             Some(task) => self.swarm.view_of(&task),
                             None => self.swarm.view(),
@@ -292,8 +292,8 @@ impl SchedulerDriver {
     fn execute(&mut self, action: SchedulerAction) -> Option<SchedulerEvent> {
         match action {
             SchedulerAction::Send(session, message) => {
-                let way = self.sessions.get(&session)?;
-                let sent = way
+                let stream = self.sessions.get(&session)?;
+                let sent = stream
                     .outgoing
                     .try_send(Ok(wire::SchedulerMessage::from(&message)));
                 if sent.is_ok() {
@@ -321,11 +321,11 @@ impl SchedulerDriver {
     }
 
     fn close(&mut self, session: SessionId, status: Status) {
-        if let Some(way) = self.sessions.remove(&session) {
+        if let Some(stream) = self.sessions.remove(&session) {
             // There is no room for the reason when the queue is full; the node then only sees the
             // stream end.
-            let _ = way.outgoing.try_send(Err(status));
-            way.stop.cancel();
+            let _ = stream.outgoing.try_send(Err(status));
+            stream.stop.cancel();
         }
     }
 }
@@ -387,11 +387,11 @@ mod tests {
         // There is room for the `Welcome` message, but not for `Members`, which follows.
         let (outgoing, mut queue) = mpsc::channel(1);
         let stop = CancellationToken::new();
-        let way = NodeStream {
+        let stream = NodeStream {
             outgoing,
             stop: stop.clone(),
         };
-        driver.sessions.insert(session, way);
+        driver.sessions.insert(session, stream);
         let hello = NodeMessage::Hello(Host {
             id: "m-1".parse().unwrap(),
             address: "m-1:7421".to_owned(),

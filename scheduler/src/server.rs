@@ -153,10 +153,10 @@ impl BoundScheduler {
             roles: CALLERS,
         };
         let connections = listener.into_stream(policy, &shutdown);
-        let ending = shutdown.clone();
+        let task_shutdown = shutdown.clone();
         shutdown.spawn(async move {
             part.ready();
-            let end = ending.draining();
+            let end = task_shutdown.draining();
             if let Err(error) = server.serve_with_incoming_shutdown(connections, end).await {
                 tracing::error!(%address, %error, "the scheduler's listener has ended");
             }

@@ -61,7 +61,7 @@ const MAX_HOSTS: usize = 20_000;
 /// disappears from all responses within five seconds.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(4500);
 /// A gap this long between ticks means that this process was paused, so keep-alive timers are reset.
-const OWN_PAUSE: Duration = Duration::from_secs(2);
+const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 /// An overloaded scheduler sees heartbeats late. It extends the keep-alive timeout by its lag, up to this limit.
 const MAX_LAG: Duration = Duration::from_secs(30);
 
@@ -270,7 +270,7 @@ impl SchedulerState {
             let owners = self.owner_hosts();
             self.send(session, SchedulerMessage::Members(owners));
         }
-        self.ask_newcomer(session);
+        self.query_new_session(session);
     }
 
     fn handle_message(&mut self, session: SessionId, message: NodeMessage) {
@@ -316,7 +316,7 @@ impl SchedulerState {
             .forget(session, |key| tasks.contains_key(key));
         let part = self.numbers.of(node.tasks.iter().copied());
         for task in part.iter().chain(&held) {
-            self.unlink(task, node.place);
+            self.unlink(task, node.overlay_node);
         }
         for task in &part {
             self.drop_participant(task, session);
@@ -327,7 +327,7 @@ impl SchedulerState {
         let mut touched: BTreeSet<_> = part.into_iter().chain(held).collect();
         touched.extend(node.leases);
         for task in &touched {
-            self.wait_for_return(task);
+            self.wait_for_reconnect(task);
         }
         for task in touched {
             self.maintain_task(&task);
@@ -342,7 +342,7 @@ impl SchedulerState {
     }
 
     fn tick(&mut self) {
-        if self.now.saturating_sub(self.last_tick) > OWN_PAUSE {
+        if self.now.saturating_sub(self.last_tick) > PROCESS_PAUSE_THRESHOLD {
             self.hosts.reset_keep_alives(self.now);
         }
         let passed = self

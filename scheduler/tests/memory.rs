@@ -22,7 +22,7 @@ const HOSTS: u64 = 5000;
 /// Contents that every host holds complete.
 const HELD: u64 = 300;
 /// Hosts of a task, each of which is a parent and a child of others.
-const TOGETHER: u64 = 10;
+const HOSTS_PER_TASK: u64 = 10;
 /// Downloads of every host.
 const DOWNLOADS: u64 = 3;
 const PIECES: u32 = 2000;
@@ -50,15 +50,15 @@ impl Fleet {
         let now = Duration::from_secs(2);
         let mut fleet = Self { swarm, now };
         for host in 0..HOSTS {
-            fleet.say(host, NodeMessage::Hello(named(host)));
+            fleet.send(host, NodeMessage::Hello(named(host)));
         }
         fleet
     }
 
     /// Drops the responses, as if they were sent at once.
-    fn say(&mut self, host: u64, message: NodeMessage) {
-        let told = SchedulerEvent::Message(SessionId(host), message);
-        drop(self.swarm.apply(self.now, told));
+    fn send(&mut self, host: u64, message: NodeMessage) {
+        let event = SchedulerEvent::Message(SessionId(host), message);
+        drop(self.swarm.apply(self.now, event));
     }
 
     fn list_held(&mut self) {
@@ -66,7 +66,7 @@ impl Fleet {
         for host in 0..HOSTS {
             for (keys, listed) in [(&keys[..200], false), (&keys[200..], true)] {
                 let keys = keys.to_vec();
-                self.say(host, NodeMessage::Inventory { keys, listed });
+                self.send(host, NodeMessage::Inventory { keys, listed });
             }
         }
     }
@@ -75,8 +75,8 @@ impl Fleet {
     fn join(&mut self, mut selected: impl FnMut(u64) -> bool) {
         for host in (0..HOSTS).filter(|host| selected(*host)) {
             for round in 0..DOWNLOADS {
-                let content = round * HOSTS + host / TOGETHER;
-                self.say(host, NodeMessage::Join(join(content)));
+                let content = round * HOSTS + host / HOSTS_PER_TASK;
+                self.send(host, NodeMessage::Join(join(content)));
             }
         }
         while self.swarm.is_behind() {
@@ -131,12 +131,12 @@ fn holdings_and_downloads_stay_within_their_memory_budget() {
     let per_holding = held_since(&region) / (HOSTS * HELD) as usize;
 
     let region = Region::new(ALLOCATOR);
-    fleet.join(|host| host % TOGETHER == 0);
-    let contents = (HOSTS / TOGETHER * DOWNLOADS) as usize;
+    fleet.join(|host| host % HOSTS_PER_TASK == 0);
+    let contents = (HOSTS / HOSTS_PER_TASK * DOWNLOADS) as usize;
     let per_content = held_since(&region) / contents;
 
     let region = Region::new(ALLOCATOR);
-    fleet.join(|host| host % TOGETHER != 0);
+    fleet.join(|host| host % HOSTS_PER_TASK != 0);
     let downloads = (HOSTS * DOWNLOADS) as usize - contents;
     let per_download = held_since(&region) / downloads;
 
@@ -144,13 +144,13 @@ fn holdings_and_downloads_stay_within_their_memory_budget() {
     let set = pieces.div_ceil(8);
     assert!(per_download > set, "the downloads are not there");
     assert!(per_content > 2 * pieces, "the contents are not there");
-    let beside = per_download - set;
+    let overhead = per_download - set;
     let of_content = per_content - 2 * pieces;
     println!(
-        "bytes: {per_holding} for a holding, {set} and {beside} for a download, {} and {of_content} for a content",
+        "bytes: {per_holding} for a holding, {set} and {overhead} for a download, {} and {of_content} for a content",
         2 * pieces
     );
     assert!((1..=PER_HOLDING).contains(&per_holding), "{per_holding}");
-    assert!(beside <= PER_DOWNLOAD, "{beside}");
+    assert!(overhead <= PER_DOWNLOAD, "{overhead}");
     assert!(of_content <= PER_CONTENT, "{of_content}");
 }

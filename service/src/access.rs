@@ -36,8 +36,8 @@ pub enum AccessError {
 /// # Errors
 /// Why it could not.
 pub fn check_directory(path: &Path) -> Result<(), AccessError> {
-    let is_there = |path: &&Path| path.symlink_metadata().is_ok();
-    let nearest = path.ancestors().find(is_there).unwrap_or(Path::new("."));
+    let exists = |path: &&Path| path.symlink_metadata().is_ok();
+    let nearest = path.ancestors().find(exists).unwrap_or(Path::new("."));
     if !nearest.is_dir() {
         return Err(AccessError::NotADirectory(nearest.to_owned()));
     }

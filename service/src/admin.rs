@@ -176,7 +176,7 @@ mod tests {
         let part = health.part("mirror");
         let admin = bind(&health).await;
         let address = admin.address();
-        let asked = async {
+        let requests = async {
             assert!(get(address, "/healthz").await.starts_with("HTTP/1.1 200"));
             let waiting = get(address, "/readyz").await;
             assert!(waiting.starts_with("HTTP/1.1 503"), "{waiting}");
@@ -197,7 +197,7 @@ mod tests {
             assert!(get(address, "/other").await.starts_with("HTTP/1.1 404"));
         };
         tokio::select! {
-            () = asked => {}
+            () = requests => {}
             never = admin.serve() => match never {},
         }
     }
@@ -206,7 +206,7 @@ mod tests {
     async fn idle_connections_do_not_block_new_clients() {
         let admin = bind(&ProcessHealth::default()).await;
         let address = admin.address();
-        let asked = async {
+        let requests = async {
             let mut silent = Vec::new();
             for _ in 0..MAX_CONNECTIONS + 60 {
                 let mut tcp = TcpStream::connect(address).await.unwrap();
@@ -216,7 +216,7 @@ mod tests {
             assert!(get(address, "/healthz").await.starts_with("HTTP/1.1 200"));
         };
         tokio::select! {
-            () = asked => {}
+            () = requests => {}
             never = admin.serve() => match never {},
         }
     }

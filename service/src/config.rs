@@ -143,20 +143,20 @@ pub fn check(
     sources: &Sources,
     start: impl FnOnce(&Settings) -> Vec<StartFault>,
 ) -> Result<Settings, ConfigError> {
-    let reading = read::SettingsReader::new(sources.directory("HOME"));
-    let table = layers::read(sources, &reading);
+    let reader = read::SettingsReader::new(sources.directory("HOME"));
+    let table = layers::read(sources, &reader);
     // If a source does not parse, settings that seem to be missing may be in the unread part.
-    let complete = reading.is_clean();
-    let settings = sections::read(command, sources, table, &reading);
+    let complete = reader.is_clean();
+    let settings = sections::read(command, sources, table, &reader);
     if complete && let Some(settings) = &settings {
-        rules::check(command, settings, sources.file.as_deref(), &reading);
-        listeners::check(command, settings, sources.file.as_deref(), &reading);
+        rules::check(command, settings, sources.file.as_deref(), &reader);
+        listeners::check(command, settings, sources.file.as_deref(), &reader);
         let mut faults = start(settings);
         // `start` tried the default of a setting that is wrong, so its result says nothing about it.
-        faults.retain(|fault| !reading.is_bad(fault.setting));
+        faults.retain(|fault| !reader.is_bad(fault.setting));
         for fault in faults {
-            reading.fault_of(fault.setting, sources.file.as_deref(), fault.message);
+            reader.fault_of(fault.setting, sources.file.as_deref(), fault.message);
         }
     }
-    reading.finish(settings)
+    reader.finish(settings)
 }

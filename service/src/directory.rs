@@ -152,7 +152,7 @@ impl Directory {
         let lacks = directory.published.borrow().version == 0 || stored.lacks_logins();
         directory.incomplete = lacks.then(|| directory.watch());
         directory.links.following = ManagerProblem::with(url);
-        directory.links.presence = ManagerProblem::with(url);
+        directory.links.registration = ManagerProblem::with(url);
         let session = session::ManagerSession::new(
             &endpoint,
             host,
@@ -214,7 +214,7 @@ impl Directory {
         links
             .following
             .current()
-            .or_else(|| links.presence.current())
+            .or_else(|| links.registration.current())
     }
 
     /// The orders of the manager; empty without one.

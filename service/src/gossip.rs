@@ -115,11 +115,11 @@ impl GossipHandle {
             gossip: gossip.clone(),
         };
         shutdown.spawn(driver.run(incoming));
-        let ending = shutdown.clone();
+        let task_shutdown = shutdown.clone();
         shutdown.spawn(async move {
             tokio::select! {
                 () = joining.run() => {}
-                () = ending.draining() => {}
+                () = task_shutdown.draining() => {}
             }
         });
         gossip
@@ -135,7 +135,7 @@ impl GossipHandle {
         let (answer, answered) = oneshot::channel();
         let input = GossipInput::Request(client::authenticated(from), packet, answer);
         self.inputs.try_send(input).ok()?;
-        let packets = answered_in_time(answered).await?;
+        let packets = reply_with_timeout(answered).await?;
         Some(client::framed(&packets))
     }
 
@@ -148,7 +148,7 @@ impl GossipHandle {
     pub async fn live(&self) -> Option<Vec<Arc<Member>>> {
         let (answer, answered) = oneshot::channel();
         self.inputs.try_send(GossipInput::Listing(answer)).ok()?;
-        answered_in_time(answered).await
+        reply_with_timeout(answered).await
     }
 
     /// Why this process has found no other member, though it is configured to join some.
@@ -176,7 +176,7 @@ impl GossipHandle {
     }
 }
 
-async fn answered_in_time<T>(answered: oneshot::Receiver<T>) -> Option<T> {
+async fn reply_with_timeout<T>(answered: oneshot::Receiver<T>) -> Option<T> {
     timeout(DRIVER_TIMEOUT, answered).await.ok()?.ok()
 }
 
@@ -285,7 +285,7 @@ impl GossipDriver {
         let actions = self
             .members
             .apply(self.started.elapsed(), GossipEvent::Leave);
-        let farewells: Vec<_> = actions
+        let leave_packets: Vec<_> = actions
             .into_iter()
             .filter_map(|action| match action {
                 GossipAction::Send { to, packet } => self.send(to, packet),
@@ -293,8 +293,8 @@ impl GossipDriver {
             })
             .collect();
         let _ = timeout(LEAVE_TIMEOUT, async {
-            for farewell in farewells {
-                let _ = farewell.await;
+            for leave_packet in leave_packets {
+                let _ = leave_packet.await;
             }
         })
         .await;

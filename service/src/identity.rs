@@ -105,21 +105,21 @@ struct ActiveCredentials {
 pub enum IdentityError {
     /// Key, certificate or authorities cannot be used.
     #[error(
-        "the key or certificate in {place} cannot be used, and this process does not fall back to plain text"
+        "the key or certificate in {origin} cannot be used, and this process does not fall back to plain text"
     )]
     Material {
         /// The setting or file.
-        place: String,
+        origin: String,
         #[source]
         source: MaterialError,
     },
     /// The certificate names another node or role.
     #[error(
-        "the certificate in {place} belongs to {role} {id}, but this is {my_role} {me}. If this host was renamed, set [node] id = \"{id}\" to keep its old name, or remove that file and join again with a token"
+        "the certificate in {origin} belongs to {role} {id}, but this is {my_role} {me}. If this host was renamed, set [node] id = \"{id}\" to keep its old name, or remove that file and join again with a token"
     )]
     Another {
         /// The setting or file.
-        place: String,
+        origin: String,
         /// The role in the certificate.
         role: PeerRole,
         /// The node id in the certificate.
@@ -221,9 +221,9 @@ impl ProcessIdentity {
     }
 
     /// Whether the certificate is within its validity period.
-    fn is_in_time(&self) -> bool {
+    fn is_within_validity(&self) -> bool {
         let held = self.inner.as_ref().map(|inner| inner.current());
-        held.is_none_or(|held| held.material.peer.is_in_time(peer::unix_now()))
+        held.is_none_or(|held| held.material.peer.is_within_validity(peer::unix_now()))
     }
 
     /// The scheme of URLs between processes: `https` or `http`.
@@ -416,7 +416,7 @@ impl TlsIdentity {
 
 /// Refuses a certificate of another node or role: peers would take this process for that one.
 fn check_owner(
-    place: &Path,
+    origin: &Path,
     peer: &Peer,
     role: PeerRole,
     me: &HostId,
@@ -425,7 +425,7 @@ fn check_owner(
         return Ok(());
     }
     Err(IdentityError::Another {
-        place: place.display().to_string(),
+        origin: origin.display().to_string(),
         role: peer.role,
         id: peer.id.clone(),
         my_role: role,

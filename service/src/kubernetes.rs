@@ -44,7 +44,7 @@ pub(crate) struct KubernetesRequest<'a> {
     /// A new object, or with `PATCH` a JSON merge patch.
     pub(crate) body: Option<Value>,
     /// The permission that the service account needs, such as `list endpointslices`.
-    pub(crate) right: &'static str,
+    pub(crate) permission: &'static str,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -64,12 +64,12 @@ pub enum KubernetesError {
     Api(#[from] reqwest::Error),
     /// The API server returned an error.
     #[error(
-        "the Kubernetes API returned {status}; the service account needs permission to {right}"
+        "the Kubernetes API returned {status}; the service account needs permission to {permission}"
     )]
     Refused {
         status: reqwest::StatusCode,
         /// Such as `list endpointslices`.
-        right: &'static str,
+        permission: &'static str,
     },
     /// The response is too long.
     #[error("the response of the Kubernetes API is longer than {MAX_BODY} bytes")]
@@ -113,7 +113,7 @@ impl KubernetesApi {
     }
 
     /// Sends a request, and returns the body of a successful response.
-    pub(crate) async fn ask(
+    pub(crate) async fn call(
         &self,
         request: KubernetesRequest<'_>,
     ) -> Result<Vec<u8>, KubernetesError> {
@@ -130,21 +130,21 @@ impl KubernetesApi {
             Method::PATCH => "application/merge-patch+json",
             _ => "application/json",
         };
-        let mut asked = client
+        let mut outgoing = client
             .request(request.method, self.address(request.path, request.query)?)
             .bearer_auth(token.trim());
         if let Some(body) = request.body {
-            let header = asked.header(reqwest::header::CONTENT_TYPE, kind);
-            asked = header.body(body.to_string());
+            let header = outgoing.header(reqwest::header::CONTENT_TYPE, kind);
+            outgoing = header.body(body.to_string());
         }
-        let answer = asked.send().await?;
-        if !answer.status().is_success() {
+        let response = outgoing.send().await?;
+        if !response.status().is_success() {
             return Err(KubernetesError::Refused {
-                status: answer.status(),
-                right: request.right,
+                status: response.status(),
+                permission: request.permission,
             });
         }
-        body(answer).await
+        body(response).await
     }
 
     fn address(&self, path: &[&str], query: &[(&str, &str)]) -> Result<Url, KubernetesError> {
@@ -173,9 +173,9 @@ pub(crate) fn parts(name: &str) -> (Option<&str>, &str) {
     }
 }
 
-async fn body(mut answer: reqwest::Response) -> Result<Vec<u8>, KubernetesError> {
+async fn body(mut response: reqwest::Response) -> Result<Vec<u8>, KubernetesError> {
     let mut body = Vec::new();
-    while let Some(part) = answer.chunk().await? {
+    while let Some(part) = response.chunk().await? {
         if body.len() + part.len() > MAX_BODY {
             return Err(KubernetesError::Long);
         }

@@ -23,7 +23,7 @@ pub use slots::client_network;
 use slots::{ConnectionSlot, ConnectionSlots};
 
 /// Accepted connections that wait for the server.
-const ACCEPTED: usize = 64;
+const ACCEPT_QUEUE: usize = 64;
 /// Pause after `accept` fails, mostly for want of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -148,12 +148,12 @@ impl Listener {
         policy: AcceptPolicy,
         shutdown: &ProcessShutdown,
     ) -> ReceiverStream<io::Result<ListenerConnection<PeerStream>>> {
-        let (accepted, taken) = mpsc::channel(ACCEPTED);
-        let ending = shutdown.clone();
+        let (accepted, taken) = mpsc::channel(ACCEPT_QUEUE);
+        let task_shutdown = shutdown.clone();
         shutdown.spawn(async move {
             tokio::select! {
-                () = ending.draining() => {}
-                () = self.accept_for(&policy, accepted, &ending) => {}
+                () = task_shutdown.draining() => {}
+                () = self.accept_for(&policy, accepted, &task_shutdown) => {}
             }
         });
         ReceiverStream::new(taken)
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_address_is_that_of_ipv4_too() {
+    async fn the_ipv6_wildcard_accepts_ipv4_clients() {
         let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
         let listener = Listener::bind(everywhere, 1).await.unwrap();
         let here = (Ipv4Addr::LOCALHOST, listener.address().port());

@@ -111,8 +111,8 @@ mod tests {
     use super::*;
 
     fn certificate_and_key() -> (String, String) {
-        let made = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        (made.cert.pem(), made.signing_key.serialize_pem())
+        let generated = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        (generated.cert.pem(), generated.signing_key.serialize_pem())
     }
 
     #[test]

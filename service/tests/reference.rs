@@ -69,12 +69,12 @@ struct Section {
 }
 
 impl Key {
-    /// The key for a field of the type `rust`, with the doc comment `said`.
-    fn new(name: String, rust: &str, said: &str, in_group: bool) -> Self {
-        let (meaning, default) = match said.rsplit_once("Default: ") {
+    /// The key for a field of the type `rust`, with the doc comment `doc`.
+    fn new(name: String, rust: &str, doc: &str, in_group: bool) -> Self {
+        let (meaning, default) = match doc.rsplit_once("Default: ") {
             Some((meaning, default)) => (meaning.trim_end(), default.trim_end_matches('.')),
-            None if in_group || is_optional(rust) => (said, "none"),
-            None => (said, "required"),
+            None if in_group || is_optional(rust) => (doc, "none"),
+            None => (doc, "required"),
         };
         Self {
             name,
@@ -146,10 +146,10 @@ fn sections() -> Vec<Section> {
         if line.starts_with("#[") {
             continue;
         }
-        let said = std::mem::take(&mut comment).join(" ");
+        let doc = std::mem::take(&mut comment).join(" ");
         if let Some(rest) = line.strip_prefix("pub struct ") {
             let name = rest.trim_end_matches(" {");
-            let title = said.strip_prefix('`').and_then(|rest| rest.split_once('`'));
+            let title = doc.strip_prefix('`').and_then(|rest| rest.split_once('`'));
             in_group = GROUPS.contains(&name);
             reading = in_group || name == "Settings" || title.is_some();
             if let Some((title, about)) = title {
@@ -171,7 +171,7 @@ fn sections() -> Vec<Section> {
                 let last = sections.last_mut().expect("there is one");
                 // `[identity] ca` is of use without the other files too, so it is a field of its own as well.
                 if last.keys.iter().all(|key| key.name != name) {
-                    last.keys.push(Key::new(name, kind, &said, in_group));
+                    last.keys.push(Key::new(name, kind, &doc, in_group));
                 }
             }
         } else if line == "}" {
@@ -322,7 +322,7 @@ fn defaults_on_the_page_are_those_that_are_used() {
     let mut checked = 0;
     for section in sections() {
         // The section's header and its required keys.
-        let begun = match section.title.as_str() {
+        let header = match section.title.as_str() {
             "" => String::new(),
             "[[upstream]]" => "[[upstream]]\nname = \"*.registry.example\"\n".to_owned(),
             "[[route]]" => "[[route]]\nhost = \"*\"\nto = \"swarm\"\n".to_owned(),
@@ -331,10 +331,10 @@ fn defaults_on_the_page_are_those_that_are_used() {
                 .to_owned(),
             title => format!("{title}\n"),
         };
-        let unset = manager_with(&begun);
+        let unset = manager_with(&header);
         for key in &section.keys {
             if let Some(value) = key.value() {
-                let set = manager_with(&format!("{begun}{} = {value}\n", key.name));
+                let set = manager_with(&format!("{header}{} = {value}\n", key.name));
                 assert_eq!(set, unset, "{}", section.path(key));
                 checked += 1;
             }

@@ -10,7 +10,7 @@ use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role, SigningKey};
 use darner_proto::name::Source;
 
-use crate::attendance::SimSchedulers;
+use crate::control_plane::SimSchedulers;
 use crate::count::SimCounters;
 use crate::exchange::Exchanges;
 use crate::fault::{SimFault, SimFaultEvent};
@@ -22,21 +22,21 @@ use crate::uploader::Uploader;
 use crate::world::{SimEvent, World};
 
 /// Hosts connect to the scheduler within this time, seeds first.
-const ATTEND: Time = 500_000_000;
+const CONNECT_SPREAD: Time = 500_000_000;
 /// A host connects to the scheduler at least this long before its clients pull.
-const BEFORE: Time = 500_000_000;
+const MIN_CONNECT_LEAD: Time = 500_000_000;
 
 impl World {
     /// The world, and when pulls begin.
     pub(crate) fn new(plan: SimPlan) -> Result<(Self, Time), darner_proto::invalid::Invalid> {
-        let begins = nanos(plan.settle) + 2 * ATTEND;
+        let pulls_start = nanos(plan.settle) + 2 * CONNECT_SPREAD;
         let mut world = Self {
             queue: Queue::new(),
             network: Network::new(plan.latency.0),
             nodes: Vec::new(),
             contents: contents(&plan)?,
             exchanges: Exchanges::default(),
-            attendance: SimSchedulers::new(plan.schedulers)?,
+            control_plane: SimSchedulers::new(plan.schedulers)?,
             counts: SimCounters::default(),
             upstream_off: false,
             todo: VecDeque::new(),
@@ -44,9 +44,9 @@ impl World {
         };
         world.add_hosts()?;
         world.network.add(world.plan.upstream, 1);
-        world.plan_faults(begins);
-        world.schedule(begins);
-        Ok((world, begins))
+        world.plan_faults(pulls_start);
+        world.schedule(pulls_start);
+        Ok((world, pulls_start))
     }
 
     fn add_hosts(&mut self) -> Result<(), darner_proto::invalid::Invalid> {
@@ -66,7 +66,7 @@ impl World {
             let mut node = SimNode {
                 host: host(number, role, zone, self.plan.slots)?,
                 zone,
-                nature: SimBehaviour::Honest,
+                behaviour: SimBehaviour::Honest,
                 gone: None,
                 sessions: Sessions::default(),
                 sessions_with: vec![None; usize::from(self.plan.schedulers)],
@@ -82,7 +82,7 @@ impl World {
                 finished: None,
                 failed: false,
             };
-            let schedulers = SessionInput::Schedulers(self.attendance.view());
+            let schedulers = SessionInput::Schedulers(self.control_plane.view());
             node.sessions.apply(schedulers);
             self.nodes.push(node);
             self.network.add(self.plan.up, self.plan.down);
@@ -91,20 +91,20 @@ impl World {
     }
 
     /// Picks the faulty hosts and schedules the faults.
-    fn plan_faults(&mut self, begins: Time) {
+    fn plan_faults(&mut self, pulls_start: Time) {
         let (seeds, peers) = (self.plan.seeds, self.plan.peers);
         for fault in self.plan.faults.clone() {
             match fault {
                 SimFault::Die(share, from, to) | SimFault::Leave(share, from, to) => {
-                    let how = match fault {
+                    let departure = match fault {
                         SimFault::Die(..) => SimDeparture::Died,
                         _ => SimDeparture::Left,
                     };
                     for host in self.some_hosts(share) {
                         let span = nanos(to.saturating_sub(from)) + 1;
-                        let at = begins + nanos(from) + self.plan.chance.below(span);
+                        let at = pulls_start + nanos(from) + self.plan.rng.below(span);
                         self.queue
-                            .at(at, SimEvent::Fault(SimFaultEvent::Host(host, how)));
+                            .at(at, SimEvent::Fault(SimFaultEvent::Host(host, departure)));
                     }
                 }
                 SimFault::Slow(share, part) => {
@@ -113,15 +113,15 @@ impl World {
                         self.network.set_up(host, up);
                     }
                 }
-                SimFault::Liars(share) => self.set_nature(share, SimBehaviour::Liar),
-                SimFault::Boasters(share) => self.set_nature(share, SimBehaviour::Boaster),
-                SimFault::Scheduler(at) => self.fault_at(begins, at, SimFaultEvent::Scheduler),
-                SimFault::Upstream(at) => self.fault_at(begins, at, SimFaultEvent::Upstream),
+                SimFault::Liars(share) => self.set_behaviour(share, SimBehaviour::Liar),
+                SimFault::Boasters(share) => self.set_behaviour(share, SimBehaviour::Boaster),
+                SimFault::Scheduler(at) => self.fault_at(pulls_start, at, SimFaultEvent::Scheduler),
+                SimFault::Upstream(at) => self.fault_at(pulls_start, at, SimFaultEvent::Upstream),
                 SimFault::Seed(at) => {
-                    let seed = self.plan.chance.below(seeds.max(1) as u64);
+                    let seed = self.plan.rng.below(seeds.max(1) as u64);
                     let seed = u32::try_from(seed).unwrap_or(0);
                     if seeds > 0 {
-                        self.fault_at(begins, at, SimFaultEvent::Host(seed, SimDeparture::Died));
+                        self.fault_at(pulls_start, at, SimFaultEvent::Host(seed, SimDeparture::Died));
                     }
                 }
             }
@@ -130,27 +130,27 @@ impl World {
         self.counts.unfinished = all.filter(|host| self.is_measured(*host)).count();
     }
 
-    fn fault_at(&mut self, begins: Time, at: Duration, failing: SimFaultEvent) {
-        self.queue.at(begins + nanos(at), SimEvent::Fault(failing));
+    fn fault_at(&mut self, pulls_start: Time, at: Duration, failing: SimFaultEvent) {
+        self.queue.at(pulls_start + nanos(at), SimEvent::Fault(failing));
     }
 
-    fn set_nature(&mut self, share: f64, nature: SimBehaviour) {
+    fn set_behaviour(&mut self, share: f64, behaviour: SimBehaviour) {
         for host in self.some_hosts(share) {
-            self.nodes[host as usize].nature = nature;
+            self.nodes[host as usize].behaviour = behaviour;
         }
     }
 
     fn some_hosts(&mut self, share: f64) -> Vec<u32> {
         let (seeds, peers) = (self.plan.seeds, self.plan.peers);
         let count = (peers as f64 * share).round() as usize;
-        let some = self.plan.chance.some(count, peers).into_iter();
+        let some = self.plan.rng.some(count, peers).into_iter();
         some.filter_map(|one| u32::try_from(seeds + one).ok())
             .collect()
     }
 
     /// Schedules each host's connection, pull and ticks.
-    fn schedule(&mut self, begins: Time) {
-        for number in self.attendance.numbers() {
+    fn schedule(&mut self, pulls_start: Time) {
+        for number in self.control_plane.numbers() {
             self.scheduler_starts(number);
             self.queue.at(0, SimEvent::SchedulerTick(number));
         }
@@ -159,25 +159,25 @@ impl World {
         for number in 0..self.nodes.len() {
             let host = u32::try_from(number).unwrap_or(u32::MAX);
             let seed = number < seeds;
-            let asks = begins
+            let pull_at = pulls_start
                 + if seed {
                     0
                 } else {
-                    self.plan.chance.below(join + 1)
+                    self.plan.rng.below(join + 1)
                 };
-            let attends = if seed {
+            let connect_at = if seed {
                 0
             } else {
-                let spread = self.plan.chance.below(ATTEND) + 1;
-                spread.max(asks.saturating_sub(BEFORE + ATTEND))
+                let spread = self.plan.rng.below(CONNECT_SPREAD) + 1;
+                spread.max(pull_at.saturating_sub(MIN_CONNECT_LEAD + CONNECT_SPREAD))
             };
-            for scheduler in self.attendance.numbers() {
-                self.queue.at(attends, SimEvent::Attend(host, scheduler));
+            for scheduler in self.control_plane.numbers() {
+                self.queue.at(connect_at, SimEvent::OpenSession(host, scheduler));
             }
-            let phase = self.plan.chance.below(Self::TICK);
-            self.queue.at(attends + phase, SimEvent::Tick(host));
+            let phase = self.plan.rng.below(Self::TICK);
+            self.queue.at(connect_at + phase, SimEvent::Tick(host));
             if !seed {
-                self.queue.at(asks, SimEvent::Begin(host));
+                self.queue.at(pull_at, SimEvent::Begin(host));
             }
         }
     }
@@ -214,7 +214,7 @@ fn contents(plan: &SimPlan) -> Result<Vec<SimContent>, darner_proto::invalid::In
                     registry: "registry.example".parse()?,
                     repository: format!("image-{}", number / per_image).parse()?,
                 },
-                statements: vec![None; geometry.pieces() as usize],
+                signed_hashes: vec![None; geometry.pieces() as usize],
                 holders: SimPieceHolders::new(geometry.pieces(), plan.seeds + plan.peers),
                 inboxes: Vec::new(),
             })

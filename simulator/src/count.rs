@@ -35,7 +35,7 @@ impl SimCounters {
             Some(_) => &mut self.from_peers,
         };
         *from += bytes;
-        if exchange.crosses {
+        if exchange.crosses_zones {
             self.cross_zone += bytes;
         }
     }

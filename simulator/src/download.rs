@@ -27,14 +27,14 @@ impl World {
         }
         let now = self.queue.now;
         self.nodes[host as usize].started = Some(now);
-        self.ask_next(host);
+        self.pull_next_layers(host);
     }
 
     /// Starts the host's next layers, up to the number that it pulls concurrently.
-    fn ask_next(&mut self, host: u32) {
+    fn pull_next_layers(&mut self, host: u32) {
         let wanted = &self.nodes[host as usize].wanted;
-        let asked: Vec<_> = wanted.iter().take(self.plan.at_once).copied().collect();
-        for content in asked {
+        let next_layers: Vec<_> = wanted.iter().take(self.plan.layers_in_parallel).copied().collect();
+        for content in next_layers {
             let downloads = &self.nodes[host as usize].downloads;
             if !downloads.contains_key(&content) {
                 self.begin_download(host, content, None, false);
@@ -89,7 +89,7 @@ impl World {
             waited_at: None,
         };
         node.downloads.insert(content, download);
-        self.share(host);
+        self.report_download_count(host);
         let node = &mut self.nodes[host as usize];
         let source = node.host.role == Role::Seed;
         node.offers.insert(content, SimOffer::new(held, source));
@@ -187,13 +187,13 @@ impl World {
                 let exchange = Exchange {
                     parent: Some(parent),
                     from_seed: sender.host.role == Role::Seed,
-                    crosses: sender.zone != child.zone,
+                    crosses_zones: sender.zone != child.zone,
                     want,
                     ..self.exchange(host, content, request, 0..0)
                 };
                 let id = self.open_exchange(exchange);
-                let way = self.latency(host, parent);
-                self.queue.after(way, SimEvent::Asked(id));
+                let delay = self.latency(host, parent);
+                self.queue.after(delay, SimEvent::RequestArrived(id));
             }
             DownloadAction::Read { read, pieces, .. } => {
                 let id = self.open_exchange(self.exchange(host, content, read, pieces));
@@ -227,7 +227,7 @@ impl World {
             number,
             parent: None,
             from_seed: false,
-            crosses: false,
+            crosses_zones: false,
             want: Vec::new(),
             piece: pieces.start,
             pieces,
@@ -240,7 +240,7 @@ impl World {
     }
 
     /// Tells each download of the host how many run concurrently.
-    fn share(&mut self, host: u32) {
+    fn report_download_count(&mut self, host: u32) {
         let downloads = &self.nodes[host as usize].downloads;
         let count = u32::try_from(downloads.len()).unwrap_or(u32::MAX);
         for content in downloads.keys().copied().collect::<Vec<_>>() {
@@ -295,13 +295,13 @@ impl World {
             self.todo.push_back(SimPendingWork::Input(host, failed));
             return self.begin_download(host, content, None, true);
         }
-        self.share(host);
+        self.report_download_count(host);
         let node = &mut self.nodes[host as usize];
         node.stored.push(content);
         let before = node.wanted.len();
         node.wanted.retain(|wanted| *wanted != content);
         let last = before > 0 && node.wanted.is_empty();
-        let asks = node.started.is_some() && !node.failed;
+        let is_pulling = node.started.is_some() && !node.failed;
         for input in [
             SessionInput::Held(vec![task]),
             SessionInput::Leave(task, Outcome::Complete),
@@ -311,8 +311,8 @@ impl World {
         if last {
             self.nodes[host as usize].finished = Some(self.queue.now);
             self.ended(host);
-        } else if asks {
-            self.ask_next(host);
+        } else if is_pulling {
+            self.pull_next_layers(host);
         }
     }
 
@@ -320,7 +320,7 @@ impl World {
         let task = self.contents[usize::from(content)].task;
         let node = &mut self.nodes[host as usize];
         node.downloads.remove(&content);
-        self.share(host);
+        self.report_download_count(host);
         let node = &mut self.nodes[host as usize];
         let children = node.offers.remove(&content);
         for child in children.into_iter().flat_map(|offer| offer.children) {
@@ -347,6 +347,6 @@ impl World {
     /// Whether the host is one whose pull is measured.
     pub(crate) fn is_measured(&self, host: u32) -> bool {
         let node = &self.nodes[host as usize];
-        node.nature == SimBehaviour::Honest && node.host.role == Role::Mirror
+        node.behaviour == SimBehaviour::Honest && node.host.role == Role::Mirror
     }
 }

@@ -12,26 +12,26 @@ use crate::queue::Time;
 /// A request's slot, and a generation that tells reuses of the slot apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct ExchangeId {
-    place: u32,
+    slot: u32,
     generation: u32,
 }
 
 impl ExchangeId {
     /// Encodes the id as a unique number.
     pub(crate) fn number(self) -> u64 {
-        (u64::from(self.generation) << 32) | u64::from(self.place)
+        (u64::from(self.generation) << 32) | u64::from(self.slot)
     }
 
     /// The request of this number.
     pub(crate) fn numbered(number: u64) -> Self {
         Self {
-            place: (number & u64::from(u32::MAX)) as u32,
+            slot: (number & u64::from(u32::MAX)) as u32,
             generation: (number >> 32) as u32,
         }
     }
 }
 
-/// A request and what came of it so far.
+/// A request and its progress.
 #[derive(Debug)]
 pub(crate) struct Exchange {
     pub(crate) child: u32,
@@ -43,13 +43,13 @@ pub(crate) struct Exchange {
     /// The parent is a seed.
     pub(crate) from_seed: bool,
     /// The parent is in another zone.
-    pub(crate) crosses: bool,
+    pub(crate) crosses_zones: bool,
     pub(crate) want: Vec<(u32, Arc<PieceRun>)>,
     /// What is sent.
     pub(crate) pieces: Range<u32>,
     /// When the answer began.
     pub(crate) answered: Option<Time>,
-    /// The piece that comes now, and how many of its bytes there are.
+    /// The piece being received, and its bytes so far.
     pub(crate) piece: u32,
     pub(crate) got: u64,
     pub(crate) transfer: Option<TransferId>,
@@ -62,7 +62,7 @@ pub(crate) struct Exchange {
 /// All requests.
 #[derive(Debug, Default)]
 pub(crate) struct Exchanges {
-    places: Vec<(u32, Option<Exchange>)>,
+    slots: Vec<(u32, Option<Exchange>)>,
     free: Vec<u32>,
     /// The exchange of each transfer, indexed by the transfer's slot.
     owners: Vec<Option<(TransferId, ExchangeId)>>,
@@ -70,50 +70,50 @@ pub(crate) struct Exchanges {
 
 impl Exchanges {
     pub(crate) fn add(&mut self, exchange: Exchange) -> ExchangeId {
-        let place = self.free.pop().unwrap_or_else(|| {
-            self.places.push((0, None));
-            u32::try_from(self.places.len() - 1).unwrap_or(u32::MAX)
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push((0, None));
+            u32::try_from(self.slots.len() - 1).unwrap_or(u32::MAX)
         });
-        let (generation, held) = &mut self.places[place as usize];
+        let (generation, held) = &mut self.slots[slot as usize];
         *held = Some(exchange);
         ExchangeId {
-            place,
+            slot,
             generation: *generation,
         }
     }
 
     pub(crate) fn get(&self, id: ExchangeId) -> Option<&Exchange> {
-        let (generation, exchange) = self.places.get(id.place as usize)?;
+        let (generation, exchange) = self.slots.get(id.slot as usize)?;
         exchange.as_ref().filter(|_| *generation == id.generation)
     }
 
     pub(crate) fn get_mut(&mut self, id: ExchangeId) -> Option<&mut Exchange> {
-        let (generation, exchange) = self.places.get_mut(id.place as usize)?;
+        let (generation, exchange) = self.slots.get_mut(id.slot as usize)?;
         exchange.as_mut().filter(|_| *generation == id.generation)
     }
 
     pub(crate) fn remove(&mut self, id: ExchangeId) -> Option<Exchange> {
-        let (generation, exchange) = self.places.get_mut(id.place as usize)?;
+        let (generation, exchange) = self.slots.get_mut(id.slot as usize)?;
         if *generation != id.generation {
             return None;
         }
         let exchange = exchange.take()?;
         *generation += 1;
-        self.free.push(id.place);
+        self.free.push(id.slot);
         Some(exchange)
     }
 
     /// Those that `host` is the parent of.
     pub(crate) fn from(&self, host: u32) -> Vec<ExchangeId> {
-        let places = (0u32..).zip(&self.places);
-        let theirs = places.filter(|(_, (_, exchange))| {
+        let slots = (0u32..).zip(&self.slots);
+        let theirs = slots.filter(|(_, (_, exchange))| {
             exchange
                 .as_ref()
                 .is_some_and(|one| one.parent == Some(host))
         });
         theirs
-            .map(|(place, (generation, _))| ExchangeId {
-                place,
+            .map(|(slot, (generation, _))| ExchangeId {
+                slot,
                 generation: *generation,
             })
             .collect()
@@ -121,12 +121,12 @@ impl Exchanges {
 
     /// Reads of upstream.
     pub(crate) fn reads(&self) -> Vec<ExchangeId> {
-        let places = (0u32..).zip(&self.places);
-        let reads = places
+        let slots = (0u32..).zip(&self.slots);
+        let reads = slots
             .filter(|(_, (_, exchange))| exchange.as_ref().is_some_and(|one| one.parent.is_none()));
         reads
-            .map(|(place, (generation, _))| ExchangeId {
-                place,
+            .map(|(slot, (generation, _))| ExchangeId {
+                slot,
                 generation: *generation,
             })
             .collect()
@@ -134,17 +134,17 @@ impl Exchanges {
 
     /// The transfer carries the exchange's bytes.
     pub(crate) fn carry(&mut self, id: ExchangeId, transfer: TransferId) {
-        if self.owners.len() <= transfer.place() {
-            self.owners.resize(transfer.place() + 1, None);
+        if self.owners.len() <= transfer.slot() {
+            self.owners.resize(transfer.slot() + 1, None);
         }
-        self.owners[transfer.place()] = Some((transfer, id));
+        self.owners[transfer.slot()] = Some((transfer, id));
         if let Some(exchange) = self.get_mut(id) {
             exchange.transfer = Some(transfer);
         }
     }
 
     pub(crate) fn of(&self, transfer: TransferId) -> Option<ExchangeId> {
-        let (carries, id) = (*self.owners.get(transfer.place())?)?;
+        let (carries, id) = (*self.owners.get(transfer.slot())?)?;
         (carries == transfer).then_some(id)
     }
 }

@@ -7,7 +7,7 @@ use darner_mirror::content::downloads::state::RequestEnd;
 use darner_proto::id::Role;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
-use crate::attendance::SchedulerNumber;
+use crate::control_plane::SchedulerNumber;
 use crate::node::SimDeparture;
 use crate::queue::Time;
 use crate::world::{SimEvent, World};
@@ -148,8 +148,8 @@ impl World {
             SimFaultEvent::SchedulerBack => {
                 self.scheduler_starts(FIRST);
                 for host in 0..self.upstream() {
-                    let wait = self.plan.chance.below(REDIAL);
-                    self.queue.after(wait, SimEvent::Attend(host, FIRST));
+                    let wait = self.plan.rng.below(REDIAL);
+                    self.queue.after(wait, SimEvent::OpenSession(host, FIRST));
                 }
             }
             SimFaultEvent::Upstream => {
@@ -205,7 +205,7 @@ impl World {
                 self.queue.after(self.latency(host, child.child), ended);
             }
         }
-        self.hang_up(host);
+        self.close_sessions(host);
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_are_read_and_nonsense_is_explained() {
+    fn valid_faults_parse_and_invalid_ones_are_refused() {
         let second = Duration::from_secs(1);
         assert_eq!(
             "die=20%@0s..10s".parse(),

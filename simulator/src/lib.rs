@@ -7,7 +7,7 @@
 //!
 //! All randomness comes from `--seed`: the same flags give the same result, bit for bit.
 
-mod attendance;
+mod control_plane;
 mod build;
 mod count;
 mod download;
@@ -45,11 +45,11 @@ pub fn simulate(scenario: &SimScenario) -> Result<SimReport, String> {
     let timeout =
         RUN_TIMEOUT.1 + scenario.join + Duration::from_secs_f64(plan.bound() * RUN_TIMEOUT.0);
     let began = Instant::now();
-    let (mut world, begins) = World::new(plan).map_err(|invalid| invalid.to_string())?;
-    world.run(begins.saturating_add(queue::nanos(timeout)));
+    let (mut world, pulls_start) = World::new(plan).map_err(|invalid| invalid.to_string())?;
+    world.run(pulls_start.saturating_add(queue::nanos(timeout)));
     Ok(SimReport::new(
         &world,
-        begins,
+        pulls_start,
         scenario.seed,
         began.elapsed(),
     ))

@@ -17,7 +17,7 @@ const WINDOW: u32 = 6;
 /// A transfer's slot, and a generation that tells reuses of the slot apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct TransferId {
-    place: u32,
+    slot: u32,
     generation: u32,
 }
 
@@ -49,9 +49,9 @@ struct SimTransfer {
     to: u32,
     latency: Time,
     left: u64,
-    under_way: u32,
+    in_flight: u32,
     /// Chunks delivered without an event: their bytes, and the arrival time of the last.
-    quiet: (u32, Time),
+    batched: (u32, Time),
     /// All of it may be on its way at once.
     short: bool,
     /// It waits for its turn on the uplink.
@@ -63,7 +63,7 @@ struct SimLink {
     /// Bytes a second.
     up: u64,
     down: u64,
-    turns: VecDeque<TransferId>,
+    send_queue: VecDeque<TransferId>,
     sending: Option<(TransferId, u32)>,
     down_free: Time,
 }
@@ -98,7 +98,7 @@ impl Network {
         self.links.push(SimLink {
             up: up.max(1),
             down: down.max(1),
-            turns: VecDeque::new(),
+            send_queue: VecDeque::new(),
             sending: None,
             down_free: 0,
         });
@@ -118,18 +118,18 @@ impl Network {
         latency: Time,
     ) -> TransferId {
         let chunk = self.links[from as usize].chunk();
-        let id = self.place(SimTransfer {
+        let id = self.allocate(SimTransfer {
             generation: 0,
             from,
             to,
             latency,
             left: bytes,
-            under_way: 0,
-            quiet: (0, 0),
+            in_flight: 0,
+            batched: (0, 0),
             short: bytes <= u64::from(WINDOW) * chunk,
             queued: true,
         });
-        self.links[from as usize].turns.push_back(id);
+        self.links[from as usize].send_queue.push_back(id);
         self.next_chunk(queue, from);
         id
     }
@@ -137,15 +137,15 @@ impl Network {
     /// Stops a transfer and discards its chunks in flight.
     pub(crate) fn stop(&mut self, id: TransferId) {
         if self.get(id).is_some() {
-            self.transfers[id.place as usize].generation += 1;
-            self.free.push(id.place);
+            self.transfers[id.slot as usize].generation += 1;
+            self.free.push(id.slot);
         }
     }
 
     /// The host is gone: its links carry nothing any more.
     pub(crate) fn cut(&mut self, host: u32) {
         let link = &mut self.links[host as usize];
-        link.turns.clear();
+        link.send_queue.clear();
         link.sending = None;
     }
 
@@ -177,24 +177,24 @@ impl Network {
         let Some(transfer) = self.get_mut(id) else {
             return;
         };
-        let (to, quiet) = (transfer.to, transfer.quiet.0);
+        let (to, batched) = (transfer.to, transfer.batched.0);
         let passed = self.pass(to, bytes, at);
         // Any delay from here on is due to other transfers to the same host, not to the sender.
         if let Some(transfer) = self.get_mut(id) {
-            transfer.quiet = (0, passed);
+            transfer.batched = (0, passed);
         }
-        queue.at(passed, SimLinkEvent::Passed(id, quiet + bytes).into());
+        queue.at(passed, SimLinkEvent::Passed(id, batched + bytes).into());
     }
 
     /// Like `reached`, but without an event, for a chunk that is not the last and does not hold up the next.
-    fn reached_quietly(&mut self, id: TransferId, bytes: u32, at: Time) {
+    fn reached_without_event(&mut self, id: TransferId, bytes: u32, at: Time) {
         let Some(to) = self.get(id).map(|transfer| transfer.to) else {
             return;
         };
         let passed = self.pass(to, bytes, at);
         if let Some(transfer) = self.get_mut(id) {
-            transfer.quiet = (transfer.quiet.0 + bytes, passed);
-            transfer.under_way -= 1;
+            transfer.batched = (transfer.batched.0 + bytes, passed);
+            transfer.in_flight -= 1;
         }
     }
 
@@ -206,8 +206,8 @@ impl Network {
     }
 
     /// The arrival time of the last chunk delivered without an event. It may be in the future.
-    pub(crate) fn last_quiet_arrival(&self, id: TransferId) -> Time {
-        self.get(id).map_or(0, |transfer| transfer.quiet.1)
+    pub(crate) fn last_batched_arrival(&self, id: TransferId) -> Time {
+        self.get(id).map_or(0, |transfer| transfer.batched.1)
     }
 
     fn sent<E: From<SimLinkEvent>>(
@@ -220,19 +220,19 @@ impl Network {
         if let Some(transfer) = self.get(id) {
             moved = (transfer.left == 0).then_some(SimTransferProgress::Sent(id));
             let latency = transfer.latency;
-            let quietly = transfer.short && transfer.left > 0;
+            let is_batched = transfer.short && transfer.left > 0;
             // Chunks with equal latency arrive in sending order, so the downlink's work can be computed now.
             if latency == self.near {
                 let at = queue.now + latency;
-                if quietly {
-                    self.reached_quietly(id, bytes, at);
+                if is_batched {
+                    self.reached_without_event(id, bytes, at);
                 } else {
                     self.reached(queue, id, bytes, at);
                 }
             } else {
                 queue.after(latency, SimLinkEvent::Reached(id, bytes).into());
             }
-            self.wait_for_turn(id);
+            self.enqueue(id);
         }
         self.next_chunk(queue, host);
         moved
@@ -244,27 +244,27 @@ impl Network {
         id: TransferId,
     ) -> Option<()> {
         let transfer = self.get_mut(id)?;
-        transfer.under_way -= 1;
+        transfer.in_flight -= 1;
         let from = transfer.from;
-        if transfer.left == 0 && transfer.under_way == 0 {
+        if transfer.left == 0 && transfer.in_flight == 0 {
             self.stop(id);
-        } else if self.wait_for_turn(id) {
+        } else if self.enqueue(id) {
             self.next_chunk(queue, from);
         }
         Some(())
     }
 
     /// Queues the transfer on its uplink if it has bytes left and room in its window. Returns whether it was queued.
-    fn wait_for_turn(&mut self, id: TransferId) -> bool {
+    fn enqueue(&mut self, id: TransferId) -> bool {
         let Some(transfer) = self.get_mut(id) else {
             return false;
         };
-        if transfer.left == 0 || transfer.queued || transfer.under_way >= WINDOW {
+        if transfer.left == 0 || transfer.queued || transfer.in_flight >= WINDOW {
             return false;
         }
         transfer.queued = true;
         let from = transfer.from;
-        self.links[from as usize].turns.push_back(id);
+        self.links[from as usize].send_queue.push_back(id);
         true
     }
 
@@ -274,13 +274,13 @@ impl Network {
             return;
         }
         let chunk = self.links[host as usize].chunk();
-        while let Some(id) = self.links[host as usize].turns.pop_front() {
+        while let Some(id) = self.links[host as usize].send_queue.pop_front() {
             let Some(transfer) = self.get_mut(id) else {
                 continue;
             };
             let bytes = transfer.left.min(chunk);
             transfer.left -= bytes;
-            transfer.under_way += 1;
+            transfer.in_flight += 1;
             transfer.queued = false;
             let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
             let link = &mut self.links[host as usize];
@@ -290,36 +290,36 @@ impl Network {
         }
     }
 
-    fn place(&mut self, mut transfer: SimTransfer) -> TransferId {
-        if let Some(place) = self.free.pop() {
-            let generation = self.transfers[place as usize].generation;
+    fn allocate(&mut self, mut transfer: SimTransfer) -> TransferId {
+        if let Some(slot) = self.free.pop() {
+            let generation = self.transfers[slot as usize].generation;
             transfer.generation = generation;
-            self.transfers[place as usize] = transfer;
-            return TransferId { place, generation };
+            self.transfers[slot as usize] = transfer;
+            return TransferId { slot, generation };
         }
-        let place = u32::try_from(self.transfers.len()).unwrap_or(u32::MAX);
+        let slot = u32::try_from(self.transfers.len()).unwrap_or(u32::MAX);
         self.transfers.push(transfer);
         TransferId {
-            place,
+            slot,
             generation: 0,
         }
     }
 
     fn get(&self, id: TransferId) -> Option<&SimTransfer> {
-        let transfer = self.transfers.get(id.place as usize)?;
+        let transfer = self.transfers.get(id.slot as usize)?;
         (transfer.generation == id.generation).then_some(transfer)
     }
 
     fn get_mut(&mut self, id: TransferId) -> Option<&mut SimTransfer> {
-        let transfer = self.transfers.get_mut(id.place as usize)?;
+        let transfer = self.transfers.get_mut(id.slot as usize)?;
         (transfer.generation == id.generation).then_some(transfer)
     }
 }
 
 impl TransferId {
     /// The transfer's slot, which is below the peak number of concurrent transfers.
-    pub(crate) fn place(self) -> usize {
-        self.place as usize
+    pub(crate) fn slot(self) -> usize {
+        self.slot as usize
     }
 }
 
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stopped_or_cut_brings_nothing_more() {
+    fn stopped_transfers_and_cut_links_deliver_nothing() {
         let (mut network, mut queue) = (Network::default(), Queue::new());
         network.add(1_000_000, 1_000_000);
         network.add(1_000_000, 1_000_000);

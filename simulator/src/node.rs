@@ -30,7 +30,7 @@ pub(crate) struct SimContent {
     pub(crate) geometry: Geometry,
     pub(crate) source: Source,
     /// The signer and signed hash of each piece that has been read upstream.
-    pub(crate) statements: Vec<Option<(u32, Arc<PieceRun>)>>,
+    pub(crate) signed_hashes: Vec<Option<(u32, Arc<PieceRun>)>>,
     /// Which hosts have which pieces. It is checked for every piece on every link, and per-host state would not fit the
     /// CPU cache.
     pub(crate) holders: SimPieceHolders,
@@ -75,20 +75,20 @@ impl SimPieceHolders {
         }
     }
 
-    fn place(&self, host: u32, piece: u32) -> (usize, u64) {
+    fn position(&self, host: u32, piece: u32) -> (usize, u64) {
         let word = piece as usize * self.width + host as usize / 64;
         (word, 1 << (host % 64))
     }
 
     /// The host has the piece.
     pub(crate) fn add(&mut self, host: u32, piece: u32) {
-        let (word, bit) = self.place(host, piece);
+        let (word, bit) = self.position(host, piece);
         self.words[word] |= bit;
     }
 
     /// The host begins with nothing.
     fn forget(&mut self, host: u32) {
-        let (first, bit) = self.place(host, 0);
+        let (first, bit) = self.position(host, 0);
         for word in self.words.iter_mut().skip(first).step_by(self.width) {
             *word &= !bit;
         }
@@ -97,7 +97,7 @@ impl SimPieceHolders {
     /// Whether the host has all of it.
     pub(crate) fn has_all(&self, host: u32, pieces: &[Range<u32>]) -> bool {
         let has = |piece| {
-            let (word, bit) = self.place(host, piece);
+            let (word, bit) = self.position(host, piece);
             self.words[word] & bit != 0
         };
         pieces.iter().cloned().flatten().all(has)
@@ -128,7 +128,7 @@ pub(crate) enum SimDeparture {
 pub(crate) struct SimNode {
     pub(crate) host: Host,
     pub(crate) zone: u16,
-    pub(crate) nature: SimBehaviour,
+    pub(crate) behaviour: SimBehaviour,
     pub(crate) gone: Option<SimDeparture>,
     pub(crate) sessions: Sessions,
     /// The open session with each scheduler.
@@ -197,27 +197,27 @@ pub(crate) struct SimOffer {
 pub(crate) struct Follower {
     pub(crate) child: u32,
     /// Pieces held but not yet announced to this child.
-    pub(crate) owed: Vec<u32>,
+    pub(crate) unannounced: Vec<u32>,
 }
 
 impl Download {
     /// The exchange with the task's request number `number`.
     pub(crate) fn exchange(&self, number: u64) -> Option<ExchangeId> {
-        let at = self.place_of(number)?;
+        let at = self.index_of(number)?;
         Some(self.exchanges[at].1)
     }
 
     pub(crate) fn forget_exchange(&mut self, number: u64) {
-        if let Some(at) = self.place_of(number) {
+        if let Some(at) = self.index_of(number) {
             self.exchanges.remove(at);
         }
     }
 
-    fn place_of(&self, number: u64) -> Option<usize> {
-        let place = self
+    fn index_of(&self, number: u64) -> Option<usize> {
+        let position = self
             .exchanges
             .binary_search_by_key(&number, |(one, _)| *one);
-        place.ok()
+        position.ok()
     }
 
     /// The download's own clock.

@@ -27,7 +27,7 @@ pub(crate) struct SimAvailabilityFrame {
     parent: u32,
     available: Vec<Range<u32>>,
     /// The frame carries no signed hashes.
-    boasts: bool,
+    lacks_hashes: bool,
     received: u64,
     complete: bool,
     /// When the parent, or a node that it has heard of, last waited for upstream's response.
@@ -38,7 +38,7 @@ impl World {
     /// A child's subscription arrives at the parent.
     pub(crate) fn subscribed(&mut self, child: u32, parent: u32, content: ContentId) {
         let back = self.latency(parent, child);
-        let (wait, failure) = match self.how_gone(parent) {
+        let (wait, failure) = match self.departure_of(parent) {
             Some(SimDeparture::Left) => (back, FailureKind::Unreachable),
             Some(SimDeparture::Died) => (CONNECT_TIMEOUT, FailureKind::Unreachable),
             None if self.offers(parent, content) => return self.follows(child, parent, content),
@@ -51,18 +51,18 @@ impl World {
     /// Whether the host offers the content. A seed that lacks it starts downloading it.
     fn offers(&mut self, host: u32, content: ContentId) -> bool {
         let node = &self.nodes[host as usize];
-        if node.nature != SimBehaviour::Boaster
+        if node.behaviour != SimBehaviour::Boaster
             && node.host.role == Role::Seed
             && !node.offers.contains_key(&content)
         {
             self.begin_download(host, content, None, false);
         }
         let node = &self.nodes[host as usize];
-        node.offers.contains_key(&content) || node.nature == SimBehaviour::Boaster
+        node.offers.contains_key(&content) || node.behaviour == SimBehaviour::Boaster
     }
 
     fn follows(&mut self, child: u32, parent: u32, content: ContentId) {
-        if self.nodes[parent as usize].nature == SimBehaviour::Boaster {
+        if self.nodes[parent as usize].behaviour == SimBehaviour::Boaster {
             let pieces = self.contents[usize::from(content)].geometry.pieces();
             let frame = self.new_frame(parent, content, vec![0..pieces]);
             return self.send_frame(child, parent, content, Rc::new(frame));
@@ -74,16 +74,16 @@ impl World {
         };
         let mut announced = offer.held.clone();
         let full = announced.is_full();
-        let mut owed = Vec::new();
+        let mut unannounced = Vec::new();
         if let Some((withheld, until)) = self.withheld(parent, content, child) {
-            owed = withheld.iter().collect();
+            unannounced = withheld.iter().collect();
             announced.subtract(&withheld);
             self.frame_at(parent, content, until);
         }
         if let Some(offer) = self.nodes[parent as usize].offers.get_mut(&content)
-            && !(full && owed.is_empty())
+            && !(full && unannounced.is_empty())
         {
-            offer.children.push(Follower { child, owed });
+            offer.children.push(Follower { child, unannounced });
         }
         let frame = Rc::new(SimAvailabilityFrame {
             complete: announced.is_full(),
@@ -113,7 +113,7 @@ impl World {
         let node = &self.nodes[parent as usize];
         SimAvailabilityFrame {
             parent,
-            boasts: node.nature == SimBehaviour::Boaster,
+            lacks_hashes: node.behaviour == SimBehaviour::Boaster,
             received: node.downloads.get(&content).map_or(1, |one| one.received),
             complete: false,
             waited_at: None,
@@ -177,15 +177,15 @@ impl World {
             let child = follower.child;
             let withheld = source.then(|| self.withheld(host, content, child));
             let withheld = withheld.flatten();
-            let plain = withheld.is_none() && follower.owed.is_empty();
+            let plain = withheld.is_none() && follower.unannounced.is_empty();
             let frame = if plain {
                 common.clone()
             } else {
-                follower.owed.extend(&fresh);
-                let (announced, owed, until) = part(follower.owed, withheld);
-                follower.owed = owed;
+                follower.unannounced.extend(&fresh);
+                let (announced, unannounced, until) = split_withheld(follower.unannounced, withheld);
+                follower.unannounced = unannounced;
                 next = next.min(until);
-                let complete = full && follower.owed.is_empty();
+                let complete = full && follower.unannounced.is_empty();
                 Rc::new(SimAvailabilityFrame {
                     complete,
                     ..self.new_frame(host, content, runs(&announced))
@@ -269,7 +269,7 @@ impl World {
         for (at, frame) in announced.drain(..) {
             self.process_frame(at, child, content, &frame);
         }
-        debug_assert_eq!(self.todo.len(), decided, "it was put aside and mattered");
+        debug_assert_eq!(self.todo.len(), decided, "a deferred frame caused an action");
         self.contents[usize::from(content)].inboxes[child as usize].deferred = announced;
     }
 
@@ -300,10 +300,10 @@ impl World {
             signers,
             ..
         } = download;
-        let statements = &self.contents[usize::from(content)].statements;
+        let signed_hashes = &self.contents[usize::from(content)].signed_hashes;
         let stated = frame.available.iter().cloned().flatten();
-        let stated = stated.filter(|index| !frame.boasts && !task.held().contains(*index));
-        let runs = stated.filter_map(|index| statements[index as usize].as_ref());
+        let stated = stated.filter(|index| !frame.lacks_hashes && !task.held().contains(*index));
+        let runs = stated.filter_map(|index| signed_hashes[index as usize].as_ref());
         let runs = runs.map(|(signer, run)| (run.clone(), signers.contains(signer)));
         let runs: Vec<_> = runs.collect();
         let offered = TaskEvent::Offered {
@@ -406,7 +406,7 @@ impl World {
             let parents = download.parents.iter();
             let dead = parents.filter(|one| {
                 now - active_at(one) >= STREAM_TIMEOUT
-                    && self.nodes[one.parent as usize].nature != SimBehaviour::Boaster
+                    && self.nodes[one.parent as usize].behaviour != SimBehaviour::Boaster
             });
             silent.extend(dead.map(|one| (*content, one.parent)));
         }
@@ -420,17 +420,17 @@ impl World {
 }
 
 /// Splits `pieces` into those to announce now and those withheld, with the time of their release.
-fn part(mut pieces: Vec<u32>, withheld: Option<(PieceSet, Time)>) -> (Vec<u32>, Vec<u32>, Time) {
+fn split_withheld(mut pieces: Vec<u32>, withheld: Option<(PieceSet, Time)>) -> (Vec<u32>, Vec<u32>, Time) {
     pieces.sort_unstable();
     pieces.dedup();
     let Some((withheld, until)) = withheld else {
         return (pieces, Vec::new(), Time::MAX);
     };
-    let (owed, announced): (Vec<_>, Vec<_>) = pieces
+    let (unannounced, announced): (Vec<_>, Vec<_>) = pieces
         .into_iter()
         .partition(|index| withheld.contains(*index));
-    let until = if owed.is_empty() { Time::MAX } else { until };
-    (announced, owed, until)
+    let until = if unannounced.is_empty() { Time::MAX } else { until };
+    (announced, unannounced, until)
 }
 
 /// Ascending indexes as runs.

@@ -28,14 +28,14 @@ pub(crate) struct SimPlan {
     pub(crate) ranges: bool,
     pub(crate) in_order: bool,
     /// Layers that a host pulls at a time.
-    pub(crate) at_once: usize,
+    pub(crate) layers_in_parallel: usize,
     /// Nanoseconds: within a zone, and between zones.
     pub(crate) latency: (u64, u64),
     pub(crate) upstream_latency: u64,
     pub(crate) join: Duration,
     pub(crate) settle: Duration,
     pub(crate) faults: Vec<SimFault>,
-    pub(crate) chance: SimRng,
+    pub(crate) rng: SimRng,
 }
 
 impl SimPlan {
@@ -65,13 +65,13 @@ impl SimPlan {
             slots: args.upload_slots,
             ranges: !args.no_ranges,
             in_order: args.in_order,
-            at_once: args.layers_at_once.map_or(layers, usize::from).max(1),
+            layers_in_parallel: args.layers_at_once.map_or(layers, usize::from).max(1),
             latency: (crate::queue::nanos(near), crate::queue::nanos(far)),
             upstream_latency: crate::queue::nanos(args.upstream_latency),
             join: args.join,
             settle: SETTLE,
             faults: args.fault.clone(),
-            chance: SimRng::new(args.seed),
+            rng: SimRng::new(args.seed),
         })
     }
 
@@ -87,21 +87,21 @@ impl SimPlan {
 
     /// The least time in seconds that any scheme needs, with the capacity that the faults leave:
     /// every byte leaves upstream once, passes each host's downlink, and is uploaded once for each
-    /// host that takes it. Liars take and give nothing of use; hosts that die or leave are counted
+    /// host that takes it. Liars download but upload nothing valid; hosts that die or leave are counted
     /// as not there.
     pub(crate) fn bound(&self) -> f64 {
         let image = self.image_bytes() as f64;
-        let (mut takers, mut givers) = (1.0, 1.0);
+        let (mut downloaders, mut uploaders) = (1.0, 1.0);
         let mut seeds = self.seeds as f64;
         for fault in &self.faults {
             match fault {
                 SimFault::Die(share, ..) | SimFault::Leave(share, ..) => {
-                    takers -= share;
-                    givers -= share;
+                    downloaders -= share;
+                    uploaders -= share;
                 }
-                SimFault::Slow(share, part) => givers -= share * (1.0 - part),
-                SimFault::Liars(share) => givers -= share,
-                SimFault::Boasters(share) => givers -= share,
+                SimFault::Slow(share, part) => uploaders -= share * (1.0 - part),
+                SimFault::Liars(share) => uploaders -= share,
+                SimFault::Boasters(share) => uploaders -= share,
                 SimFault::Seed(_) => seeds -= 1.0,
                 SimFault::Scheduler(_) | SimFault::Upstream(_) => {}
             }
@@ -113,13 +113,13 @@ impl SimPlan {
         } else {
             (self.upstream as f64).min(peers * down)
         };
-        let capacity = seeds.max(0.0) * up + peers * givers.max(0.0) * up;
+        let capacity = seeds.max(0.0) * up + peers * uploaders.max(0.0) * up;
         let source = self.bytes() as f64 / entry;
         // Without seeds the first copy comes from upstream and not from an uplink.
         let copies = if seeds > 0.0 {
-            peers * takers
+            peers * downloaders
         } else {
-            peers * takers - 1.0
+            peers * downloaders - 1.0
         };
         source.max(image / down).max(copies * image / capacity)
     }

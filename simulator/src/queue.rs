@@ -65,12 +65,12 @@ impl<E> Queue<E> {
         }
     }
 
-    /// Puts in what happens `after` from now.
+    /// Schedules `event` after a delay.
     pub(crate) fn after(&mut self, after: Time, event: E) {
         self.at(self.now.saturating_add(after), event);
     }
 
-    /// Puts in what happens at a time that is not past.
+    /// Schedules `event` at `at`, or now if that has passed.
     pub(crate) fn at(&mut self, at: Time, event: E) {
         let number = self.next;
         self.next += 1;
@@ -80,7 +80,7 @@ impl<E> Queue<E> {
         if slice <= self.slice {
             self.inserted.push(entry);
         } else if slice - self.slice < SLICES {
-            let slice = &mut self.wheel[place(slice)];
+            let slice = &mut self.wheel[wheel_index(slice)];
             if slice.capacity() == 0
                 && let Some(spare) = self.spare.pop()
             {
@@ -93,7 +93,7 @@ impl<E> Queue<E> {
         }
     }
 
-    /// Takes the next event out; time is then its time.
+    /// Pops the next event and advances the clock to it.
     pub(crate) fn take(&mut self) -> Option<E> {
         loop {
             if let Some(entry) = self.first() {
@@ -101,7 +101,7 @@ impl<E> Queue<E> {
                 self.taken += 1;
                 return Some(entry.event);
             }
-            self.turn()?;
+            self.advance()?;
         }
     }
 
@@ -115,14 +115,14 @@ impl<E> Queue<E> {
     }
 
     /// Goes on to the next slice, or to the first in which anything happens.
-    fn turn(&mut self) -> Option<()> {
+    fn advance(&mut self) -> Option<()> {
         let next_later = self.later.peek().map(|entry| entry.at >> SLICE);
         self.slice = if self.in_wheel > 0 {
             self.slice + 1
         } else {
             next_later?
         };
-        let slice = std::mem::take(&mut self.wheel[place(self.slice)]);
+        let slice = std::mem::take(&mut self.wheel[wheel_index(self.slice)]);
         self.in_wheel -= slice.len();
         let spare = std::mem::replace(&mut self.present, slice);
         if spare.capacity() > 0 {
@@ -139,7 +139,7 @@ impl<E> Queue<E> {
 }
 
 /// Where a slice is kept.
-fn place(slice: u64) -> usize {
+fn wheel_index(slice: u64) -> usize {
     usize::try_from(slice % SLICES).unwrap_or(0)
 }
 
@@ -214,25 +214,25 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_in_while_time_passes_comes_in_its_place() {
+    fn events_added_during_a_run_stay_ordered() {
         // Against a sorted list, over distances within a slice, around the wheel and beyond it.
-        let mut chance = SimRng::new(3);
+        let mut rng = SimRng::new(3);
         let mut queue = Queue::new();
         let mut expected = Vec::new();
         let mut number = 0u64;
         for _ in 0..20_000 {
-            let digits = chance.below(34);
-            let after = chance.below(1 << digits);
-            if chance.below(3) > 0 || expected.is_empty() {
+            let digits = rng.below(34);
+            let after = rng.below(1 << digits);
+            if rng.below(3) > 0 || expected.is_empty() {
                 expected.push((queue.now + after, number));
                 queue.after(after, number);
                 number += 1;
                 continue;
             }
-            let least = expected.iter().copied().min().expect("not empty");
-            expected.retain(|one| *one != least);
-            assert_eq!(queue.take(), Some(least.1));
-            assert_eq!(queue.now, least.0);
+            let earliest = expected.iter().copied().min().expect("not empty");
+            expected.retain(|one| *one != earliest);
+            assert_eq!(queue.take(), Some(earliest.1));
+            assert_eq!(queue.now, earliest.0);
         }
         expected.sort_unstable();
         let order: Vec<_> = std::iter::from_fn(|| Some((queue.take()?, queue.now))).collect();
@@ -241,10 +241,10 @@ mod tests {
     }
 
     #[test]
-    fn chance_is_even_and_repeatable() {
+    fn the_rng_is_uniform_and_deterministic() {
         let draw = || {
-            let mut chance = SimRng::new(7);
-            (0..8000).map(move |_| chance.below(8)).collect::<Vec<_>>()
+            let mut rng = SimRng::new(7);
+            (0..8000).map(move |_| rng.below(8)).collect::<Vec<_>>()
         };
         assert_eq!(draw(), draw());
         for value in 0..8 {

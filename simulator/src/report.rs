@@ -115,7 +115,7 @@ impl SimPercentiles {
 }
 
 impl SimReport {
-    pub(crate) fn new(world: &World, begins: Time, seed: u64, wall: Duration) -> Self {
+    pub(crate) fn new(world: &World, pulls_start: Time, seed: u64, wall: Duration) -> Self {
         let measured = (0u32..)
             .zip(&world.nodes)
             .filter(|(number, _)| world.is_measured(*number));
@@ -132,7 +132,7 @@ impl SimReport {
         }
         completions.sort_by(f64::total_cmp);
         let completion_s = SimPercentiles::of(&completions);
-        let (counts, attendance) = (&world.counts, &world.attendance);
+        let (counts, control_plane) = (&world.counts, &world.control_plane);
         let (bound_s, wall_s) = (world.plan.bound(), wall.as_secs_f64());
         let exchanged = counts.from_seeds + counts.from_peers;
         Self {
@@ -153,8 +153,8 @@ impl SimReport {
                 peer: counts.from_peers,
             },
             cross_zone_share: counts.cross_zone as f64 / exchanged.max(1) as f64,
-            control_messages: attendance.messages,
-            control_messages_per_host: attendance.messages as f64 / world.nodes.len() as f64,
+            control_messages: control_plane.messages,
+            control_messages_per_host: control_plane.messages as f64 / world.nodes.len() as f64,
             busy_per_piece: counts.busy as f64 / counts.pieces.max(1) as f64,
             timeouts: counts.timeouts,
             wrong_pieces: counts.wrong_pieces,
@@ -163,9 +163,9 @@ impl SimReport {
             sessions_closed: counts.sessions_closed,
             events: world.queue.taken,
             events_per_s: world.queue.taken as f64 / wall_s,
-            scheduler_events: attendance.events,
-            scheduler_events_per_s: attendance.events as f64 / attendance.spent.as_secs_f64(),
-            model_s: Duration::from_nanos(world.queue.now.saturating_sub(begins)).as_secs_f64(),
+            scheduler_events: control_plane.events,
+            scheduler_events_per_s: control_plane.events as f64 / control_plane.spent.as_secs_f64(),
+            model_s: Duration::from_nanos(world.queue.now.saturating_sub(pulls_start)).as_secs_f64(),
             wall_s,
             peak_memory_bytes: peak_memory(),
             completions,

@@ -39,7 +39,7 @@ fn number(report: &SimReport, pointer: &str) -> f64 {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_result_and_another_another() {
+fn the_seed_determines_the_result() {
     let flags = "--peers 24 --size 48MB --layers 2 --zones 3 --latency 0.5ms,2ms --in-order \
                  --fault die=10%@0s..1s --fault liars=5% --fault scheduler@100ms";
     let (one, two) = (run(flags), run(flags));
@@ -97,7 +97,7 @@ fn many_small_layers_spread_over_all_links() {
 /// A piece takes seconds, on the registry's link or on all links. Nodes that mistook this for a stall would read
 /// upstream themselves and slow it further: six times the image, as measured.
 #[test]
-fn a_slow_link_is_no_standstill() {
+fn a_slow_link_is_not_treated_as_a_stall() {
     for links in ["--upstream 500KB/s", "--link 1MB/s --upstream 1MB/s"] {
         let report = run(&format!(
             "--peers 8 --seeds 1 --size 50MB --layers 5 --in-order {links}"
@@ -131,7 +131,7 @@ fn layers_that_are_pulled_in_turn_come_later() {
 
 /// The next range is requested early enough to hide upstream's latency.
 #[test]
-fn an_upstream_that_takes_long_to_answer_is_not_waited_for_in_the_middle() {
+fn upstream_latency_is_paid_only_once() {
     let report =
         run("--peers 1 --seeds 0 --size 100MB --upstream 110MB/s --upstream-latency 300ms");
     let took = number(&report, "/completion_s/max");
@@ -202,7 +202,7 @@ fn wrong_pieces_are_refused_and_the_honest_complete() {
 }
 
 #[test]
-fn survivors_of_the_death_of_others_complete() {
+fn surviving_nodes_complete() {
     let report = run("--peers 40 --size 100MB --fault die=20%@0s..500ms");
     assert!(report.is_complete());
     assert_eq!(number(&report, "/gone"), 8.0);

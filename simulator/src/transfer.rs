@@ -38,7 +38,7 @@ impl World {
     }
 
     /// A request arrives at the parent.
-    pub(crate) fn asked(&mut self, id: ExchangeId) {
+    pub(crate) fn request_arrived(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else {
             return;
         };
@@ -50,10 +50,10 @@ impl World {
             Some(SimDeparture::Died) => return,
             None => {}
         }
-        if self.nodes[parent as usize].nature == SimBehaviour::Boaster {
+        if self.nodes[parent as usize].behaviour == SimBehaviour::Boaster {
             return self.refuse(id, FailureKind::NotHeld);
         }
-        self.upload_asked(parent, id);
+        self.upload_requested(parent, id);
     }
 
     pub(crate) fn refuse(&mut self, id: ExchangeId, kind: FailureKind) {
@@ -64,10 +64,10 @@ impl World {
         let Some(exchange) = self.exchanges.get(id) else {
             return;
         };
-        let way = exchange
+        let delay = exchange
             .parent
             .map_or(0, |parent| self.latency(parent, exchange.child));
-        self.queue.after(way, SimEvent::Refused(id, end));
+        self.queue.after(delay, SimEvent::Refused(id, end));
     }
 
     /// The parent sends these pieces.
@@ -86,11 +86,11 @@ impl World {
         let (child, content) = (exchange.child, exchange.content);
         let geometry = self.contents[usize::from(content)].geometry;
         let bytes = geometry.bytes_of_run(pieces.start, pieces.end - pieces.start);
-        let way = self.latency(parent, child);
-        self.queue.after(way, SimEvent::Answered(id));
+        let delay = self.latency(parent, child);
+        self.queue.after(delay, SimEvent::Answered(id));
         let bytes = bytes.end - bytes.start;
         let ends = (parent, child);
-        let transfer = self.network.send(&mut self.queue, ends, bytes, way);
+        let transfer = self.network.send(&mut self.queue, ends, bytes, delay);
         self.exchanges.carry(id, transfer);
     }
 
@@ -189,7 +189,7 @@ impl World {
         let (child, content, number) = (exchange.child, exchange.content, exchange.number);
         let last = piece + 1 == exchange.pieces.end;
         let Some(parent) = exchange.parent else {
-            self.state(child, content, piece);
+            self.record_signed_hash(child, content, piece);
             if let Some(offer) = self.nodes[child as usize].offers.get_mut(&content) {
                 offer.source = true;
             }
@@ -204,11 +204,11 @@ impl World {
         let Some(expected) = wanted.map(|(_, run)| run.hashes[0]) else {
             return self.end_exchange(id, RequestEnd::Failed(FailureKind::WrongLength));
         };
-        let liar = self.nodes[parent as usize].nature == SimBehaviour::Liar;
+        let liar = self.nodes[parent as usize].behaviour == SimBehaviour::Liar;
         let sent = if liar {
-            wrong(parent, piece)
+            corrupt_hash(parent, piece)
         } else {
-            right(content, piece)
+            piece_hash(content, piece)
         };
         if sent != expected {
             self.counts.wrong_pieces += 1;
@@ -233,13 +233,13 @@ impl World {
 
     /// Records the reader's signed hash of a piece. Only the first is kept, because the model's upstream always sends
     /// the same bytes.
-    fn state(&mut self, reader: u32, content: ContentId, piece: u32) {
+    fn record_signed_hash(&mut self, reader: u32, content: ContentId, piece: u32) {
         let signer: &HostId = &self.nodes[reader as usize].host.id;
-        let statement = &mut self.contents[usize::from(content)].statements[piece as usize];
+        let statement = &mut self.contents[usize::from(content)].signed_hashes[piece as usize];
         if statement.is_none() {
             let run = PieceRun {
                 first: piece,
-                hashes: vec![right(content, piece)],
+                hashes: vec![piece_hash(content, piece)],
                 signer: signer.clone(),
                 signature: Vec::new(),
             };
@@ -345,10 +345,10 @@ impl World {
             let Some(one) = self.exchanges.get(*id).filter(|one| one.parent.is_some()) else {
                 continue;
             };
-            let quietly = one
+            let last_arrival = one
                 .transfer
-                .map_or(0, |id| self.network.last_quiet_arrival(id));
-            let silent = now - one.active_at.max(quietly.min(now));
+                .map_or(0, |id| self.network.last_batched_arrival(id));
+            let silent = now - one.active_at.max(last_arrival.min(now));
             match one.answered {
                 Some(_) if silent >= STALL_TIMEOUT => late.push(*id),
                 Some(at) if now - at >= PROGRESS_AFTER && silent < PROGRESS_AFTER => {
@@ -375,7 +375,7 @@ impl World {
 }
 
 /// What a piece hashes to.
-fn right(content: ContentId, piece: u32) -> [u8; 32] {
+fn piece_hash(content: ContentId, piece: u32) -> [u8; 32] {
     let mut hash = [1; 32];
     hash[..2].copy_from_slice(&content.to_be_bytes());
     hash[2..6].copy_from_slice(&piece.to_be_bytes());
@@ -383,7 +383,7 @@ fn right(content: ContentId, piece: u32) -> [u8; 32] {
 }
 
 /// What a liar sends instead.
-fn wrong(liar: u32, piece: u32) -> [u8; 32] {
+fn corrupt_hash(liar: u32, piece: u32) -> [u8; 32] {
     let mut hash = [2; 32];
     hash[..4].copy_from_slice(&liar.to_be_bytes());
     hash[4..8].copy_from_slice(&piece.to_be_bytes());

@@ -34,7 +34,7 @@ impl Uploader {
 
 impl World {
     /// A child asks for pieces.
-    pub(crate) fn upload_asked(&mut self, parent: u32, id: ExchangeId) {
+    pub(crate) fn upload_requested(&mut self, parent: u32, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else {
             return;
         };
@@ -50,7 +50,7 @@ impl World {
         let Some(offer) = offers.get(&content) else {
             return self.refuse(id, FailureKind::NotHeld);
         };
-        let asked = Upload::Asked {
+        let request_event = Upload::Asked {
             request: id.number(),
             child,
             wait: Wait::Queued,
@@ -58,7 +58,7 @@ impl World {
             want: &want,
         };
         let now = Duration::from_nanos(self.queue.now);
-        let actions = uploader.uploads.apply(now, asked);
+        let actions = uploader.uploads.apply(now, request_event);
         self.uploads_decided(parent, actions);
     }
 

@@ -12,7 +12,7 @@ use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput};
 use darner_proto::scheduler::{FailureKind, NodeMessage, SchedulerMessage};
 use darner_scheduler::swarm::SessionId;
 
-use crate::attendance::{SchedulerNumber, SimSchedulers};
+use crate::control_plane::{SchedulerNumber, SimSchedulers};
 use crate::count::SimCounters;
 use crate::exchange::{ExchangeId, Exchanges};
 use crate::fault::SimFaultEvent;
@@ -36,7 +36,7 @@ pub(crate) enum SimEvent {
     /// A scheduler that is behind goes on.
     SchedulerTurn(SchedulerNumber),
     /// A host's session with a scheduler opens.
-    Attend(u32, SchedulerNumber),
+    OpenSession(u32, SchedulerNumber),
     ToScheduler(SessionId, Box<NodeMessage>),
     FromScheduler(SessionId, Box<SchedulerMessage>),
     /// A child's request for an availability stream arrives.
@@ -52,7 +52,7 @@ pub(crate) enum SimEvent {
     /// An availability stream ends at the child.
     Ended(u32, u32, ContentId, Option<FailureKind>),
     /// A request arrives at the parent.
-    Asked(ExchangeId),
+    RequestArrived(ExchangeId),
     /// Its answer begins to arrive at the child.
     Answered(ExchangeId),
     /// The parent's refusal arrives.
@@ -72,7 +72,7 @@ impl From<SimLinkEvent> for SimEvent {
     }
 }
 
-/// What is still to be carried out.
+/// Actions and inputs that are queued until the current event is done.
 #[derive(Debug)]
 pub(crate) enum SimPendingWork {
     Task(u32, ContentId, DownloadAction),
@@ -89,7 +89,7 @@ pub(crate) struct World {
     pub(crate) nodes: Vec<SimNode>,
     pub(crate) contents: Vec<SimContent>,
     pub(crate) exchanges: Exchanges,
-    pub(crate) attendance: SimSchedulers,
+    pub(crate) control_plane: SimSchedulers,
     pub(crate) counts: SimCounters,
     pub(crate) upstream_off: bool,
     pub(crate) todo: VecDeque<SimPendingWork>,
@@ -126,7 +126,7 @@ impl World {
             SimEvent::Wake(host, content) => self.wake(host, content),
             SimEvent::SchedulerTick(number) => self.scheduler_tick(number),
             SimEvent::SchedulerTurn(number) => self.scheduler_turn(number),
-            SimEvent::Attend(host, number) => self.attend(host, number),
+            SimEvent::OpenSession(host, number) => self.connect_to_scheduler(host, number),
             SimEvent::ToScheduler(session, message) => self.scheduler_receives(session, *message),
             SimEvent::FromScheduler(session, message) => self.node_receives(session, *message),
             SimEvent::Subscribe {
@@ -141,7 +141,7 @@ impl World {
             SimEvent::Ended(child, parent, content, failure) => {
                 self.stream_ended(child, parent, content, failure);
             }
-            SimEvent::Asked(id) => self.asked(id),
+            SimEvent::RequestArrived(id) => self.request_arrived(id),
             SimEvent::Answered(id) => self.answered(id),
             SimEvent::Refused(id, end) => self.end_exchange(id, end),
             SimEvent::UploadTimer(host) => self.upload_timer(host),
@@ -234,7 +234,7 @@ impl World {
         self.nodes[host as usize].gone.is_some()
     }
 
-    pub(crate) fn how_gone(&self, host: u32) -> Option<SimDeparture> {
+    pub(crate) fn departure_of(&self, host: u32) -> Option<SimDeparture> {
         self.nodes[host as usize].gone
     }
 

@@ -70,12 +70,12 @@ fn oversized_and_invalid_reports_are_refused() {
     for wrong in [wide, nameless] {
         assert!(HeldImage::try_from(wrong).is_err());
     }
-    let odd = wire::ImageFacts {
+    let invalid_platform = wire::ImageFacts {
         digest: held().key.digest.to_wire().into(),
         platform: "<script>".to_owned(),
         blobs: Vec::new(),
     };
-    assert_eq!(ImageFacts::try_from(odd).unwrap().platform, "");
+    assert_eq!(ImageFacts::try_from(invalid_platform).unwrap().platform, "");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn a_revalidated_tag_is_not_a_change() {
 
 proptest! {
     #[test]
-    fn a_share_round_trips(bits in proptest::collection::vec(any::<bool>(), 0..MAX_BLOBS)) {
+    fn a_blob_mask_round_trips(bits in proptest::collection::vec(any::<bool>(), 0..MAX_BLOBS)) {
         let share = HeldBlobMask::of(bits.iter().copied());
         for (at, bit) in bits.iter().enumerate() {
             prop_assert_eq!(share.has(at), *bit);

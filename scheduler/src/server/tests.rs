@@ -80,22 +80,22 @@ impl Node {
     async fn attend(address: SocketAddr, name: &str, role: Role) -> Self {
         let hello = NodeMessage::Hello(host(name, role));
         let mut node = open(address, (&hello).into()).await.unwrap();
-        node.say(NodeMessage::Inventory {
+        node.send(NodeMessage::Inventory {
             keys: Vec::new(),
             listed: true,
         })
         .await;
         let scheduler = id("scheduler-1");
-        let first = node.hear().await.unwrap();
+        let first = node.receive().await.unwrap();
         assert_eq!(first, SchedulerMessage::Welcome { scheduler });
         node
     }
 
-    async fn say(&self, message: NodeMessage) {
+    async fn send(&self, message: NodeMessage) {
         self.outgoing.send((&message).into()).await.unwrap();
     }
 
-    async fn hear(&mut self) -> Result<SchedulerMessage, Status> {
+    async fn receive(&mut self) -> Result<SchedulerMessage, Status> {
         let message = tokio::time::timeout(TEST_TIMEOUT, self.incoming.message())
             .await
             .expect("a message comes in time")?;
@@ -105,7 +105,7 @@ impl Node {
 
     async fn until<T>(&mut self, wanted: impl Fn(SchedulerMessage) -> Option<T>) -> T {
         loop {
-            if let Some(found) = wanted(self.hear().await.unwrap()) {
+            if let Some(found) = wanted(self.receive().await.unwrap()) {
                 return found;
             }
         }
@@ -114,7 +114,7 @@ impl Node {
     /// The status with which the session ends.
     async fn end(&mut self) -> Status {
         loop {
-            if let Err(status) = self.hear().await {
+            if let Err(status) = self.receive().await {
                 return status;
             }
         }
@@ -155,7 +155,7 @@ async fn a_seed_is_leased_what_a_mirror_wants_and_becomes_its_parent() {
         held: PieceSet::empty(10),
         lease: None,
     };
-    mirror.say(NodeMessage::Join(join.clone())).await;
+    mirror.send(NodeMessage::Join(join.clone())).await;
     let lease = seed
         .until(|message| match message {
             SchedulerMessage::Lease(lease) => Some(lease),
@@ -167,7 +167,7 @@ async fn a_seed_is_leased_what_a_mirror_wants_and_becomes_its_parent() {
         (10 * MIN_PIECE_LENGTH, vec![0..10])
     );
     assert!(lease.lease > 1_700_000_000_000);
-    seed.say(NodeMessage::Join(join)).await;
+    seed.send(NodeMessage::Join(join)).await;
     mirror
         .until(|message| match message {
             SchedulerMessage::Parents { parents, .. } => {
@@ -202,7 +202,7 @@ async fn the_newer_of_two_sessions_stays() {
         request: 7,
         key: Digest::sha256(b"nothing"),
     };
-    new.say(find).await;
+    new.send(find).await;
     let found =
         |message| matches!(message, SchedulerMessage::Found { request: 7, .. }).then_some(());
     new.until(found).await;

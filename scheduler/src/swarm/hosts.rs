@@ -32,7 +32,7 @@ const MAX_NAMES: usize = 4 * MAX_HOSTS;
 pub(super) struct ConnectedNode {
     pub(super) host: Host,
     pub(super) number: HostNumber,
-    pub(super) place: OverlayNode,
+    pub(super) overlay_node: OverlayNode,
     pub(super) since: Duration,
     session: SessionId,
     last_message_at: Duration,
@@ -41,13 +41,13 @@ pub(super) struct ConnectedNode {
     /// Tasks it holds a lease of.
     pub(super) leases: BTreeSet<TaskId>,
     /// The rate limiter's tokens, in thousandths of a message.
-    allowance: u64,
+    tokens: u64,
 }
 
 impl ConnectedNode {
     pub(super) fn new(session: SessionId, host: Host, number: HostNumber, now: Duration) -> Self {
         Self {
-            place: OverlayNode::new(&host, number),
+            overlay_node: OverlayNode::new(&host, number),
             host,
             number,
             since: now,
@@ -55,7 +55,7 @@ impl ConnectedNode {
             last_message_at: now,
             tasks: Vec::new(),
             leases: BTreeSet::new(),
-            allowance: MESSAGE_BURST * 1000,
+            tokens: MESSAGE_BURST * 1000,
         }
     }
 
@@ -72,14 +72,14 @@ impl ConnectedNode {
             .unwrap_or(u64::MAX)
             .saturating_mul(rate)
             / 1000;
-        self.allowance = self
-            .allowance
+        self.tokens = self
+            .tokens
             .saturating_add(earned)
             .min(MESSAGE_BURST * 1000);
         self.last_message_at = now;
-        match self.allowance.checked_sub(1000) {
+        match self.tokens.checked_sub(1000) {
             Some(left) => {
-                self.allowance = left;
+                self.tokens = left;
                 true
             }
             None => false,
@@ -135,7 +135,7 @@ impl Hosts {
     }
 
     /// The live host of this number.
-    pub(super) fn numbered(&self, number: HostNumber) -> Option<&ConnectedNode> {
+    pub(super) fn by_host_number(&self, number: HostNumber) -> Option<&ConnectedNode> {
         let slot = self.by_number.get(&number)?;
         self.slots.get(*slot as usize)?.as_ref()
     }

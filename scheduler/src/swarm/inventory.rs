@@ -137,9 +137,9 @@ impl HolderIndex {
             return None;
         }
         // A digest's bytes are random enough.
-        let dice = new.hash().iter().take(4);
-        let chance = dice.fold(0, |sum, byte| sum << 8 | usize::from(*byte));
-        let number = *keys.get(chance % keys.len())?;
+        let bytes = new.hash().iter().take(4);
+        let random = bytes.fold(0, |sum, byte| sum << 8 | usize::from(*byte));
+        let number = *keys.get(random % keys.len())?;
         Some(self.keys[number as usize].digest)
     }
 
@@ -160,23 +160,23 @@ impl HolderIndex {
         true
     }
 
-    /// Removes the session. Returns those of its keys that match `is_asked_about`.
+    /// Removes the session. Returns those of its keys that match `is_wanted`.
     pub(super) fn forget(
         &mut self,
         session: SessionId,
-        is_asked_about: impl Fn(&Digest) -> bool,
+        is_wanted: impl Fn(&Digest) -> bool,
     ) -> Vec<Digest> {
         let Some(slot) = self.slots.remove(&session) else {
             return Vec::new();
         };
         let keys = std::mem::take(&mut self.sessions[slot as usize].keys);
         let digests = keys.iter().map(|number| self.keys[*number as usize].digest);
-        let asked_about = digests.filter(is_asked_about).collect();
+        let wanted = digests.filter(is_wanted).collect();
         for number in keys {
             self.remove_holder(number, slot);
         }
         self.free_slots.push(slot);
-        asked_about
+        wanted
     }
 
     fn key(&mut self, digest: Digest) -> Option<u32> {
@@ -276,14 +276,14 @@ impl SchedulerState {
 
     /// The host of `session` has removed these keys, or answers a query that it does not hold them.
     pub(super) fn withdrawn(&mut self, session: SessionId, keys: &[Digest]) {
-        let Some(place) = self.hosts.get(session).map(|node| node.place) else {
+        let Some(overlay_node) = self.hosts.get(session).map(|node| node.overlay_node) else {
             return;
         };
         for key in keys {
             self.searches.answered(session, key);
             if self.inventory.remove(session, key) && self.tasks.contains_key(key) {
-                if !self.takes_part(session, key) {
-                    self.unlink(key, place);
+                if !self.is_participant(session, key) {
+                    self.unlink(key, overlay_node);
                 }
                 self.maintain_task(key);
             }
@@ -305,14 +305,14 @@ mod tests {
     #[test]
     fn new_keys_evict_old_ones_at_the_per_host_limit() {
         let mut inventory = HolderIndex::default();
-        let (host, most) = (SessionId(1), MAX_KEYS_PER_HOST as u64);
+        let (host, limit) = (SessionId(1), MAX_KEYS_PER_HOST as u64);
         let known = |inventory: &HolderIndex, keys: std::ops::Range<u64>| {
             keys.filter(|n| inventory.holds(host, &key(*n))).count()
         };
-        (0..most + 1000).for_each(|n| assert!(inventory.add(host, key(n))));
-        assert!(!inventory.add(host, key(most + 999)));
-        assert_eq!(known(&inventory, 0..most + 1000), MAX_KEYS_PER_HOST);
-        assert!(known(&inventory, most..most + 1000) > 900);
+        (0..limit + 1000).for_each(|n| assert!(inventory.add(host, key(n))));
+        assert!(!inventory.add(host, key(limit + 999)));
+        assert_eq!(known(&inventory, 0..limit + 1000), MAX_KEYS_PER_HOST);
+        assert!(known(&inventory, limit..limit + 1000) > 900);
     }
 
     #[test]
@@ -320,14 +320,14 @@ mod tests {
         let mut inventory = HolderIndex::default();
         let mut model: BTreeSet<(SessionId, u64)> = BTreeSet::new();
         for step in 0..5000 {
-            let chance = mix(7, step);
-            let (session, n) = (SessionId(chance % 13), chance / 13 % 40);
-            match chance >> 32 & 7 {
+            let random = mix(7, step);
+            let (session, n) = (SessionId(random % 13), random / 13 % 40);
+            match random >> 32 & 7 {
                 0 => assert_eq!(
                     inventory.remove(session, &key(n)),
                     model.remove(&(session, n))
                 ),
-                1 if chance >> 40 & 7 == 0 => {
+                1 if random >> 40 & 7 == 0 => {
                     let gone = inventory.forget(session, |_| true);
                     let before = model.len();
                     model.retain(|(one, _)| *one != session);

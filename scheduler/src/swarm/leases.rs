@@ -77,7 +77,7 @@ impl GrantedLease {
     }
 
     /// Extends the deadline after progress.
-    fn moved(&mut self, now: Duration) {
+    fn extend_deadline(&mut self, now: Duration) {
         if let GrantedLeaseState::Reading { deadline } = &mut self.state {
             *deadline = now + EXPIRY;
         }
@@ -92,19 +92,19 @@ impl GrantedLease {
     /// Makes `session` the holder. Returns whether the lease was orphaned.
     fn resume(&mut self, now: Duration, session: SessionId) -> bool {
         self.holder = session;
-        let waited = self.is_orphaned();
-        if waited {
+        let was_orphaned = self.is_orphaned();
+        if was_orphaned {
             let deadline = now + EXPIRY;
             self.state = GrantedLeaseState::Reading { deadline };
         }
-        waited
+        was_orphaned
     }
 
-    fn is_late(&self, now: Duration) -> bool {
+    fn is_expired(&self, now: Duration) -> bool {
         matches!(self.state, GrantedLeaseState::Reading { deadline } if now >= deadline)
     }
 
-    fn is_lost(&self, now: Duration) -> bool {
+    fn is_orphan_expired(&self, now: Duration) -> bool {
         matches!(self.state, GrantedLeaseState::Orphaned { until } if now >= until)
     }
 }
@@ -197,17 +197,17 @@ impl SchedulerState {
                 lease.missing.remove(index);
             }
         }
-        let came = gained || progress.upstream_bytes > 0 || progress.upstream_ranges.is_some();
+        let has_progress = gained || progress.upstream_bytes > 0 || progress.upstream_ranges.is_some();
         // A queued read keeps its lease: another node would use the same path and start later.
-        if came || progress.queued {
-            lease.moved(now);
+        if has_progress || progress.queued {
+            lease.extend_deadline(now);
         }
-        let learnt = progress.upstream_ranges.is_some() && task.ranged != progress.upstream_ranges;
-        if learnt {
+        let range_support_changed = progress.upstream_ranges.is_some() && task.ranged != progress.upstream_ranges;
+        if range_support_changed {
             task.ranged = progress.upstream_ranges;
         }
         self.lease_done(id, session);
-        if learnt {
+        if range_support_changed {
             self.split_among_seeds(id);
         }
     }

@@ -60,7 +60,7 @@ impl Digests {
         TaskNumber(u32::try_from(self.all.len() - 1).unwrap_or(u32::MAX))
     }
 
-    pub(super) fn give_back(&mut self, number: TaskNumber) {
+    pub(super) fn release(&mut self, number: TaskNumber) {
         self.free.push(number.0);
     }
 

@@ -59,9 +59,9 @@ impl SchedulerState {
         if !self.is_reading(id, session) {
             return;
         }
-        let neighbours = task.overlay.neighbours(&node.place, |_| true).into_iter();
+        let neighbours = task.overlay.neighbours(&node.overlay_node, |_| true).into_iter();
         let children: Vec<_> = neighbours
-            .filter_map(|one| Some(self.hosts.numbered(one)?.session()))
+            .filter_map(|one| Some(self.hosts.by_host_number(one)?.session()))
             .collect();
         for child in children {
             self.update(id, child);
@@ -86,8 +86,8 @@ impl SchedulerState {
         let holders = holders.sample(random, HOLDERS_CONSIDERED);
         let holders = holders.filter_map(|holder| self.hosts.get(holder));
         let mut holders: Vec<_> = holders
-            .filter(|holder| !task.overlay.contains(&holder.place))
-            .map(|holder| (Reverse(me.place.nearness(&holder.place)), holder.session()))
+            .filter(|holder| !task.overlay.contains(&holder.overlay_node))
+            .map(|holder| (Reverse(me.overlay_node.nearness(&holder.overlay_node)), holder.session()))
             .collect();
         holders.sort_by_key(|(distance, _)| *distance);
         for (_, holder) in holders.into_iter().take(count) {
@@ -100,14 +100,14 @@ impl SchedulerState {
         let (Some(task), Some(node)) = (self.tasks.get_mut(id), self.hosts.get(session)) else {
             return false;
         };
-        if task.overlay.contains(&node.place) {
+        if task.overlay.contains(&node.overlay_node) {
             return false;
         }
         // Before the insertion, because a small swarm may stop being small, which concerns all its nodes.
-        let neighbours = task.overlay.neighbours(&node.place, |_| true);
-        task.overlay.insert(&node.place);
+        let neighbours = task.overlay.neighbours(&node.overlay_node, |_| true);
+        task.overlay.insert(&node.overlay_node);
         for neighbour in neighbours {
-            if let Some(neighbour) = self.hosts.numbered(neighbour) {
+            if let Some(neighbour) = self.hosts.by_host_number(neighbour) {
                 self.queue(id, neighbour.session());
             }
         }
@@ -182,7 +182,7 @@ impl SchedulerState {
         let me = task.participants.get(&child)?;
         let nodes: Vec<_> = numbers
             .iter()
-            .filter_map(|parent| self.hosts.numbered(*parent))
+            .filter_map(|parent| self.hosts.by_host_number(*parent))
             .collect();
         let sessions: Vec<_> = nodes.iter().map(|node| node.session()).collect();
         let signers = self.signers(id, task, &sessions);
@@ -225,15 +225,15 @@ impl SchedulerState {
             return Some(Vec::new());
         }
         let is_usable = |parent: HostNumber| {
-            let session = self.hosts.numbered(parent).map(ConnectedNode::session);
+            let session = self.hosts.by_host_number(parent).map(ConnectedNode::session);
             session.is_some_and(|session| !task.excluded.contains(&session))
                 && !self.reputation.is_banned(parent, self.now)
                 && matches!(me.failure_of(parent), None | Some(FailureKind::Slow))
         };
-        let mut parents = task.overlay.neighbours(&node.place, |parent| {
+        let mut parents = task.overlay.neighbours(&node.overlay_node, |parent| {
             me.failure_of(parent).is_none() && is_usable(parent)
         });
-        let slow = task.overlay.neighbours(&node.place, is_usable);
+        let slow = task.overlay.neighbours(&node.overlay_node, is_usable);
         parents.extend(
             slow.into_iter()
                 .filter(|parent| me.failure_of(*parent).is_some()),

@@ -119,7 +119,7 @@ impl SchedulerState {
             .tasks
             .get_mut(id)
             .and_then(|task| task.participants.get_mut(&reporter));
-        let Some(child) = child.filter(|child| child.was_given(accused)) else {
+        let Some(child) = child.filter(|child| child.was_assigned(accused)) else {
             return;
         };
         child.failed_by(accused, kind);
@@ -142,7 +142,7 @@ impl SchedulerState {
         };
         tracing::warn!(host = %node.host.id, "banned as a parent for an hour: several nodes had wrong bytes from it");
         let involved = self.tasks.keys().filter(|id| {
-            self.takes_part(session, id)
+            self.is_participant(session, id)
                 || self.inventory.holds(session, id)
                 || node.leases.contains(id)
         });

@@ -24,7 +24,7 @@ const FIND_TIMEOUT: Duration = Duration::from_millis(800);
 /// A node that has not finished its listing by then counts as if it had.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Queries in flight to one node, well below the capacity of its queue.
-const MAX_ASKED: usize = 256;
+const MAX_QUERIES: usize = 256;
 /// Pending lookups. Further ones get an empty answer at once.
 const MAX_FINDS: usize = 4096;
 /// Pending lookups per node, so that one node cannot starve the rest.
@@ -97,7 +97,7 @@ impl HolderSearches {
 
 impl SchedulerState {
     /// Whether all holders of `key` are known. If not, queries the nodes that may hold it.
-    pub(super) fn all_asked(&mut self, key: &Digest) -> bool {
+    pub(super) fn all_holders_known(&mut self, key: &Digest) -> bool {
         let settling = self.now < self.settled;
         if !settling && self.hosts.unlisted().is_empty() {
             return true;
@@ -111,7 +111,7 @@ impl SchedulerState {
     }
 
     fn ask(&mut self, key: &Digest, settling: bool) {
-        let known = |session: &SessionId| self.takes_part(*session, key);
+        let known = |session: &SessionId| self.is_participant(*session, key);
         let unlisted = self.hosts.unlisted().iter().copied();
         let waiting: BTreeSet<_> = unlisted.filter(|session| !known(session)).collect();
         let asked: Vec<_> = if settling {
@@ -119,7 +119,7 @@ impl SchedulerState {
         } else {
             waiting.iter().copied().collect()
         };
-        if self.searches.open.len() < MAX_ASKED {
+        if self.searches.open.len() < MAX_QUERIES {
             for session in asked {
                 self.send(session, SchedulerMessage::Ask(*key));
             }
@@ -132,8 +132,8 @@ impl SchedulerState {
     }
 
     /// Sends the open queries to a new session.
-    pub(super) fn ask_newcomer(&mut self, session: SessionId) {
-        let keys: Vec<_> = self.searches.open.keys().copied().take(MAX_ASKED).collect();
+    pub(super) fn query_new_session(&mut self, session: SessionId) {
+        let keys: Vec<_> = self.searches.open.keys().copied().take(MAX_QUERIES).collect();
         for key in keys {
             self.send(session, SchedulerMessage::Ask(key));
         }
@@ -145,7 +145,7 @@ impl SchedulerState {
     pub(super) fn find(&mut self, session: SessionId, request: u64, key: Digest) {
         let holders = self.found(&key, session);
         let is_full = self.searches.is_full(session);
-        if !holders.is_empty() || is_full || self.all_asked(&key) {
+        if !holders.is_empty() || is_full || self.all_holders_known(&key) {
             return self.send(session, SchedulerMessage::Found { request, holders });
         }
         self.searches.finds.push(PendingHolderLookup {
@@ -159,7 +159,7 @@ impl SchedulerState {
     /// Live holders of `key`, nearest first. Ties are ordered differently for each `session`, to spread the load over
     /// all holders.
     fn found(&self, key: &Digest, session: SessionId) -> Vec<Host> {
-        let Some(asker) = self.hosts.get(session).map(|node| node.place) else {
+        let Some(asker) = self.hosts.get(session).map(|node| node.overlay_node) else {
             return Vec::new();
         };
         let holders = self.inventory.holders(key);
@@ -170,7 +170,7 @@ impl SchedulerState {
             .collect();
         holders.sort_by_key(|(holder, node)| {
             (
-                Reverse(asker.nearness(&node.place)),
+                Reverse(asker.nearness(&node.overlay_node)),
                 mix(session.0, holder.0),
             )
         });
@@ -214,7 +214,7 @@ impl SchedulerState {
     pub(super) fn close_searches(&mut self) {
         let now = self.now;
         for find in std::mem::take(&mut self.searches.finds) {
-            if now >= find.deadline || self.all_asked(&find.key) {
+            if now >= find.deadline || self.all_holders_known(&find.key) {
                 self.answer(&find, Vec::new());
             } else {
                 self.searches.finds.push(find);

@@ -103,7 +103,7 @@ impl ScheduledTask {
     }
 
     /// The copies that `session` holds no longer count.
-    pub(super) fn discount(&mut self, session: SessionId) {
+    pub(super) fn exclude_copies(&mut self, session: SessionId) {
         if self.excluded.insert(session)
             && let Some(participant) = self.participants.get(&session)
         {
@@ -128,7 +128,7 @@ impl ScheduledTask {
 }
 
 impl SchedulerState {
-    pub(super) fn takes_part(&self, session: SessionId, id: &TaskId) -> bool {
+    pub(super) fn is_participant(&self, session: SessionId, id: &TaskId) -> bool {
         self.tasks
             .get(id)
             .is_some_and(|task| task.participants.contains_key(&session))
@@ -142,7 +142,7 @@ impl SchedulerState {
         if !self.agrees_on_size(session, &join) {
             return self.no_source(session, &id, ReturnReason::Refused);
         }
-        let excluded = self.is_useless(&id, session);
+        let excluded = self.is_unusable(&id, session);
         let moved = !self.tasks.contains_key(&id) && !join.held.is_empty();
         // A node that misses pieces is not a holder, whatever it announced before.
         if !join.held.is_full() {
@@ -155,7 +155,7 @@ impl SchedulerState {
             .or_insert_with(|| ScheduledTask::new(&id, numbers.take(id), join.size));
         let new_sources = task.learn_sources(join.sources);
         if excluded {
-            task.discount(session);
+            task.exclude_copies(session);
         }
         let known = task.participants.contains_key(&session);
         if !known {
@@ -174,11 +174,11 @@ impl SchedulerState {
         }
         if moved {
             // The task has moved from another scheduler, so its other participants will join soon.
-            self.wait_for_return(&id);
+            self.wait_for_reconnect(&id);
         }
         self.claim(&id, session, join.lease);
         self.searches.answered(session, &id);
-        if let Some(reason) = self.revive(&id, new_sources) {
+        if let Some(reason) = self.retry_exhausted(&id, new_sources) {
             return self.no_source(session, &id, reason);
         }
         self.maintain_task(&id);
@@ -191,12 +191,12 @@ impl SchedulerState {
     fn has_room(&self, session: SessionId, id: &TaskId) -> bool {
         let tasks = self.hosts.get(session).map_or(0, |node| node.tasks.len());
         (self.tasks.contains_key(id) || self.tasks.len() < MAX_TASKS)
-            && (tasks < MAX_TASKS_PER_HOST || self.takes_part(session, id))
+            && (tasks < MAX_TASKS_PER_HOST || self.is_participant(session, id))
     }
 
     fn forget_task(&mut self, id: &TaskId) {
         if let Some(task) = self.tasks.remove(id) {
-            self.numbers.give_back(task.number);
+            self.numbers.release(task.number);
         }
     }
 
@@ -233,7 +233,7 @@ impl SchedulerState {
             // The node may be moving to another scheduler with the lease, and others with it.
             Outcome::Abandoned => {
                 self.orphan(id, session);
-                self.wait_for_return(id);
+                self.wait_for_reconnect(id);
             }
         }
         self.maintain_task(id);
@@ -255,9 +255,9 @@ impl SchedulerState {
             return;
         };
         node.left(task.number);
-        let place = node.place;
+        let overlay_node = node.overlay_node;
         if !self.inventory.holds(session, id) {
-            self.unlink(id, place);
+            self.unlink(id, overlay_node);
         }
     }
 
@@ -287,7 +287,7 @@ impl SchedulerState {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
-        task.discount(session);
+        task.exclude_copies(session);
         self.revoke(id, session);
         self.queue_all(id);
     }
@@ -297,7 +297,7 @@ impl SchedulerState {
         self.source(id);
         let now = self.now;
         if self.tasks.get(id).is_some_and(|task| {
-            task.participants.is_empty() && task.leases.is_empty() && !task.sourcing.remembers(now)
+            task.participants.is_empty() && task.leases.is_empty() && !task.sourcing.has_cached_no_source(now)
         }) {
             self.forget_task(id);
         }
@@ -305,16 +305,16 @@ impl SchedulerState {
 
     /// Maintains every task that has a timer which may have expired.
     pub(super) fn maintain_tasks(&mut self) {
-        let quiet = |task: &ScheduledTask| {
+        let is_settled = |task: &ScheduledTask| {
             task.is_all_held() && task.leases.is_empty() && !task.participants.is_empty()
         };
         let tasks = self.tasks.iter();
         let waiting: Vec<_> = tasks
-            .filter(|(_, task)| !quiet(task))
+            .filter(|(_, task)| !is_settled(task))
             .map(|(id, _)| *id)
             .collect();
         for id in waiting {
-            self.remind(&id);
+            self.resend_no_source(&id);
             self.maintain_task(&id);
         }
     }
@@ -331,11 +331,11 @@ impl SchedulerState {
         self.inventory
             .holders(id)
             .iter()
-            .any(|holder| !task.excluded.contains(&holder) && !self.is_useless(id, holder))
+            .any(|holder| !task.excluded.contains(&holder) && !self.is_unusable(id, holder))
     }
 
     /// Whether the host is banned or has failed all participants. Reconnecting does not reset this.
-    pub(super) fn is_useless(&self, id: &TaskId, session: SessionId) -> bool {
+    pub(super) fn is_unusable(&self, id: &TaskId, session: SessionId) -> bool {
         let host = self.hosts.get(session).map(|node| node.number);
         self.is_banned(session)
             || host.is_none_or(|host| self.failed_all_children(id, session, host))

@@ -14,11 +14,11 @@ use darner_proto::scheduler::{
 
 use super::*;
 
-mod crowd;
-mod exchange;
-mod finding;
+mod large_swarm;
+mod parent_assignment;
+mod lookups;
 mod pull;
-mod reading;
+mod leasing;
 mod simulation;
 mod view;
 
@@ -30,7 +30,7 @@ struct Cluster {
     now: Duration,
     next: u64,
     nodes: BTreeMap<String, SessionId>,
-    heard: BTreeMap<SessionId, Vec<SchedulerMessage>>,
+    received: BTreeMap<SessionId, Vec<SchedulerMessage>>,
     counted: Vec<SchedulerMetricEvent>,
     closed: Vec<(SessionId, CloseReason)>,
 }
@@ -130,7 +130,7 @@ impl Cluster {
             now: Duration::ZERO,
             next: 1,
             nodes: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            received: BTreeMap::new(),
             counted: Vec::new(),
             closed: Vec::new(),
         }
@@ -140,14 +140,14 @@ impl Cluster {
     fn of(seeds: &[&str], mirrors: &[&str]) -> Self {
         let mut cluster = Self::new(0);
         for seed in seeds {
-            cluster.attend(seed, Role::Seed);
+            cluster.connect_as(seed, Role::Seed);
             cluster.list(seed, &[]);
         }
         for mirror in mirrors {
-            cluster.attend(mirror, Role::Mirror);
+            cluster.connect_as(mirror, Role::Mirror);
             cluster.list(mirror, &[]);
         }
-        cluster.heard.clear();
+        cluster.received.clear();
         cluster
     }
 
@@ -155,7 +155,7 @@ impl Cluster {
         for action in self.swarm.apply(self.now, event) {
             match action {
                 SchedulerAction::Send(session, message) => {
-                    self.heard.entry(session).or_default().push(message);
+                    self.received.entry(session).or_default().push(message);
                 }
                 SchedulerAction::Count(counted) => self.counted.push(counted),
                 SchedulerAction::Close(session, reason) => self.closed.push((session, reason)),
@@ -163,7 +163,7 @@ impl Cluster {
         }
     }
 
-    fn attend(&mut self, name: &str, role: Role) {
+    fn connect_as(&mut self, name: &str, role: Role) {
         self.connect(host(name, role));
     }
 
@@ -174,32 +174,32 @@ impl Cluster {
         self.apply(SchedulerEvent::Message(session, NodeMessage::Hello(host)));
     }
 
-    fn say(&mut self, name: &str, message: NodeMessage) {
+    fn send(&mut self, name: &str, message: NodeMessage) {
         self.apply(SchedulerEvent::Message(self.nodes[name], message));
     }
 
     fn join(&mut self, name: &str, join: Join) {
-        self.say(name, NodeMessage::Join(join));
+        self.send(name, NodeMessage::Join(join));
     }
 
     fn list(&mut self, name: &str, keys: &[Digest]) {
         let keys = keys.to_vec();
-        self.say(name, NodeMessage::Inventory { keys, listed: true });
+        self.send(name, NodeMessage::Inventory { keys, listed: true });
     }
 
     fn leave(&mut self, name: &str, outcome: Outcome) {
         let task = task();
-        self.say(name, NodeMessage::Leave { task, outcome });
+        self.send(name, NodeMessage::Leave { task, outcome });
     }
 
     fn fail(&mut self, reporter: &str, parent: &str, kind: FailureKind) {
         let (task, parent) = (task(), id(parent));
-        self.say(reporter, NodeMessage::ParentFailed { task, parent, kind });
+        self.send(reporter, NodeMessage::ParentFailed { task, parent, kind });
     }
 
-    fn give_back(&mut self, name: &str, lease: u64, reason: ReturnReason) {
+    fn return_lease(&mut self, name: &str, lease: u64, reason: ReturnReason) {
         let task = task();
-        self.say(
+        self.send(
             name,
             NodeMessage::LeaseReturn {
                 task,
@@ -209,19 +209,19 @@ impl Cluster {
         );
     }
 
-    fn die(&mut self, name: &str) {
-        let session = self.nodes.remove(name).expect("attends");
+    fn disconnect(&mut self, name: &str) {
+        let session = self.nodes.remove(name).expect("connected");
         self.apply(SchedulerEvent::Closed(session));
     }
 
     /// Advances time in ticks, with heartbeats from all nodes.
-    fn pass(&mut self, ms: u64) {
+    fn advance(&mut self, ms: u64) {
         let end = self.now + Duration::from_millis(ms);
         while self.now < end {
             self.now = (self.now + TICK).min(end);
             let names: Vec<_> = self.nodes.keys().cloned().collect();
             for name in names {
-                self.say(&name, NodeMessage::Heartbeat);
+                self.send(&name, NodeMessage::Heartbeat);
             }
             self.apply(SchedulerEvent::Tick);
         }
@@ -236,12 +236,12 @@ impl Cluster {
     }
 
     /// Takes the messages sent to a node since the last call.
-    fn heard(&mut self, name: &str) -> Vec<SchedulerMessage> {
-        self.heard.remove(&self.nodes[name]).unwrap_or_default()
+    fn received(&mut self, name: &str) -> Vec<SchedulerMessage> {
+        self.received.remove(&self.nodes[name]).unwrap_or_default()
     }
 
     fn lease(&mut self, name: &str) -> Option<Lease> {
-        self.heard(name)
+        self.received(name)
             .into_iter()
             .rev()
             .find_map(|message| match message {
@@ -262,7 +262,7 @@ impl Cluster {
     /// The parents last sent to a node.
     fn parents(&mut self, name: &str) -> Option<Vec<String>> {
         self.flush();
-        self.heard(name)
+        self.received(name)
             .into_iter()
             .rev()
             .find_map(|message| match message {
@@ -278,28 +278,28 @@ impl Cluster {
 }
 
 #[test]
-fn a_session_is_welcomed_and_told_the_members() {
+fn a_new_session_gets_welcome_and_members() {
     let mut cluster = Cluster::new(0);
-    cluster.attend("m-1", Role::Mirror);
+    cluster.connect_as("m-1", Role::Mirror);
     let scheduler = id("scheduler");
     assert_eq!(
-        cluster.heard("m-1"),
+        cluster.received("m-1"),
         [
             SchedulerMessage::Welcome { scheduler },
             SchedulerMessage::Members(vec![host("m-1", Role::Mirror)])
         ]
     );
-    cluster.attend("s-1", Role::Seed);
+    cluster.connect_as("s-1", Role::Seed);
     let seeds = SchedulerMessage::Members(vec![host("s-1", Role::Seed)]);
     assert_eq!(
-        cluster.heard("m-1").as_slice(),
+        cluster.received("m-1").as_slice(),
         std::slice::from_ref(&seeds)
     );
-    cluster.attend("m-2", Role::Mirror);
-    assert_eq!(cluster.heard("m-1"), []);
-    assert_eq!(cluster.heard("m-2")[1], seeds);
-    cluster.die("s-1");
-    let SchedulerMessage::Members(owners) = &cluster.heard("m-1")[0] else {
+    cluster.connect_as("m-2", Role::Mirror);
+    assert_eq!(cluster.received("m-1"), []);
+    assert_eq!(cluster.received("m-2")[1], seeds);
+    cluster.disconnect("s-1");
+    let SchedulerMessage::Members(owners) = &cluster.received("m-1")[0] else {
         panic!("no members");
     };
     assert_eq!(owners.len(), 2);
@@ -309,10 +309,10 @@ fn a_session_is_welcomed_and_told_the_members() {
 fn without_seeds_at_most_eight_mirrors_own_repositories() {
     let mut cluster = Cluster::new(0);
     for n in 0..30 {
-        cluster.attend(&format!("m-{n}"), Role::Mirror);
+        cluster.connect_as(&format!("m-{n}"), Role::Mirror);
     }
-    let heard = cluster.heard("m-29");
-    let Some(SchedulerMessage::Members(owners)) = heard.last() else {
+    let received = cluster.received("m-29");
+    let Some(SchedulerMessage::Members(owners)) = received.last() else {
         panic!("no members");
     };
     assert_eq!(owners.len(), 8);
@@ -322,7 +322,7 @@ fn without_seeds_at_most_eight_mirrors_own_repositories() {
 fn the_newer_of_two_sessions_of_one_host_stays() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1"]);
     let old = cluster.nodes["m-1"];
-    cluster.attend("m-1", Role::Mirror);
+    cluster.connect_as("m-1", Role::Mirror);
     assert!(
         matches!(&cluster.closed[..], [(closed, CloseReason::Superseded(_))] if *closed == old)
     );
@@ -332,12 +332,12 @@ fn the_newer_of_two_sessions_of_one_host_stays() {
 }
 
 #[test]
-fn a_silent_node_is_gone_and_one_that_speaks_is_not() {
+fn only_a_node_without_heartbeats_times_out() {
     let mut cluster = Cluster::of(&[], &["m-1", "m-2"]);
-    let silent = cluster.nodes.remove("m-2").expect("attends");
-    cluster.pass(4400);
+    let silent = cluster.nodes.remove("m-2").expect("connected");
+    cluster.advance(4400);
     assert_eq!(cluster.closed, []);
-    cluster.pass(300);
+    cluster.advance(300);
     assert_eq!(cluster.closed, [(silent, CloseReason::Silent)]);
     assert_eq!(cluster.swarm.census().mirrors, 1);
 }
@@ -345,14 +345,14 @@ fn a_silent_node_is_gone_and_one_that_speaks_is_not() {
 #[test]
 fn lag_extends_the_keep_alive_timeout() {
     let mut cluster = Cluster::of(&[], &["m-1", "m-2"]);
-    let silent = cluster.nodes.remove("m-2").expect("attends");
+    let silent = cluster.nodes.remove("m-2").expect("connected");
     for _ in 0..80 {
         cluster.apply(SchedulerEvent::Lagged(Duration::from_secs(4)));
-        cluster.pass(100);
+        cluster.advance(100);
     }
     assert_eq!(cluster.closed, []);
     // The lag is over, so the keep-alive times out.
-    cluster.pass(2500);
+    cluster.advance(2500);
     assert_eq!(cluster.closed, [(silent, CloseReason::Silent)]);
 }
 
@@ -365,19 +365,19 @@ fn a_scheduler_pause_times_out_no_node() {
 }
 
 #[test]
-fn a_node_that_floods_is_ended_and_one_with_much_to_tell_is_not() {
+fn only_a_node_above_the_rate_limit_is_disconnected() {
     let mut cluster = Cluster::of(&[], &["m-1", "m-2"]);
     for _ in 0..1000 {
-        cluster.say("m-1", gained(&[0..1]));
+        cluster.send("m-1", gained(&[0..1]));
     }
     assert_eq!(cluster.closed, []);
     for _ in 0..100 {
-        cluster.say("m-1", gained(&[0..1]));
+        cluster.send("m-1", gained(&[0..1]));
     }
     let flooded = (cluster.nodes["m-1"], CloseReason::Flooding);
     assert_eq!(cluster.closed[0], flooded);
     for _ in 0..600 {
-        cluster.say("m-2", gained(&[0..1]));
+        cluster.send("m-2", gained(&[0..1]));
         cluster.now += Duration::from_millis(20);
     }
     assert!(
@@ -389,13 +389,13 @@ fn a_node_that_floods_is_ended_and_one_with_much_to_tell_is_not() {
 }
 
 #[test]
-fn only_nodes_that_said_hello_are_heard() {
+fn sessions_without_a_nodes_hello_are_closed() {
     let mut cluster = Cluster::new(0);
     cluster.apply(SchedulerEvent::Message(
         SessionId(7),
         NodeMessage::Heartbeat,
     ));
-    cluster.attend("other", Role::Scheduler);
+    cluster.connect_as("other", Role::Scheduler);
     let reasons: Vec<_> = cluster
         .closed
         .iter()

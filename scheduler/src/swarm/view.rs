@@ -85,7 +85,7 @@ impl SchedulerState {
             reading.union(&lease.missing);
         }
         let parents = participant.parents().iter();
-        let parents = parents.filter_map(|parent| self.hosts.numbered(*parent));
+        let parents = parents.filter_map(|parent| self.hosts.by_host_number(*parent));
         Some(PartView {
             host: host.id.clone(),
             role: host.role,
@@ -107,7 +107,7 @@ impl SchedulerState {
                 continue;
             }
             let parents = participant.parents().iter();
-            for parent in parents.filter_map(|parent| self.hosts.numbered(*parent)) {
+            for parent in parents.filter_map(|parent| self.hosts.by_host_number(*parent)) {
                 *links.entry((parent.session(), *child)).or_default() += 1;
             }
         }

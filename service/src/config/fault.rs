@@ -9,7 +9,7 @@ use rustls::CertificateError;
 use crate::telemetry::with_causes;
 
 /// How many faults are listed; the rest is counted. A file of another kind has one on every line.
-const SHOWN: usize = 50;
+const MAX_SHOWN: usize = 50;
 
 /// Where a setting was given. The order is that in which faults are listed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,11 +118,11 @@ impl fmt::Display for SettingFault {
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, fault) in self.faults.iter().take(SHOWN).enumerate() {
+        for (index, fault) in self.faults.iter().take(MAX_SHOWN).enumerate() {
             let separator = if index == 0 { "" } else { "\n" };
             write!(f, "{separator}{fault}")?;
         }
-        match self.faults.len().saturating_sub(SHOWN) {
+        match self.faults.len().saturating_sub(MAX_SHOWN) {
             0 => Ok(()),
             more => write!(f, "\nand {more} more"),
         }

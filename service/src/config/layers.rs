@@ -17,24 +17,24 @@ const PREFIX: &str = "DARNER_";
 /// A short name for `DARNER_LOG__FILTER`, like `RUST_LOG`.
 const LOG_VARIABLE: &str = "DARNER_LOG";
 
-pub(super) fn read(sources: &Sources, reading: &SettingsReader) -> SettingsTable {
+pub(super) fn read(sources: &Sources, reader: &SettingsReader) -> SettingsTable {
     let mut settings = SettingsTable::new();
     if let Some(path) = &sources.file {
-        settings = file(path, reading);
+        settings = file(path, reader);
     }
     // Sorted, so that the result does not depend on the order if two variables set the same key.
     let mut environment: Vec<_> = sources.environment.iter().collect();
     environment.sort();
     for (name, value) in environment {
-        overlay(&mut settings, variable(name, value, reading));
+        overlay(&mut settings, variable(name, value, reader));
     }
     for given in &sources.flags {
-        overlay(&mut settings, flag(given, reading));
+        overlay(&mut settings, flag(given, reader));
     }
     settings
 }
 
-fn file(path: &Path, reading: &SettingsReader) -> SettingsTable {
+fn file(path: &Path, reader: &SettingsReader) -> SettingsTable {
     let whole = SettingOrigin::File {
         path: path.to_owned(),
         line: None,
@@ -42,7 +42,7 @@ fn file(path: &Path, reading: &SettingsReader) -> SettingsTable {
     let text = match text_file::read(path) {
         Ok(text) => text,
         Err(error) => {
-            reading.fault(&whole, "", error.to_string());
+            reader.fault(&whole, "", error.to_string());
             return SettingsTable::new();
         }
     };
@@ -56,7 +56,7 @@ fn file(path: &Path, reading: &SettingsReader) -> SettingsTable {
         let origin = error
             .span()
             .map_or_else(|| whole.clone(), |span| at(span.start));
-        reading.fault(&origin, "", format!("is not TOML: {}", error.message()));
+        reader.fault(&origin, "", format!("is not TOML: {}", error.message()));
     }
     table(parsed.get_ref(), &at)
 }
@@ -66,7 +66,7 @@ fn line_starts(text: &str) -> Vec<usize> {
     std::iter::once(0).chain(after).collect()
 }
 
-fn variable(name: &OsStr, value: &OsStr, reading: &SettingsReader) -> SettingsTable {
+fn variable(name: &OsStr, value: &OsStr, reader: &SettingsReader) -> SettingsTable {
     let Some((name, rest)) = name
         .to_str()
         .and_then(|name| Some((name, name.strip_prefix(PREFIX)?)))
@@ -75,7 +75,7 @@ fn variable(name: &OsStr, value: &OsStr, reading: &SettingsReader) -> SettingsTa
     };
     let origin = SettingOrigin::Environment(name.to_owned());
     let Some(value) = value.to_str() else {
-        reading.fault(&origin, "", "is not UTF-8".to_owned());
+        reader.fault(&origin, "", "is not UTF-8".to_owned());
         return SettingsTable::new();
     };
     let path = match name {
@@ -83,37 +83,37 @@ fn variable(name: &OsStr, value: &OsStr, reading: &SettingsReader) -> SettingsTa
         _ => rest.to_lowercase(),
     };
     let path: Vec<_> = path.split("__").collect();
-    placed(&path, origin, value, reading)
+    table_at_path(&path, origin, value, reader)
 }
 
-fn flag(flag: &Flag, reading: &SettingsReader) -> SettingsTable {
+fn flag(flag: &Flag, reader: &SettingsReader) -> SettingsTable {
     let origin = SettingOrigin::Flag(flag.name.clone());
     let Some(value) = &flag.value else {
         let message = "has no value: write --set section.key=value".to_owned();
-        reading.fault(&origin, "", message);
+        reader.fault(&origin, "", message);
         return SettingsTable::new();
     };
     let path: Vec<_> = flag.key.split('.').map(str::trim).collect();
-    placed(&path, origin, value, reading)
+    table_at_path(&path, origin, value, reader)
 }
 
-fn placed(
+fn table_at_path(
     path: &[&str],
     origin: SettingOrigin,
     value: &str,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> SettingsTable {
     if path.len() > MAX_DEPTH || path.iter().any(|part| part.is_empty()) {
-        reading.fault(&origin, "", "names no setting".to_owned());
+        reader.fault(&origin, "", "names no setting".to_owned());
         return SettingsTable::new();
     }
-    let value = SettingValue::Raw(bare(value).to_owned());
+    let value = SettingValue::Raw(unquoted(value).to_owned());
     nested(path, SettingItem { value, origin })
 }
 
 /// Removes quotes and a carriage return around `value`, which some programs leave there when they read
 /// files with variables.
-fn bare(value: &str) -> &str {
+fn unquoted(value: &str) -> &str {
     let value = value.trim();
     let within = |quote| {
         let rest = value.strip_prefix(quote)?.strip_suffix(quote)?;

@@ -31,8 +31,8 @@ pub fn listeners(command: ProcessCommand, settings: &Settings) -> Vec<(&'static 
         (manages, "manager.api_listen", Some(manager.api_listen)),
         (true, "admin.listen", Some(settings.admin.listen)),
     ];
-    let there = all.into_iter().filter(|(applies, ..)| *applies);
-    there
+    let active = all.into_iter().filter(|(applies, ..)| *applies);
+    active
         .filter_map(|(_, setting, address)| Some((setting, address?)))
         .collect()
 }
@@ -42,24 +42,24 @@ pub(super) fn check(
     command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) {
     let mut listeners = listeners(command, settings);
-    listeners.retain(|(setting, _)| !reading.is_bad(setting));
+    listeners.retain(|(setting, _)| !reader.is_bad(setting));
     for (index, (setting, address)) in listeners.iter().enumerate() {
         let mut before = listeners[..index].iter();
         let Some((other, taken)) = before.find(|(_, taken)| overlap(*taken, *address)) else {
             continue;
         };
         // If only one of them was set, it is the one to report.
-        let (wrong, wanted, other, taken) = match reading.is_given(setting) {
+        let (wrong, wanted, other, taken) = match reader.is_given(setting) {
             true => (setting, address, other, taken),
             false => (other, taken, setting, address),
         };
         let other = title(other);
         let message =
             format!("{wanted} is taken by {other}, {taken}: set one of them to another port");
-        reading.fault_of(wrong, file, message);
+        reader.fault_of(wrong, file, message);
     }
 }
 

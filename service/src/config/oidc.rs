@@ -18,7 +18,7 @@ const MAX_NAME: usize = 256;
 pub(super) fn read(
     mut section: Section<'_>,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> Option<OidcSettings> {
     let issuer = section.read("issuer", issuer);
     let client_id = section.read("client_id", name);
@@ -31,11 +31,11 @@ pub(super) fn read(
     let operator_groups = section.read("operator_groups", names).unwrap_or_default();
     let viewer_groups = section.read("viewer_groups", names).unwrap_or_default();
     section.close();
-    let need = |key: &'static str, is_there: bool| {
+    let need = |key: &'static str, is_set: bool| {
         let setting = format!("oidc.{key}");
-        if !is_there && !reading.is_bad(&setting) {
+        if !is_set && !reader.is_bad(&setting) {
             let message = "must be set: issuer, client_id and public_url go together".to_owned();
-            reading.fault_of(&setting, file, message);
+            reader.fault_of(&setting, file, message);
         }
     };
     if issuer.is_some() || client_id.is_some() || public_url.is_some() {
@@ -79,11 +79,11 @@ fn public_url(item: &SettingItem) -> Result<String, String> {
 fn secure(text: &str) -> Result<Url, String> {
     let expected = "is not a URL such as \"https://id.example\"";
     let url = Url::parse(text).map_err(|_| expected.to_owned())?;
-    let here = matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+    let is_loopback = matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
     let plain = url.query().is_none() && url.fragment().is_none() && url.username().is_empty();
     match url.scheme() {
         "https" if plain && url.has_host() => Ok(url),
-        "http" if plain && here => Ok(url),
+        "http" if plain && is_loopback => Ok(url),
         "http" => Err("is not https, and not on this host".to_owned()),
         _ => Err(expected.to_owned()),
     }

@@ -32,7 +32,7 @@ const MAX_LABEL: usize = 128;
 const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// A shorter one would expire before it is renewed.
-const SHORTEST_LIFETIME: Duration = Duration::from_secs(10);
+const MIN_LIFETIME: Duration = Duration::from_secs(10);
 
 pub(super) fn text(item: &SettingItem) -> Result<&str, String> {
     match &item.value {
@@ -80,14 +80,14 @@ pub(super) fn rate(item: &SettingItem) -> Result<u64, String> {
 
 /// A number of bytes, above zero.
 pub(super) fn size(item: &SettingItem) -> Result<u64, String> {
-    match size_or_none(item)? {
+    match size_or_zero(item)? {
         0 => Err("must be more than zero".to_owned()),
         bytes => Ok(bytes),
     }
 }
 
 /// A number of bytes, including zero.
-pub(super) fn size_or_none(item: &SettingItem) -> Result<u64, String> {
+pub(super) fn size_or_zero(item: &SettingItem) -> Result<u64, String> {
     let example = "a size such as \"20 GiB\" or a number of bytes";
     let bytes = match &item.value {
         SettingValue::Integer(bytes) => u64::try_from(*bytes).ok(),
@@ -115,7 +115,7 @@ pub(super) fn duration(item: &SettingItem) -> Result<Duration, String> {
 }
 
 /// A duration, above zero.
-pub(super) fn some_duration(item: &SettingItem) -> Result<Duration, String> {
+pub(super) fn nonzero_duration(item: &SettingItem) -> Result<Duration, String> {
     match duration(item)? {
         Duration::ZERO => Err("must be more than zero".to_owned()),
         duration => Ok(duration),
@@ -125,7 +125,7 @@ pub(super) fn some_duration(item: &SettingItem) -> Result<Duration, String> {
 /// The lifetime of certificates.
 pub(super) fn lifetime(item: &SettingItem) -> Result<Duration, String> {
     match duration(item)? {
-        short if short < SHORTEST_LIFETIME => Err("must be at least 10s".to_owned()),
+        short if short < MIN_LIFETIME => Err("must be at least 10s".to_owned()),
         lifetime => Ok(lifetime),
     }
 }
@@ -150,7 +150,7 @@ fn without_needless_brackets(text: &str) -> Cow<'_, str> {
 }
 
 /// `["a:7421", "b:7421"]`, or the same without brackets and quotes in a variable or flag.
-pub(super) fn reached(item: &SettingItem) -> Result<Vec<String>, String> {
+pub(super) fn advertised_list(item: &SettingItem) -> Result<Vec<String>, String> {
     match &item.value {
         SettingValue::List(items) => items.iter().map(advertised).collect(),
         SettingValue::Raw(text) => text
@@ -247,10 +247,10 @@ fn reachable(text: &str) -> Result<String, String> {
         .map_err(|_| refused("is not host:port, such as \"10.0.0.5:7421\""))?;
     let socket: Option<SocketAddr> = address.parse().ok();
     if socket.is_some_and(|socket| socket.ip().is_unspecified()) {
-        return Err(refused("is no address others could connect to"));
+        return Err(refused("is a wildcard address, which peers cannot connect to"));
     }
     if address.ends_with(":0") {
-        return Err(refused("has no port others could connect to"));
+        return Err(refused("has port 0, which peers cannot connect to"));
     }
     Ok(address)
 }
@@ -271,15 +271,15 @@ pub(super) fn path(item: &SettingItem) -> Result<PathBuf, String> {
     if text.contains('\0') {
         return Err("is not a path: it has a NUL character".to_owned());
     }
-    let path = located(text, &item.origin);
-    match unlikely(text) {
+    let path = resolve_path(text, &item.origin);
+    match probable_mistake(text) {
         // A file of this name exists.
         Some(why) if !path.exists() => Err(format!("{text:?} {why}")),
         _ => Ok(path),
     }
 }
 
-fn located(text: &str, origin: &SettingOrigin) -> PathBuf {
+fn resolve_path(text: &str, origin: &SettingOrigin) -> PathBuf {
     match origin {
         SettingOrigin::File { path: file, .. } => match file.parent() {
             Some(directory) => directory.join(text),
@@ -290,7 +290,7 @@ fn located(text: &str, origin: &SettingOrigin) -> PathBuf {
 }
 
 /// Why this path is probably a mistake.
-fn unlikely(path: &str) -> Option<&'static str> {
+fn probable_mistake(path: &str) -> Option<&'static str> {
     if path.starts_with('~') {
         Some(
             "begins with ~, which only stands for something as ~/ and where HOME is set: write the whole path",
@@ -306,7 +306,7 @@ fn unlikely(path: &str) -> Option<&'static str> {
 
 /// Replaces `~/` at the beginning with the home directory; only paths begin like this. A path that
 /// exists literally is kept, because older versions created directories named `~`.
-pub(super) fn at_home(item: SettingItem, home: Option<&Path>) -> SettingItem {
+pub(super) fn expand_home(item: SettingItem, home: Option<&Path>) -> SettingItem {
     let (SettingValue::Raw(text) | SettingValue::Text(text), Some(home)) = (&item.value, home)
     else {
         return item;
@@ -314,7 +314,7 @@ pub(super) fn at_home(item: SettingItem, home: Option<&Path>) -> SettingItem {
     let within = text.strip_prefix('~');
     let within = within.filter(|rest| rest.is_empty() || rest.starts_with('/'));
     match within {
-        Some(rest) if !located(text, &item.origin).exists() => SettingItem {
+        Some(rest) if !resolve_path(text, &item.origin).exists() => SettingItem {
             value: SettingValue::Text(format!("{}{rest}", home.display())),
             origin: item.origin,
         },

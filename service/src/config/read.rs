@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::fault::{ConfigError, SettingFault, SettingOrigin};
-use super::parse::at_home;
+use super::parse::expand_home;
 use super::value::{SettingItem, SettingValue, SettingsTable};
 
 /// The least similarity (0 to 1) for suggesting a key.
@@ -23,7 +23,7 @@ pub(super) struct SettingsReader {
     /// The names of all settings.
     known: RefCell<BTreeSet<String>>,
     /// The origins of the settings that were given.
-    places: RefCell<BTreeMap<String, SettingOrigin>>,
+    origins: RefCell<BTreeMap<String, SettingOrigin>>,
     /// Keys that were not read: section, key, origin.
     unread: RefCell<Vec<(String, String, SettingOrigin)>>,
     /// Places that are not TOML; further faults there are consequences.
@@ -41,7 +41,7 @@ pub(super) struct Section<'a> {
     name: &'static str,
     pub(super) origin: SettingOrigin,
     table: SettingsTable,
-    reading: &'a SettingsReader,
+    reader: &'a SettingsReader,
 }
 
 impl SettingsReader {
@@ -69,7 +69,7 @@ impl SettingsReader {
 
     /// Notes a fault at the place where `setting` was given, or else in the file as a whole.
     pub(super) fn fault_of(&self, setting: &str, file: Option<&Path>, message: String) {
-        let given = self.places.borrow().get(setting).cloned();
+        let given = self.origins.borrow().get(setting).cloned();
         let origin = given.unwrap_or_else(|| match file {
             Some(path) => SettingOrigin::File {
                 path: path.to_owned(),
@@ -85,7 +85,7 @@ impl SettingsReader {
     }
 
     pub(super) fn is_given(&self, setting: &str) -> bool {
-        self.places.borrow().contains_key(setting)
+        self.origins.borrow().contains_key(setting)
     }
 
     /// Whether there is a fault in the setting, or in any setting of the section.
@@ -105,7 +105,7 @@ impl SettingsReader {
             name: "",
             origin: SettingOrigin::Default,
             table,
-            reading: self,
+            reader: self,
         }
     }
 
@@ -121,7 +121,7 @@ impl SettingsReader {
                     name,
                     origin,
                     table,
-                    reading: self,
+                    reader: self,
                 });
             }
             Ok(item) => format!("is {}, not a table of settings", item.kind()),
@@ -150,17 +150,17 @@ impl SettingsReader {
             // whose names begin with `darner`.
             SettingOrigin::Environment(_) if section.is_empty() => {
                 match self.suggest_for_variable(key) {
-                    Some(meant) => Some(meant),
+                    Some(intended) => Some(intended),
                     None => return,
                 }
             }
-            _ => self.alike(section, key),
+            _ => self.most_similar(section, key),
         };
         let message = match suggestion {
-            Some(meant) if meant == key && matches!(origin, SettingOrigin::File { .. }) => {
+            Some(intended) if intended == key && matches!(origin, SettingOrigin::File { .. }) => {
                 format!("no such setting in this section; {key} belongs at the top level")
             }
-            Some(meant) => format!("no such setting; did you mean {}?", spelled(&meant, origin)),
+            Some(intended) => format!("no such setting; did you mean {}?", spelled(&intended, origin)),
             None => "no such setting".to_owned(),
         };
         self.fault(origin, &name, message);
@@ -169,21 +169,21 @@ impl SettingsReader {
     /// The setting that was meant by a variable with single underscores or a wrong letter.
     fn suggest_for_variable(&self, key: &str) -> Option<String> {
         let known = self.known.borrow();
-        let slips = |name: &String| {
+        let with_distance = |name: &String| {
             let distance = strsim::damerau_levenshtein(&name.replace('.', "_"), key);
             (distance <= MAX_TYPOS.min(key.len() / 3)).then(|| (distance, name.clone()))
         };
-        let closest = known.iter().filter_map(slips).min();
+        let closest = known.iter().filter_map(with_distance).min();
         closest.map(|(_, name)| name)
     }
 
     /// The most similar key of the section, or the same key in another section.
-    fn alike(&self, section: &str, key: &str) -> Option<String> {
+    fn most_similar(&self, section: &str, key: &str) -> Option<String> {
         let known = self.known.borrow();
         let within = |name: &String| {
             let (of, own) = split(name);
-            let likeness = strsim::jaro_winkler(own, key);
-            (of == section && likeness >= MIN_SIMILARITY).then(|| (likeness, name.clone()))
+            let similarity = strsim::jaro_winkler(own, key);
+            (of == section && similarity >= MIN_SIMILARITY).then(|| (similarity, name.clone()))
         };
         let closest = known
             .iter()
@@ -196,12 +196,12 @@ impl SettingsReader {
 
 impl<'a> Section<'a> {
     /// A section that was not given. It is read all the same, so that its keys are known.
-    pub(super) fn absent(name: &'static str, reading: &'a SettingsReader) -> Self {
+    pub(super) fn absent(name: &'static str, reader: &'a SettingsReader) -> Self {
         Self {
             name,
             origin: SettingOrigin::Default,
             table: SettingsTable::new(),
-            reading,
+            reader,
         }
     }
 
@@ -210,10 +210,10 @@ impl<'a> Section<'a> {
         let name = joined(self.name, key);
         let item = self.table.remove(key);
         if let Some(item) = &item {
-            let mut places = self.reading.places.borrow_mut();
-            places.insert(name.clone(), item.origin.clone());
+            let mut origins = self.reader.origins.borrow_mut();
+            origins.insert(name.clone(), item.origin.clone());
         }
-        self.reading.known.borrow_mut().insert(name);
+        self.reader.known.borrow_mut().insert(name);
         item
     }
 
@@ -226,12 +226,12 @@ impl<'a> Section<'a> {
         let item = self.take(key)?;
         let origin = item.origin.clone();
         let item = item.expanded();
-        let item = item.map(|item| at_home(item, self.reading.home.as_deref()));
+        let item = item.map(|item| expand_home(item, self.reader.home.as_deref()));
         match item.and_then(|item| parse(&item)) {
             Ok(value) => Some(value),
             Err(message) => {
                 let name = joined(self.name, key);
-                self.reading.fault(&origin, &name, message);
+                self.reader.fault(&origin, &name, message);
                 None
             }
         }
@@ -239,8 +239,8 @@ impl<'a> Section<'a> {
 
     pub(super) fn section(&mut self, name: &'static str) -> Section<'a> {
         let given = self.take(name);
-        let section = given.and_then(|item| self.reading.section(name, item));
-        section.unwrap_or_else(|| Section::absent(name, self.reading))
+        let section = given.and_then(|item| self.reader.section(name, item));
+        section.unwrap_or_else(|| Section::absent(name, self.reader))
     }
 
     /// Notes the keys that were not read.
@@ -248,7 +248,7 @@ impl<'a> Section<'a> {
         let name = self.name.to_owned();
         let rest = self.table.into_iter();
         let rest = rest.map(|(key, item)| (name.clone(), key, item.origin));
-        self.reading.unread.borrow_mut().extend(rest);
+        self.reader.unread.borrow_mut().extend(rest);
     }
 }
 

@@ -15,27 +15,27 @@ use crate::settings::{RouteHost, RouteSettings, RouteTo};
 const MAX_ROUTES: usize = 256;
 const MAX_IGNORED: usize = 64;
 
-pub(super) fn read(item: Option<SettingItem>, reading: &SettingsReader) -> Vec<RouteSettings> {
+pub(super) fn read(item: Option<SettingItem>, reader: &SettingsReader) -> Vec<RouteSettings> {
     let origin = item.as_ref().map(|item| item.origin.clone());
     let given = item
-        .map(|item| list("route", item, reading))
+        .map(|item| list("route", item, reader))
         .unwrap_or_default();
     if given.is_empty() {
         // Makes its keys known, for suggestions.
-        route(Section::absent("route", reading), reading);
+        route(Section::absent("route", reader), reader);
     }
     if let (Some(origin), true) = (origin, given.len() > MAX_ROUTES) {
-        reading.fault(&origin, "route", format!("are more than {MAX_ROUTES}"));
+        reader.fault(&origin, "route", format!("are more than {MAX_ROUTES}"));
     }
     let sections = given
         .into_iter()
-        .filter_map(|item| reading.section("route", item));
+        .filter_map(|item| reader.section("route", item));
     sections
-        .filter_map(|section| route(section, reading))
+        .filter_map(|section| route(section, reader))
         .collect()
 }
 
-fn route(mut section: Section<'_>, reading: &SettingsReader) -> Option<RouteSettings> {
+fn route(mut section: Section<'_>, reader: &SettingsReader) -> Option<RouteSettings> {
     let origin = section.origin.clone();
     let (mut has_host, mut has_to) = (false, false);
     let host = section.read("host", |item| {
@@ -53,7 +53,7 @@ fn route(mut section: Section<'_>, reading: &SettingsReader) -> Option<RouteSett
     section.close();
     for (setting, given) in [("route.host", has_host), ("route.to", has_to)] {
         if !given && origin != SettingOrigin::Default {
-            reading.fault(&origin, setting, "is missing".to_owned());
+            reader.fault(&origin, setting, "is missing".to_owned());
         }
     }
     let ca_file: Option<PathBuf> = ca_file;
@@ -95,11 +95,11 @@ fn parse_host(text: &str) -> Option<RouteHost> {
         None => Host::parse(host).ok()?.to_string(),
     };
     // A star is only allowed at the beginning.
-    let odd = name
+    let is_invalid = name
         .strip_prefix('*')
         .unwrap_or(&name)
         .contains(['*', '/', '@']);
-    (!odd).then_some(RouteHost { name, port })
+    (!is_invalid).then_some(RouteHost { name, port })
 }
 
 fn path(item: &SettingItem) -> Result<String, String> {

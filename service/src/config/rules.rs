@@ -21,28 +21,28 @@ pub(super) fn check(
     command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) {
-    default_upstream_is_known(settings, file, reading);
-    logins_are_safe(command, settings, file, reading);
-    plain_text_is_meant(command, settings, file, reading);
-    has_an_identity(command, settings, file, reading);
-    listed_tokens(command, settings, file, reading);
-    others_can_connect(command, settings, file, reading);
-    one_database(settings, file, reading);
-    one_identity(settings, file, reading);
-    labels_travel(command, settings, file, reading);
+    default_upstream_is_known(settings, file, reader);
+    logins_are_safe(command, settings, file, reader);
+    plain_text_is_explicit(command, settings, file, reader);
+    has_an_identity(command, settings, file, reader);
+    listed_tokens(command, settings, file, reader);
+    wildcard_has_advertise(command, settings, file, reader);
+    one_database(settings, file, reader);
+    one_identity(settings, file, reader);
+    labels_fit_gossip(command, settings, file, reader);
 }
 
-fn one_database(settings: &Settings, file: Option<&Path>, reading: &SettingsReader) {
+fn one_database(settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {
     let manager = &settings.manager;
     if manager.database.is_some() && manager.postgres_url.is_some() {
         let message = "and [manager] database are both set: a manager has one database".to_owned();
-        reading.fault_of("manager.postgres_url_file", file, message);
+        reader.fault_of("manager.postgres_url_file", file, message);
     }
 }
 
-fn one_identity(settings: &Settings, file: Option<&Path>, reading: &SettingsReader) {
+fn one_identity(settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {
     let identity = &settings.identity;
     let others = [
         (identity.insecure, "insecure"),
@@ -57,7 +57,7 @@ fn one_identity(settings: &Settings, file: Option<&Path>, reading: &SettingsRead
         if is_set && identity.has_cluster_key() {
             let message =
                 format!("and [identity] {other} are both set: a process has one identity");
-            reading.fault_of(cluster_key(identity), file, message);
+            reader.fault_of(cluster_key(identity), file, message);
         }
     }
 }
@@ -71,32 +71,32 @@ fn cluster_key(identity: &IdentitySettings) -> &'static str {
 }
 
 /// Gossip packets carry the labels of a member, so they have to fit.
-fn labels_travel(
+fn labels_fit_gossip(
     command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) {
     let gossips = command == ProcessCommand::Mirror && settings.gossip.enabled;
     if gossips && !labels_fit(&settings.node.labels) {
         let message =
             format!("are longer than {MAX_LABEL_BYTES} bytes, more than [gossip] can carry");
-        reading.fault_of("node.labels", file, message);
+        reader.fault_of("node.labels", file, message);
     }
 }
 
-fn default_upstream_is_known(settings: &Settings, file: Option<&Path>, reading: &SettingsReader) {
+fn default_upstream_is_known(settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {
     let name = &settings.registry.default_upstream;
     let known = settings
         .upstreams
         .iter()
         .any(|other| other.name.covers(name));
-    if known || reading.is_bad("upstream.name") || reading.is_bad("upstream.url") {
+    if known || reader.is_bad("upstream.name") || reader.is_bad("upstream.url") {
         return;
     }
     let name = name.as_str();
     let message = format!("{name:?} is not known: it needs an [[upstream]] with name = {name:?}");
-    reading.fault_of("registry.default_upstream", file, message);
+    reader.fault_of("registry.default_upstream", file, message);
 }
 
 /// Clients may only send passwords where they cannot be intercepted, and only for known registries. With a manager, its
@@ -105,36 +105,36 @@ fn logins_are_safe(
     command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) {
     let registry = &settings.registry;
-    let is_ruled = command == ProcessCommand::Up || settings.manager.address.is_some();
+    let has_manager = command == ProcessCommand::Up || settings.manager.address.is_some();
     let may_be_known = |name: &RegistryName| {
         let mut own = settings.upstreams.iter();
-        is_ruled || own.any(|other| other.name.covers(name))
+        has_manager || own.any(|other| other.name.covers(name))
     };
     for name in registry.logins.iter().filter(|name| !may_be_known(name)) {
         let name = name.as_str();
         let message = format!("{name:?} is not known: it needs an [[upstream]] of that name");
-        reading.fault_of("registry.logins", file, message);
+        reader.fault_of("registry.logins", file, message);
     }
-    let others_can_listen = !registry.tls && !registry.listen.ip().is_loopback();
-    if !registry.logins.is_empty() && others_can_listen {
+    let is_exposed = !registry.tls && !registry.listen.ip().is_loopback();
+    if !registry.logins.is_empty() && is_exposed {
         let message = "asks for passwords where others can listen: set [registry] tls = true, or \
                        listen to an address of this machine alone"
             .to_owned();
-        reading.fault_of("registry.logins", file, message);
+        reader.fault_of("registry.logins", file, message);
     }
 }
 
 /// Plain text has to be chosen explicitly.
-fn plain_text_is_meant(
+fn plain_text_is_explicit(
     command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) {
-    if reading.is_bad(INSECURE) {
+    if reader.is_bad(INSECURE) {
         return;
     }
     let insecure = settings.identity.insecure;
@@ -143,14 +143,14 @@ fn plain_text_is_meant(
     let manager = &settings.manager;
     if manager.api_certificate.is_some() != manager.api_key.is_some() {
         let message = "api_certificate and api_key go together: set both or neither".to_owned();
-        reading.fault_of("manager.api_certificate", file, message);
+        reader.fault_of("manager.api_certificate", file, message);
     }
-    let plain = manager.api_certificate.is_none() && !reading.is_bad("manager.api_certificate");
+    let plain = manager.api_certificate.is_none() && !reader.is_bad("manager.api_certificate");
     if manages && plain && !insecure && !api.ip().is_loopback() {
         let message = format!(
             "{api} can be reached from other hosts, in plain text: set [manager] api_certificate and api_key, or on a network you trust [identity] insecure = true"
         );
-        reading.fault_of("manager.api_listen", file, message);
+        reader.fault_of("manager.api_listen", file, message);
     }
     if command == ProcessCommand::Up {
         return;
@@ -169,7 +169,7 @@ fn plain_text_is_meant(
             }
             _ => continue,
         };
-        reading.fault_of(setting, file, message.to_owned());
+        reader.fault_of(setting, file, message.to_owned());
     }
 }
 
@@ -178,7 +178,7 @@ fn has_an_identity(
     command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) {
     let identity = &settings.identity;
     let unclear = [
@@ -187,36 +187,36 @@ fn has_an_identity(
         "identity.cluster_key_file",
         "identity.cluster_key_secret",
     ];
-    if identity.insecure || unclear.iter().any(|key| reading.is_bad(key)) {
+    if identity.insecure || unclear.iter().any(|key| reader.is_bad(key)) {
         return;
     }
     if command == ProcessCommand::Up && identity.files.is_some() {
         let message = "means nothing to `darner up`, which issues certificates itself";
-        reading.fault_of("identity.certificate", file, message.to_owned());
+        reader.fault_of("identity.certificate", file, message.to_owned());
     }
     if command == ProcessCommand::Up && identity.has_cluster_key() {
         let message = "means nothing to `darner up`, which issues certificates itself";
-        reading.fault_of(cluster_key(identity), file, message.to_owned());
+        reader.fault_of(cluster_key(identity), file, message.to_owned());
     }
     let joins = matches!(command, ProcessCommand::Mirror | ProcessCommand::Scheduler);
     let alone = identity.files.is_none() && !identity.has_cluster_key();
     if joins && alone && settings.manager.address.is_none() {
         let message = "has nowhere to come from: set token_file to a join token and [manager] address; or certificate, key and ca; or cluster_key_file; or, on a network you trust, insecure = true for plain text";
-        reading.fault_of("identity.certificate", file, message.to_owned());
+        reader.fault_of("identity.certificate", file, message.to_owned());
     } else if joins && alone {
         let member = match command {
             ProcessCommand::Scheduler => Role::Scheduler,
             _ => settings.mirror.role,
         };
-        can_join(member, settings, file, reading);
+        can_join(member, settings, file, reader);
     }
 }
 
 /// A member without a certificate needs a join token.
-fn can_join(member: Role, settings: &Settings, file: Option<&Path>, reading: &SettingsReader) {
+fn can_join(member: Role, settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {
     // If the directory cannot be read by this user, assume that there is one.
-    let is_in = certificate_of(member, &settings.data_dir).try_exists();
-    if is_in.unwrap_or(true) || reading.is_bad(TOKEN) {
+    let has_certificate = certificate_of(member, &settings.data_dir).try_exists();
+    if has_certificate.unwrap_or(true) || reader.is_bad(TOKEN) {
         return;
     }
     let token = match &settings.identity.token_file {
@@ -227,14 +227,14 @@ fn can_join(member: Role, settings: &Settings, file: Option<&Path>, reading: &Se
         None => Err("is missing".to_owned()),
     };
     if let Some(Err(why)) = settings.identity.ca.as_deref().map(authorities_in) {
-        reading.fault_of("identity.ca", file, why);
+        reader.fault_of("identity.ca", file, why);
     }
     if let Err(why) = token {
         let directory = settings.data_dir.display();
         let message = format!(
             "{why}; this {member} has no certificate in {directory} yet, and gets one for a join token"
         );
-        reading.fault_of(TOKEN, file, message);
+        reader.fault_of(TOKEN, file, message);
     }
 }
 
@@ -242,23 +242,23 @@ fn listed_tokens(
     command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) {
     let manages = matches!(command, ProcessCommand::Up | ProcessCommand::Manager);
     let path = settings.manager.join_tokens_file.as_ref();
     let path = path.filter(|_| manages && !settings.identity.insecure);
     if let Some((path, Err(error))) = path.map(|path| (path, JoinToken::read_list(path))) {
         let message = format!("{} {error}", path.display());
-        reading.fault_of("manager.join_tokens_file", file, message);
+        reader.fault_of("manager.join_tokens_file", file, message);
     }
 }
 
 /// A process that listens on a wildcard address has to advertise another one.
-fn others_can_connect(
+fn wildcard_has_advertise(
     command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) {
     let serves_pieces = matches!(command, ProcessCommand::Mirror | ProcessCommand::Up);
     // A scheduler without a manager does not advertise its address.
@@ -279,12 +279,12 @@ fn others_can_connect(
             &scheduler.advertise,
         ),
     ] {
-        let nowhere = listen.ip().is_unspecified() && advertise.is_none();
-        if applies && nowhere && !reading.is_bad(setting) {
+        let lacks_advertise = listen.ip().is_unspecified() && advertise.is_none();
+        if applies && lacks_advertise && !reader.is_bad(setting) {
             let message = format!(
                 "must be set to host:port that others reach this one at, since it listens on {listen}"
             );
-            reading.fault_of(setting, file, message);
+            reader.fault_of(setting, file, message);
         }
     }
 }

@@ -45,33 +45,33 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Long enough for all nodes to reconnect and announce what they hold.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// `None` if a setting without a usable default is wrong. Faults are noted in `reading`.
+/// `None` if a setting without a usable default is wrong. Faults are noted in `reader`.
 pub(super) fn read(
     command: ProcessCommand,
     sources: &Sources,
     table: SettingsTable,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> Option<Settings> {
-    let mut top = reading.top(table);
+    let mut top = reader.top(table);
     let data_dir = top.read("data_dir", parse::path);
-    let data_dir = data_dir.or_else(|| default_data_dir(command, sources, reading));
-    let node = node(top.section("node"), sources, reading);
+    let data_dir = data_dir.or_else(|| default_data_dir(command, sources, reader));
+    let node = node(top.section("node"), sources, reader);
     let mirror = mirror(top.section("mirror"), command);
     let registry = registry(top.section("registry"));
-    let upstreams = upstreams::read(top.take("upstream"), mirror.role, reading);
-    let routes = routes::read(top.take("route"), reading);
-    let proxy = proxy(top.section("proxy"), sources.file.as_deref(), reading);
+    let upstreams = upstreams::read(top.take("upstream"), mirror.role, reader);
+    let routes = routes::read(top.take("route"), reader);
+    let proxy = proxy(top.section("proxy"), sources.file.as_deref(), reader);
     let models = models(top.section("models"));
     let pieces = pieces(top.section("pieces"), command);
     let scheduler = scheduler(top.section("scheduler"), command);
     let manager = manager(top.section("manager"), command);
-    let oidc = oidc::read(top.section("oidc"), sources.file.as_deref(), reading);
+    let oidc = oidc::read(top.section("oidc"), sources.file.as_deref(), reader);
     let gossip = gossip(top.section("gossip"));
     let runtimes = runtimes(top.section("runtimes"));
     let store = store(top.section("store"));
     let limits = limits(top.section("limits"));
     let admin = admin(top.section("admin"), command);
-    let identity = identity(top.section("identity"), sources.file.as_deref(), reading);
+    let identity = identity(top.section("identity"), sources.file.as_deref(), reader);
     let shutdown = shutdown(top.section("shutdown"));
     let log = log(top.section("log"));
     top.close();
@@ -102,10 +102,10 @@ pub(super) fn read(
 fn node(
     mut section: Section<'_>,
     sources: &Sources,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> Option<NodeSettings> {
     let id = section.read("id", parse::named);
-    let id = id.or_else(|| default_id(sources, reading));
+    let id = id.or_else(|| default_id(sources, reader));
     let labels = section.read("labels", parse::labels).unwrap_or_default();
     section.close();
     Some(NodeSettings { id: id?, labels })
@@ -131,7 +131,7 @@ fn mirror(mut section: Section<'_>, command: ProcessCommand) -> MirrorSettings {
 fn registry(mut section: Section<'_>) -> Option<RegistrySettings> {
     let listen = section.read("listen", parse::socket);
     let default_upstream: Option<RegistryName> = section.read("default_upstream", parse::named);
-    let first_byte_timeout = section.read("first_byte_timeout", parse::some_duration);
+    let first_byte_timeout = section.read("first_byte_timeout", parse::nonzero_duration);
     let max_requests = section.read("max_requests", |item| parse::count(item, 1..=65_536));
     let tls = section.read("tls", parse::boolean);
     let logins = section.read("logins", parse::names);
@@ -146,7 +146,7 @@ fn registry(mut section: Section<'_>) -> Option<RegistrySettings> {
     })
 }
 
-fn proxy(mut section: Section<'_>, file: Option<&Path>, reading: &SettingsReader) -> ProxySettings {
+fn proxy(mut section: Section<'_>, file: Option<&Path>, reader: &SettingsReader) -> ProxySettings {
     let listen = section.read("listen", parse::loopback);
     let certificate = section.read("ca_certificate", parse::path);
     let key = section.read("ca_key", parse::path);
@@ -159,7 +159,7 @@ fn proxy(mut section: Section<'_>, file: Option<&Path>, reading: &SettingsReader
         (None, None) => None,
         _ => {
             let message = "ca_certificate and ca_key go together: set both or none";
-            reading.fault_of("proxy.ca_certificate", file, message.to_owned());
+            reader.fault_of("proxy.ca_certificate", file, message.to_owned());
             None
         }
     };
@@ -225,7 +225,7 @@ fn manager(mut section: Section<'_>, command: ProcessCommand) -> ManagerSettings
 
 fn gossip(mut section: Section<'_>) -> GossipSettings {
     let enabled = section.read("enabled", parse::boolean);
-    let join = section.read("join", parse::reached);
+    let join = section.read("join", parse::advertised_list);
     let service = section.read("kubernetes_service", parse::kubernetes_service);
     let api = section.read("kubernetes_api", parse::process_address);
     let account = section.read("kubernetes_account", parse::path);
@@ -247,7 +247,7 @@ fn runtimes(mut section: Section<'_>) -> RuntimesSettings {
 
 fn store(mut section: Section<'_>) -> StoreSettings {
     let capacity = section.read("capacity", parse::size);
-    let private_capacity = section.read("private_capacity", parse::size_or_none);
+    let private_capacity = section.read("private_capacity", parse::size_or_zero);
     let scrub_every = section.read("scrub_every", parse::duration);
     let scrub_share = section.read("scrub_share", |item| parse::count(item, 1..=100));
     let runtime_content = section.read("runtime_content", parse::path);
@@ -295,7 +295,7 @@ fn admin(mut section: Section<'_>, command: ProcessCommand) -> AdminSettings {
 fn identity(
     mut section: Section<'_>,
     file: Option<&Path>,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> IdentitySettings {
     let insecure = section.read("insecure", parse::boolean);
     let token_file = section.read("token_file", parse::path);
@@ -314,7 +314,7 @@ fn identity(
         (None, None, _) => None,
         _ => {
             let message = "certificate, key and ca go together: set all three or none";
-            reading.fault_of("identity.certificate", file, message.to_owned());
+            reader.fault_of("identity.certificate", file, message.to_owned());
             None
         }
     };
@@ -362,7 +362,7 @@ fn internal(command: ProcessCommand, port: u16) -> SocketAddr {
 }
 
 /// The host name as a host id: in lower case, with invalid characters replaced.
-fn default_id(sources: &Sources, reading: &SettingsReader) -> Option<HostId> {
+fn default_id(sources: &Sources, reader: &SettingsReader) -> Option<HostId> {
     let fits = |letter: char| {
         if letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_') {
             letter.to_ascii_lowercase()
@@ -373,9 +373,9 @@ fn default_id(sources: &Sources, reading: &SettingsReader) -> Option<HostId> {
     let name = sources.machine.host_name.as_deref().unwrap_or_default();
     let id: String = name.chars().map(fits).take(253).collect();
     let id = id.parse().ok();
-    if id.is_none() && !reading.is_bad("node.id") {
+    if id.is_none() && !reader.is_bad("node.id") {
         let message = "must be set: this host has no name".to_owned();
-        reading.fault_of("node.id", sources.file.as_deref(), message);
+        reader.fault_of("node.id", sources.file.as_deref(), message);
     }
     id
 }
@@ -384,7 +384,7 @@ fn default_id(sources: &Sources, reading: &SettingsReader) -> Option<HostId> {
 fn default_data_dir(
     command: ProcessCommand,
     sources: &Sources,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> Option<PathBuf> {
     if sources.machine.root && command != ProcessCommand::Up {
         return Some(PathBuf::from(SYSTEM_DATA_DIR));
@@ -392,9 +392,9 @@ fn default_data_dir(
     let state = sources.directory("XDG_STATE_HOME");
     let home = || Some(sources.directory("HOME")?.join(".local/state"));
     let found = state.or_else(home).map(|state| state.join("darner"));
-    if found.is_none() && !reading.is_bad("data_dir") {
+    if found.is_none() && !reader.is_bad("data_dir") {
         let message = "must be set: neither XDG_STATE_HOME nor HOME is".to_owned();
-        reading.fault_of("data_dir", sources.file.as_deref(), message);
+        reader.fault_of("data_dir", sources.file.as_deref(), message);
     }
     found
 }

@@ -63,12 +63,12 @@ impl SettingsFixture {
     /// Checks that there is one fault, with this beginning and this text in it.
     fn refused(&self, command: ProcessCommand, origin: &str, message: &str) {
         let faults = self.faults(command);
-        let as_told = |fault: &String| {
-            let said = fault.strip_prefix(origin);
-            said.is_some_and(|said| said.contains(message))
+        let is_expected = |fault: &String| {
+            let rest = fault.strip_prefix(origin);
+            rest.is_some_and(|rest| rest.contains(message))
         };
         assert!(
-            faults.len() == 1 && faults.iter().all(as_told),
+            faults.len() == 1 && faults.iter().all(is_expected),
             "{faults:#?} is not only {origin} … {message}"
         );
     }
@@ -78,8 +78,8 @@ const INSECURE: &str = "identity.insecure=true";
 
 /// A certificate in PEM form, and its key.
 fn certificate() -> (String, String) {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    (made.cert.pem(), made.signing_key.serialize_pem())
+    let created = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    (created.cert.pem(), created.signing_key.serialize_pem())
 }
 
 fn token(role: Role) -> String {
@@ -282,9 +282,9 @@ fn paths_are_expanded_as_in_shells() {
     }
     // A directory that an older version created is still used.
     let older = given("data_dir = \"~/data\"\n");
-    let made = older.directory.path().join("~/data");
-    fs::create_dir_all(&made).unwrap();
-    assert_eq!(older.load(ProcessCommand::Up).data_dir, made);
+    let created = older.directory.path().join("~/data");
+    fs::create_dir_all(&created).unwrap();
+    assert_eq!(older.load(ProcessCommand::Up).data_dir, created);
     for (path, why) in [
         ("$HOME/data", "variables are not replaced"),
         ("~ann/data", "write the whole path"),

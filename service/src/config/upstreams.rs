@@ -30,12 +30,12 @@ pub const KNOWN: [(&str, &str); 9] = [
 /// The hub of models, which needs no configuration either. No container runtime pulls from it.
 pub const HUB: (&str, &str) = (REGISTRY, "https://huggingface.co");
 /// The URL of registries that match a pattern: `*` stands for their name.
-const BY_NAME: &str = "https://*";
-const OF_PATTERN: &str = "means nothing to a name with *: each of its registries is at https:// and its own \
+const PATTERN_URL: &str = "https://*";
+const NOT_FOR_PATTERNS: &str = "means nothing to a name with *: each of its registries is at https:// and its own \
      name, and elsewhere they could not be told apart";
-const OF_SOME: &str = "would be sent to any host that a client names, as the entry is for every registry: use \
+const NOT_FOR_MATCH_ALL: &str = "would be sent to any host that a client names, as the entry is for every registry: use \
      credentials_file or credential_helper, which know the registry, or an entry for it";
-const OF_ONE: &str =
+const ONLY_FOR_PATTERNS: &str =
     "is for names with *: a registry that is named in full may be in a private network anyway";
 const MIRROR_CONNECTIONS: u32 = 16;
 /// A seed reads for all nodes.
@@ -45,26 +45,26 @@ const SEED_CONNECTIONS: u32 = 64;
 pub(super) fn read(
     item: Option<SettingItem>,
     role: Role,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> Vec<UpstreamSettings> {
     let mut upstreams: Vec<UpstreamSettings> = Vec::new();
     let given = item
-        .map(|item| list("upstream", item, reading))
+        .map(|item| list("upstream", item, reader))
         .unwrap_or_default();
     if given.is_empty() {
         // Makes its keys known, for suggestions.
-        upstream(Section::absent("upstream", reading), role, reading);
+        upstream(Section::absent("upstream", reader), role, reader);
     }
     for item in given {
         let origin = item.origin.clone();
-        let section = reading.section("upstream", item);
-        let Some(new) = section.and_then(|section| upstream(section, role, reading)) else {
+        let section = reader.section("upstream", item);
+        let Some(new) = section.and_then(|section| upstream(section, role, reader)) else {
             continue;
         };
-        refuse_credentials_for_all(&new, &origin, reading);
+        refuse_credentials_for_all(&new, &origin, reader);
         if upstreams.iter().any(|other| other.name == new.name) {
             let message = format!("{} is listed before already", new.name.as_str());
-            reading.fault(&origin, "upstream.name", message);
+            reader.fault(&origin, "upstream.name", message);
         } else {
             upstreams.push(new);
         }
@@ -83,7 +83,7 @@ pub(super) fn read(
 /// The URL of a built-in registry. For a pattern it has a `*` in place of the registry's name.
 pub fn known_url(name: &RegistryPattern) -> Option<&'static str> {
     if name.one().is_none() {
-        return Some(BY_NAME);
+        return Some(PATTERN_URL);
     }
     let mut known = KNOWN.into_iter().chain([HUB]);
     let known = known.find(|(known, _)| *known == name.as_str());
@@ -106,7 +106,7 @@ pub fn default_connections(role: Role) -> usize {
 }
 
 /// The tables of a list such as `[[upstream]]`.
-pub(super) fn list(name: &str, item: SettingItem, reading: &SettingsReader) -> Vec<SettingItem> {
+pub(super) fn list(name: &str, item: SettingItem, reader: &SettingsReader) -> Vec<SettingItem> {
     let origin = item.origin.clone();
     let message = match item.expanded() {
         Ok(SettingItem {
@@ -120,7 +120,7 @@ pub(super) fn list(name: &str, item: SettingItem, reading: &SettingsReader) -> V
         Ok(item) => format!("is {}, not a list of tables", item.kind()),
         Err(message) => message,
     };
-    reading.fault(&origin, name, message);
+    reader.fault(&origin, name, message);
     Vec::new()
 }
 
@@ -128,12 +128,12 @@ pub(super) fn list(name: &str, item: SettingItem, reading: &SettingsReader) -> V
 fn upstream(
     mut section: Section<'_>,
     role: Role,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> Option<UpstreamSettings> {
     let origin = section.origin.clone();
     let required = |setting: &str, given: bool| {
         if !given && origin != SettingOrigin::Default {
-            reading.fault(&origin, setting, "is missing".to_owned());
+            reader.fault(&origin, setting, "is missing".to_owned());
         }
     };
     let (mut has_name, mut has_url, mut needs_url) = (false, false, true);
@@ -147,25 +147,25 @@ fn upstream(
     let url = section.read("url", |item| {
         has_url = true;
         match is_pattern {
-            true => Err(OF_PATTERN.to_owned()),
+            true => Err(NOT_FOR_PATTERNS.to_owned()),
             false => parse::registry_url(item),
         }
     });
     let private = section.read("private", |item| match is_pattern {
         true => parse::boolean(item),
-        false => Err(OF_ONE.to_owned()),
+        false => Err(ONLY_FOR_PATTERNS.to_owned()),
     });
     let known_url = name.as_ref().and_then(known_url).map(str::to_owned);
     required("upstream.name", has_name);
     required("upstream.url", has_url || known_url.is_some() || !needs_url);
     let mirrors = section.read("mirrors", |item| match is_pattern {
-        true => Err(OF_PATTERN.to_owned()),
+        true => Err(NOT_FOR_PATTERNS.to_owned()),
         false => mirrors(item),
     });
     let token_service = section.read("token_service", parse::registry_url);
     let ca_file = section.read("ca_file", authorities);
-    let (client_cert_file, client_key_file) = client_certificate(&mut section, &origin, reading);
-    let credentials = credentials(&mut section, &origin, reading);
+    let (client_cert_file, client_key_file) = client_certificate(&mut section, &origin, reader);
+    let credentials = credentials(&mut section, &origin, reader);
     let credentials_file = section.read("credentials_file", existing);
     let credential_helper = section.read("credential_helper", helper);
     let seeds_see_passwords = section.read("seeds_see_passwords", parse::boolean);
@@ -202,7 +202,7 @@ fn upstream(
 fn refuse_credentials_for_all(
     upstream: &UpstreamSettings,
     origin: &SettingOrigin,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) {
     let secrets = [
         ("upstream.token_service", upstream.token_service.is_some()),
@@ -215,13 +215,13 @@ fn refuse_credentials_for_all(
     let secrets = secrets
         .iter()
         .filter(|(_, is_given)| upstream.name.is_every() && *is_given);
-    secrets.for_each(|(setting, _)| reading.fault(origin, setting, OF_SOME.to_owned()));
+    secrets.for_each(|(setting, _)| reader.fault(origin, setting, NOT_FOR_MATCH_ALL.to_owned()));
 }
 
 fn credentials(
     section: &mut Section<'_>,
     origin: &SettingOrigin,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> Option<Credentials> {
     let mut given = (false, false);
     let username = section.read("username", |item| {
@@ -238,7 +238,7 @@ fn credentials(
         secret(item)
     });
     both_or_none(
-        reading,
+        reader,
         origin,
         [
             ("upstream.username", given.0),
@@ -314,7 +314,7 @@ fn tag_stale(item: &SettingItem) -> Result<Duration, String> {
 fn client_certificate(
     section: &mut Section<'_>,
     origin: &SettingOrigin,
-    reading: &SettingsReader,
+    reader: &SettingsReader,
 ) -> (Option<PathBuf>, Option<PathBuf>) {
     let mut given = (false, false);
     let mut chain = None;
@@ -338,7 +338,7 @@ fn client_certificate(
         Ok(path)
     });
     both_or_none(
-        reading,
+        reader,
         origin,
         [
             ("upstream.client_cert_file", given.0),
@@ -349,7 +349,7 @@ fn client_certificate(
 }
 
 /// Notes a fault when one of two settings is given without the other.
-fn both_or_none(reading: &SettingsReader, origin: &SettingOrigin, settings: [(&str, bool); 2]) {
+fn both_or_none(reader: &SettingsReader, origin: &SettingOrigin, settings: [(&str, bool); 2]) {
     let [(one, has_one), (other, has_other)] = settings;
     let (missing, present) = match (has_one, has_other) {
         (true, false) => (other, one),
@@ -358,5 +358,5 @@ fn both_or_none(reading: &SettingsReader, origin: &SettingOrigin, settings: [(&s
     };
     let (_, present) = present.split_once('.').unwrap_or(("", present));
     let message = format!("is missing, though {present} is set");
-    reading.fault(origin, missing, message);
+    reader.fault(origin, missing, message);
 }

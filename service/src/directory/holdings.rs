@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::session::answered;
+use super::session::with_timeout;
 
 #[cfg(test)]
 mod tests;
@@ -85,7 +85,7 @@ impl ReportedHoldings {
     }
 
     /// Handles the response to a keep-alive that was sent when [`ReportedHoldings::sent`] was `sent`: the
-    /// manager has received reports up to `heard`.
+    /// manager has received reports up to `acknowledged`.
     pub(super) fn acknowledge(&self, acknowledged: u64, sent: u64) {
         if acknowledged < sent {
             self.acknowledged.send_replace((acknowledged, sent));
@@ -143,7 +143,7 @@ impl ReportedHoldings {
                 role: wire::Role::from(host.role).into(),
                 ..(&report).into()
             };
-            let reply = answered(client.tell(message)).await?.into_inner();
+            let reply = with_timeout(client.tell(message)).await?.into_inner();
             reporter.answered(report, &HoldingsReply::try_from(reply)?);
             self.sent.send_replace(reporter.sequence);
             sleep(PAUSE).await;
@@ -205,11 +205,11 @@ impl HoldingsReporter {
                 .collect(),
             left_off: now.left_off,
         };
-        let says_nothing = report.held.is_empty()
+        let is_unchanged = report.held.is_empty()
             && report.gone.is_empty()
             && report.facts.is_empty()
             && report.left_off == self.left_off;
-        (report.anew || !says_nothing).then_some(report)
+        (report.anew || !is_unchanged).then_some(report)
     }
 
     /// Notes that the manager received `report`.

@@ -137,7 +137,7 @@ impl Orders {
     }
 
     /// Skips orders that are not understood: a later manager may send other kinds.
-    pub(super) fn give(&self, orders: Vec<wire::Order>) {
+    pub(super) fn set_orders(&self, orders: Vec<wire::Order>) {
         let orders = orders.into_iter().take(MAX_ORDERS);
         let orders = orders.filter_map(|order| match Order::try_from(order) {
             Ok(order) => Some(order),

@@ -23,11 +23,11 @@ use super::{ClusterView, membership, successor};
 use crate::identity::{PeerRole, ProcessIdentity, Protocol, is_refusal};
 use crate::shutdown::ProcessShutdown;
 
-/// The first pause after a failure. With [`MAX_PAUSE`] and a jitter of up to as much again, pauses are
+/// The first pause after a failure. With [`MAX_BACKOFF`] and a jitter of up to as much again, pauses are
 /// 100 ms to 5 s, which spreads the members of a restarted manager over seconds.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Pauses double up to this, before jitter.
-const MAX_PAUSE: Duration = Duration::from_millis(2500);
+const MAX_BACKOFF: Duration = Duration::from_millis(2500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long shutdown waits for the manager to deregister this host.
@@ -72,7 +72,7 @@ pub(super) struct ManagerLinks {
     /// A problem with following the configuration.
     pub(super) following: ManagerProblem,
     /// A problem with being registered.
-    pub(super) presence: ManagerProblem,
+    pub(super) registration: ManagerProblem,
 }
 
 impl ManagerSession {
@@ -126,7 +126,7 @@ impl ManagerSession {
 
 /// Registers and sends keep-alives; registers again when either fails.
 async fn stay_registered(mut client: ManagerClient<Channel>, host: &Host, links: &ManagerLinks) {
-    let problem = &links.presence;
+    let problem = &links.registration;
     let mut backoff = new_backoff();
     loop {
         match register(&mut client, host).await {
@@ -148,7 +148,7 @@ async fn register(client: &mut ManagerClient<Channel>, host: &Host) -> Result<Du
         protocol: PROTOCOL,
         host: Some(host.into()),
     };
-    let reply = answered(client.register(request)).await?.into_inner();
+    let reply = with_timeout(client.register(request)).await?.into_inner();
     Ok(clamped_interval(reply.keep_alive_ms))
 }
 
@@ -183,7 +183,7 @@ async fn keep_alive(
             shortcomings: orders.shortcomings(),
         };
         let sent = holdings.sent();
-        match answered(client.keep_alive(request)).await {
+        match with_timeout(client.keep_alive(request)).await {
             Ok(reply) if reply.get_ref().known => {
                 any = true;
                 holdings.acknowledge(reply.get_ref().holdings, sent);
@@ -192,7 +192,7 @@ async fn keep_alive(
                 if reply.keep_alive_ms > 0 {
                     interval = clamped_interval(reply.keep_alive_ms);
                 }
-                orders.give(reply.orders);
+                orders.set_orders(reply.orders);
                 orders.remove(reply.removals);
             }
             Ok(_) => {
@@ -236,7 +236,7 @@ impl KnownConfiguration {
                 known_version: self.configuration.version,
                 host: Some(host.into()),
             };
-            let end = match answered(client.watch(request)).await {
+            let end = match with_timeout(client.watch(request)).await {
                 Ok(stream) => {
                     let mut stream = stream.into_inner();
                     self.read(&mut stream, || {
@@ -311,7 +311,7 @@ impl KnownConfiguration {
     }
 }
 
-pub(super) async fn answered<T>(
+pub(super) async fn with_timeout<T>(
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     timeout(REQUEST_TIMEOUT, call).await.unwrap_or_else(|_| {
@@ -323,8 +323,8 @@ pub(super) async fn answered<T>(
 
 fn new_backoff() -> ExponentialBackoff {
     ExponentialBuilder::default()
-        .with_min_delay(FIRST_PAUSE)
-        .with_max_delay(MAX_PAUSE)
+        .with_min_delay(MIN_BACKOFF)
+        .with_max_delay(MAX_BACKOFF)
         .without_max_times()
         .with_jitter()
         .build()
@@ -332,5 +332,5 @@ fn new_backoff() -> ExponentialBackoff {
 
 fn next_pause(backoff: &mut ExponentialBackoff) -> Duration {
     // Without a number of times the sequence does not end.
-    backoff.next().unwrap_or(MAX_PAUSE)
+    backoff.next().unwrap_or(MAX_BACKOFF)
 }

@@ -89,7 +89,7 @@ impl GossipClient {
         let place = to.place.as_ref().ok_or(ExchangeError::Response)?;
         self.metrics.sent(packet.len());
         let exchange = async {
-            let response = self.ask(Method::POST, &place.address, packet).await?;
+            let response = self.send_request(Method::POST, &place.address, packet).await?;
             let from = response.extensions().get().and_then(authenticated);
             if from.as_ref().is_some_and(|from| *from != to.id) {
                 return Err(ExchangeError::Unreachable);
@@ -117,7 +117,7 @@ impl GossipClient {
     /// The members that the member at `address` knows; itself first.
     pub(super) async fn listing(&self, address: &str) -> Result<Vec<Arc<Member>>, ExchangeError> {
         let exchange = async {
-            let response = self.ask(Method::GET, address, Bytes::new()).await?;
+            let response = self.send_request(Method::GET, address, Bytes::new()).await?;
             let from: Option<HostId> = response.extensions().get().and_then(authenticated);
             let body = read_body(response, MAX_LISTING).await?;
             let listed = wire::GossipMembers::decode(body).ok().map(gossip::members);
@@ -132,7 +132,7 @@ impl GossipClient {
         listed.unwrap_or(Err(ExchangeError::Timeout))
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
         method: Method,
         address: &str,
@@ -168,8 +168,8 @@ fn is_refused(error: &hyper_util::client::legacy::Error) -> bool {
     false
 }
 
-async fn read_body(response: Response<Incoming>, most: usize) -> Result<Bytes, ExchangeError> {
-    let body = Limited::new(response.into_body(), most).collect().await;
+async fn read_body(response: Response<Incoming>, limit: usize) -> Result<Bytes, ExchangeError> {
+    let body = Limited::new(response.into_body(), limit).collect().await;
     Ok(body.map_err(|_| ExchangeError::Response)?.to_bytes())
 }
 
@@ -220,13 +220,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packets_come_out_as_they_were(packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 0..5)) {
+        fn framed_packets_round_trip(packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 0..5)) {
             let packets: Vec<Bytes> = packets.into_iter().map(Bytes::from).collect();
             prop_assert_eq!(split(framed(&packets)), Some(packets));
         }
 
         #[test]
-        fn bytes_of_any_kind_do_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_are_handled_safely(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let packets = split(Bytes::from(bytes.clone())).unwrap_or_default();
             let total: usize = packets.iter().map(Bytes::len).sum();
             prop_assert!(total <= bytes.len());

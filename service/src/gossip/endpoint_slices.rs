@@ -101,9 +101,9 @@ pub(super) async fn addresses(service: &KubernetesService) -> Result<Vec<String>
             path: &path,
             query: &query,
             body: None,
-            right: "list endpointslices",
+            permission: "list endpointslices",
         };
-        let page: EndpointSliceList = serde_json::from_slice(&service.api.ask(request).await?)?;
+        let page: EndpointSliceList = serde_json::from_slice(&service.api.call(request).await?)?;
         found.extend(page.items.iter().flat_map(EndpointSlice::addresses));
         found.truncate(MAX_MEMBERS);
         rest = page.metadata.rest.filter(|rest| !rest.is_empty());

@@ -17,7 +17,7 @@ const CONNECTED_PAUSE: Duration = Duration::from_secs(30);
 /// After this long without another member, the problem is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(15);
 /// Addresses asked per round. One member knows all others.
-const MAX_ASKED: usize = 3;
+const MAX_CONTACTED: usize = 3;
 
 pub(super) struct MemberDiscovery {
     pub(super) addresses: Vec<String>,
@@ -70,15 +70,15 @@ impl MemberDiscovery {
     /// Asks addresses at which no live member is known.
     async fn round(&self) -> DiscoveryRound {
         let live = self.gossip.live().await.unwrap_or_default();
-        let here = live.iter().filter_map(|member| member.place.as_ref());
-        let known: BTreeSet<_> = here.map(|place| place.address.clone()).collect();
-        let mut asked = 0;
+        let details = live.iter().filter_map(|member| member.place.as_ref());
+        let known: BTreeSet<_> = details.map(|place| place.address.clone()).collect();
+        let mut contacted = 0;
         let (addresses, mut why) = self.resolved().await;
         for address in addresses {
-            if asked == MAX_ASKED || known.contains(&address) {
+            if contacted == MAX_CONTACTED || known.contains(&address) {
                 continue;
             }
-            asked += 1;
+            contacted += 1;
             match self.client.listing(&address).await {
                 Ok(members) => self.gossip.introduce(members).await,
                 Err(error) => {
@@ -130,11 +130,11 @@ mod tests {
 
     #[test]
     fn a_node_that_stays_alone_reports_why() {
-        let (began, mut alone) = (Instant::now(), AloneSince::default());
+        let (started_at, mut alone) = (Instant::now(), AloneSince::default());
         let mut after = |seconds, has_members| {
             let why = Some("connection refused".to_owned());
             alone.after(
-                began + Duration::from_secs(seconds),
+                started_at + Duration::from_secs(seconds),
                 DiscoveryRound { has_members, why },
             )
         };

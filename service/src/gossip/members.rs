@@ -53,7 +53,7 @@ use super::node::{GossipNode, PacketCodec};
 use effects::{Effects, ScheduledTimer, TimerKind};
 use heartbeat::{HEARTBEAT, SYNC};
 use suspicion::Suspicion;
-use timing::{config, foca, stretched, update_interval};
+use timing::{config, foca, scaled_delay, update_interval};
 
 /// How many members act as schedulers. Enough that several can fail at once, few enough that every
 /// member can connect to all of them.
@@ -113,8 +113,8 @@ pub struct SwimMembers {
     keepers: Vec<Arc<Member>>,
     /// The live members in ring order, and the index of this process.
     ring: Vec<GossipNode>,
-    place: usize,
-    turn: usize,
+    ring_index: usize,
+    redirect_count: usize,
     sync_interval: Duration,
     random: SmallRng,
     live: Arc<AtomicU32>,
@@ -136,11 +136,11 @@ impl SwimMembers {
         let me = GossipNode::new(me);
         let live = Arc::new(AtomicU32::new(1));
         let ring = vec![me.clone()];
-        let begin = |after, what| {
+        let begin = |after, timer_kind| {
             Reverse(ScheduledTimer {
                 at: now + after,
                 number: 0,
-                what,
+                timer_kind,
             })
         };
         Self {
@@ -157,8 +157,8 @@ impl SwimMembers {
             scheduled: 0,
             parked_update_timer: None,
             ring,
-            place: 0,
-            turn: 0,
+            ring_index: 0,
+            redirect_count: 0,
             sync_interval: SYNC.0,
             random: SmallRng::seed_from_u64(!seed),
             last_heartbeat: Duration::ZERO,
@@ -225,10 +225,10 @@ impl SwimMembers {
             let Some(Reverse(due)) = self.timers.pop() else {
                 return;
             };
-            let Some(what) = self.check_verdict(now, due.at, due.what, effects) else {
+            let Some(timer_kind) = self.check_verdict(now, due.at, due.timer_kind, effects) else {
                 continue;
             };
-            match what {
+            match timer_kind {
                 // `foca` refuses timers of an earlier generation.
                 TimerKind::Protocol(timer) => drop(self.foca.handle_timer(timer, &mut *effects)),
                 TimerKind::RefutationOver(node, incarnation) => {
@@ -252,12 +252,12 @@ impl SwimMembers {
         for change in effects.changed.drain(..) {
             self.update_ring(change);
         }
-        for (after, what) in effects.timers {
-            match what {
+        for (after, timer_kind) in effects.timers {
+            match timer_kind {
                 TimerKind::Protocol(timer @ Timer::PeriodicGossip(_)) => {
                     self.parked_update_timer = Some(timer)
                 }
-                what => self.schedule(now + stretched(self.count(), &what, after), what),
+                timer_kind => self.schedule(now + scaled_delay(self.count(), &timer_kind, after), timer_kind),
             }
         }
         let mut out = Vec::new();
@@ -311,11 +311,11 @@ impl SwimMembers {
         )
     }
 
-    fn schedule(&mut self, at: Duration, what: TimerKind) {
+    fn schedule(&mut self, at: Duration, timer_kind: TimerKind) {
         self.scheduled += 1;
         let number = self.scheduled;
         self.timers
-            .push(Reverse(ScheduledTimer { at, number, what }));
+            .push(Reverse(ScheduledTimer { at, number, timer_kind }));
     }
 
     /// More members need more transmissions of each update, and more time.

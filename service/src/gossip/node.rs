@@ -33,7 +33,7 @@ pub(super) struct PacketCodec {
 pub(super) enum WireError {
     #[error("the packet is full")]
     Full(#[from] prost::EncodeError),
-    #[error("the packet is no message")]
+    #[error("the packet cannot be decoded")]
     Decode(#[from] prost::DecodeError),
     #[error("the packet is not valid")]
     Invalid(#[from] Invalid),
@@ -190,7 +190,7 @@ pub(super) fn head(buf: impl Buf) -> Result<(Header<GossipNode>, u32), WireError
     let message = message(&head)?;
     let src = node(head.from)?;
     if src.member.place.is_none() {
-        return Err(Invalid::new("sender", "does not say where it is").into());
+        return Err(Invalid::new("sender", "has no address").into());
     }
     let header = Header {
         src,

@@ -210,7 +210,7 @@ mod tests {
     }
 
     /// Connects the two. Returns how the server identified the client, and whether the client accepted the server.
-    async fn meet(
+    async fn handshake(
         server: &ProcessIdentity,
         client: &ProcessIdentity,
     ) -> (Result<HostId, PeerRefusal>, bool) {
@@ -237,26 +237,26 @@ mod tests {
         (accepted, connected.is_ok())
     }
 
-    /// Bytes of a handshake and one byte each way, from the client and from the server. Calls with the same `way`
+    /// Bytes of a handshake and one byte each way, from the client and from the server. Calls with the same `relay`
     /// resume the session of the first.
-    async fn cost(
+    async fn handshake_bytes(
         server: &ProcessIdentity,
         client: &ProcessIdentity,
-        way: &tokio::net::TcpListener,
+        relay: &tokio::net::TcpListener,
     ) -> (u64, u64) {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         use tower::Service as _;
-        let behind = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let passing = async {
-            let (mut from, _) = way.accept().await.unwrap();
-            let to = behind.local_addr().unwrap();
+        let backend = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let relaying = async {
+            let (mut from, _) = relay.accept().await.unwrap();
+            let to = backend.local_addr().unwrap();
             let mut to = tokio::net::TcpStream::connect(to).await.unwrap();
             tokio::io::copy_bidirectional(&mut from, &mut to)
                 .await
                 .unwrap()
         };
         let serving = async {
-            let (tcp, _) = behind.accept().await.unwrap();
+            let (tcp, _) = backend.accept().await.unwrap();
             let accepted = server.accept(
                 tcp,
                 Protocol::Http1,
@@ -268,8 +268,8 @@ mod tests {
             stream.write_u8(byte).await.unwrap();
             stream.shutdown().await.unwrap();
         };
-        let asking = async {
-            let url = format!("https://{}/", way.local_addr().unwrap());
+        let requesting = async {
+            let url = format!("https://{}/", relay.local_addr().unwrap());
             let mut connector = client.connector(Protocol::Http1, PeerRole::NODES);
             let stream = connector.call(url.parse().unwrap()).await.unwrap();
             let mut stream = stream.into_inner();
@@ -277,7 +277,7 @@ mod tests {
             assert_eq!(stream.read_u8().await.unwrap(), 1);
             stream.shutdown().await.unwrap();
         };
-        tokio::join!(passing, serving, asking).0
+        tokio::join!(relaying, serving, requesting).0
     }
 
     #[tokio::test]
@@ -286,10 +286,10 @@ mod tests {
             identity("the key", "one").await,
             identity("the key", "other").await,
         );
-        let way = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (first, second) = (
-            cost(&one, &other, &way).await,
-            cost(&one, &other, &way).await,
+            handshake_bytes(&one, &other, &relay).await,
+            handshake_bytes(&one, &other, &relay).await,
         );
         println!("client and server sent {first:?} bytes, then {second:?}");
         // The simulation of membership assumes these sizes.
@@ -315,7 +315,7 @@ mod tests {
         ];
         for (number, (left, right)) in pairs.into_iter().enumerate() {
             for (server, client) in [(left, right), (right, left)] {
-                let (accepted, connected) = meet(server, client).await;
+                let (accepted, connected) = handshake(server, client).await;
                 assert!(accepted.is_ok() && connected, "{number}: {accepted:?}");
             }
         }
@@ -327,15 +327,15 @@ mod tests {
             identity("the key", "one").await,
             identity("the key", "other").await,
         );
-        let (accepted, connected) = meet(&one, &other).await;
+        let (accepted, connected) = handshake(&one, &other).await;
         assert_eq!((accepted.unwrap().as_str(), connected), ("other", true));
         let stranger = identity("another key", "other").await;
         assert_eq!(
-            meet(&one, &stranger).await,
+            handshake(&one, &stranger).await,
             (Err(PeerRefusal::Handshake), false)
         );
         assert_eq!(
-            meet(&stranger, &one).await,
+            handshake(&stranger, &one).await,
             (Err(PeerRefusal::Handshake), false)
         );
     }

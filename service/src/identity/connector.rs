@@ -63,7 +63,7 @@ pub enum ConnectError {
 
 impl ConnectError {
     /// Whether the peer has a certificate that no authority known here has signed.
-    pub(super) fn is_of_another_cluster(&self) -> bool {
+    pub(super) fn has_untrusted_certificate(&self) -> bool {
         let Self::Tls(error) = self else { return false };
         let error = error.get_ref().and_then(|error| error.downcast_ref());
         matches!(error, Some(rustls::Error::InvalidCertificate(_)))

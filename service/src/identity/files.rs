@@ -30,11 +30,11 @@ pub(super) fn open(
         return Err(IdentityError::None);
     };
     let (identity, held) = load(&files, role, &settings.node.id, metrics)?;
-    let (following, ending) = (identity.clone(), shutdown.clone());
+    let (following, task_shutdown) = (identity.clone(), shutdown.clone());
     shutdown.spawn(async move {
         tokio::select! {
             () = following.reload_on_change(files, held) => {}
-            () = following.close_untrusted(&ending) => {}
+            () = following.close_untrusted(&task_shutdown) => {}
         }
     });
     Ok(identity)
@@ -48,7 +48,7 @@ pub(super) fn load(
     metrics: &IdentityMetrics,
 ) -> Result<(ProcessIdentity, FileTexts), IdentityError> {
     let unusable = |source| IdentityError::Material {
-        place: "[identity] certificate, key and ca".to_owned(),
+        origin: "[identity] certificate, key and ca".to_owned(),
         source,
     };
     let held = read(files).map_err(unusable)?;

@@ -81,7 +81,7 @@ impl ProcessIdentity {
             .map_err(IdentityError::Issue)?;
         let identity = Self::new(obtained.material, obtained.trust, false, metrics);
         let identity = identity.map_err(|source| IdentityError::Material {
-            place: "this process".to_owned(),
+            origin: "this process".to_owned(),
             source,
         })?;
         identity.maintain(issuer, None, shutdown);
@@ -96,12 +96,12 @@ impl ProcessIdentity {
         files: Option<IdentityPaths>,
         shutdown: &ProcessShutdown,
     ) {
-        let (identity, ending) = (self.clone(), shutdown.clone());
+        let (identity, task_shutdown) = (self.clone(), shutdown.clone());
         shutdown.spawn(async move {
             let renewing = identity.renew(issuer.as_ref(), files.as_ref());
             tokio::select! {
                 () = renewing => {}
-                () = identity.close_untrusted(&ending) => {}
+                () = identity.close_untrusted(&task_shutdown) => {}
                 () = identity.store_authorities(files.as_ref()) => {}
             }
         });
@@ -241,9 +241,9 @@ fn base64(der: &[u8]) -> String {
     for (index, three) in der.chunks(3).enumerate() {
         let byte = |at: usize| u32::from(three.get(at).copied().unwrap_or(0));
         let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
-        for place in 0..4 {
-            let letter = ALPHABET[(bits >> (18 - 6 * place) & 63) as usize];
-            text.push(if place <= three.len() {
+        for position in 0..4 {
+            let letter = ALPHABET[(bits >> (18 - 6 * position) & 63) as usize];
+            text.push(if position <= three.len() {
                 char::from(letter)
             } else {
                 '='

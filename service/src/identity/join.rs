@@ -63,7 +63,7 @@ pub enum JoinError {
     Address(String),
     /// The manager does not answer or fails; retrying may help.
     #[error("the manager cannot be reached: {0}")]
-    Away(String),
+    Unreachable(String),
     /// The token is unknown, expired or revoked.
     #[error("the manager refuses: {0}")]
     Refused(String),
@@ -77,7 +77,7 @@ pub enum JoinError {
     Unusable(#[source] MaterialError),
     /// The certificate cannot be written to disk.
     #[error("the certificate cannot be written to {path}: {why}")]
-    Keep { path: PathBuf, why: String },
+    Write { path: PathBuf, why: String },
 }
 
 pub(super) async fn open(
@@ -153,7 +153,7 @@ pub(crate) fn certificate_of(member: Role, data_dir: &Path) -> PathBuf {
 
 fn unusable(files: &IdentityPaths, source: MaterialError) -> IdentityError {
     IdentityError::Material {
-        place: files.own.display().to_string(),
+        origin: files.own.display().to_string(),
         source,
     }
 }
@@ -184,7 +184,7 @@ fn stored_certificate(
 /// Waits until the certificate is valid: many machines boot with a clock that is years behind.
 async fn wait_until_valid(certificate: &Peer, files: &IdentityPaths) {
     if certificate.not_before > unix_now() {
-        let from = humantime::format_rfc3339_seconds(certificate.beginning());
+        let from = humantime::format_rfc3339_seconds(certificate.valid_from());
         tracing::warn!(
             path = %files.own.display(), %from,
             "by this machine's clock the certificate is not valid yet; waiting until the clock is set"
@@ -215,7 +215,7 @@ impl ClusterJoin {
         let known = known
             .transpose()
             .map_err(|source| IdentityError::Material {
-                place: "[identity] ca".to_owned(),
+                origin: "[identity] ca".to_owned(),
                 source,
             })?;
         Ok(Self {
@@ -240,7 +240,7 @@ impl ClusterJoin {
         let issued = loop {
             match self.attempt(&request).await {
                 Ok(issued) => break issued,
-                Err(JoinError::Away(why)) => {
+                Err(JoinError::Unreachable(why)) => {
                     if why != last_error {
                         tracing::warn!(manager = %self.manager.uri(), error = why, "joining the cluster failed; retrying");
                         last_error = why;
@@ -258,7 +258,7 @@ impl ClusterJoin {
             (&files.own, obtained.pem.clone()),
         ] {
             let written = write(path.clone(), text).await;
-            written.map_err(|why| JoinError::Keep {
+            written.map_err(|why| JoinError::Write {
                 path: path.clone(),
                 why,
             })?;
@@ -282,13 +282,13 @@ impl ClusterJoin {
             request: request.to_vec().into(),
         };
         let issued = AuthorityClient::new(channel).join(request).await;
-        parse(issued.map_err(refused)?.into_inner()).map_err(JoinError::Away)
+        parse(issued.map_err(refused)?.into_inner()).map_err(JoinError::Unreachable)
     }
 
     async fn authorities(&self) -> Result<Trust, JoinError> {
         let mut nonce = vec![0; 32];
         aws_lc_rs::rand::fill(&mut nonce)
-            .map_err(|_| JoinError::Away("the system gives no random numbers".to_owned()))?;
+            .map_err(|_| JoinError::Unreachable("the system gives no random numbers".to_owned()))?;
         let channel = self.channel(None).await?;
         let request = wire::ProveRequest {
             token: self.token.number().to_owned(),
@@ -297,7 +297,7 @@ impl ClusterJoin {
         let reply = AuthorityClient::new(channel).prove(request).await;
         let reply = reply.map_err(refused)?.into_inner();
         let authorities = trust::authorities(reply.authorities)
-            .map_err(|invalid| JoinError::Away(invalid.to_string()))?;
+            .map_err(|invalid| JoinError::Unreachable(invalid.to_string()))?;
         match token::is_proved(&self.token.hash(), &nonce, &authorities, &reply.proof) {
             true => Ok(Trust {
                 authorities,
@@ -316,7 +316,7 @@ impl ClusterJoin {
         let config = config.map_err(JoinError::Unusable)?;
         let connector = tower::service_fn(move |uri: Uri| connect(uri, config.clone(), is_known));
         let channel = self.manager.connect_with_connector(connector).await;
-        channel.map_err(|error| JoinError::Away(with_causes(&error).to_string()))
+        channel.map_err(|error| JoinError::Unreachable(with_causes(&error).to_string()))
     }
 }
 
@@ -353,7 +353,7 @@ fn refused(status: Status) -> JoinError {
         | Code::FailedPrecondition
         | Code::NotFound
         | Code::Unimplemented => JoinError::Refused(message),
-        code => JoinError::Away(format!("{code:?}: {message}")),
+        code => JoinError::Unreachable(format!("{code:?}: {message}")),
     }
 }
 
@@ -373,7 +373,7 @@ pub(crate) fn is_refusal(status: &Status) -> bool {
     status.code() == Code::Unauthenticated
         || sources.any(|error| {
             let error = error.downcast_ref::<ConnectError>();
-            error.is_some_and(ConnectError::is_of_another_cluster)
+            error.is_some_and(ConnectError::has_untrusted_certificate)
         })
 }
 
@@ -392,7 +392,7 @@ impl Issuer for ManagerIssuer {
     fn issue(&self, request: Vec<u8>) -> IssueFuture<'_> {
         Box::pin(async move {
             let issued = match self.renew(&request).await {
-                Err(status) if is_refusal(&status) || !self.identity.is_in_time() => {
+                Err(status) if is_refusal(&status) || !self.identity.is_within_validity() => {
                     self.join(&request).await
                 }
                 Err(status) => Err(status.message().to_owned()),

@@ -38,13 +38,13 @@ pub const AUTHORITY: &str = "authority.pem";
 /// Key and certificate in one file, so that they always match.
 const KEY: &str = "authority.key";
 /// Validity of the authority: long, because runtimes are set up only once.
-const AUTHORITY_FOR: Duration = Duration::from_secs(10 * 365 * DAY);
+const AUTHORITY_LIFETIME: Duration = Duration::from_secs(10 * 365 * DAY);
 /// An authority that expires sooner is replaced.
-const AUTHORITY_LEAST: Duration = Duration::from_secs(30 * DAY);
+const MIN_AUTHORITY_REMAINING: Duration = Duration::from_secs(30 * DAY);
 /// Validity of a certificate, and how long ago it begins, in case the clock is set back.
-const COUNTS: Duration = Duration::from_secs(7 * DAY);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * DAY);
 /// A certificate is replaced at this age.
-const RENEWED: Duration = Duration::from_secs(DAY);
+const RENEW_AFTER: Duration = Duration::from_secs(DAY);
 const DAY: u64 = 24 * 3600;
 const NAME: &str = "localhost";
 
@@ -55,7 +55,7 @@ pub struct LocalTlsServer(Arc<LocalAuthority>);
 struct LocalAuthority {
     issuer: Issuer<'static, KeyPair>,
     addresses: Vec<IpAddr>,
-    made: Mutex<(SystemTime, Arc<ServerConfig>)>,
+    cached: Mutex<(SystemTime, Arc<ServerConfig>)>,
 }
 
 /// Why there is no certificate for clients on this machine.
@@ -113,11 +113,11 @@ impl LocalTlsServer {
             None => make(directory, &addresses, now)?,
         };
         let config = config(&issuer, &addresses, now)?;
-        let made = Mutex::new((now, config));
+        let cached = Mutex::new((now, config));
         Ok(Self(Arc::new(LocalAuthority {
             issuer,
             addresses,
-            made,
+            cached,
         })))
     }
 
@@ -141,15 +141,15 @@ impl LocalTlsServer {
         Ok(PeerStream::secured(tls.into(), None, None))
     }
 
-    /// The TLS configuration, with a new certificate if the last one is older than [`RENEWED`].
+    /// The TLS configuration, with a new certificate if the last one is older than [`RENEW_AFTER`].
     fn config(&self, now: SystemTime) -> Result<Arc<ServerConfig>, LocalError> {
-        let mut made = self.0.made.lock();
+        let mut cached = self.0.cached.lock();
         // `duration_since` fails if the clock was set back.
-        let is_new = now.duration_since(made.0).is_ok_and(|age| age < RENEWED);
+        let is_new = now.duration_since(cached.0).is_ok_and(|age| age < RENEW_AFTER);
         if !is_new {
-            *made = (now, config(&self.0.issuer, &self.0.addresses, now)?);
+            *cached = (now, config(&self.0.issuer, &self.0.addresses, now)?);
         }
-        Ok(made.1.clone())
+        Ok(cached.1.clone())
     }
 }
 
@@ -179,9 +179,9 @@ fn stored(
     let der = CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| damaged())?;
     let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| damaged())?;
     let ends = certificate.validity().not_after.timestamp();
-    let least = now + AUTHORITY_LEAST;
-    let least = least.duration_since(SystemTime::UNIX_EPOCH);
-    if least.is_ok_and(|least| u64::try_from(ends).unwrap_or(0) < least.as_secs()) {
+    let min_expiry = now + MIN_AUTHORITY_REMAINING;
+    let min_expiry = min_expiry.duration_since(SystemTime::UNIX_EPOCH);
+    if min_expiry.is_ok_and(|min_expiry| u64::try_from(ends).unwrap_or(0) < min_expiry.as_secs()) {
         return Ok(None);
     }
     for address in addresses {
@@ -239,7 +239,7 @@ fn make(
 fn publish(directory: &Path, text: &str) -> Result<(), LocalError> {
     let begin = text.find("-----BEGIN CERTIFICATE").unwrap_or(text.len());
     let path = directory.join(AUTHORITY);
-    if fs::read(&path).is_ok_and(|there| there == text.as_bytes()[begin..]) {
+    if fs::read(&path).is_ok_and(|existing| existing == text.as_bytes()[begin..]) {
         return Ok(());
     }
     let written = replace(&path, &text.as_bytes()[begin..]);
@@ -248,8 +248,8 @@ fn publish(directory: &Path, text: &str) -> Result<(), LocalError> {
 
 fn authority(addresses: &[IpAddr], now: SystemTime) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.not_before = (now - COUNTS).into();
-    params.not_after = (now + AUTHORITY_FOR).into();
+    params.not_before = (now - CERTIFICATE_LIFETIME).into();
+    params.not_after = (now + AUTHORITY_LIFETIME).into();
     params.distinguished_name = DistinguishedName::new();
     let name = "Darner mirror on this machine";
     params.distinguished_name.push(DnType::CommonName, name);
@@ -284,8 +284,8 @@ fn config(
 ) -> Result<Arc<ServerConfig>, LocalError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
-    params.not_before = (now - COUNTS).into();
-    params.not_after = (now + COUNTS).into();
+    params.not_before = (now - CERTIFICATE_LIFETIME).into();
+    params.not_after = (now + CERTIFICATE_LIFETIME).into();
     params.distinguished_name = DistinguishedName::new();
     params
         .distinguished_name

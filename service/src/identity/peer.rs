@@ -117,11 +117,11 @@ impl Peer {
     }
 
     /// Whether `now` is within the validity of the certificate.
-    pub(super) fn is_in_time(&self, now: u64) -> bool {
+    pub(super) fn is_within_validity(&self, now: u64) -> bool {
         (self.not_before..=self.not_after).contains(&now)
     }
 
-    pub(super) fn beginning(&self) -> SystemTime {
+    pub(super) fn valid_from(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(self.not_before)
     }
 

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn everything_comes_in_order_in_whatever_parts_it_is_taken() {
+    async fn bytes_arrive_in_order_for_any_read_size() {
         let (mut sender, mut gathered) = pair().await;
         let sent: Vec<u8> = (0..3 * READ + 77).map(|at| (at % 251) as u8).collect();
         let expected = sent.clone();

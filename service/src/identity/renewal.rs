@@ -51,7 +51,7 @@ fn until_due(held: &Peer, now: u64) -> Duration {
 }
 
 fn pause(held: &Peer, now: u64, is_refused: bool) -> Duration {
-    if is_refused || !held.is_in_time(now) {
+    if is_refused || !held.is_within_validity(now) {
         return RETRY_CUT_OFF;
     }
     let time = Duration::from_secs(held.not_after.saturating_sub(held.not_before));

@@ -29,10 +29,10 @@ struct Authority {
 }
 
 /// What a test certificate says.
-struct Order<'a> {
+struct CertificateSpec<'a> {
     name: &'a str,
     /// In seconds from now.
-    counts: std::ops::Range<i64>,
+    validity: std::ops::Range<i64>,
 }
 
 impl Authority {
@@ -66,7 +66,7 @@ impl Authority {
         rcgen::Issuer::new(self.params(), &self.key)
     }
 
-    fn signs(&self, key: &impl rcgen::PublicKeyData, order: &Order<'_>) -> Bytes {
+    fn signs(&self, key: &impl rcgen::PublicKeyData, spec: &CertificateSpec<'_>) -> Bytes {
         let at = |seconds: i64| {
             let now = SystemTime::now();
             let span = Duration::from_secs(seconds.unsigned_abs());
@@ -74,9 +74,9 @@ impl Authority {
             then.into()
         };
         let mut params = CertificateParams::default();
-        params.not_before = at(order.counts.start);
-        params.not_after = at(order.counts.end);
-        params.subject_alt_names = vec![SanType::URI(order.name.try_into().unwrap())];
+        params.not_before = at(spec.validity.start);
+        params.not_after = at(spec.validity.end);
+        params.subject_alt_names = vec![SanType::URI(spec.name.try_into().unwrap())];
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
@@ -89,11 +89,11 @@ impl Authority {
     fn pem(&self, role: PeerRole, id: &str) -> (String, String) {
         let name = peer::uri(role, &id.parse().unwrap());
         let key = KeyPair::generate().unwrap();
-        let order = Order {
+        let spec = CertificateSpec {
             name: &name,
-            counts: -60..3600,
+            validity: -60..3600,
         };
-        let chain = issued::pem_of(&[self.signs(&key, &order)]);
+        let chain = issued::pem_of(&[self.signs(&key, &spec)]);
         (chain, key.serialize_pem())
     }
 
@@ -157,11 +157,11 @@ async fn reach(
 }
 
 async fn echo(stream: &mut (impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin)) -> bool {
-    let (sent, mut came) = ([7], [0]);
+    let (sent, mut received) = ([7], [0]);
     stream.write_all(&sent).await.is_ok()
         && stream.flush().await.is_ok()
-        && stream.read_exact(&mut came).await.is_ok()
-        && came == sent
+        && stream.read_exact(&mut received).await.is_ok()
+        && received == sent
 }
 
 #[tokio::test]
@@ -257,14 +257,14 @@ async fn a_revocation_closes_open_connections_and_refuses_new_ones() {
 fn a_revocation_is_not_for_a_manager_on_the_same_host() {
     let mut trust = Authority::new("one").trust();
     trust.revoked.insert("host".parse().unwrap(), 10);
-    for (role, counts) in [(PeerRole::Manager, true), (MIRROR, false), (SEED, false)] {
+    for (role, trusted) in [(PeerRole::Manager, true), (MIRROR, false), (SEED, false)] {
         let peer = Peer {
             id: "host".parse().unwrap(),
             role,
             not_before: 5,
             not_after: 100,
         };
-        assert_eq!(connections::is_trusted(&peer, &trust, 20), counts, "{role}");
+        assert_eq!(connections::is_trusted(&peer, &trust, 20), trusted, "{role}");
     }
 }
 
@@ -274,11 +274,11 @@ async fn members_stay_connected_while_authorities_are_rotated() {
     // A server that has renewed already: its chain links the old authority to the new one.
     let id = peer::uri(SEED, &"seed-1".parse().unwrap());
     let key = KeyPair::generate().unwrap();
-    let order = Order {
+    let spec = CertificateSpec {
         name: &id,
-        counts: -60..3600,
+        validity: -60..3600,
     };
-    let chain = [new.signs(&key, &order), new.signed_by(&old)];
+    let chain = [new.signs(&key, &spec), new.signed_by(&old)];
     let both = Trust {
         authorities: vec![old.certificate(), new.certificate()],
         ..Trust::default()
@@ -345,14 +345,14 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
     let ca = Authority::new("one");
     let authorities = issued::pem_of(&[ca.certificate()]);
     let (chain, key) = ca.pem(MIRROR, "mirror-1");
-    let signed = |name: &str, counts| {
+    let signed = |name: &str, validity| {
         let key = KeyPair::generate().unwrap();
-        let order = Order { name, counts };
-        let chain = issued::pem_of(&[ca.signs(&key, &order)]);
+        let spec = CertificateSpec { name, validity };
+        let chain = issued::pem_of(&[ca.signs(&key, &spec)]);
         (chain, key.serialize_pem())
     };
     let mine = "spiffe://cluster/darner/mirror/mirror-1";
-    let over = signed(mine, -3600..-60);
+    let expired = signed(mine, -3600..-60);
     let early = signed(mine, 3600..7200);
     let nameless = signed("https://mirror-1", -60..3600);
     let role = ca.pem(SEED, "mirror-1");
@@ -374,8 +374,8 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
             "is not signed by the given authorities",
         ),
         (
-            &over.0,
-            &over.1,
+            &expired.0,
+            &expired.1,
             &authorities,
             "is not signed by the given authorities",
         ),
@@ -397,8 +397,8 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
         let checked = ProcessIdentity::check(&files.settings, Role::Mirror).unwrap_err();
         assert_eq!(crate::telemetry::with_causes(&checked), text);
         let fault = StartFault::of("identity", Err::<(), _>(checked)).unwrap();
-        let of_time = chain == over.0 || chain == early.0;
-        assert_eq!(fault.is_temporary, of_time, "{text}");
+        let is_validity_error = chain == expired.0 || chain == early.0;
+        assert_eq!(fault.is_temporary, is_validity_error, "{text}");
     }
     files.write(&chain, &key, &authorities);
     assert!(files.open(&shutdown).await.unwrap().is_secure());
@@ -443,7 +443,7 @@ async fn files_are_read_again_when_they_are_replaced_by_good_ones() {
 /// Issues certificates for an hour, of which the first began an hour ago. The second request fails.
 #[derive(Debug)]
 struct Renewer {
-    asked: Mutex<u32>,
+    requests: Mutex<u32>,
     keys: Mutex<Vec<Vec<u8>>>,
     authority: rcgen::KeyPair,
 }
@@ -451,12 +451,12 @@ struct Renewer {
 impl Issuer for Renewer {
     fn issue(&self, request: Vec<u8>) -> IssueFuture<'_> {
         Box::pin(async move {
-            let asked = {
-                let mut asked = self.asked.lock();
-                *asked += 1;
-                *asked
+            let requests = {
+                let mut requests = self.requests.lock();
+                *requests += 1;
+                *requests
             };
-            if asked == 2 {
+            if requests == 2 {
                 let message = "away".to_owned();
                 return Err(IssueError { message });
             }
@@ -471,12 +471,12 @@ impl Issuer for Renewer {
             };
             let request =
                 rcgen::CertificateSigningRequestParams::from_der(&request.into()).unwrap();
-            let order = Order {
+            let spec = CertificateSpec {
                 name: "spiffe://cluster/darner/mirror/mirror-1",
-                counts: if asked == 1 { -3600..3600 } else { -60..3600 },
+                validity: if requests == 1 { -3600..3600 } else { -60..3600 },
             };
             Ok(IssuedChain {
-                chain: vec![authority.signs(&request.public_key, &order)],
+                chain: vec![authority.signs(&request.public_key, &spec)],
                 authorities: vec![authority.certificate()],
             })
         })
@@ -486,7 +486,7 @@ impl Issuer for Renewer {
 #[tokio::test(start_paused = true)]
 async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again() {
     let renewer = Arc::new(Renewer {
-        asked: Mutex::default(),
+        requests: Mutex::default(),
         keys: Mutex::default(),
         authority: KeyPair::generate().unwrap(),
     });
@@ -505,7 +505,7 @@ async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again(
     let after = started.elapsed().as_secs();
     // A hundredth of the two hours after the failed attempt.
     assert!((72..=74).contains(&after), "{after}");
-    assert_eq!(*renewer.asked.lock(), 3);
+    assert_eq!(*renewer.requests.lock(), 3);
     let keys = renewer.keys.lock();
     assert_ne!(keys[0], keys[1]);
 }

@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_survives_being_written_down() {
+    fn a_token_round_trips_as_text() {
         let token = JoinToken::generate(Role::Seed).unwrap();
         for text in [token.reveal(), token.reveal().to_ascii_uppercase()] {
             let again: JoinToken = text.parse().unwrap();

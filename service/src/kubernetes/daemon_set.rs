@@ -14,7 +14,7 @@ use crate::telemetry::with_causes;
 /// Pause between requests to an API server that does not respond.
 const RETRY: Duration = Duration::from_secs(2);
 /// Requests at the end of the process, which has a minute in all.
-const LAST_TRIES: usize = 5;
+const MAX_SHUTDOWN_ATTEMPTS: usize = 5;
 
 /// The DaemonSet that a mirror's pod belongs to.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl DaemonSet {
 
     /// Whether it has been deleted. If the API server does not respond, it has not.
     pub async fn is_deleted(&self) -> bool {
-        for _ in 0..LAST_TRIES {
+        for _ in 0..MAX_SHUTDOWN_ATTEMPTS {
             match self.read().await {
                 Ok(object) => return object.metadata.deletion_timestamp.is_some(),
                 Err(KubernetesError::Refused { status, .. }) if status.is_client_error() => {
@@ -94,9 +94,9 @@ impl DaemonSet {
             ],
             query: &[],
             body: None,
-            right: "get daemonsets",
+            permission: "get daemonsets",
         };
-        Ok(serde_json::from_slice(&self.api.ask(request).await?)?)
+        Ok(serde_json::from_slice(&self.api.call(request).await?)?)
     }
 }
 
@@ -111,13 +111,13 @@ mod tests {
     #[tokio::test]
     async fn a_refusal_counts_as_a_deletion_once_it_could_be_read() {
         let status = Arc::new(AtomicU16::new(403));
-        let says = status.clone();
-        let server = serve(move |asked| {
+        let shared_status = status.clone();
+        let server = serve(move |received| {
             assert_eq!(
-                asked.path,
+                received.path,
                 "apis/apps/v1/namespaces/mirrors/daemonsets/darner"
             );
-            let status = says.load(Ordering::Relaxed);
+            let status = shared_status.load(Ordering::Relaxed);
             let time = match status {
                 202 => r#","deletionTimestamp":"2026-12-24T00:00:00Z""#,
                 _ => "",

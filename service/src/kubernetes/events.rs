@@ -14,9 +14,9 @@ use crate::settings::Settings;
 use crate::telemetry::with_causes;
 
 /// A problem that passes sooner, as during a start, causes no event.
-const LASTING: Duration = Duration::from_secs(30);
+const MIN_DEGRADED_TIME: Duration = Duration::from_secs(30);
 /// Events are repeated at this interval, because Kubernetes deletes them after an hour.
-const AGAIN: Duration = Duration::from_secs(50 * 60);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(50 * 60);
 /// The namespace of events about objects without one.
 const NAMESPACE: &str = "default";
 /// The limit of Kubernetes, in characters.
@@ -85,7 +85,7 @@ impl NodeEvents {
         })
     }
 
-    /// Creates an event for each part that has been degraded for [`LASTING`].
+    /// Creates an event for each part that has been degraded for [`MIN_DEGRADED_TIME`].
     pub(crate) async fn publish(&mut self, degraded: &[(&'static str, String)]) {
         let now = Instant::now();
         let is_degraded = |part: &str| degraded.iter().any(|(other, _)| *other == part);
@@ -96,8 +96,8 @@ impl NodeEvents {
                 published: None,
             });
             let is_due = match lasting.published {
-                None => now.duration_since(lasting.since) >= LASTING,
-                Some(published) => now.duration_since(published) >= AGAIN,
+                None => now.duration_since(lasting.since) >= MIN_DEGRADED_TIME,
+                Some(published) => now.duration_since(published) >= REPEAT_INTERVAL,
             };
             if !is_due {
                 continue;
@@ -143,9 +143,9 @@ impl NodeEvents {
             path: &["api", "v1", "namespaces", NAMESPACE, "events"],
             query: &[],
             body: Some(event),
-            right: "create events in the namespace default",
+            permission: "create events in the namespace default",
         };
-        self.api.ask(request).await.map(drop)
+        self.api.call(request).await.map(drop)
     }
 }
 
@@ -160,9 +160,9 @@ pub async fn node_status(api: &KubernetesApi, node: &str) -> Result<NodeStatus, 
         // Lets the API server answer from its cache.
         query: &[("resourceVersion", "0")],
         body: None,
-        right: "get nodes",
+        permission: "get nodes",
     };
-    let node: NodeObject = serde_json::from_slice(&api.ask(request).await?)?;
+    let node: NodeObject = serde_json::from_slice(&api.call(request).await?)?;
     let images = node.status.images.into_iter();
     Ok(NodeStatus {
         runtime: node.status.info.runtime,
@@ -180,8 +180,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_lasting_problem_creates_one_node_event() {
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let shared = asked.clone();
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let shared = requests.clone();
         let fake = serve(move |request| {
             shared.lock().push(request);
             (201, "{}".to_owned())
@@ -194,18 +194,18 @@ mod tests {
             refused: false,
         };
         let degraded = [("runtime", "has no host file".to_owned())];
-        let count = || asked.lock().len();
+        let count = || requests.lock().len();
         events.publish(&degraded).await;
         assert_eq!(count(), 0, "it may pass");
         let lasting = events.lasting.get_mut("runtime").expect("is known");
-        lasting.since -= LASTING;
+        lasting.since -= MIN_DEGRADED_TIME;
         events.publish(&degraded).await;
         events.publish(&degraded).await;
         assert_eq!(count(), 1);
         {
-            let asked = asked.lock();
-            assert_eq!(asked[0].path, "api/v1/namespaces/default/events");
-            let event = &asked[0].body;
+            let requests = requests.lock();
+            assert_eq!(requests[0].path, "api/v1/namespaces/default/events");
+            let event = &requests[0].body;
             assert_eq!(event["involvedObject"]["name"], "node-1");
             assert_eq!(event["message"], "runtime: has no host file");
         }

@@ -17,8 +17,8 @@ use crate::settings::Settings;
 use crate::telemetry::with_causes;
 
 /// Attempts if other processes change the same Secret at the same time; the second one mostly succeeds.
-const TRIES: usize = 5;
-const RIGHT: &str = "get, create and patch secrets";
+const MAX_ATTEMPTS: usize = 5;
+const PERMISSION: &str = "get, create and patch secrets";
 /// The key in the Secret with the cluster key.
 const CLUSTER_KEY: &str = "cluster.key";
 /// Pause between attempts to read the cluster key.
@@ -72,20 +72,20 @@ impl KubernetesSecret {
         loop {
             let (version, mut held) = self.read().await?;
             let missing = wanted.iter().filter(|key| !held.contains_key(**key));
-            let made = missing.map(|key| Ok(((*key).to_owned(), make(key)?)));
-            let made: BTreeMap<_, _> = made.collect::<Result<_, KubernetesError>>()?;
-            if made.is_empty() {
+            let generated = missing.map(|key| Ok(((*key).to_owned(), make(key)?)));
+            let generated: BTreeMap<_, _> = generated.collect::<Result<_, KubernetesError>>()?;
+            if generated.is_empty() {
                 return Ok(held);
             }
-            match self.add(version, &made).await {
+            match self.add(version, &generated).await {
                 Ok(()) => {
-                    let keys: Vec<_> = made.keys().collect();
+                    let keys: Vec<_> = generated.keys().collect();
                     tracing::info!(secret = self.name, ?keys, "added to a Kubernetes Secret");
-                    held.extend(made.into_iter().map(|(key, text)| (key, Secret::new(text))));
+                    held.extend(generated.into_iter().map(|(key, text)| (key, Secret::new(text))));
                     return Ok(held);
                 }
                 // Another process changed it meanwhile.
-                Err(error) if error.has_status(StatusCode::CONFLICT) && tries < TRIES => tries += 1,
+                Err(error) if error.has_status(StatusCode::CONFLICT) && tries < MAX_ATTEMPTS => tries += 1,
                 Err(error) => return Err(error),
             }
         }
@@ -93,7 +93,7 @@ impl KubernetesSecret {
 
     /// The version of the Secret, `None` if it does not exist, and its data.
     async fn read(&self) -> Result<(Option<String>, BTreeMap<String, Secret>), KubernetesError> {
-        let object = match self.ask(Method::GET, None).await {
+        let object = match self.call(Method::GET, None).await {
             Ok(object) => object,
             Err(error) if error.has_status(StatusCode::NOT_FOUND) => {
                 return Ok((None, BTreeMap::new()));
@@ -117,7 +117,7 @@ impl KubernetesSecret {
     async fn add(
         &self,
         version: Option<String>,
-        made: &BTreeMap<String, String>,
+        generated: &BTreeMap<String, String>,
     ) -> Result<(), KubernetesError> {
         let (method, metadata) = match version {
             Some(version) => (Method::PATCH, json!({ "resourceVersion": version })),
@@ -127,11 +127,11 @@ impl KubernetesSecret {
                 (Method::POST, json!({ "name": name, "labels": labels }))
             }
         };
-        let body = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": made });
-        self.ask(method, Some(body)).await.map(drop)
+        let body = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": generated });
+        self.call(method, Some(body)).await.map(drop)
     }
 
-    async fn ask(
+    async fn call(
         &self,
         method: Method,
         body: Option<serde_json::Value>,
@@ -152,9 +152,9 @@ impl KubernetesSecret {
             path,
             query: &[],
             body,
-            right: RIGHT,
+            permission: PERMISSION,
         };
-        self.api.ask(request).await
+        self.api.call(request).await
     }
 
     /// An error about a key of this Secret.

@@ -72,8 +72,8 @@ pub(crate) async fn serve(
                     return;
                 };
                 let service = service_fn(async |request| {
-                    let (status, body) = match asked(request).await {
-                        Some(asked) => answer(asked),
+                    let (status, body) = match parse_authorized(request).await {
+                        Some(parsed) => answer(parsed),
                         None => (403, "{}".to_owned()),
                     };
                     let mut response = Response::new(Full::new(Bytes::from(body)));
@@ -101,7 +101,7 @@ pub(crate) async fn serve(
 }
 
 /// None without the pod's token.
-async fn asked(request: http::Request<Incoming>) -> Option<FakeApiRequest> {
+async fn parse_authorized(request: http::Request<Incoming>) -> Option<FakeApiRequest> {
     let authorization = request.headers().get(header::AUTHORIZATION)?;
     if authorization != &format!("Bearer {TOKEN}") {
         return None;

@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct ConnectionSlots {
     limit: usize,
-    began: Instant,
+    started_at: Instant,
     taken: Mutex<SlotTable>,
 }
 
@@ -60,14 +60,14 @@ pub(super) struct ConnectionSlot {
 
 impl ConnectionSlots {
     pub(super) fn new(limit: usize) -> Arc<Self> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         Arc::new(Self {
             limit,
-            began,
+            started_at,
             taken: Mutex::new(SlotTable {
                 next: 0,
                 by: HashMap::new(),
-                checked: began,
+                checked: started_at,
             }),
         })
     }
@@ -77,8 +77,8 @@ impl ConnectionSlots {
         let from = client_network(from);
         let mut taken = self.taken();
         if taken.by.len() >= self.limit {
-            let loser = taken.least_useful(from)?;
-            taken.end(loser);
+            let evicted = taken.least_useful(from)?;
+            taken.end(evicted);
         }
         let number = taken.next;
         taken.next += 1;
@@ -128,7 +128,7 @@ impl ConnectionSlots {
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn taken(&self) -> MutexGuard<'_, SlotTable> {
@@ -144,11 +144,11 @@ impl SlotTable {
         for holder in self.by.values() {
             *from.entry(holder.from).or_insert(0) += 1;
         }
-        let strange = self.by.iter().filter(|(_, holder)| !holder.is_member);
-        let least = strange.min_by_key(|(number, holder)| {
-            let beside = from.get(&holder.from).copied().unwrap_or(0);
+        let non_members = self.by.iter().filter(|(_, holder)| !holder.is_member);
+        let least = non_members.min_by_key(|(number, holder)| {
+            let same_network = from.get(&holder.from).copied().unwrap_or(0);
             let sent = holder.sent.load(Ordering::Relaxed);
-            (std::cmp::Reverse(beside), sent, **number)
+            (std::cmp::Reverse(same_network), sent, **number)
         });
         least.map(|(number, _)| *number)
     }

@@ -27,10 +27,10 @@ pub(super) fn from_open_metrics(text: &str) -> String {
 }
 
 /// Writes a comment line about a family.
-fn describe(classic: &mut String, what: &str, line: &str, is_counter: bool) {
-    let (name, said) = line.split_once(' ').unwrap_or((line, ""));
+fn describe(classic: &mut String, keyword: &str, line: &str, is_counter: bool) {
+    let (name, description) = line.split_once(' ').unwrap_or((line, ""));
     let total = if is_counter { "_total" } else { "" };
-    classic.push_str(&format!("# {what} {name}{total} {said}\n"));
+    classic.push_str(&format!("# {keyword} {name}{total} {description}\n"));
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ impl Collector for ProcessCollector {
             (
                 "process_max_fds",
                 "Most file descriptors allowed",
-                most_files(),
+                max_files(),
             ),
         ] {
             if let Some(value) = value {
@@ -114,7 +114,7 @@ fn open_files() -> Option<u64> {
     Some((entries.count() as u64).saturating_sub(1))
 }
 
-fn most_files() -> Option<u64> {
+fn max_files() -> Option<u64> {
     let limits = fs::read_to_string("/proc/self/limits").ok()?;
     let line = limits
         .lines()
@@ -140,7 +140,7 @@ mod tests {
         let before = open_files().unwrap();
         let held = fs::File::open("/proc/self/stat").unwrap();
         // Other tests of this process open and close files too.
-        assert!(before > 0 && most_files().unwrap() > before);
+        assert!(before > 0 && max_files().unwrap() > before);
         drop(held);
         assert!(Stat::read().unwrap().start_seconds().unwrap() > 1.6e9);
     }

@@ -27,11 +27,11 @@ impl SchedulerState {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
-        let news = task.sources.len() > lease.sources;
+        let has_new_sources = task.sources.len() > lease.sources;
         let sourcing = &mut task.sourcing;
         match reason {
             // Upstream may have it in a repository that this reader had not heard of.
-            ReturnReason::Refused if news => sourcing.failed(&lease.host, 1, reason),
+            ReturnReason::Refused if has_new_sources => sourcing.failed(&lease.host, 1, reason),
             ReturnReason::Refused if sourcing.was_refused() && task.leases.is_empty() => {
                 return self.exhaust(id, reason);
             }
@@ -126,8 +126,8 @@ impl SchedulerState {
         let now = self.now;
         let mut expired = Vec::new();
         for (id, task) in &mut self.tasks {
-            task.leases.retain(|lease| !lease.is_lost(now));
-            let late = task.leases.iter().filter(|lease| lease.is_late(now));
+            task.leases.retain(|lease| !lease.is_orphan_expired(now));
+            let late = task.leases.iter().filter(|lease| lease.is_expired(now));
             expired.extend(late.map(|lease| (*id, lease.holder, lease.host.clone())));
         }
         for (id, holder, host) in expired {

@@ -26,7 +26,7 @@ fn pieces_in(bytes: u64, size: u64) -> u32 {
 
 impl SchedulerState {
     /// How many of `readers`, from the front, may start at once on `needed` pieces.
-    pub(super) fn at_once(
+    pub(super) fn concurrent_readers(
         &self,
         readers: &[SessionId],
         (needed, size): (u32, u64),
@@ -108,17 +108,17 @@ impl SchedulerState {
             return;
         }
         task.seeds_invited = wanted;
-        let called: Vec<_> = self
+        let invited: Vec<_> = self
             .hosts
             .seeds_for(id)
             .into_iter()
             .take(wanted)
             .skip(before)
             .map(ConnectedNode::session)
-            .filter(|seed| !self.takes_part(*seed, id) && !self.inventory.holds(*seed, id))
-            .filter(|seed| !self.is_reading(id, *seed) && !self.is_useless(id, *seed))
+            .filter(|seed| !self.is_participant(*seed, id) && !self.inventory.holds(*seed, id))
+            .filter(|seed| !self.is_reading(id, *seed) && !self.is_unusable(id, *seed))
             .collect();
-        for seed in called {
+        for seed in invited {
             self.invite(id, seed);
         }
     }

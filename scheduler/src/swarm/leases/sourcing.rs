@@ -21,7 +21,7 @@ const MAX_TRIES: u32 = 4;
 /// Tries of one host.
 pub(super) const MAX_TRIES_PER_HOST: u32 = 2;
 /// Minimum and maximum of the exponential backoff after upstream has failed a reader.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
 /// How long the result "no source" is cached.
 const EXHAUSTED_TTL: Duration = Duration::from_secs(1);
 /// The interval at which `NoSource` is repeated. A node that still gets pieces from peers carries on after the first
@@ -84,11 +84,11 @@ impl Sourcing {
     }
 
     /// Whether the cached "no source" is still fresh.
-    pub(in crate::swarm) fn remembers(&self, now: Duration) -> bool {
+    pub(in crate::swarm) fn has_cached_no_source(&self, now: Duration) -> bool {
         matches!(self, Self::Exhausted { since, .. } if now < *since + EXHAUSTED_TTL)
     }
 
-    fn may_ask(&self, now: Duration) -> bool {
+    fn is_backoff_over(&self, now: Duration) -> bool {
         self.search().is_some_and(|one| now >= one.not_before)
     }
 
@@ -135,7 +135,7 @@ impl Sourcing {
     pub(super) fn pause(&mut self, now: Duration) {
         if let Some(search) = self.search_mut() {
             let doublings = search.tries.min(MAX_TRIES);
-            search.not_before = now + (PAUSE.0 * 2u32.pow(doublings)).min(PAUSE.1);
+            search.not_before = now + (BACKOFF.0 * 2u32.pow(doublings)).min(BACKOFF.1);
         }
     }
 
@@ -157,10 +157,10 @@ impl SchedulerState {
             return;
         }
         let needed = task.unread();
-        if needed.is_empty() || !task.sourcing.may_ask(self.now) {
+        if needed.is_empty() || !task.sourcing.is_backoff_over(self.now) {
             return;
         }
-        if !self.all_asked(id) {
+        if !self.all_holders_known(id) {
             return;
         }
         let Some(task) = self.tasks.get(id) else {
@@ -178,7 +178,7 @@ impl SchedulerState {
             }
             return;
         }
-        let readers = &readers[..self.at_once(&readers, (needed.len(), size), ranged)];
+        let readers = &readers[..self.concurrent_readers(&readers, (needed.len(), size), ranged)];
         let shares = divide(&needed, &self.weights(readers));
         for (reader, share) in readers.iter().zip(shares) {
             self.grant(id, *reader, share);
@@ -196,7 +196,7 @@ impl SchedulerState {
         let mirrors = task.order.iter().copied();
         let mut ranked: Vec<_> = seeds
             .chain(mirrors.filter(|session| !self.is_seed(*session)))
-            .filter(|session| !task.excluded.contains(session) && !self.is_useless(id, *session))
+            .filter(|session| !task.excluded.contains(session) && !self.is_unusable(id, *session))
             .filter_map(|session| Some((&self.hosts.get(session)?.host.id, session)))
             // This also skips a host whose orphaned lease waits to be claimed.
             .filter(|(host, _)| task.leases.iter().all(|lease| lease.host != **host))
@@ -208,7 +208,7 @@ impl SchedulerState {
     }
 
     /// Delays new leases after a node with pieces has left, because it may reconnect at once.
-    pub(in crate::swarm) fn wait_for_return(&mut self, id: &TaskId) {
+    pub(in crate::swarm) fn wait_for_reconnect(&mut self, id: &TaskId) {
         let until = self.now + ORPHAN_GRACE;
         if let Some(task) = self.tasks.get_mut(id) {
             task.sourcing.wait(until);
@@ -230,7 +230,7 @@ impl SchedulerState {
     }
 
     /// Periodically repeats `NoSource` to the remaining participants of an exhausted task.
-    pub(in crate::swarm) fn remind(&mut self, id: &TaskId) {
+    pub(in crate::swarm) fn resend_no_source(&mut self, id: &TaskId) {
         let now = self.now;
         let Some(task) = self.tasks.get_mut(id) else {
             return;
@@ -263,7 +263,7 @@ impl SchedulerState {
 
     /// Retries an exhausted task if a joining node brings a new source or the cached result has expired. Otherwise
     /// returns the reason why there is no source.
-    pub(in crate::swarm) fn revive(
+    pub(in crate::swarm) fn retry_exhausted(
         &mut self,
         id: &TaskId,
         new_sources: bool,
@@ -273,7 +273,7 @@ impl SchedulerState {
         let Sourcing::Exhausted { reason, .. } = *sourcing else {
             return None;
         };
-        if sourcing.remembers(now) && !new_sources {
+        if sourcing.has_cached_no_source(now) && !new_sources {
             return Some(reason);
         }
         *sourcing = Sourcing::default();

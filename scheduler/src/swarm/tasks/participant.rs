@@ -8,20 +8,20 @@ use darner_proto::scheduler::FailureKind;
 use super::super::numbers::HostNumber;
 
 /// Current and former parents remembered per child, to validate its reports about them.
-const MAX_GIVEN: usize = 64;
+const MAX_REMEMBERED_PARENTS: usize = 64;
 
 /// One node's part. There are very many: fields are chosen so that all fit 96 bytes.
 #[derive(Debug)]
 pub(in crate::swarm) struct Participant {
     pub(in crate::swarm) held: PieceSet,
     /// Current parents, best first, then former parents, oldest first.
-    given: Box<[HostNumber]>,
+    assigned: Box<[HostNumber]>,
     failed: Box<[(HostNumber, FailureKind)]>,
     /// The earliest time for the next `Parents` message.
     not_before_micros: u64,
     /// The fingerprint of the last `Parents` message.
     pub(in crate::swarm) sent_fingerprint: u64,
-    /// How many of `given` are its parents.
+    /// How many of `assigned` are its parents.
     parents: u8,
     /// It joined because of a lease, and got the size from this scheduler.
     pub(super) invited: bool,
@@ -33,7 +33,7 @@ impl Participant {
     pub(super) fn new(held: PieceSet, invited: bool) -> Self {
         Self {
             held,
-            given: Box::default(),
+            assigned: Box::default(),
             failed: Box::default(),
             not_before_micros: 0,
             sent_fingerprint: 0,
@@ -57,21 +57,21 @@ impl Participant {
 
     /// Its parents, best first.
     pub(in crate::swarm) fn parents(&self) -> &[HostNumber] {
-        &self.given[..usize::from(self.parents)]
+        &self.assigned[..usize::from(self.parents)]
     }
 
-    /// Keeps at most [`MAX_GIVEN`] current and former parents.
+    /// Keeps at most [`MAX_REMEMBERED_PARENTS`] current and former parents.
     pub(in crate::swarm) fn set_parents(&mut self, parents: &[HostNumber]) {
-        let parents = &parents[..parents.len().min(MAX_GIVEN)];
-        let (were, past) = self.given.split_at(usize::from(self.parents));
-        let past = past.iter().chain(were).filter(|one| !parents.contains(one));
-        let too_many = (past.clone().count() + parents.len()).saturating_sub(MAX_GIVEN);
-        self.given = parents.iter().chain(past.skip(too_many)).copied().collect();
+        let parents = &parents[..parents.len().min(MAX_REMEMBERED_PARENTS)];
+        let (current, past) = self.assigned.split_at(usize::from(self.parents));
+        let past = past.iter().chain(current).filter(|one| !parents.contains(one));
+        let too_many = (past.clone().count() + parents.len()).saturating_sub(MAX_REMEMBERED_PARENTS);
+        self.assigned = parents.iter().chain(past.skip(too_many)).copied().collect();
         self.parents = u8::try_from(parents.len()).unwrap_or(u8::MAX);
     }
 
-    pub(in crate::swarm) fn was_given(&self, parent: HostNumber) -> bool {
-        self.given.contains(&parent)
+    pub(in crate::swarm) fn was_assigned(&self, parent: HostNumber) -> bool {
+        self.assigned.contains(&parent)
     }
 
     pub(in crate::swarm) fn failed_by(&mut self, parent: HostNumber, kind: FailureKind) {
@@ -81,7 +81,7 @@ impl Participant {
             Some(_) => {}
             None => {
                 let mut failed = std::mem::take(&mut self.failed).into_vec();
-                if failed.len() >= MAX_GIVEN {
+                if failed.len() >= MAX_REMEMBERED_PARENTS {
                     failed.remove(0);
                 }
                 failed.push((parent, kind));
@@ -115,15 +115,15 @@ mod tests {
         one.set_parents(&numbers(0..14));
         one.set_parents(&numbers(7..21));
         assert_eq!(one.parents(), numbers(7..21));
-        assert!((0..21).all(|number| one.was_given(HostNumber(number))));
+        assert!((0..21).all(|number| one.was_assigned(HostNumber(number))));
         one.set_parents(&[]);
-        assert!(one.parents().is_empty() && one.was_given(HostNumber(20)));
+        assert!(one.parents().is_empty() && one.was_assigned(HostNumber(20)));
         for first in 3..10 {
             one.set_parents(&numbers(first * 10..first * 10 + 10));
         }
         assert_eq!(one.parents(), numbers(90..100));
         // The last 64, whatever came before.
-        assert!((40..100).all(|number| one.was_given(HostNumber(number))));
-        assert!(!(0..36).any(|number| one.was_given(HostNumber(number))));
+        assert!((40..100).all(|number| one.was_assigned(HostNumber(number))));
+        assert!(!(0..36).any(|number| one.was_assigned(HostNumber(number))));
     }
 }

@@ -15,7 +15,7 @@ pub(super) type ConflictingSizes = BTreeMap<u64, BTreeSet<HostNumber>>;
 
 impl ScheduledTask {
     /// How many uninvited participants stand behind the task's size.
-    fn backing(&self) -> usize {
+    fn size_supporters(&self) -> usize {
         let participants = self.participants.values();
         participants.filter(|one| !one.invited).count()
     }
@@ -44,7 +44,7 @@ impl SchedulerState {
         }
         let against = task.size_disputes.get(&join.size).map_or(0, BTreeSet::len);
         tracing::warn!(task = %join.task, size = task.size, claimed = join.size, "nodes disagree on the size of content");
-        if against <= task.backing() {
+        if against <= task.size_supporters() {
             return false;
         }
         self.exhaust(&join.task, ReturnReason::Refused);

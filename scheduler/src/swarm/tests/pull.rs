@@ -15,13 +15,13 @@ struct Nodes {
 
 impl Nodes {
     /// Applies the scheduler's messages to `name`.
-    fn hear(&mut self, cluster: &mut Cluster, name: &str) {
-        for message in cluster.heard(name) {
+    fn handle_messages(&mut self, cluster: &mut Cluster, name: &str) {
+        for message in cluster.received(name) {
             match message {
                 SchedulerMessage::Lease(lease) => self.leased(cluster, name, lease),
                 SchedulerMessage::Parents { parents, .. } => {
-                    let told = parents.iter().map(|one| one.host.id.to_string());
-                    self.parents.insert(name.to_owned(), told.collect());
+                    let assigned = parents.iter().map(|one| one.host.id.to_string());
+                    self.parents.insert(name.to_owned(), assigned.collect());
                 }
                 SchedulerMessage::NoSource { .. } => panic!("no source for {name}"),
                 _ => {}
@@ -46,7 +46,7 @@ impl Nodes {
 
     /// What `name` gains in a round: a reader four pieces, a child three from each of its parents.
     /// Also how many of them come from upstream.
-    fn gain(&self, name: &str, chance: u64) -> (PieceSet, u64) {
+    fn gain(&self, name: &str, random: u64) -> (PieceSet, u64) {
         let mine = &self.held[name];
         let mut gain = PieceSet::empty(PIECES);
         let open = match self.leases.get(name) {
@@ -64,7 +64,7 @@ impl Nodes {
             let mut useful = theirs.clone();
             useful.subtract(mine);
             useful.subtract(&open);
-            let skip = chance % u64::from(useful.len().max(1));
+            let skip = random % u64::from(useful.len().max(1));
             let skip = usize::try_from(skip).expect("small");
             for index in useful.iter().skip(skip).take(3) {
                 gain.insert(index);
@@ -74,9 +74,9 @@ impl Nodes {
     }
 
     /// Runs one round of transfers and reports them. Returns the pieces read from upstream.
-    fn transfer(&mut self, cluster: &mut Cluster, chance: u64) -> u64 {
+    fn transfer(&mut self, cluster: &mut Cluster, random: u64) -> u64 {
         let names: Vec<_> = self.held.keys().cloned().collect();
-        let gains: Vec<_> = names.iter().map(|name| self.gain(name, chance)).collect();
+        let gains: Vec<_> = names.iter().map(|name| self.gain(name, random)).collect();
         let mut read = 0;
         for (name, (gain, fetched)) in names.iter().zip(gains) {
             read += fetched;
@@ -92,26 +92,26 @@ impl Nodes {
                 rates: Vec::new(),
                 queued: false,
             };
-            cluster.say(name, NodeMessage::Progress(progress));
+            cluster.send(name, NodeMessage::Progress(progress));
         }
         read
     }
 
     /// Kills a reader. Returns how many pieces only it held.
     fn kill_reader(&mut self, cluster: &mut Cluster) -> u64 {
-        let reader = self.leases.keys().next().expect("somebody reads").clone();
+        let reader = self.leases.keys().next().expect("a node holds a lease").clone();
         let mut alone = self.held.remove(&reader).expect("takes part");
         for other in self.held.values() {
             alone.subtract(other);
         }
         self.leases.remove(&reader);
-        cluster.die(&reader);
+        cluster.disconnect(&reader);
         u64::from(alone.len())
     }
 }
 
 /// Returns the pieces read from upstream, without those that were lost with a reader.
-fn play(seed: u64, reader_dies: bool) -> u64 {
+fn run_pull(seed: u64, reader_dies: bool) -> u64 {
     let names: Vec<_> = (0..MIRRORS).map(|n| format!("m-{n}")).collect();
     let mirrors: Vec<_> = names.iter().map(String::as_str).collect();
     let mut cluster = Cluster::of(&["s-1", "s-2", "s-3"], &mirrors);
@@ -124,30 +124,30 @@ fn play(seed: u64, reader_dies: bool) -> u64 {
     for round in 0..400 {
         let live: Vec<_> = cluster.nodes.keys().cloned().collect();
         for name in live {
-            nodes.hear(&mut cluster, &name);
+            nodes.handle_messages(&mut cluster, &name);
         }
         read += nodes.transfer(&mut cluster, mix(seed, round));
         if reader_dies && round == 6 {
             read -= nodes.kill_reader(&mut cluster);
         }
-        cluster.pass(100);
+        cluster.advance(100);
         if names.iter().all(|name| nodes.held[name].is_full()) {
             return read;
         }
     }
-    panic!("seed {seed}: not everybody is done after 40 seconds");
+    panic!("seed {seed}: some nodes are unfinished after 40 seconds");
 }
 
 #[test]
 fn all_nodes_complete_and_upstream_is_read_once() {
     for seed in 0..3 {
-        assert_eq!(play(seed, false), u64::from(PIECES), "seed {seed}");
+        assert_eq!(run_pull(seed, false), u64::from(PIECES), "seed {seed}");
     }
 }
 
 #[test]
 fn when_a_reader_dies_only_what_it_alone_held_is_read_again() {
     for seed in 0..3 {
-        assert_eq!(play(seed, true), u64::from(PIECES), "seed {seed}");
+        assert_eq!(run_pull(seed, true), u64::from(PIECES), "seed {seed}");
     }
 }

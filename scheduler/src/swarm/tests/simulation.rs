@@ -15,7 +15,7 @@ const TASKS: u64 = 3;
 const PIECES: u32 = 150;
 const STEPS: u32 = 400;
 /// Steps per run in the tests with many cases.
-const SHORT: u32 = 50;
+const SHORT_RUN_STEPS: u32 = 50;
 
 /// What the nodes know of a lease they hold.
 #[derive(Debug, Clone)]
@@ -270,11 +270,11 @@ impl World {
     }
 
     fn apply(&mut self, event: SchedulerEvent) {
-        self.take_in(event);
+        self.apply_unchecked(event);
         self.check();
     }
 
-    fn take_in(&mut self, event: SchedulerEvent) {
+    fn apply_unchecked(&mut self, event: SchedulerEvent) {
         let actions = self.swarm.apply(self.now, event);
         for action in actions {
             match action {
@@ -286,7 +286,7 @@ impl World {
     }
 
     fn receive(&mut self, session: SessionId, message: SchedulerMessage) {
-        assert!(self.sessions.contains_key(&session), "a message to nobody");
+        assert!(self.sessions.contains_key(&session), "a message to a closed session");
         match message {
             SchedulerMessage::Lease(lease) => {
                 let key = (session, lease.task);
@@ -382,10 +382,10 @@ impl World {
             let mut members = 0;
             for session in self.swarm.hosts.sessions() {
                 let node = self.swarm.hosts.get(session).expect("live");
-                let is_member = task.overlay.contains(&node.place);
-                let takes_part = task.participants.contains_key(&session);
+                let is_member = task.overlay.contains(&node.overlay_node);
+                let is_participant = task.participants.contains_key(&session);
                 assert!(
-                    is_member == takes_part
+                    is_member == is_participant
                         || (is_member && self.swarm.inventory.holds(session, id))
                 );
                 members += usize::from(is_member);
@@ -400,9 +400,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(10_000))]
 
     #[test]
-    fn whatever_happens_at_first_a_piece_has_one_reader_and_parents_are_fit(seed in any::<u64>()) {
+    fn short_runs_keep_one_reader_per_piece_and_valid_parents(seed in any::<u64>()) {
         let mut world = World::new(seed);
-        for _ in 0..SHORT {
+        for _ in 0..SHORT_RUN_STEPS {
             world.step();
         }
     }
@@ -412,7 +412,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn whatever_happens_a_piece_has_one_reader_and_parents_are_fit(seed in any::<u64>()) {
+    fn long_runs_keep_one_reader_per_piece_and_valid_parents(seed in any::<u64>()) {
         let mut world = World::new(seed);
         for _ in 0..STEPS {
             world.step();

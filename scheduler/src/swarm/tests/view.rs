@@ -8,7 +8,7 @@ fn a_task_view_shows_pieces_and_parents() {
     cluster.join("m-1", join(10, &[0..3]));
     cluster.join("m-2", join(10, &[]));
     // The scheduler waits for nodes that may have more pieces before it grants a lease.
-    cluster.pass(1000);
+    cluster.advance(1000);
     let lease = cluster.lease("s-1").expect("leased");
     cluster.join("s-1", claim(10, &[], lease.lease, 3..10));
     let seen = cluster.swarm.view_of(&task());

@@ -158,7 +158,7 @@ fn a_member_needs_a_certificate_source() {
 }
 
 #[test]
-fn addresses_are_encrypted_unless_plain_text_is_meant() {
+fn url_schemes_must_match_the_insecure_setting() {
     let manager = "manager.address=https://m:1";
     let joining = |role| {
         let given = given("identity.token_file = \"token\"\n");
@@ -193,7 +193,7 @@ fn addresses_are_encrypted_unless_plain_text_is_meant() {
 }
 
 #[test]
-fn the_api_is_open_to_other_hosts_only_when_plain_text_is_meant() {
+fn an_exposed_plain_text_api_requires_insecure() {
     let listen = "manager.api_listen=10.0.0.5:7000";
     for command in [ProcessCommand::Up, ProcessCommand::Manager] {
         given("").set(listen).refused(

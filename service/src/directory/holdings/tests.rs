@@ -79,7 +79,7 @@ fn everything_is_reported_in_parts_and_then_only_changes() {
 }
 
 #[test]
-fn a_host_that_holds_nothing_says_so_once() {
+fn empty_holdings_are_reported_once() {
     let mut reporter = HoldingsReporter::default();
     let nothing = HoldingsSnapshot::default();
     let reports = report_all(&mut reporter, &nothing, &HoldingsReply::default());

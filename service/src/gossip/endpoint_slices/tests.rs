@@ -12,17 +12,17 @@ const FIRST: &str = r#"{"kind": "EndpointSliceList", "metadata": {"continue": "m
 const SECOND: &str = r#"{"metadata": {}, "items": [
   {"addressType": "IPv6", "ports": [{"name": "", "port": 9}], "endpoints": [{"addresses": ["fd00::8"]}]}]}"#;
 
-fn answer(asked: FakeApiRequest) -> (u16, String) {
+fn answer(request: FakeApiRequest) -> (u16, String) {
     let path = "apis/discovery.k8s.io/v1/namespaces/mirrors/endpointslices";
-    assert_eq!(asked.path, path);
-    let pairs: Vec<_> = url::form_urlencoded::parse(asked.query.as_bytes()).collect();
+    assert_eq!(request.path, path);
+    let pairs: Vec<_> = url::form_urlencoded::parse(request.query.as_bytes()).collect();
     let has = |name: &str, value: &str| {
         pairs
             .iter()
             .any(|pair| *pair == (name.into(), value.into()))
     };
     let selector = "kubernetes.io/service-name=darner";
-    assert!(has("labelSelector", selector), "{asked:?}");
+    assert!(has("labelSelector", selector), "{request:?}");
     let page = match has("continue", "more=&") {
         true => SECOND,
         false => FIRST,

@@ -12,7 +12,7 @@ use crate::gossip::node::GossipNode;
 pub(super) struct ScheduledTimer {
     pub(super) at: Duration,
     pub(super) number: u64,
-    pub(super) what: TimerKind,
+    pub(super) timer_kind: TimerKind,
 }
 
 pub(super) enum TimerKind {

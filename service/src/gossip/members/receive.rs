@@ -79,8 +79,8 @@ impl SwimMembers {
             return;
         }
         let live = u32::try_from(self.count()).unwrap_or(u32::MAX);
-        let gives_in = (live, self.me.rank) < (packet.live, src.rank);
-        if !gives_in {
+        let must_rejoin = (live, self.me.rank) < (packet.live, src.rank);
+        if !must_rejoin {
             // Handled as a gossip packet, it makes this process tell the sender in turn.
             packet.header.message = Message::Gossip;
             if let Some(head) = self.encoded(&packet.header) {
@@ -98,7 +98,7 @@ impl SwimMembers {
         pass_on: bool,
         effects: &mut Effects,
     ) {
-        let (node, said) = (update.id(), update.state());
+        let (node, reported_state) = (update.id(), update.state());
         if !self.is_plausible_generation(now, node.member.generation) {
             return;
         }
@@ -107,11 +107,11 @@ impl SwimMembers {
         }
         let known = self.state_of(node);
         let is_known =
-            matches!(known, Some((State::Down, _))) || known == Some((said, update.incarnation()));
+            matches!(known, Some((State::Down, _))) || known == Some((reported_state, update.incarnation()));
         if is_known {
             return;
         }
-        let update = match (said, known) {
+        let update = match (reported_state, known) {
             (State::Down, _) if node == src => update,
             (State::Down, Some((State::Alive, incarnation))) => {
                 foca::Member::new(node.clone(), incarnation, State::Suspect)

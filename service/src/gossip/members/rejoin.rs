@@ -24,8 +24,8 @@ impl SwimMembers {
         let before = Some(me.member.generation);
         let before = before.filter(|before| self.is_plausible_generation(now, *before));
         // Not just the next generation: others may know a later one, if the clock was behind.
-        let born = self.epoch.saturating_add(millis(now));
-        let me = me.with_generation(born.max(before.unwrap_or(0)));
+        let now_ms = self.epoch.saturating_add(millis(now));
+        let me = me.with_generation(now_ms.max(before.unwrap_or(0)));
         let others = self.foca.iter_membership_state().map(|one| one.id());
         let others = others.filter(|one| {
             one.member.place.is_some() && self.is_plausible_generation(now, one.member.generation)

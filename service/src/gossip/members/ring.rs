@@ -13,8 +13,8 @@ use crate::gossip::node::GossipNode;
 impl SwimMembers {
     pub(super) fn choose_keepers(&mut self, out: &mut Vec<GossipAction>) {
         let me = self.me.rank;
-        let place = self.ring.binary_search_by(|other| me.cmp(&other.rank));
-        self.place = place.unwrap_or(0);
+        let index = self.ring.binary_search_by(|other| me.cmp(&other.rank));
+        self.ring_index = index.unwrap_or(0);
         let keepers = self.ring.iter().take(KEEPERS);
         let mut keepers: Vec<_> = keepers.map(|node| node.member.clone()).collect();
         keepers.sort_by(|left, right| left.id.cmp(&right.id));
@@ -31,11 +31,11 @@ impl SwimMembers {
             .ring
             .binary_search_by(|other| node.rank.cmp(&other.rank));
         match (change, found) {
-            (MemberChange::Up(node) | MemberChange::Renewed(node), Ok(place)) => {
-                self.ring[place] = node
+            (MemberChange::Up(node) | MemberChange::Renewed(node), Ok(index)) => {
+                self.ring[index] = node
             }
-            (MemberChange::Up(node), Err(place)) => self.ring.insert(place, node),
-            (MemberChange::Down(_), Ok(place)) => drop(self.ring.remove(place)),
+            (MemberChange::Up(node), Err(index)) => self.ring.insert(index, node),
+            (MemberChange::Down(_), Ok(index)) => drop(self.ring.remove(index)),
             (MemberChange::Down(_) | MemberChange::Renewed(_), Err(_)) => {}
         }
     }
@@ -47,24 +47,24 @@ impl SwimMembers {
         packet: &[u8],
     ) -> Option<(GossipNode, Bytes)> {
         let steps = self.ring.len().checked_ilog2()?.max(1);
-        let to = match self.turn % 2 {
+        let to = match self.redirect_count % 2 {
             0 => self.next_alive()?,
             // Suspects too: they must learn of the suspicion to refute it.
-            _ => self.after(1 << (u32::try_from(self.turn / 2).unwrap_or(0) % steps))?,
+            _ => self.after(1 << (u32::try_from(self.redirect_count / 2).unwrap_or(0) % steps))?,
         };
         let redirected = to.redirected(packet)?;
         let to = to.clone();
         if self.after(1) == Some(&to) {
             self.last_heartbeat = now;
         }
-        self.turn = (self.turn + 1) % (1 << 16);
+        self.redirect_count = (self.redirect_count + 1) % (1 << 16);
         Some((to, redirected))
     }
 
     /// The member `steps` places further on the ring.
     pub(super) fn after(&self, steps: usize) -> Option<&GossipNode> {
-        let place = (self.place + steps).checked_rem(self.ring.len())?;
-        self.ring.get(place).filter(|node| **node != self.me)
+        let index = (self.ring_index + steps).checked_rem(self.ring.len())?;
+        self.ring.get(index).filter(|node| **node != self.me)
     }
 
     /// The next member on the ring that is not suspect.

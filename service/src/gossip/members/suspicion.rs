@@ -17,7 +17,7 @@ use super::timing::SMALL_CLUSTER;
 use crate::gossip::node::{GossipNode, rank};
 
 /// A process whose own timers are this late is overloaded, and does not judge others by time.
-const LATE: Duration = Duration::from_millis(250);
+const MAX_TIMER_LAG: Duration = Duration::from_millis(250);
 /// How long it goes on considering itself overloaded.
 const OVERLOADED: Duration = Duration::from_secs(5);
 /// Extra time for a suspect whose host accepts connections; it begins again whenever the suspect
@@ -81,11 +81,11 @@ impl SwimMembers {
         let recent = now.saturating_sub(SUSPECT_AGAIN);
         self.recently_suspected
             .retain(|_, at| now < SUSPECT_AGAIN || *at > recent);
-        let life = (node.rank, node.member.generation);
-        if self.recently_suspected.contains_key(&life) {
+        let key = (node.rank, node.member.generation);
+        if self.recently_suspected.contains_key(&key) {
             return;
         }
-        self.recently_suspected.insert(life, now);
+        self.recently_suspected.insert(key, now);
         let suspect = foca::Member::new(node, incarnation, State::Suspect);
         self.feed_update(suspect, true, effects);
     }
@@ -135,13 +135,13 @@ impl SwimMembers {
         &mut self,
         now: Duration,
         at: Duration,
-        what: TimerKind,
+        timer_kind: TimerKind,
         effects: &mut Effects,
     ) -> Option<TimerKind> {
-        if now.saturating_sub(at) >= LATE {
+        if now.saturating_sub(at) >= MAX_TIMER_LAG {
             self.overloaded_until = now + OVERLOADED;
         }
-        let (node, incarnation, extra_time_over) = match &what {
+        let (node, incarnation, extra_time_over) = match &timer_kind {
             TimerKind::RefutationOver(node, incarnation) => (node, *incarnation, false),
             TimerKind::ExtraTimeOver(node, incarnation) => (node, *incarnation, true),
             TimerKind::Protocol(Timer::ChangeSuspectToDown {
@@ -149,7 +149,7 @@ impl SwimMembers {
                 incarnation,
                 ..
             }) => (member_id, *incarnation, false),
-            _ => return Some(what),
+            _ => return Some(timer_kind),
         };
         if self.state_of(node) != Some((State::Suspect, incarnation)) {
             return None;

@@ -47,16 +47,16 @@ fn seeds(members: u32) -> u64 {
 #[test]
 fn members_that_leave_or_are_killed_are_detected_within_five_seconds() {
     for members in [3, 6, 30, 100] {
-        for death in [MemberExit::Leaves, MemberExit::Killed] {
+        for exit in [MemberExit::Leaves, MemberExit::Killed] {
             for seed in 0..seeds(members) {
                 let mut network = Network::settled(seed, members);
                 network.run(Duration::from_secs(3));
-                network.end(1, death);
+                network.end(1, exit);
                 let took = network.until(Duration::from_secs(8), converged);
                 let limit = Duration::from_secs(5);
                 assert!(
                     took <= limit,
-                    "{death:?} of {members}, seed {seed}: {took:?}"
+                    "{exit:?} of {members}, seed {seed}: {took:?}"
                 );
             }
         }
@@ -108,16 +108,16 @@ fn overloaded_members_do_not_go_down() {
 
 #[test]
 fn failures_in_a_large_cluster_are_detected_within_twenty_seconds() {
-    for (death, seed) in [
+    for (exit, seed) in [
         (MemberExit::Leaves, 1),
         (MemberExit::Killed, 2),
         (MemberExit::Silent, 3),
     ] {
         let mut network = Network::settled(seed, 300);
         network.run(Duration::from_secs(5));
-        network.end(1, death);
+        network.end(1, exit);
         let took = network.until(Duration::from_secs(30), converged);
-        assert!(took <= Duration::from_secs(20), "{death:?}: {took:?}");
+        assert!(took <= Duration::from_secs(20), "{exit:?}: {took:?}");
     }
 }
 
@@ -152,7 +152,7 @@ fn a_restarted_member_replaces_its_earlier_generation() {
 
 /// Clock errors in milliseconds: a machine that boots in 1970, one that was suspended or uses the wrong
 /// time zone, and two that are ahead.
-const WRONG: [i64; 4] = [
+const CLOCK_ERRORS: [i64; 4] = [
     -(network::EPOCH as i64),
     -2 * 3_600_000,
     2 * 3_600_000,
@@ -161,7 +161,7 @@ const WRONG: [i64; 4] = [
 
 /// Lets members without others request member lists, as processes do, until all views agree. Returns
 /// how long that took.
-fn is_back(network: &mut Network, names: std::ops::Range<u32>) -> Duration {
+fn time_to_rejoin(network: &mut Network, names: std::ops::Range<u32>) -> Duration {
     let mut took = Duration::ZERO;
     while took < Duration::from_secs(300) && !converged(network) {
         for name in names.clone() {
@@ -176,14 +176,14 @@ fn is_back(network: &mut Network, names: std::ops::Range<u32>) -> Duration {
 
 #[test]
 fn a_member_started_with_a_wrong_clock_rejoins_within_a_minute_of_the_fix() {
-    for wrong in WRONG {
+    for wrong in CLOCK_ERRORS {
         let mut network = Network::settled(11, 20);
         network.set_clock(50, wrong);
         network.join(50);
         network.run(Duration::from_secs(90));
         assert!(!converged(&network), "{wrong}");
         network.set_clock(50, 0);
-        let took = is_back(&mut network, 50..51);
+        let took = time_to_rejoin(&mut network, 50..51);
         assert!(took <= Duration::from_secs(60), "{wrong}: {took:?}");
         network.run(Duration::from_secs(10));
         assert!(converged(&network), "{wrong}");
@@ -193,12 +193,12 @@ fn a_member_started_with_a_wrong_clock_rejoins_within_a_minute_of_the_fix() {
 
 #[test]
 fn a_member_with_a_temporarily_wrong_clock_rejoins_within_a_minute_of_the_fix() {
-    for wrong in WRONG {
+    for wrong in CLOCK_ERRORS {
         let mut network = Network::settled(13, 20);
         network.set_clock(3, wrong);
         network.run(Duration::from_secs(90));
         network.set_clock(3, 0);
-        let took = is_back(&mut network, 3..4);
+        let took = time_to_rejoin(&mut network, 3..4);
         assert!(took <= Duration::from_secs(60), "{wrong}: {took:?}");
         let others = (0..20).filter(|name| *name != 3);
         assert!(
@@ -211,7 +211,7 @@ fn a_member_with_a_temporarily_wrong_clock_rejoins_within_a_minute_of_the_fix() 
 
 #[test]
 fn members_with_the_same_clock_error_rejoin_as_each_is_fixed() {
-    for wrong in WRONG {
+    for wrong in CLOCK_ERRORS {
         let mut network = Network::settled(12, 10);
         for name in 50..60 {
             network.set_clock(name, wrong);
@@ -222,7 +222,7 @@ fn members_with_the_same_clock_error_rejoin_as_each_is_fixed() {
             network.set_clock(name, 0);
             network.run(Duration::from_secs(7));
         }
-        let took = is_back(&mut network, 50..60);
+        let took = time_to_rejoin(&mut network, 50..60);
         assert!(took <= Duration::from_secs(60), "{wrong}: {took:?}");
     }
 }
@@ -233,14 +233,14 @@ fn churn(members: u32, minutes: f64) -> f64 {
     let mut network = Network::settled(5, members);
     // Until the connections along the ring are open, and all members are known.
     network.run(Duration::from_secs(5));
-    network.forget_costs();
+    network.reset_traffic();
     let changes = (f64::from(members) * CHURN_PER_MINUTE * minutes) as u32;
     let pause = Duration::from_secs_f64(60.0 * minutes / f64::from(changes));
     for change in 0..changes {
-        let death =
+        let exit =
             [MemberExit::Leaves, MemberExit::Killed, MemberExit::Silent][change as usize % 3];
-        let goes = network.anybody();
-        network.end(goes, death);
+        let goes = network.random_member();
+        network.end(goes, exit);
         network.join(members + change);
         network.run(pause);
     }
@@ -343,12 +343,12 @@ mod hostile {
     #[test]
     fn a_member_supersedes_a_false_generation_of_itself() {
         let mut network = Network::settled(9, 12);
-        let mut false_life = network.record(3);
-        false_life.generation += 1000;
-        false_life.place.as_mut().expect("has one").address = "10.9.9.9:1".to_owned();
-        let said = [update(&false_life, wire::GossipState::Alive)];
+        let mut false_generation = network.record(3);
+        false_generation.generation += 1000;
+        false_generation.place.as_mut().expect("has one").address = "10.9.9.9:1".to_owned();
+        let reported = [update(&false_generation, wire::GossipState::Alive)];
         for to in 0..11 {
-            network.inject(11, to, packet(11, to, wire::GossipKind::Gossip, &said));
+            network.inject(11, to, packet(11, to, wire::GossipKind::Gossip, &reported));
         }
         let right = |network: &Network| {
             let here = network.record(3);
@@ -363,8 +363,8 @@ mod hostile {
         let mut members = SwimMembers::new(Duration::ZERO, member(0, 1), network::EPOCH, 1);
         let mut future = member(1, 1);
         future.generation = network::EPOCH + 2 * 3_600_000;
-        let said = [update(&future, wire::GossipState::Alive)];
-        let lie = packet(2, 0, wire::GossipKind::Gossip, &said);
+        let reported = [update(&future, wire::GossipState::Alive)];
+        let lie = packet(2, 0, wire::GossipKind::Gossip, &reported);
         members.apply(
             Duration::ZERO,
             GossipEvent::Packet {
@@ -375,10 +375,10 @@ mod hostile {
         assert_eq!(members.count(), 2, "the liar itself");
         let mut named = 100;
         while named < 12_000 {
-            let said: Vec<_> = (named..named + 80)
+            let reported: Vec<_> = (named..named + 80)
                 .map(|name| update(&member(name, 1), wire::GossipState::Alive))
                 .collect();
-            let flood = packet(2, 0, wire::GossipKind::Gossip, &said);
+            let flood = packet(2, 0, wire::GossipKind::Gossip, &reported);
             members.apply(
                 Duration::ZERO,
                 GossipEvent::Packet {
@@ -393,17 +393,17 @@ mod hostile {
 
     proptest! {
         #[test]
-        fn bytes_of_any_kind_do_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..400), flips in prop::collection::vec((0usize..200, any::<u8>()), 0..4)) {
+        fn arbitrary_bytes_are_handled_safely(bytes in prop::collection::vec(any::<u8>(), 0..400), flips in prop::collection::vec((0usize..200, any::<u8>()), 0..4)) {
             let mut members = SwimMembers::new(Duration::ZERO, member(0, 1), network::EPOCH, 1);
             members.apply(Duration::ZERO, GossipEvent::Packet { from: None, packet: bytes.into() });
-            let said = [update(&member(5, 1), wire::GossipState::Alive)];
-            let mut bent = packet(1, 0, wire::GossipKind::Ping, &said).to_vec();
+            let reported = [update(&member(5, 1), wire::GossipState::Alive)];
+            let mut mutated = packet(1, 0, wire::GossipKind::Ping, &reported).to_vec();
             for (at, with) in flips {
-                if let Some(byte) = bent.get_mut(at) {
+                if let Some(byte) = mutated.get_mut(at) {
                     *byte = with;
                 }
             }
-            members.apply(Duration::ZERO, GossipEvent::Packet { from: None, packet: bent.into() });
+            members.apply(Duration::ZERO, GossipEvent::Packet { from: None, packet: mutated.into() });
             prop_assert!(members.count() <= 3);
         }
     }

@@ -72,8 +72,8 @@ pub(super) fn config(members: usize) -> Config {
 }
 
 /// The delay of a timer in a cluster of `members`, where `foca` asks for `after`.
-pub(super) fn stretched(members: usize, what: &TimerKind, after: Duration) -> Duration {
-    match what {
+pub(super) fn scaled_delay(members: usize, timer_kind: &TimerKind, after: Duration) -> Duration {
+    match timer_kind {
         TimerKind::Protocol(Timer::ProbeRandomMember(_)) if members > SMALL_CLUSTER => {
             after * PROBE_FACTOR_LARGE
         }

@@ -30,7 +30,7 @@ fn trusting(directory: &Path) -> TlsConnector {
 }
 
 /// Whether a client that trusts the authority in `directory` accepts `local` as `name`.
-async fn takes(local: &LocalTlsServer, directory: &Path, name: &str) -> bool {
+async fn accepts(local: &LocalTlsServer, directory: &Path, name: &str) -> bool {
     let listener = TcpListener::bind((LOOPBACK, 0)).await.unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();
     let name = ServerName::try_from(name.to_owned()).unwrap();
@@ -48,23 +48,23 @@ async fn takes(local: &LocalTlsServer, directory: &Path, name: &str) -> bool {
 #[tokio::test]
 async fn clients_that_trust_the_authority_accept_the_mirror_for_this_machine_only() {
     let directory = tempfile::tempdir().unwrap();
-    let place = directory.path().join("registry-tls");
-    let local = LocalTlsServer::open(&place, LOOPBACK).unwrap();
+    let tls_directory = directory.path().join("registry-tls");
+    let local = LocalTlsServer::open(&tls_directory, LOOPBACK).unwrap();
     for name in ["127.0.0.1", "::1", "localhost"] {
-        assert!(takes(&local, &place, name).await, "{name}");
+        assert!(accepts(&local, &tls_directory, name).await, "{name}");
     }
     for name in ["127.0.0.2", "registry.example", "10.0.0.1"] {
-        assert!(!takes(&local, &place, name).await, "{name}");
+        assert!(!accepts(&local, &tls_directory, name).await, "{name}");
     }
     let other = tempfile::tempdir().unwrap();
     LocalTlsServer::open(other.path(), LOOPBACK).unwrap();
-    assert!(!takes(&local, other.path(), "127.0.0.1").await);
+    assert!(!accepts(&local, other.path(), "127.0.0.1").await);
     for file in [KEY, AUTHORITY] {
-        let mode = fs::metadata(place.join(file)).unwrap().permissions().mode();
+        let mode = fs::metadata(tls_directory.join(file)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{file}");
     }
-    let public = fs::read_to_string(place.join(AUTHORITY)).unwrap();
-    assert!(!public.contains("PRIVATE"), "the key is told");
+    let public = fs::read_to_string(tls_directory.join(AUTHORITY)).unwrap();
+    assert!(!public.contains("PRIVATE"), "the private key is published");
 }
 
 #[tokio::test]
@@ -76,15 +76,15 @@ async fn it_outlives_the_process_and_its_certificates_are_renewed() {
     fs::remove_file(path.join(AUTHORITY)).unwrap();
     let second = LocalTlsServer::open(path, LOOPBACK).unwrap();
     assert_eq!(authority_of(path), authority);
-    assert!(takes(&first, path, "127.0.0.1").await);
-    assert!(takes(&second, path, "127.0.0.1").await);
+    assert!(accepts(&first, path, "127.0.0.1").await);
+    assert!(accepts(&second, path, "127.0.0.1").await);
 
     let now = SystemTime::now();
     let one = first.config(now).unwrap();
     assert!(Arc::ptr_eq(&one, &first.config(now).unwrap()));
-    let soon = first.config(now + RENEWED / 2).unwrap();
+    let soon = first.config(now + RENEW_AFTER / 2).unwrap();
     assert!(Arc::ptr_eq(&one, &soon), "it is young");
-    let later = first.config(now + RENEWED * 2).unwrap();
+    let later = first.config(now + RENEW_AFTER * 2).unwrap();
     assert!(!Arc::ptr_eq(&one, &later), "it is old");
     let back = first.config(now).unwrap();
     assert!(!Arc::ptr_eq(&later, &back), "the clock was set back");
@@ -95,7 +95,7 @@ fn an_authority_that_expires_soon_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let addresses = [LOOPBACK];
-    let long_ago = SystemTime::now() - AUTHORITY_FOR + AUTHORITY_LEAST / 2;
+    let long_ago = SystemTime::now() - AUTHORITY_LIFETIME + MIN_AUTHORITY_REMAINING / 2;
     make(path, &addresses, long_ago).unwrap();
     let old = authority_of(path);
     LocalTlsServer::open(path, LOOPBACK).unwrap();

@@ -11,15 +11,15 @@ use super::*;
 struct FakeSecretStore(BTreeMap<String, (u64, BTreeMap<String, String>)>);
 
 impl FakeSecretStore {
-    fn answer(&mut self, asked: &FakeApiRequest) -> (u16, String) {
+    fn answer(&mut self, request: &FakeApiRequest) -> (u16, String) {
         let list = format!("api/v1/namespaces/{NAMESPACE}/secrets");
-        let rest = asked.path.strip_prefix(&list).expect("a Secret");
+        let rest = request.path.strip_prefix(&list).expect("a Secret");
         let name = match rest.strip_prefix('/') {
             Some(name) => name,
-            None => asked.body["metadata"]["name"].as_str().expect("a name"),
+            None => request.body["metadata"]["name"].as_str().expect("a name"),
         };
-        let there = self.0.get(name).cloned();
-        let wanted = match (&asked.method, &there) {
+        let existing = self.0.get(name).cloned();
+        let wanted = match (&request.method, &existing) {
             (&Method::GET, Some((version, held))) => {
                 let data =
                     json!({ "metadata": { "resourceVersion": version.to_string() }, "data": held });
@@ -30,12 +30,12 @@ impl FakeSecretStore {
             (&Method::PATCH, Some((version, _))) => *version,
             _ => return (409, "{}".to_owned()),
         };
-        let of = asked.body["metadata"]["resourceVersion"].as_str();
+        let of = request.body["metadata"]["resourceVersion"].as_str();
         if of.is_some_and(|of| of != wanted.to_string()) {
             return (409, "{}".to_owned());
         }
-        let (_, mut held) = there.unwrap_or_default();
-        let new = asked.body["stringData"].as_object().into_iter().flatten();
+        let (_, mut held) = existing.unwrap_or_default();
+        let new = request.body["stringData"].as_object().into_iter().flatten();
         let new = new.map(|(key, text)| {
             (
                 key.clone(),
@@ -51,7 +51,7 @@ impl FakeSecretStore {
 async fn server() -> (FakeApi, Arc<Mutex<FakeSecretStore>>) {
     let secrets = Arc::new(Mutex::new(FakeSecretStore::default()));
     let shared = secrets.clone();
-    let fake = serve(move |asked| shared.lock().answer(&asked)).await;
+    let fake = serve(move |request| shared.lock().answer(&request)).await;
     (fake, secrets)
 }
 

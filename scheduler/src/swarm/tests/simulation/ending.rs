@@ -8,9 +8,9 @@ const PIECES_PER_ROUND: usize = 12;
 const ROUNDS_PER_HEARTBEAT: u32 = 10;
 /// The deadline for a run. The longest waits are lease expiry (four seconds) and backoff between readers (four seconds,
 /// four times).
-const IN_TIME: Duration = Duration::from_secs(60);
+const RUN_DEADLINE: Duration = Duration::from_secs(60);
 /// Long enough for the cached "no source" and finished searches to expire.
-const MEMORY: Duration = Duration::from_secs(3);
+const CACHE_EXPIRY: Duration = Duration::from_secs(3);
 
 impl World {
     /// A world without false reports. Nodes still join, leave, return leases and lose them.
@@ -23,11 +23,11 @@ impl World {
 
     /// Runs without faults until the deadline. Returns the downloads that are still unfinished.
     fn finish(&mut self) -> Vec<(SessionId, TaskId)> {
-        let end = self.now + IN_TIME;
+        let end = self.now + RUN_DEADLINE;
         for session in self.sessions.keys().copied().collect::<Vec<_>>() {
             let keys = Vec::new();
             let listed = NodeMessage::Inventory { keys, listed: true };
-            self.take_in(SchedulerEvent::Message(session, listed));
+            self.apply_unchecked(SchedulerEvent::Message(session, listed));
         }
         while self.now < end && !(self.held.is_empty() && self.leases.is_empty()) {
             self.round();
@@ -40,23 +40,23 @@ impl World {
         self.rounds += 1;
         if self.rounds.is_multiple_of(ROUNDS_PER_HEARTBEAT) {
             for session in self.sessions.keys().copied().collect::<Vec<_>>() {
-                self.take_in(SchedulerEvent::Message(session, NodeMessage::Heartbeat));
+                self.apply_unchecked(SchedulerEvent::Message(session, NodeMessage::Heartbeat));
             }
         }
-        self.take_in(SchedulerEvent::Tick);
-        self.begin_leased();
+        self.apply_unchecked(SchedulerEvent::Tick);
+        self.join_leased_tasks();
         let mut taking_part: Vec<_> = self.held.keys().copied().collect();
         taking_part.sort_unstable();
         for (session, task) in taking_part {
             let gained = self.transfers(session, task);
-            self.tell_gained(session, task, gained);
+            self.report_gained(session, task, gained);
         }
         self.leave_failed();
         self.check();
     }
 
     /// Nodes join the tasks for which they got a lease.
-    fn begin_leased(&mut self) {
+    fn join_leased_tasks(&mut self) {
         let mut leased: Vec<_> = self.leases.keys().copied().collect();
         leased.sort_unstable();
         for key in leased {
@@ -68,7 +68,7 @@ impl World {
                 }
                 self.held.insert(key, PieceSet::empty(PIECES));
                 let join = self.joining(session, task);
-                self.take_in(SchedulerEvent::Message(session, join));
+                self.apply_unchecked(SchedulerEvent::Message(session, join));
             }
         }
     }
@@ -100,7 +100,7 @@ impl World {
         gained
     }
 
-    fn tell_gained(&mut self, session: SessionId, task: TaskId, gained: PieceSet) {
+    fn report_gained(&mut self, session: SessionId, task: TaskId, gained: PieceSet) {
         let Some(held) = self.held.get_mut(&(session, task)) else {
             return;
         };
@@ -114,13 +114,13 @@ impl World {
             rates: Vec::new(),
             queued: false,
         };
-        self.take_in(SchedulerEvent::Message(
+        self.apply_unchecked(SchedulerEvent::Message(
             session,
             NodeMessage::Progress(progress),
         ));
         if whole {
             let leave = self.leaving(session, task, Outcome::Complete);
-            self.take_in(SchedulerEvent::Message(session, leave));
+            self.apply_unchecked(SchedulerEvent::Message(session, leave));
         }
     }
 }
@@ -131,16 +131,16 @@ proptest! {
     #[test]
     fn every_download_ends_and_no_state_is_left(seed in any::<u64>()) {
         let mut world = World::honest(seed);
-        for _ in 0..SHORT {
+        for _ in 0..SHORT_RUN_STEPS {
             world.step();
             world.leave_failed();
         }
-        let wanting = world.finish();
-        prop_assert!(wanting.is_empty(), "{wanting:?} wait in vain at {:?}", world.now);
-        world.now += MEMORY;
-        world.take_in(SchedulerEvent::Tick);
-        world.take_in(SchedulerEvent::Tick);
-        prop_assert!(world.swarm.tasks.is_empty(), "tasks without anybody");
+        let unfinished = world.finish();
+        prop_assert!(unfinished.is_empty(), "{unfinished:?} are unfinished at {:?}", world.now);
+        world.now += CACHE_EXPIRY;
+        world.apply_unchecked(SchedulerEvent::Tick);
+        world.apply_unchecked(SchedulerEvent::Tick);
+        prop_assert!(world.swarm.tasks.is_empty(), "unused tasks remain");
         prop_assert_eq!(world.swarm.census().leases, 0);
     }
 }
@@ -151,16 +151,16 @@ fn most_downloads_complete() {
     let (mut got, mut failed) = (0, 0);
     for seed in 0..200 {
         let mut world = World::honest(seed);
-        for _ in 0..SHORT {
+        for _ in 0..SHORT_RUN_STEPS {
             world.step();
             world.leave_failed();
         }
         let before = world.complete.len();
-        let wanting = world.held.len();
+        let unfinished = world.held.len();
         world.finish();
         let complete = world.complete.len() - before;
         got += complete;
-        failed += wanting.saturating_sub(complete);
+        failed += unfinished.saturating_sub(complete);
     }
     assert!(
         got > 200 && got > 4 * failed,

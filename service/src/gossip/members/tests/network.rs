@@ -173,8 +173,8 @@ impl Network {
         self.apply(name, GossipEvent::Introduced(list));
     }
 
-    pub(super) fn end(&mut self, name: u32, death: MemberExit) {
-        match death {
+    pub(super) fn end(&mut self, name: u32, exit: MemberExit) {
+        match exit {
             MemberExit::Leaves => {
                 self.apply(name, GossipEvent::Leave);
                 self.members.remove(&name);
@@ -212,7 +212,7 @@ impl Network {
         self.members.keys().copied().collect()
     }
 
-    pub(super) fn anybody(&mut self) -> u32 {
+    pub(super) fn random_member(&mut self) -> u32 {
         let live = self.live();
         live[self.random.random_range(0..live.len())]
     }
@@ -258,7 +258,7 @@ impl Network {
         self.record(name).generation - EPOCH
     }
 
-    pub(super) fn forget_costs(&mut self) {
+    pub(super) fn reset_traffic(&mut self) {
         self.sent = 0;
         self.since = self.now;
     }
@@ -268,10 +268,10 @@ impl Network {
         self.sent as f64 / seconds / self.members.len() as f64
     }
 
-    /// Runs until `is_so`, and returns how long that took, at most `limit`.
-    pub(super) fn until(&mut self, limit: Duration, is_so: impl Fn(&Self) -> bool) -> Duration {
+    /// Runs until `condition`, and returns how long that took, at most `limit`.
+    pub(super) fn until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> Duration {
         let started = self.now;
-        while self.now - started < limit && !is_so(self) {
+        while self.now - started < limit && !condition(self) {
             self.run(Duration::from_millis(100));
         }
         self.now - started
@@ -305,8 +305,8 @@ impl Network {
                     self.packet(from, to, packet, None);
                 }
             }
-            SimulatedDelivery::Refused(name, whom) => {
-                self.apply(name, GossipEvent::Unreachable(whom))
+            SimulatedDelivery::Refused(name, target) => {
+                self.apply(name, GossipEvent::Unreachable(target))
             }
             SimulatedDelivery::Timer(name, life) => {
                 if self.lives.get(&name) == Some(&life) {
@@ -322,27 +322,27 @@ impl Network {
     fn request(&mut self, from: u32, to: u32, packet: Bytes) {
         let is_apart = self.cut_off.contains(&from) != self.cut_off.contains(&to);
         if is_apart || self.silent.contains(&to) {
-            let whom = self.as_known_to(from, to);
-            return self.queue(SILENCE, SimulatedDelivery::Refused(from, whom));
+            let target = self.as_known_to(from, to);
+            return self.queue(SILENCE, SimulatedDelivery::Refused(from, target));
         }
         if self.random.random_bool(self.loss) {
             return;
         }
         if !self.members.contains_key(&to) {
-            let whom = self.as_known_to(from, to);
-            return self.queue(REFUSAL, SimulatedDelivery::Refused(from, whom));
+            let target = self.as_known_to(from, to);
+            return self.queue(REFUSAL, SimulatedDelivery::Refused(from, target));
         }
         self.sent += HEADS.1;
         self.packet(from, to, packet, Some(from));
-        let whom = Arc::new(member(to, 1));
-        self.apply(from, GossipEvent::Answered(whom));
+        let target = Arc::new(member(to, 1));
+        self.apply(from, GossipEvent::Answered(target));
     }
 
-    fn as_known_to(&self, name: u32, whom: u32) -> Arc<Member> {
-        let whom = Arc::new(member(whom, 1));
+    fn as_known_to(&self, name: u32, target: u32) -> Arc<Member> {
+        let target = Arc::new(member(target, 1));
         let members = self.members.get(&name);
-        let known = members.and_then(|members| members.live().find(|one| one.id == whom.id));
-        known.cloned().unwrap_or(whom)
+        let known = members.and_then(|members| members.live().find(|one| one.id == target.id));
+        known.cloned().unwrap_or(target)
     }
 
     fn packet(&mut self, from: u32, to: u32, packet: Bytes, asker: Option<u32>) {

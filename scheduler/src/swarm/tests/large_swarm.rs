@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::super::overlay::NEIGHBOURS;
 use super::*;
 
-const CROWD: usize = 300;
+const LARGE_SWARM_SIZE: usize = 300;
 
 type ParentsByChild = BTreeMap<String, Vec<String>>;
 
@@ -34,7 +34,7 @@ fn sent(cluster: &mut Cluster) -> ParentsByChild {
 }
 
 /// A cold pull by `count` mirrors and the seed `s-0`.
-fn crowd(count: usize) -> Cluster {
+fn cold_pull(count: usize) -> Cluster {
     let mut cluster = Cluster::of(&["s-0"], &[]);
     for name in mirrors(&mut cluster, "m", count, &[]) {
         cluster.join(&name, join(10, &[]));
@@ -45,8 +45,8 @@ fn crowd(count: usize) -> Cluster {
 
 #[test]
 fn links_are_mutual_and_all_nodes_have_about_equally_many() {
-    let all = sent(&mut crowd(CROWD));
-    assert_eq!(all.len(), CROWD + 1);
+    let all = sent(&mut cold_pull(LARGE_SWARM_SIZE));
+    assert_eq!(all.len(), LARGE_SWARM_SIZE + 1);
     for (child, parents) in &all {
         assert!(
             (NEIGHBOURS - 4..=NEIGHBOURS).contains(&parents.len()),
@@ -58,24 +58,24 @@ fn links_are_mutual_and_all_nodes_have_about_equally_many() {
 
 #[test]
 fn in_a_small_swarm_all_nodes_are_linked() {
-    let all = sent(&mut crowd(NEIGHBOURS));
+    let all = sent(&mut cold_pull(NEIGHBOURS));
     assert!(all.values().all(|parents| parents.len() == NEIGHBOURS));
 }
 
 #[test]
 fn every_node_is_a_few_hops_from_the_seed() {
-    let all = sent(&mut crowd(CROWD));
+    let all = sent(&mut cold_pull(LARGE_SWARM_SIZE));
     let mut reached = BTreeSet::from(["s-0"]);
     for _ in 0..5 {
         let children: Vec<_> = reached.iter().flat_map(|one| &all[*one]).collect();
         reached.extend(children.into_iter().map(String::as_str));
     }
-    assert_eq!(reached.len(), CROWD + 1);
+    assert_eq!(reached.len(), LARGE_SWARM_SIZE + 1);
 }
 
 #[test]
 fn most_links_stay_in_their_zone_and_some_leave_it() {
-    let all = sent(&mut crowd(CROWD));
+    let all = sent(&mut cold_pull(LARGE_SWARM_SIZE));
     let links = all
         .iter()
         .flat_map(|(child, parents)| parents.iter().map(|parent| zone(parent) == zone(child)));
@@ -86,9 +86,9 @@ fn most_links_stay_in_their_zone_and_some_leave_it() {
 
 #[test]
 fn a_node_that_leaves_concerns_only_its_neighbours() {
-    let mut cluster = crowd(CROWD);
+    let mut cluster = cold_pull(LARGE_SWARM_SIZE);
     let before = sent(&mut cluster);
-    cluster.die("m-7");
+    cluster.disconnect("m-7");
     let after = sent(&mut cluster);
     let neighbours: BTreeSet<_> = before["m-7"].iter().collect();
     assert_eq!(after.keys().collect::<BTreeSet<_>>(), neighbours);
@@ -97,7 +97,7 @@ fn a_node_that_leaves_concerns_only_its_neighbours() {
 
 #[test]
 fn a_node_that_finishes_stays_a_parent() {
-    let mut cluster = crowd(CROWD);
+    let mut cluster = cold_pull(LARGE_SWARM_SIZE);
     sent(&mut cluster);
     cluster.leave("m-7", Outcome::Complete);
     assert_eq!(sent(&mut cluster), ParentsByChild::new());
@@ -106,7 +106,7 @@ fn a_node_that_finishes_stays_a_parent() {
 #[test]
 fn a_failed_parent_is_replaced_and_a_slow_one_gets_help() {
     for (kind, stays) in [(FailureKind::Unreachable, false), (FailureKind::Slow, true)] {
-        let mut cluster = crowd(CROWD);
+        let mut cluster = cold_pull(LARGE_SWARM_SIZE);
         let before = cluster.parents("m-7").expect("sent");
         cluster.fail("m-7", &before[0], kind);
         let after = cluster.parents("m-7").expect("sent");
@@ -117,9 +117,9 @@ fn a_failed_parent_is_replaced_and_a_slow_one_gets_help() {
 
 #[test]
 fn changes_that_come_at_once_are_sent_in_one_message() {
-    let mut cluster = crowd(CROWD);
+    let mut cluster = cold_pull(LARGE_SWARM_SIZE);
     cluster.flush();
-    let messages = cluster.heard("m-0").into_iter();
+    let messages = cluster.received("m-0").into_iter();
     let parents = messages.filter(|message| matches!(message, SchedulerMessage::Parents { .. }));
     assert_eq!(
         parents.count(),
@@ -131,7 +131,7 @@ fn changes_that_come_at_once_are_sent_in_one_message() {
 #[test]
 fn a_lone_child_gets_holders_of_its_zone_and_others_when_those_fail() {
     let mut cluster = Cluster::of(&[], &[]);
-    mirrors(&mut cluster, "h", CROWD, &[task()]);
+    mirrors(&mut cluster, "h", LARGE_SWARM_SIZE, &[task()]);
     mirrors(&mut cluster, "m", 1, &[]);
     cluster.join("m-0", join(10, &[]));
     let first = cluster.parents("m-0").expect("sent");

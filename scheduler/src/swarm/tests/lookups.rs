@@ -4,7 +4,7 @@ use super::*;
 
 fn found(cluster: &mut Cluster, name: &str) -> Option<(u64, Vec<String>)> {
     cluster
-        .heard(name)
+        .received(name)
         .into_iter()
         .find_map(|message| match message {
             SchedulerMessage::Found { request, holders } => {
@@ -25,11 +25,11 @@ fn find(request: u64) -> NodeMessage {
 #[test]
 fn lookups_are_answered_at_once_when_all_inventories_are_complete() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2"]);
-    cluster.say("m-1", find(1));
+    cluster.send("m-1", find(1));
     assert_eq!(found(&mut cluster, "m-1"), Some((1, vec![])));
     cluster.list("m-2", &[task()]);
     cluster.list("m-1", &[task()]);
-    cluster.say("m-1", find(2));
+    cluster.send("m-1", find(2));
     assert_eq!(
         found(&mut cluster, "m-1"),
         Some((2, vec!["m-2".to_owned()]))
@@ -39,15 +39,15 @@ fn lookups_are_answered_at_once_when_all_inventories_are_complete() {
 #[test]
 fn a_node_with_an_incomplete_inventory_is_queried() {
     let mut cluster = Cluster::of(&[], &["m-1"]);
-    cluster.attend("m-2", Role::Mirror);
-    cluster.say("m-1", find(1));
+    cluster.connect_as("m-2", Role::Mirror);
+    cluster.send("m-1", find(1));
     assert_eq!(found(&mut cluster, "m-1"), None);
     assert!(
         cluster
-            .heard("m-2")
+            .received("m-2")
             .contains(&SchedulerMessage::Ask(task()))
     );
-    cluster.say(
+    cluster.send(
         "m-2",
         NodeMessage::Inventory {
             keys: vec![task()],
@@ -63,11 +63,11 @@ fn a_node_with_an_incomplete_inventory_is_queried() {
 #[test]
 fn the_answer_comes_within_a_second_and_as_soon_as_all_have_listed() {
     let mut cluster = Cluster::of(&[], &["m-1"]);
-    cluster.attend("m-2", Role::Mirror);
-    cluster.say("m-1", find(1));
-    cluster.pass(900);
+    cluster.connect_as("m-2", Role::Mirror);
+    cluster.send("m-1", find(1));
+    cluster.advance(900);
     assert_eq!(found(&mut cluster, "m-1"), Some((1, vec![])));
-    cluster.say("m-1", find(2));
+    cluster.send("m-1", find(2));
     cluster.list("m-2", &[]);
     assert_eq!(found(&mut cluster, "m-1"), Some((2, vec![])));
 }
@@ -85,7 +85,7 @@ fn near_holders_come_first_and_at_most_eight() {
         let keys = if n == 0 { vec![] } else { vec![task()] };
         cluster.list(&format!("m-{n}"), &keys);
     }
-    cluster.say("m-0", find(1));
+    cluster.send("m-0", find(1));
     let (_, holders) = found(&mut cluster, "m-0").expect("answered");
     assert_eq!(holders.len(), 8);
     let mut near = holders[..4].to_vec();
@@ -97,31 +97,31 @@ fn near_holders_come_first_and_at_most_eight() {
 fn a_lookup_flood_starves_no_other_node_and_closes_the_session() {
     let mut cluster = Cluster::of(&[], &["m-1", "liar"]);
     // m-2 has not sent its inventory yet, so searches wait for it.
-    cluster.attend("m-2", Role::Mirror);
+    cluster.connect_as("m-2", Role::Mirror);
     let key = |number: u64| Digest::sha256(&number.to_be_bytes());
     let lookup = |request| NodeMessage::Find {
         request,
         key: key(request),
     };
-    (0..500).for_each(|number| cluster.say("liar", lookup(number)));
-    let answered = cluster.heard("liar").len();
+    (0..500).for_each(|number| cluster.send("liar", lookup(number)));
+    let answered = cluster.received("liar").len();
     assert!(
         answered >= 500 - 64,
         "{answered}: all but a few have had their answer"
     );
-    let asked = cluster.heard("m-2").len();
+    let asked = cluster.received("m-2").len();
     assert!(asked <= 300, "{asked} questions for one node");
-    cluster.say("m-1", find(1));
+    cluster.send("m-1", find(1));
     assert_eq!(found(&mut cluster, "m-1"), None);
     let keys = vec![task()];
     let listed = false;
-    cluster.say("m-2", NodeMessage::Inventory { keys, listed });
+    cluster.send("m-2", NodeMessage::Inventory { keys, listed });
     let holder = Some((1, vec!["m-2".to_owned()]));
     assert_eq!(found(&mut cluster, "m-1"), holder);
     let liar = cluster.nodes["liar"];
     (500..2000).for_each(|number| {
         if !cluster.closed.iter().any(|(session, _)| *session == liar) {
-            cluster.say("liar", lookup(number));
+            cluster.send("liar", lookup(number));
         }
     });
     assert_eq!(cluster.closed, [(liar, CloseReason::Flooding)]);

@@ -13,7 +13,7 @@ impl Cluster {
     /// Upstream refuses the current lease holder.
     fn refuse(&mut self) -> String {
         let (reader, lease) = self.leases().remove(0);
-        self.give_back(&reader, lease.lease, ReturnReason::Refused);
+        self.return_lease(&reader, lease.lease, ReturnReason::Refused);
         reader
     }
 }
@@ -24,7 +24,7 @@ fn a_cold_task_is_leased_to_exactly_one_seed() {
     for mirror in ["m-1", "m-2", "m-3"] {
         cluster.join(mirror, join(10, &[]));
     }
-    cluster.pass(1000);
+    cluster.advance(1000);
     let leases = cluster.leases();
     assert_eq!(leases.len(), 1, "{leases:?}");
     let (reader, lease) = &leases[0];
@@ -51,12 +51,12 @@ fn when_a_seed_dies_another_reads_only_what_it_alone_held() {
     cluster.join("m-1", join(10, &[]));
     let (first, lease) = cluster.leases().remove(0);
     cluster.join(&first, claim(10, &[], lease.lease, 0..10));
-    cluster.say(&first, gained(&[0..6]));
-    cluster.say("m-1", gained(&[0..4]));
-    cluster.die(&first);
-    cluster.pass(600);
+    cluster.send(&first, gained(&[0..6]));
+    cluster.send("m-1", gained(&[0..4]));
+    cluster.disconnect(&first);
+    cluster.advance(600);
     assert_eq!(cluster.leases(), []);
-    cluster.pass(200);
+    cluster.advance(200);
     let (second, again) = cluster.leases().remove(0);
     assert_ne!(second, first);
     assert_eq!(again.ranges, [4..10]);
@@ -69,12 +69,12 @@ fn a_reader_whose_session_broke_goes_on_when_it_is_back_in_time() {
     cluster.join("m-1", join(10, &[]));
     let (reader, lease) = cluster.leases().remove(0);
     cluster.join(&reader, claim(10, &[], lease.lease, 0..10));
-    cluster.die(&reader);
-    cluster.pass(200);
-    cluster.attend(&reader, Role::Seed);
+    cluster.disconnect(&reader);
+    cluster.advance(200);
+    cluster.connect_as(&reader, Role::Seed);
     cluster.list(&reader, &[]);
     cluster.join(&reader, claim(10, &[0..3], lease.lease, 0..10));
-    cluster.pass(2000);
+    cluster.advance(2000);
     assert_eq!(cluster.leases(), [(reader, lease)]);
 }
 
@@ -84,7 +84,7 @@ fn without_seeds_the_first_mirror_to_join_reads() {
     cluster.join("m-2", join(10, &[]));
     cluster.join("m-1", join(10, &[]));
     cluster.join("m-3", join(10, &[]));
-    cluster.pass(1000);
+    cluster.advance(1000);
     let leases = cluster.leases();
     assert_eq!(leases.len(), 1, "{leases:?}");
     assert_eq!(
@@ -98,11 +98,11 @@ fn held_content_is_not_read_upstream() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2", "m-3"]);
     cluster.list("m-1", &[task()]);
     cluster.join("m-2", join(10, &[]));
-    cluster.pass(2000);
+    cluster.advance(2000);
     assert_eq!(cluster.leases(), []);
     // The holder evicts the content, so the missing pieces are leased.
-    cluster.say("m-2", gained(&[0..2]));
-    cluster.say("m-1", NodeMessage::Withdraw(vec![task()]));
+    cluster.send("m-2", gained(&[0..2]));
+    cluster.send("m-1", NodeMessage::Withdraw(vec![task()]));
     assert_eq!(cluster.lease("s-1").expect("leased").ranges, [2..10]);
 }
 
@@ -112,50 +112,50 @@ fn leases_are_revoked_when_a_holder_reconnects() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1"]);
     cluster.list("s-1", &[task()]);
     cluster.join("m-1", join(10, &[0..2]));
-    cluster.die("s-1");
-    cluster.pass(1000);
+    cluster.disconnect("s-1");
+    cluster.advance(1000);
     let (reader, lease) = cluster.leases().remove(0);
     assert_eq!((reader.as_str(), &lease.ranges[..]), ("m-1", &[2..10][..]));
-    cluster.attend("s-1", Role::Seed);
+    cluster.connect_as("s-1", Role::Seed);
     cluster.list("s-1", &[task()]);
-    let heard = cluster.heard("m-1");
+    let received = cluster.received("m-1");
     let revoked = SchedulerMessage::LeaseRevoked {
         task: task(),
         lease: lease.lease,
     };
-    assert!(heard.contains(&revoked), "{heard:?}");
-    cluster.pass(1000);
+    assert!(received.contains(&revoked), "{received:?}");
+    cluster.advance(1000);
     assert_eq!(cluster.leases(), []);
 }
 
 #[test]
-fn a_whole_in_parts_is_not_read() {
+fn content_spread_over_participants_is_not_read_upstream() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2"]);
     cluster.swarm.settled = Duration::from_secs(1);
     cluster.join("m-1", join(10, &[0..6]));
     cluster.join("m-2", join(10, &[5..10]));
-    cluster.pass(3000);
+    cluster.advance(3000);
     assert_eq!(cluster.leases(), []);
 }
 
 #[test]
-fn a_lease_without_progress_passes_on_and_one_with_does_not() {
+fn a_lease_expires_only_without_progress() {
     let mut cluster = Cluster::of(&["s-1", "s-2"], &["m-1"]);
     cluster.join("m-1", join(10, &[]));
     let (first, lease) = cluster.leases().remove(0);
     cluster.join(&first, claim(10, &[], lease.lease, 0..10));
     for _ in 0..5 {
-        cluster.pass(2000);
-        cluster.say(&first, read(1, None));
+        cluster.advance(2000);
+        cluster.send(&first, read(1, None));
     }
     assert_eq!(cluster.leases(), []);
-    cluster.pass(4100);
-    let heard = cluster.heard(&first);
+    cluster.advance(4100);
+    let received = cluster.received(&first);
     let revoked = SchedulerMessage::LeaseRevoked {
         task: task(),
         lease: lease.lease,
     };
-    assert!(heard.contains(&revoked), "{heard:?}");
+    assert!(received.contains(&revoked), "{received:?}");
     assert!(
         cluster
             .counted
@@ -164,11 +164,11 @@ fn a_lease_without_progress_passes_on_and_one_with_does_not() {
     let (second, again) = cluster.leases().remove(0);
     assert!(second != first && again.lease > lease.lease);
     // The old holder's return of the expired lease is ignored.
-    cluster.give_back(&first, lease.lease, ReturnReason::Refused);
-    cluster.pass(500);
+    cluster.return_lease(&first, lease.lease, ReturnReason::Refused);
+    cluster.advance(500);
     assert_eq!(
         cluster
-            .heard("m-1")
+            .received("m-1")
             .iter()
             .filter(|one| matches!(one, SchedulerMessage::NoSource { .. }))
             .count(),
@@ -181,39 +181,39 @@ fn a_returned_lease_goes_to_the_other_seed_then_to_a_mirror_then_there_is_no_sou
     let mut cluster = Cluster::of(&["s-1", "s-2"], &["m-1"]);
     cluster.join("m-1", join(10, &[]));
     let (first, lease) = cluster.leases().remove(0);
-    cluster.give_back(&first, lease.lease, ReturnReason::Unavailable);
+    cluster.return_lease(&first, lease.lease, ReturnReason::Unavailable);
     assert_eq!(cluster.leases(), []);
-    cluster.pass(600);
+    cluster.advance(600);
     let (second, lease) = cluster.leases().remove(0);
     assert!(second != first && second.starts_with("s-"));
-    cluster.give_back(&second, lease.lease, ReturnReason::Reader);
+    cluster.return_lease(&second, lease.lease, ReturnReason::Reader);
     let (third, lease) = cluster.leases().remove(0);
     assert_eq!(third, "m-1");
-    cluster.give_back("m-1", lease.lease, ReturnReason::Unavailable);
-    cluster.pass(4000);
+    cluster.return_lease("m-1", lease.lease, ReturnReason::Unavailable);
+    cluster.advance(4000);
     let (fourth, lease) = cluster.leases().remove(0);
     assert_eq!(fourth, first);
-    cluster.give_back(&fourth, lease.lease, ReturnReason::Unavailable);
-    cluster.pass(4100);
+    cluster.return_lease(&fourth, lease.lease, ReturnReason::Unavailable);
+    cluster.advance(4100);
     let none = SchedulerMessage::NoSource {
         task: task(),
         reason: ReturnReason::Unavailable,
     };
-    let heard = cluster.heard("m-1");
+    let received = cluster.received("m-1");
     assert_eq!(
-        heard.iter().filter(|one| **one == none).count(),
+        received.iter().filter(|one| **one == none).count(),
         1,
-        "{heard:?}"
+        "{received:?}"
     );
     cluster.leave("m-1", Outcome::Failed);
-    cluster.pass(1000);
+    cluster.advance(1000);
     assert_eq!(cluster.swarm.census().tasks, 0);
     cluster.join("m-1", join(10, &[]));
     assert_eq!(cluster.leases().len(), 1);
 }
 
 #[test]
-fn what_upstream_refuses_to_two_has_no_source_for_anyone() {
+fn two_upstream_refusals_exhaust_the_task() {
     let mut cluster = Cluster::of(&["s-1", "s-2", "s-3"], &["m-1", "m-2", "m-3"]);
     cluster.join("m-1", join(10, &[]));
     cluster.join("m-2", join(10, &[]));
@@ -222,13 +222,13 @@ fn what_upstream_refuses_to_two_has_no_source_for_anyone() {
     assert!(first != second && second.starts_with("s-"), "{second}");
     cluster.join("m-3", join(10, &[]));
     for mirror in ["m-1", "m-2", "m-3"] {
-        assert!(cluster.heard(mirror).contains(&refused()), "{mirror}");
+        assert!(cluster.received(mirror).contains(&refused()), "{mirror}");
     }
     assert_eq!(cluster.leases(), []);
 }
 
 #[test]
-fn what_one_reader_is_refused_another_may_be_given() {
+fn another_reader_is_tried_after_one_refusal() {
     for (seeds, next) in [(&["s-1", "s-2"][..], "s-"), (&["s-1"], "m-1")] {
         let mut cluster = Cluster::of(seeds, &["m-1"]);
         cluster.join("m-1", join(10, &[]));
@@ -236,9 +236,9 @@ fn what_one_reader_is_refused_another_may_be_given() {
         let (reader, lease) = cluster.leases().remove(0);
         assert!(reader.starts_with(next), "{reader}");
         cluster.join(&reader, claim(10, &[], lease.lease, 0..10));
-        cluster.say(&reader, gained(&[0..10]));
-        cluster.pass(2000);
-        assert!(!cluster.heard("m-1").contains(&refused()));
+        cluster.send(&reader, gained(&[0..10]));
+        cluster.advance(2000);
+        assert!(!cluster.received("m-1").contains(&refused()));
         assert_eq!(cluster.leases(), []);
     }
 }
@@ -251,13 +251,13 @@ fn no_source_is_repeated_to_remaining_participants() {
     cluster.refuse();
     cluster.refuse();
     for mirror in ["m-1", "m-2"] {
-        assert!(cluster.heard(mirror).contains(&refused()), "{mirror}");
+        assert!(cluster.received(mirror).contains(&refused()), "{mirror}");
     }
     cluster.leave("m-1", Outcome::Failed);
-    cluster.pass(3500);
-    let told = |heard: Vec<SchedulerMessage>| heard.iter().filter(|one| **one == refused()).count();
-    assert_eq!(told(cluster.heard("m-1")), 0);
-    assert_eq!(told(cluster.heard("m-2")), 3);
+    cluster.advance(3500);
+    let count_refusals = |received: Vec<SchedulerMessage>| received.iter().filter(|one| **one == refused()).count();
+    assert_eq!(count_refusals(cluster.received("m-1")), 0);
+    assert_eq!(count_refusals(cluster.received("m-2")), 3);
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn a_large_content_is_divided_once_upstream_is_known_to_take_ranges() {
     let (first, lease) = cluster.leases().remove(0);
     cluster.join(&first, claim(512, &[], lease.lease, 0..512));
     assert_eq!(cluster.leases(), []);
-    cluster.say(&first, read(1, Some(true)));
+    cluster.send(&first, read(1, Some(true)));
     let leases: BTreeMap<_, _> = cluster.leases().into_iter().collect();
     assert_eq!(leases.len(), 3, "{leases:?}");
     assert_eq!(leases[&first].lease, lease.lease);
@@ -304,7 +304,7 @@ fn an_upstream_without_ranges_has_one_reader() {
     cluster.join("m-1", join(300, &[]));
     let (first, lease) = cluster.leases().remove(0);
     cluster.join(&first, claim(300, &[], lease.lease, 0..300));
-    cluster.say(&first, read(1, Some(false)));
+    cluster.send(&first, read(1, Some(false)));
     assert_eq!(cluster.leases(), []);
 }
 
@@ -316,12 +316,12 @@ fn after_a_restart_a_running_reader_keeps_its_pieces_under_a_higher_number() {
         ("s-2", Role::Seed),
         ("m-1", Role::Mirror),
     ] {
-        cluster.attend(name, role);
+        cluster.connect_as(name, role);
         cluster.list(name, &[]);
     }
     cluster.join("m-1", join(10, &[0..2]));
     cluster.join("s-2", claim(10, &[0..4], 5, 0..10));
-    cluster.pass(3000);
+    cluster.advance(3000);
     let leases = cluster.leases();
     assert_eq!(leases.len(), 1, "{leases:?}");
     assert_eq!(
@@ -342,74 +342,74 @@ fn a_claim_to_what_another_reads_is_revoked() {
         task: task(),
         lease: 5,
     };
-    let heard = cluster.heard(other);
-    assert!(heard.contains(&revoked), "{heard:?}");
+    let received = cluster.received(other);
+    assert!(received.contains(&revoked), "{received:?}");
     assert_eq!(cluster.swarm.census().leases, 1);
 }
 
 #[test]
 fn a_settling_scheduler_queries_all_nodes_and_grants_no_lease() {
     let mut cluster = Cluster::new(2000);
-    cluster.attend("s-1", Role::Seed);
-    cluster.attend("m-1", Role::Mirror);
+    cluster.connect_as("s-1", Role::Seed);
+    cluster.connect_as("m-1", Role::Mirror);
     cluster.list("s-1", &[]);
     cluster.list("m-1", &[]);
     cluster.join("m-1", join(10, &[]));
     assert!(
         cluster
-            .heard("s-1")
+            .received("s-1")
             .contains(&SchedulerMessage::Ask(task()))
     );
-    cluster.attend("m-2", Role::Mirror);
+    cluster.connect_as("m-2", Role::Mirror);
     assert!(
         cluster
-            .heard("m-2")
+            .received("m-2")
             .contains(&SchedulerMessage::Ask(task()))
     );
     cluster.list("m-2", &[]);
-    cluster.pass(1900);
+    cluster.advance(1900);
     assert_eq!(cluster.leases(), []);
-    cluster.pass(100);
+    cluster.advance(100);
     assert_eq!(cluster.leases().len(), 1);
 }
 
 #[test]
-fn a_holder_that_is_heard_of_while_settling_costs_no_read() {
+fn a_holder_found_while_settling_prevents_an_upstream_read() {
     let mut cluster = Cluster::new(2000);
-    cluster.attend("s-1", Role::Seed);
+    cluster.connect_as("s-1", Role::Seed);
     cluster.list("s-1", &[]);
-    cluster.attend("m-1", Role::Mirror);
+    cluster.connect_as("m-1", Role::Mirror);
     cluster.list("m-1", &[]);
     cluster.join("m-1", join(10, &[]));
-    cluster.pass(1000);
-    cluster.heard("m-1");
-    cluster.attend("m-2", Role::Mirror);
+    cluster.advance(1000);
+    cluster.received("m-1");
+    cluster.connect_as("m-2", Role::Mirror);
     cluster.list("m-2", &[task()]);
-    assert_eq!(cluster.parents("m-1").expect("told"), ["m-2"]);
-    cluster.pass(5000);
+    assert_eq!(cluster.parents("m-1").expect("sent"), ["m-2"]);
+    cluster.advance(5000);
     assert_eq!(cluster.leases(), []);
 }
 
 #[test]
 fn a_node_that_is_still_listing_is_waited_for_a_second_and_not_longer() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1"]);
-    cluster.attend("m-2", Role::Mirror);
+    cluster.connect_as("m-2", Role::Mirror);
     cluster.join("m-1", join(10, &[]));
     assert!(
         cluster
-            .heard("m-2")
+            .received("m-2")
             .contains(&SchedulerMessage::Ask(task()))
     );
-    cluster.pass(900);
+    cluster.advance(900);
     assert_eq!(cluster.leases(), []);
-    cluster.pass(200);
+    cluster.advance(200);
     assert_eq!(cluster.leases().len(), 1);
 }
 
 #[test]
 fn the_lease_is_granted_once_all_inventories_are_complete() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1"]);
-    cluster.attend("m-2", Role::Mirror);
+    cluster.connect_as("m-2", Role::Mirror);
     cluster.join("m-1", join(10, &[]));
     cluster.list("m-2", &[]);
     assert_eq!(cluster.leases().len(), 1);
@@ -422,7 +422,7 @@ fn an_unreachable_seed_loses_its_lease() {
     cluster.join("m-2", join(10, &[]));
     let (first, lease) = cluster.leases().remove(0);
     cluster.join(&first, claim(10, &[], lease.lease, 0..10));
-    cluster.say(&first, gained(&[0..5]));
+    cluster.send(&first, gained(&[0..5]));
     cluster.fail("m-1", &first, FailureKind::Unreachable);
     assert_eq!(cluster.leases(), []);
     cluster.fail("m-2", &first, FailureKind::Unreachable);
@@ -441,7 +441,7 @@ fn an_unused_task_is_removed() {
     cluster.leave("s-1", Outcome::Complete);
     assert_eq!(cluster.swarm.census().tasks, 0);
     cluster.join("m-1", join(10, &[]));
-    assert_eq!(cluster.parents("m-1").expect("told"), ["s-1"]);
+    assert_eq!(cluster.parents("m-1").expect("sent"), ["s-1"]);
 }
 
 #[test]
@@ -458,11 +458,11 @@ fn a_seed_reported_unreachable_gets_no_lease_after_reconnecting() {
     cluster.join("m-1", join(10, &[]));
     let (first, lease) = cluster.leases().remove(0);
     cluster.join(&first, claim(10, &[], lease.lease, 0..10));
-    cluster.die(&first);
+    cluster.disconnect(&first);
     cluster.fail("m-1", &first, FailureKind::Unreachable);
-    cluster.attend(&first, Role::Seed);
+    cluster.connect_as(&first, Role::Seed);
     cluster.list(&first, &[task()]);
-    cluster.pass(1000);
+    cluster.advance(1000);
     let (second, _) = cluster.leases().remove(0);
     assert_ne!(second, first);
 }

@@ -8,7 +8,7 @@ fn with_pieces() -> Cluster {
     cluster.join("m-1", join(10, &[0..3]));
     cluster.join("m-2", join(10, &[3..6]));
     cluster.join("m-3", join(10, &[]));
-    cluster.pass(1000);
+    cluster.advance(1000);
     cluster
 }
 
@@ -19,22 +19,22 @@ fn two_half_complete_peers_are_each_others_parents() {
         names.sort();
         names
     };
-    let first = sorted(cluster.parents("m-1").expect("told"));
-    let second = sorted(cluster.parents("m-2").expect("told"));
+    let first = sorted(cluster.parents("m-1").expect("sent"));
+    let second = sorted(cluster.parents("m-2").expect("sent"));
     assert_eq!(first, ["m-2", "m-3", "s-1"]);
     assert_eq!(second, ["m-1", "m-3", "s-1"]);
 }
 
 #[test]
-fn the_reader_becomes_everybodys_parent_when_it_has_begun() {
+fn a_reader_that_joins_becomes_a_parent_of_all_at_once() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2"]);
     cluster.join("m-1", join(10, &[]));
     cluster.join("m-2", join(10, &[]));
     let lease = cluster.lease("s-1").expect("leased");
-    cluster.heard.clear();
+    cluster.received.clear();
     cluster.join("s-1", claim(10, &[], lease.lease, 0..10));
     assert_eq!(
-        cluster.heard.len(),
+        cluster.received.len(),
         3,
         "all are sent their parents without a delay"
     );
@@ -42,7 +42,7 @@ fn the_reader_becomes_everybodys_parent_when_it_has_begun() {
         assert!(
             cluster
                 .parents(mirror)
-                .expect("told")
+                .expect("sent")
                 .contains(&"s-1".to_owned())
         );
     }
@@ -51,12 +51,12 @@ fn the_reader_becomes_everybodys_parent_when_it_has_begun() {
 #[test]
 fn seeds_are_trusted_signers_and_mere_holders_are_not() {
     let signers = |cluster: &mut Cluster, name: &str| {
-        let heard = cluster.heard(name);
-        let signers = heard.into_iter().rev().find_map(|message| match message {
+        let received = cluster.received(name);
+        let signers = received.into_iter().rev().find_map(|message| match message {
             SchedulerMessage::Parents { signers, .. } => Some(signers),
             _ => None,
         });
-        let signers = signers.expect("told").into_iter();
+        let signers = signers.expect("sent").into_iter();
         signers
             .map(|(host, _)| host.to_string())
             .collect::<Vec<_>>()
@@ -75,14 +75,14 @@ fn seeds_are_trusted_signers_and_mere_holders_are_not() {
 #[test]
 fn a_lost_parent_is_withdrawn() {
     let mut cluster = with_pieces();
-    cluster.heard.clear();
-    cluster.die("m-2");
+    cluster.received.clear();
+    cluster.disconnect("m-2");
     let parents = cluster.parents("m-1").expect("sent");
     assert!(!parents.contains(&"m-2".to_owned()), "{parents:?}");
     cluster.fail("m-1", "s-1", FailureKind::Unreachable);
     let parents = cluster.parents("m-1").expect("sent");
     assert_eq!(parents, ["m-3"]);
-    cluster.pass(3000);
+    cluster.advance(3000);
     let again = cluster.parents("m-1").unwrap_or_default();
     assert!(!again.contains(&"s-1".to_owned()), "{again:?}");
 }
@@ -94,11 +94,11 @@ fn one_node_cannot_ban_another_and_two_can() {
         cluster.fail("m-1", "m-2", FailureKind::WrongBytes);
     }
     assert!(!cluster.counted.contains(&SchedulerMetricEvent::Banned));
-    cluster.heard.clear();
+    cluster.received.clear();
     cluster.fail("m-3", "m-2", FailureKind::WrongLength);
     assert!(cluster.counted.contains(&SchedulerMetricEvent::Banned));
     cluster.join("m-4", join(10, &[]));
-    cluster.pass(2000);
+    cluster.advance(2000);
     for mirror in ["m-1", "m-3", "m-4"] {
         let parents = cluster.parents(mirror).unwrap_or_default();
         assert!(
@@ -107,14 +107,14 @@ fn one_node_cannot_ban_another_and_two_can() {
         );
     }
     // The ban survives a reconnect and expires after an hour.
-    cluster.attend("m-2", Role::Mirror);
+    cluster.connect_as("m-2", Role::Mirror);
     cluster.list("m-2", &[task()]);
     cluster.leave("m-4", Outcome::Failed);
     cluster.join("m-4", join(10, &[]));
     assert!(
         !cluster
             .parents("m-4")
-            .expect("told")
+            .expect("sent")
             .contains(&"m-2".to_owned())
     );
     cluster.leave("m-4", Outcome::Failed);
@@ -124,13 +124,13 @@ fn one_node_cannot_ban_another_and_two_can() {
     assert!(
         cluster
             .parents("m-4")
-            .expect("told")
+            .expect("sent")
             .contains(&"m-2".to_owned())
     );
 }
 
 #[test]
-fn accusations_of_hosts_that_were_never_ones_parents_do_not_count() {
+fn reports_about_unassigned_parents_are_ignored() {
     let mut cluster = with_pieces();
     cluster.fail("m-1", "m-4", FailureKind::WrongBytes);
     cluster.fail("m-3", "m-4", FailureKind::WrongBytes);
@@ -165,13 +165,13 @@ fn a_slow_parent_is_better_than_none() {
     cluster.list("s-1", &[task()]);
     cluster.join("m-1", join(10, &[]));
     cluster.fail("m-1", "s-1", FailureKind::Slow);
-    cluster.pass(1000);
-    assert_eq!(cluster.parents("m-1").expect("told"), ["s-1"]);
+    cluster.advance(1000);
+    assert_eq!(cluster.parents("m-1").expect("sent"), ["s-1"]);
     assert_eq!(cluster.leases(), []);
 }
 
 #[test]
-fn the_odd_size_is_refused_until_more_hosts_say_so() {
+fn a_conflicting_size_is_refused_until_it_has_a_majority() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2", "m-3"]);
     cluster.join("m-1", join(10, &[]));
     let none = SchedulerMessage::NoSource {
@@ -179,10 +179,10 @@ fn the_odd_size_is_refused_until_more_hosts_say_so() {
         reason: ReturnReason::Refused,
     };
     cluster.join("m-2", join(11, &[]));
-    assert_eq!(cluster.heard("m-2").last(), Some(&none));
-    cluster.heard.clear();
+    assert_eq!(cluster.received("m-2").last(), Some(&none));
+    cluster.received.clear();
     cluster.join("m-3", join(11, &[]));
-    assert!(cluster.heard("m-1").contains(&none));
-    let lease = cluster.lease("s-1").expect("leased anew");
+    assert!(cluster.received("m-1").contains(&none));
+    let lease = cluster.lease("s-1").expect("leased again");
     assert_eq!((lease.size, lease.ranges), (11 * PIECE, vec![0..11]));
 }

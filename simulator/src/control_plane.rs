@@ -96,22 +96,22 @@ impl World {
     pub(crate) fn scheduler_starts(&mut self, number: SchedulerNumber) {
         let now = self.queue.now;
         let options = SchedulerOptions {
-            scheduler: self.attendance.id(number),
+            scheduler: self.control_plane.id(number),
             settle: self.plan.settle,
             first_lease: now / MILLISECOND + 1,
         };
         let swarm = SchedulerState::new(Duration::from_nanos(now), options);
-        self.attendance.schedulers[usize::from(number)].swarm = Some(swarm);
+        self.control_plane.schedulers[usize::from(number)].swarm = Some(swarm);
     }
 
     /// Stops a scheduler and ends all its sessions.
     pub(crate) fn scheduler_stops(&mut self, number: SchedulerNumber) {
-        self.attendance.schedulers[usize::from(number)].swarm = None;
-        let scheduler = self.attendance.id(number);
+        self.control_plane.schedulers[usize::from(number)].swarm = None;
+        let scheduler = self.control_plane.id(number);
         for host in 0..self.upstream() {
             let session = self.nodes[host as usize].sessions_with[usize::from(number)].take();
             if let Some(session) = session {
-                self.attendance.live.remove(&session);
+                self.control_plane.live.remove(&session);
                 let down = SessionInput::Down(scheduler.clone());
                 self.todo.push_back(SimPendingWork::Input(host, down));
             }
@@ -119,13 +119,13 @@ impl World {
     }
 
     /// Opens the host's session, and sends its Hello and inventory.
-    pub(crate) fn attend(&mut self, host: u32, number: SchedulerNumber) {
-        if self.is_gone(host) || !self.attendance.is_up(number) {
+    pub(crate) fn connect_to_scheduler(&mut self, host: u32, number: SchedulerNumber) {
+        if self.is_gone(host) || !self.control_plane.is_up(number) {
             return;
         }
-        let session = SessionId(self.attendance.sessions);
-        self.attendance.sessions += 1;
-        self.attendance.live.insert(session, (host, number));
+        let session = SessionId(self.control_plane.sessions);
+        self.control_plane.sessions += 1;
+        self.control_plane.live.insert(session, (host, number));
         let node = &mut self.nodes[host as usize];
         node.sessions_with[usize::from(number)] = Some(session);
         node.last_heartbeat = self.queue.now;
@@ -133,19 +133,19 @@ impl World {
         let keys = node.stored.iter();
         let keys = keys.map(|content| self.contents[usize::from(*content)].task);
         let up = SessionInput::Up {
-            scheduler: self.attendance.id(number),
+            scheduler: self.control_plane.id(number),
             keys: keys.collect(),
         };
-        self.say(host, number, hello);
+        self.send_to_scheduler(host, number, hello);
         self.todo.push_back(SimPendingWork::Input(host, up));
     }
 
     /// The host's sessions end, and the schedulers notice.
-    pub(crate) fn hang_up(&mut self, host: u32) {
-        for number in self.attendance.numbers() {
+    pub(crate) fn close_sessions(&mut self, host: u32) {
+        for number in self.control_plane.numbers() {
             let session = self.nodes[host as usize].sessions_with[usize::from(number)].take();
             if let Some(session) = session {
-                self.attendance.live.remove(&session);
+                self.control_plane.live.remove(&session);
                 self.scheduler_event(number, swarm::SchedulerEvent::Closed(session));
             }
         }
@@ -156,13 +156,13 @@ impl World {
         let node = &mut self.nodes[host as usize];
         if now - node.last_heartbeat >= HEARTBEAT {
             node.last_heartbeat = now;
-            for number in self.attendance.numbers() {
-                self.say(host, number, NodeMessage::Heartbeat);
+            for number in self.control_plane.numbers() {
+                self.send_to_scheduler(host, number, NodeMessage::Heartbeat);
             }
         }
     }
 
-    fn say(&mut self, host: u32, number: SchedulerNumber, message: NodeMessage) {
+    fn send_to_scheduler(&mut self, host: u32, number: SchedulerNumber, message: NodeMessage) {
         if let Some(session) = self.nodes[host as usize].sessions_with[usize::from(number)] {
             let event = SimEvent::ToScheduler(session, Box::new(message));
             self.queue.after(self.plan.latency.1, event);
@@ -170,8 +170,8 @@ impl World {
     }
 
     pub(crate) fn scheduler_receives(&mut self, session: SessionId, message: NodeMessage) {
-        if let Some((_, number)) = self.attendance.live.get(&session).copied() {
-            self.attendance.messages += 1;
+        if let Some((_, number)) = self.control_plane.live.get(&session).copied() {
+            self.control_plane.messages += 1;
             self.scheduler_event(number, swarm::SchedulerEvent::Message(session, message));
         }
     }
@@ -184,19 +184,19 @@ impl World {
 
     /// Lets the scheduler work off pending parent evaluations, as its driver does.
     pub(crate) fn scheduler_turn(&mut self, number: SchedulerNumber) {
-        self.attendance.schedulers[usize::from(number)].turn_due = false;
+        self.control_plane.schedulers[usize::from(number)].turn_due = false;
         self.scheduler_event(number, swarm::SchedulerEvent::Turn);
     }
 
     fn scheduler_event(&mut self, number: SchedulerNumber, event: swarm::SchedulerEvent) {
-        let scheduler = &mut self.attendance.schedulers[usize::from(number)];
+        let scheduler = &mut self.control_plane.schedulers[usize::from(number)];
         let Some(swarm) = &mut scheduler.swarm else {
             return;
         };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let actions = swarm.apply(Duration::from_nanos(self.queue.now), event);
-        self.attendance.spent += begun.elapsed();
-        self.attendance.events += 1;
+        self.control_plane.spent += started_at.elapsed();
+        self.control_plane.events += 1;
         if swarm.is_behind() && !std::mem::replace(&mut scheduler.turn_due, true) {
             let turn = SimEvent::SchedulerTurn(number);
             self.queue.after(nanos(swarm::TURN), turn);
@@ -204,7 +204,7 @@ impl World {
         for action in actions {
             match action {
                 swarm::SchedulerAction::Send(session, message) => {
-                    self.attendance.messages += 1;
+                    self.control_plane.messages += 1;
                     let event = SimEvent::FromScheduler(session, Box::new(message));
                     self.queue.after(self.plan.latency.1, event);
                 }
@@ -216,25 +216,25 @@ impl World {
 
     /// The scheduler has ended the session; a host that lives dials again.
     fn closed(&mut self, session: SessionId) {
-        let Some((host, number)) = self.attendance.live.remove(&session) else {
+        let Some((host, number)) = self.control_plane.live.remove(&session) else {
             return;
         };
         let open = &mut self.nodes[host as usize].sessions_with[usize::from(number)];
         if *open == Some(session) && !self.is_gone(host) {
             self.nodes[host as usize].sessions_with[usize::from(number)] = None;
             self.counts.sessions_closed += 1;
-            let down = SessionInput::Down(self.attendance.id(number));
+            let down = SessionInput::Down(self.control_plane.id(number));
             self.todo.push_back(SimPendingWork::Input(host, down));
-            self.queue.after(REDIAL, SimEvent::Attend(host, number));
+            self.queue.after(REDIAL, SimEvent::OpenSession(host, number));
         }
     }
 
     pub(crate) fn node_receives(&mut self, session: SessionId, message: SchedulerMessage) {
-        let Some((host, number)) = self.attendance.live.get(&session).copied() else {
+        let Some((host, number)) = self.control_plane.live.get(&session).copied() else {
             return;
         };
         if !self.is_gone(host) {
-            let received = SessionInput::Received(self.attendance.id(number), message);
+            let received = SessionInput::Received(self.control_plane.id(number), message);
             self.todo.push_back(SimPendingWork::Input(host, received));
         }
     }
@@ -243,8 +243,8 @@ impl World {
     pub(crate) fn do_session(&mut self, host: u32, output: SessionOutput) {
         match output {
             SessionOutput::Send(scheduler, message) => {
-                if let Some(number) = self.attendance.number_of(&scheduler) {
-                    self.say(host, number, message);
+                if let Some(number) = self.control_plane.number_of(&scheduler) {
+                    self.send_to_scheduler(host, number, message);
                 }
             }
             SessionOutput::Notify(task, event) => {
@@ -255,7 +255,7 @@ impl World {
             }
             SessionOutput::Begin(scheduler, lease) => self.take_lease(host, scheduler, lease),
             SessionOutput::Check(scheduler, key) => {
-                let Some(number) = self.attendance.number_of(&scheduler) else {
+                let Some(number) = self.control_plane.number_of(&scheduler) else {
                     return;
                 };
                 let held = self.content_of(&key);
@@ -263,7 +263,7 @@ impl World {
                 let holds = held.is_some_and(|content| stored.contains(&content));
                 let keys = holds.then_some(key).into_iter().collect();
                 let holds = NodeMessage::Inventory { keys, listed: true };
-                self.say(host, number, holds);
+                self.send_to_scheduler(host, number, holds);
             }
             // The model's hosts find each other and the schedulers by themselves.
             SessionOutput::Connect(..)
