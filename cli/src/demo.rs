@@ -24,7 +24,7 @@ mod cluster;
 mod counts;
 mod image;
 mod link;
-mod pace;
+mod rate_limiter;
 mod report;
 mod upstream;
 
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: DemoArgs) -> ExitCode {
         return ExitCode::FAILURE;
     }
     match in_directory(&args).await {
-        Ok(ended) => ended,
+        Ok(outcome) => outcome,
         Err(error) => {
             say(format_args!("error: {error:#}"));
             ExitCode::FAILURE
@@ -90,13 +90,13 @@ pub(crate) async fn run(args: DemoArgs) -> ExitCode {
 async fn in_directory(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     // Catch signals from here on, so that cleanup always runs.
     let mut interrupt =
-        signal(SignalKind::interrupt()).context("signals cannot be listened for")?;
+        signal(SignalKind::interrupt()).context("signal handlers cannot be installed")?;
     let mut terminate =
-        signal(SignalKind::terminate()).context("signals cannot be listened for")?;
+        signal(SignalKind::terminate()).context("signal handlers cannot be installed")?;
     let dir = make_directory()?;
     let mut cluster = DemoCluster::default();
-    let ended = tokio::select! {
-        ended = play(args, dir.path(), &mut cluster) => ended,
+    let outcome = tokio::select! {
+        outcome = run_demo(args, dir.path(), &mut cluster) => outcome,
         _ = interrupt.recv() => Ok(ExitCode::from(INTERRUPTED)),
         _ = terminate.recv() => Ok(ExitCode::from(INTERRUPTED)),
     };
@@ -104,19 +104,19 @@ async fn in_directory(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let path = dir.path().to_owned();
     let removed = dir.close();
     removed.with_context(|| format!("{} could not be removed; remove it", path.display()))?;
-    ended
+    outcome
 }
 
 fn make_directory() -> anyhow::Result<TempDir> {
-    let made = tempfile::Builder::new().prefix("darner-demo-").tempdir();
-    made.with_context(|| {
+    let created = tempfile::Builder::new().prefix("darner-demo-").tempdir();
+    created.with_context(|| {
         let parent = std::env::temp_dir();
         let parent = parent.display();
         format!("no directory can be made in {parent}; set TMPDIR to one that can be written")
     })
 }
 
-async fn play(args: &DemoArgs, dir: &Path, cluster: &mut DemoCluster) -> anyhow::Result<ExitCode> {
+async fn run_demo(args: &DemoArgs, dir: &Path, cluster: &mut DemoCluster) -> anyhow::Result<ExitCode> {
     let start_time = Instant::now();
     let size = args.size;
     let image = tokio::task::spawn_blocking(move || DemoImage::generate(size)).await?;
@@ -137,16 +137,16 @@ async fn play(args: &DemoArgs, dir: &Path, cluster: &mut DemoCluster) -> anyhow:
         report::bytes(image.size()),
         image.layers(),
     ));
-    let stage = DemoContext {
+    let demo = DemoContext {
         dir,
         image: &image,
         cluster,
         upstream: &upstream,
         bars: !args.verbose && io::stderr().is_terminal(),
     };
-    let cold = stage.round("cold").await?;
+    let cold = demo.round("cold").await?;
     show(format_args!("\n{}\n", cold.table()))?;
-    let again = stage.round("again").await?;
+    let again = demo.round("again").await?;
     show(format_args!("{}\n", again.sentence()))?;
     let ratio = cold.ratio() + again.ratio();
     if ratio > MAX_RATIO {

@@ -77,7 +77,7 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
         Ok(settings) => settings,
         Err(status) => return status,
     };
-    let findings = doctor.look(command, &settings).await;
+    let findings = doctor.run_checks(command, &settings).await;
     let text = match doctor.output {
         OutputFormat::Text => findings.iter().map(Finding::to_string).collect(),
         OutputFormat::Json => format!("{}\n", finding::json(&findings)),
@@ -106,48 +106,48 @@ async fn ping(settings: &Settings, mirror: &str) -> Result<(), MirrorProbeError>
 }
 
 /// Whether the image's registry is not configured in the mirror.
-async fn is_unknown(mirror: &str, image: &PullImageName) -> bool {
-    let known = prove::knows(prove::MirrorEndpoint::plain(mirror), &image.source.registry).await;
+async fn is_unconfigured(mirror: &str, image: &PullImageName) -> bool {
+    let known = prove::has_registry(prove::MirrorEndpoint::plain(mirror), &image.source.registry).await;
     matches!(known, Ok(false))
 }
 
 impl Doctor {
-    async fn look(&self, command: ProcessCommand, settings: &Settings) -> Vec<Finding> {
+    async fn run_checks(&self, command: ProcessCommand, settings: &Settings) -> Vec<Finding> {
         let listen = reachable(settings.registry.listen);
         let mirror = format!("http://{listen}");
         let host = HostRoot::new(self.root.clone());
-        let answers = ping(settings, &mirror).await;
-        let is_up = answers.is_ok();
-        let mut findings = vec![match answers {
+        let pinged = ping(settings, &mirror).await;
+        let is_up = pinged.is_ok();
+        let mut findings = vec![match pinged {
             Ok(()) => Finding::ok("mirror", &mirror, "answers"),
             Err(MirrorProbeError::Unreachable { why, .. }) => {
                 Finding::failure("mirror", &mirror, format!("does not answer: {why}"))
                     .fix("start it: `darner up`, or `darner mirror` as a service")
             }
             Err(error) => Finding::failure("mirror", &mirror, error.to_string())
-                .fix("what listens there is no mirror; end it, or set registry.listen"),
+                .fix("another program listens there; stop it, or set registry.listen"),
         }];
         findings.extend(machine::ports(command, settings, is_up));
         findings.extend(machine::advertised(settings));
         findings.push(machine::disk(settings));
-        findings.extend(machine::refusal(listen, is_up));
+        findings.extend(machine::closed_port(listen, is_up));
         if is_up {
-            findings.extend(state::look(settings).await);
+            findings.extend(state::run_checks(settings).await);
         }
         match &settings.runtimes.host_root {
             Some(root) if host.is_running() => {
                 findings.push(runtimes::of_node(root, settings, &mirror).await);
             }
             _ => {
-                findings.extend(runtimes::look(&host, &mirror));
-                findings.extend(tls::look(&host, settings, (&mirror, is_up)).await);
+                findings.extend(runtimes::run_checks(&host, &mirror));
+                findings.extend(tls::run_checks(&host, settings, (&mirror, is_up)).await);
             }
         }
         if self.offline {
             findings.push(Finding::note("upstream", "", "not asked: --offline"));
             return findings;
         }
-        findings.extend(upstreams::look(settings, &self.image).await);
+        findings.extend(upstreams::run_checks(settings, &self.image).await);
         if is_up {
             findings.extend(self.round_trip(&mirror).await);
         }
@@ -162,21 +162,21 @@ impl Doctor {
         }
         let mut findings = Vec::new();
         for image in &images {
-            let asked = prove::ask(
+            let probed = prove::ask(
                 prove::MirrorEndpoint::plain(mirror),
                 image,
                 &RuntimeFamily::ALL,
             )
             .await;
             let subject = image.to_string();
-            findings.push(match asked {
+            findings.push(match probed {
                 Ok(_) => Finding::ok("round-trip", subject, "the mirror has it for every runtime"),
                 Err(MirrorProbeError::Status { status, .. })
-                    if status.as_u16() == 404 && is_unknown(mirror, image).await =>
+                    if status.as_u16() == 404 && is_unconfigured(mirror, image).await =>
                 {
                     let registry = &image.source.registry;
                     let found = format!("the mirror does not know the registry {registry}: it is pulled from directly");
-                    Finding::failure("round-trip", subject, found).fix(upstreams::known(registry))
+                    Finding::failure("round-trip", subject, found).fix(upstreams::add_upstream_fix(registry))
                 }
                 Err(MirrorProbeError::Status { status, .. })
                     if matches!(status.as_u16(), 401 | 403) =>

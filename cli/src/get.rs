@@ -110,7 +110,7 @@ impl FromStr for GetTarget {
             let revision: Result<Revision, _> = text.parse();
             revision.map_err(|invalid| invalid.to_string())?;
         }
-        let example = "a file is called by a URL such as https://files.example.com/model.bin, or by its digest sha256:…";
+        let example = "name a file by a URL such as https://files.example.com/model.bin, or by its digest sha256:…";
         let url: Url = text
             .parse()
             .map_err(|error| format!("{error}; {example}"))?;
@@ -149,12 +149,12 @@ fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
 
 /// A file, and where it goes.
 struct GetRequest<'a> {
-    what: &'a GetTarget,
+    target: &'a GetTarget,
     output: &'a Path,
     /// The digest it must have.
     expected: Option<Digest>,
     /// Whether to set the file's date from the server, and skip the download while the dates match.
-    dated: bool,
+    sync_mtime: bool,
     /// Whether an HTML page is accepted.
     may_be_page: bool,
 }
@@ -166,9 +166,9 @@ pub(crate) async fn run(mut args: GetArgs) -> ExitCode {
         _ => None,
     };
     if let Some(revision) = model {
-        return ended(models::get(&mut args, &revision).await);
+        return exit_code(models::get(&mut args, &revision).await);
     }
-    let got = match (&args.what, args.recursive) {
+    let outcome = match (&args.what, args.recursive) {
         (GetTarget::Url(url) | GetTarget::Object(url), true) => tree::get(&args, url).await,
         (GetTarget::Digest(_), true) => Err(GetError::NoListing),
         (_, false) => get(&args).await.and_then(|digest| {
@@ -176,18 +176,18 @@ pub(crate) async fn run(mut args: GetArgs) -> ExitCode {
                 say(format_args!("{digest}"));
                 return Ok(());
             }
-            let told = show(format_args!("{digest}\n"));
-            told.map_err(GetError::file(Path::new("standard output"), "written to"))
+            let printed = show(format_args!("{digest}\n"));
+            printed.map_err(GetError::file(Path::new("standard output"), "written to"))
         }),
     };
-    ended(got)
+    exit_code(outcome)
 }
 
-fn ended(got: Result<(), GetError>) -> ExitCode {
-    match got {
+fn exit_code(outcome: Result<(), GetError>) -> ExitCode {
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(format_args!("error: {}", error.in_full()));
+            say(format_args!("error: {}", error.full_message()));
             ExitCode::from(error.exit_status())
         }
     }
@@ -202,22 +202,22 @@ async fn get(args: &GetArgs) -> Result<Digest, GetError> {
         (_, given) => given,
     };
     let wanted = GetRequest {
-        what: &args.what,
+        target: &args.what,
         output: &args.output,
         expected,
-        dated: false,
+        sync_mtime: false,
         may_be_page: true,
     };
     let progress = FileProgress::new(io::stderr().is_terminal());
     let client = GetClient::new(args, expected)?;
-    let mut got = file(&client, &wanted, &progress).await;
+    let mut outcome = file(&client, &wanted, &progress).await;
     // The origin has a different file by now, but the cluster may still hold the expected one.
-    if let (Err(GetError::WrongBytes { .. }), Some(digest)) = (&got, expected) {
-        let what = &GetTarget::Digest(digest);
-        let held = file(&client, &GetRequest { what, ..wanted }, &progress).await;
-        got = held.or(got);
+    if let (Err(GetError::DigestMismatch { .. }), Some(digest)) = (&outcome, expected) {
+        let target = &GetTarget::Digest(digest);
+        let held = file(&client, &GetRequest { target, ..wanted }, &progress).await;
+        outcome = held.or(outcome);
     }
-    got.inspect(|_| progress.done())
+    outcome.inspect(|_| progress.done())
 }
 
 /// Downloads one file to its output.
@@ -229,13 +229,13 @@ async fn file(
     let (output, expected) = (wanted.output, wanted.expected);
     let mut may_try_again = true;
     loop {
-        let mut partial = PartialGetFile::open(output, wanted.what, expected).await?;
-        let dated = wanted.dated && partial.len() == 0;
-        let since = dated.then(|| date_of(output)).flatten();
+        let mut partial = PartialGetFile::open(output, wanted.target, expected).await?;
+        let sync_mtime = wanted.sync_mtime && partial.len() == 0;
+        let since = sync_mtime.then(|| date_of(output)).flatten();
         let transfer = GetTransfer::new(client, wanted, since, &mut partial, progress);
         let modified = match transfer.complete().await {
             Ok(GetOutcome::Unchanged) => return partial.leave().await,
-            Ok(GetOutcome::Whole { modified }) => modified.filter(|_| wanted.dated),
+            Ok(GetOutcome::Complete { modified }) => modified.filter(|_| wanted.sync_mtime),
             Err(error) => {
                 if error.is_request_error() && !error.is_transient() {
                     partial.forget();
@@ -249,7 +249,7 @@ async fn file(
         may_try_again &= partial.is_joined();
         match partial.finish(expected, modified).await {
             // The resumed bytes may be the corrupt ones: retry once from the start.
-            Err(GetError::WrongBytes { .. }) if may_try_again => may_try_again = false,
+            Err(GetError::DigestMismatch { .. }) if may_try_again => may_try_again = false,
             finished => return finished,
         }
     }

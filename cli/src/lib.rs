@@ -15,7 +15,7 @@ mod config;
 mod demo;
 mod doctor;
 mod get;
-mod made;
+mod created;
 mod manager;
 mod manual;
 mod mirror;
@@ -128,7 +128,7 @@ pub fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            run::say(format_args!("error: no threads to run on: {error}"));
+            run::say(format_args!("error: the async runtime cannot start: {error}"));
             return ExitCode::FAILURE;
         }
     };

@@ -93,7 +93,7 @@ pub(crate) fn print_setup_link(manager: &ManagerInstance) {
 async fn copy(args: RoleArgs, to: PathBuf, output: OutputFormat) -> ExitCode {
     let settings = match run::settings(ProcessCommand::Manager, args) {
         Ok(settings) => settings,
-        Err(ended) => return ended,
+        Err(exit_code) => return exit_code,
     };
     match backup(&DatabaseLocation::of(&settings), &to).await {
         Ok(bytes) => match output {

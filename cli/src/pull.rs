@@ -44,7 +44,7 @@ use manifests::PullImageContent;
 use progress::{Lines, PullBars, PullEvent, PullObserver};
 
 /// Blobs fetched at once, as containerd does; the mirror fetches each from many sides at once.
-const BLOBS_AT_ONCE: usize = 3;
+const MAX_CONCURRENT_BLOBS: usize = 3;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -113,9 +113,9 @@ enum PullBlobMode {
 /// manifests, in its output directory.
 pub(crate) async fn check(
     request: &ImagePullRequest<'_>,
-    watch: &impl PullObserver,
+    observer: &impl PullObserver,
 ) -> Result<Pulled, PullError> {
-    let (_, _, pulled) = bring(request, PullBlobMode::Checked, watch).await?;
+    let (_, _, pulled) = fetch_image(request, PullBlobMode::Checked, observer).await?;
     Ok(pulled)
 }
 
@@ -141,7 +141,7 @@ pub(crate) async fn run(args: PullArgs) -> ExitCode {
     match pulled {
         Ok(pulled) => result(format_args!("{}\n", pulled.digest)),
         Err(error) => {
-            say(format_args!("error: {}", error.in_full()));
+            say(format_args!("error: {}", error.full_message()));
             if layout::has_partials(&args.output) {
                 say(format_args!(
                     "What has come so far is in {}: the same command goes on from there.",
@@ -156,32 +156,32 @@ pub(crate) async fn run(args: PullArgs) -> ExitCode {
 /// Pulls the image and reports progress to `watch`. The layout names the image only once it is complete.
 pub(crate) async fn pull(
     request: &ImagePullRequest<'_>,
-    watch: &impl PullObserver,
+    observer: &impl PullObserver,
 ) -> Result<Pulled, PullError> {
-    let (layout, content, pulled) = bring(request, PullBlobMode::Kept, watch).await?;
+    let (layout, content, pulled) = fetch_image(request, PullBlobMode::Kept, observer).await?;
     layout.name(&content.top, request.image).await?;
-    watch.see(PullEvent::Done { pulled: &pulled });
+    observer.on_event(PullEvent::Done { pulled: &pulled });
     Ok(pulled)
 }
 
-async fn bring(
+async fn fetch_image(
     request: &ImagePullRequest<'_>,
-    blobs_are: PullBlobMode,
-    watch: &impl PullObserver,
+    mode: PullBlobMode,
+    observer: &impl PullObserver,
 ) -> Result<(Layout, PullImageContent, Pulled), PullError> {
     let client = PullClient::new(request.via, request.ca, &request.image.source)?;
     let layout = Layout::open(request.output).await?;
-    let content = manifests::fetch(&client, &layout, request, watch).await?;
+    let content = manifests::fetch(&client, &layout, request, observer).await?;
     layout.keep();
     let PullImageContent { top, blobs } = &content;
-    watch.see(PullEvent::Planned { blobs });
-    let one = async |blob| match blobs_are {
-        PullBlobMode::Kept => blob::fetch(&client, &layout, blob, watch).await,
-        PullBlobMode::Checked => blob::check(&client, blob, watch).await,
+    observer.on_event(PullEvent::Planned { blobs });
+    let one = async |blob| match mode {
+        PullBlobMode::Kept => blob::fetch(&client, &layout, blob, observer).await,
+        PullBlobMode::Checked => blob::check(&client, blob, observer).await,
     };
     let fetched = stream::iter(blobs)
         .map(one)
-        .buffer_unordered(BLOBS_AT_ONCE)
+        .buffer_unordered(MAX_CONCURRENT_BLOBS)
         .try_fold(0, async |sum, bytes| Ok(sum + bytes))
         .await?;
     let pulled = Pulled {

@@ -66,7 +66,7 @@ pub(crate) async fn run(args: PutArgs) -> ExitCode {
             )),
         },
         Err(error) => {
-            say(format_args!("error: {}", error.in_full()));
+            say(format_args!("error: {}", error.full_message()));
             ExitCode::from(error.exit_status())
         }
     }
@@ -95,21 +95,21 @@ async fn put(args: &PutArgs) -> Result<Digest, GetError> {
     if let Some(replicas) = args.replicas {
         request = request.header(local::REPLICAS, u16::from(replicas));
     }
-    let whom = format!("the mirror at {}", shown(&args.via));
-    let answer = request.send().await.map_err(|source| {
-        let whom = whom.clone();
-        GetError::Unreachable { whom, source }
+    let server_name = format!("the mirror at {}", shown(&args.via));
+    let response = request.send().await.map_err(|source| {
+        let server_name = server_name.clone();
+        GetError::Unreachable { server_name, source }
     })?;
-    let status = answer.status();
+    let status = response.status();
     if status != StatusCode::CREATED {
-        let words = answer.text().await.unwrap_or_default();
-        let words = words.trim().trim_start_matches("darner: ");
-        let detail = match words {
+        let message = response.text().await.unwrap_or_default();
+        let message = message.trim().trim_start_matches("darner: ");
+        let detail = match message {
             "" => String::new(),
-            words => format!(": {words}"),
+            message => format!(": {message}"),
         };
         return Err(GetError::Status {
-            whom,
+            server_name,
             status,
             detail,
         });

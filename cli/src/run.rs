@@ -141,7 +141,7 @@ impl RoleProcess {
     pub(crate) async fn run(
         mut self,
         start: impl AsyncFnOnce(&mut Self) -> anyhow::Result<Vec<NamedListenAddress>>,
-        meanwhile: impl AsyncFnOnce(&Self, &[NamedListenAddress]),
+        when_ready: impl AsyncFnOnce(&Self, &[NamedListenAddress]),
     ) -> ExitCode {
         let mut signals = match ShutdownSignals::new() {
             Ok(signals) => signals,
@@ -185,21 +185,21 @@ impl RoleProcess {
                 never = self.health.report(&self.metrics, self.events()) => match never {},
                 () = async {
                     self.health.ready().await;
-                    meanwhile(&self, &bound).await;
+                    when_ready(&self, &bound).await;
                     std::future::pending().await
                 } => {}
             }
-            let ended = self.end(&mut signals).await;
+            let exit_code = self.end(&mut signals).await;
             if let Some(daemon_set) = daemon_set
                 && daemon_set.is_deleted().await
             {
                 self.remove_data();
             }
-            ended
+            exit_code
         };
         tokio::select! {
             never = admin => match never {},
-            ended = until_signal => ended,
+            exit_code = until_signal => exit_code,
         }
     }
 
@@ -313,12 +313,12 @@ impl RoleProcess {
         tracing::error!(error = format!("{error:#}"), "the process cannot start");
         self.shutdown.finish(FAILED_GRACE).await;
         // Status 2 tells the service manager that a restart would not help.
-        let lasting = |settings: &_| {
+        let permanent_faults = |settings: &_| {
             let mut faults = start_faults(self.command, settings);
             faults.retain(|fault| !fault.is_temporary);
             faults
         };
-        match load(self.command, &self.sources, lasting) {
+        match load(self.command, &self.sources, permanent_faults) {
             Ok(_) => ExitCode::FAILURE,
             Err(status) => status,
         }
@@ -333,7 +333,7 @@ pub(crate) async fn role(
 ) -> ExitCode {
     match RoleProcess::new(command, args, plain_log) {
         Ok(process) => process.run(start, async |_, _| {}).await,
-        Err(ended) => ended,
+        Err(exit_code) => exit_code,
     }
 }
 
@@ -341,7 +341,7 @@ pub(crate) async fn role(
 /// files, as it does after an error.
 pub(crate) async fn interruptible(work: impl Future<Output = ExitCode>) -> ExitCode {
     tokio::select! {
-        ended = work => ended,
+        exit_code = work => exit_code,
         Ok(()) = tokio::signal::ctrl_c() => ExitCode::from(INTERRUPTED),
     }
 }
@@ -383,7 +383,7 @@ struct ShutdownSignals {
 
 impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("signals cannot be listened for");
+        let listen = |kind| signal(kind).context("signal handlers cannot be installed");
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
@@ -523,15 +523,15 @@ mod tests {
         let mut process = process(directory.path(), "1s");
         process.settings.admin.listen = admin;
         let start = async |_: &mut RoleProcess| pending().await;
-        let asked = async {
+        let probes = async {
             (
                 answer(admin, "/healthz").await,
                 answer(admin, "/readyz").await,
             )
         };
         tokio::select! {
-            ended = process.run(start, async |_, _| {}) => panic!("{ended:?}"),
-            (alive, ready) = asked => {
+            exit_code = process.run(start, async |_, _| {}) => panic!("{exit_code:?}"),
+            (alive, ready) = probes => {
                 assert_eq!(alive, "HTTP/1.1 200 OK");
                 assert_eq!(ready, "HTTP/1.1 503 Service Unavailable");
             }
@@ -558,7 +558,7 @@ mod tests {
 
     /// In one test, since a signal goes to all of them.
     #[tokio::test]
-    async fn work_that_does_not_end_is_ended() {
+    async fn endless_work_ends_after_the_grace_period_or_a_second_signal() {
         assert_eq!(interrupted("10ms", 1).await, ExitCode::SUCCESS);
         assert_eq!(interrupted("1h", 2).await, INTERRUPTED.into());
     }

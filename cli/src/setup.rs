@@ -166,7 +166,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
     let ca = args.tls.then(|| session.authority(args.ca.as_deref()));
     let ca = match ca.transpose() {
         Ok(ca) => ca,
-        Err(error) => return tell(output, Err(error)),
+        Err(error) => return print_report(output, Err(error)),
     };
     let options = SetupOptions {
         mirror: match ca {
@@ -184,9 +184,9 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         (_, true) => None,
         (Some(image), false) => Some(prove::Probe::Image(Box::new(image))),
         (None, false) if !session.is_of_running_host() => None,
-        (None, false) => Some(prove::Probe::fitting(&options)),
+        (None, false) => Some(prove::Probe::default_for(&options)),
     };
-    tell(
+    print_report(
         output,
         session.set_up(&runtimes, &options, probe.as_ref()).await,
     )
@@ -194,7 +194,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
 
 pub(crate) fn teardown(args: &TeardownArgs) -> ExitCode {
     let runtimes = RuntimeChoice::runtimes(&args.run.runtime);
-    tell(args.run.output, args.run.session().tear_down(&runtimes))
+    print_report(args.run.output, args.run.session().tear_down(&runtimes))
 }
 
 /// Refuses patterns: some runtimes support none, and the mirror could not tell which registry a
@@ -222,7 +222,7 @@ impl SetupRunArgs {
     }
 }
 
-fn tell(output: OutputFormat, done: Result<SetupReport, SetupError>) -> ExitCode {
+fn print_report(output: OutputFormat, done: Result<SetupReport, SetupError>) -> ExitCode {
     match done {
         Ok(report) => {
             let shown = match output {

@@ -32,9 +32,9 @@ pub(crate) async fn run(args: RoleArgs) -> ExitCode {
     };
     let process = match RoleProcess::new(ProcessCommand::Up, args, start_log) {
         Ok(process) => process,
-        Err(ended) => return ended,
+        Err(exit_code) => return exit_code,
     };
-    let meanwhile = async |process: &RoleProcess, bound: &[NamedListenAddress]| {
+    let when_ready = async |process: &RoleProcess, bound: &[NamedListenAddress]| {
         let text = welcome::text(&process.settings, bound);
         // Standard output may be closed.
         let _ = run::show(format_args!("{text}"));
@@ -42,11 +42,11 @@ pub(crate) async fn run(args: RoleArgs) -> ExitCode {
             match live.follow(&process.metrics).await {}
         }
     };
-    let ended = process.run(start, meanwhile).await;
+    let exit_code = process.run(start, when_ready).await;
     if let Some(live) = &live {
         live.clear();
     }
-    ended
+    exit_code
 }
 
 async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddress>> {
@@ -78,11 +78,11 @@ async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddre
         }
         None => Ok(ProcessIdentity::insecure(identity)),
     };
-    let (schedules, mirrors) = (of(Role::Scheduler).await?, of(settings.mirror.role).await?);
-    let scheduler = BoundScheduler::bind(settings, metrics, health, schedules, shutdown).await?;
+    let (scheduler_identity, mirror_identity) = (of(Role::Scheduler).await?, of(settings.mirror.role).await?);
+    let scheduler = BoundScheduler::bind(settings, metrics, health, scheduler_identity, shutdown).await?;
     bound.extend(scheduler.addresses());
     scheduler.serve();
-    let mirror = MirrorServer::bind(settings, metrics, health, mirrors, shutdown).await?;
+    let mirror = MirrorServer::bind(settings, metrics, health, mirror_identity, shutdown).await?;
     bound.extend(mirror.addresses());
     if let Some(registry) = address_of("registry", &bound) {
         watch::start(settings, registry, health, shutdown);
@@ -92,8 +92,8 @@ async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddre
 }
 
 /// Where `what` listens.
-pub(crate) fn address_of(what: &str, bound: &[NamedListenAddress]) -> Option<SocketAddr> {
-    let found = bound.iter().find(|(name, _)| *name == what);
+pub(crate) fn address_of(listener: &str, bound: &[NamedListenAddress]) -> Option<SocketAddr> {
+    let found = bound.iter().find(|(name, _)| *name == listener);
     found.map(|(_, address)| *address)
 }
 

@@ -19,7 +19,7 @@ use crate::run::{OutputFormat, result, say, temporary_directory};
 
 /// A scheduler answers within a second, but gets several requests at once.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const BLOBS_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_BLOBS: usize = 8;
 /// The source of a blob whose response does not name one. It is a value of `-o json`.
 const NO_SOURCE: &str = "not told";
 
@@ -72,14 +72,14 @@ pub(crate) async fn run(args: VerifyArgs) -> ExitCode {
     match pull::check(&request, &observer).await {
         Ok(pulled) => {
             let mut report = observer.into_report(&args.image, &pulled, started.elapsed());
-            report.ask_for_holders(&args.via).await;
+            report.fetch_holders(&args.via).await;
             match args.output {
                 OutputFormat::Text => result(format_args!("{report}")),
                 OutputFormat::Json => result(format_args!("{}\n", report.json())),
             }
         }
         Err(error) => {
-            say(format_args!("error: {}", error.in_full()));
+            say(format_args!("error: {}", error.full_message()));
             ExitCode::from(error.exit_status())
         }
     }
@@ -104,7 +104,7 @@ struct VerifyTransfer {
 }
 
 impl PullObserver for VerifyObserver {
-    fn see(&self, event: PullEvent<'_>) {
+    fn on_event(&self, event: PullEvent<'_>) {
         let mut blobs = self.blobs.lock();
         let mut with = |digest: &Digest, change: &dyn Fn(&mut VerifyTransfer)| {
             let known = blobs.iter_mut().find(|known| known.digest == *digest);
@@ -205,20 +205,20 @@ impl VerifyObserver {
 
 impl VerifyReport {
     /// Only a mirror on this machine reports holders.
-    async fn ask_for_holders(&mut self, via: &Url) {
+    async fn fetch_holders(&mut self, via: &Url) {
         let http = reqwest::Client::builder()
             .no_proxy()
             .timeout(REQUEST_TIMEOUT);
         let Ok(http) = http.build() else { return };
-        let asked = self.blobs.iter().map(async |blob| {
+        let requests = self.blobs.iter().map(async |blob| {
             let mut url = via.clone();
             url.set_path(&format!("/holders/{}", blob.digest));
-            let answer = http.get(url).send().await.ok()?;
-            let answer = answer.error_for_status().ok()?;
-            serde_json::from_slice(&answer.bytes().await.ok()?).ok()
+            let response = http.get(url).send().await.ok()?;
+            let response = response.error_for_status().ok()?;
+            serde_json::from_slice(&response.bytes().await.ok()?).ok()
         });
         let held: Vec<Option<VerifiedBlobHolders>> =
-            stream::iter(asked).buffered(BLOBS_AT_ONCE).collect().await;
+            stream::iter(requests).buffered(MAX_CONCURRENT_BLOBS).collect().await;
         for (blob, held) in self.blobs.iter_mut().zip(held) {
             blob.held = held;
         }
@@ -370,8 +370,8 @@ mod tests {
             digest: Digest::sha256(b"a layer of Windows"),
             size: 7,
         };
-        observer.see(PullEvent::Foreign { blob: &blob });
-        observer.see(PullEvent::Planned { blobs: &[] });
+        observer.on_event(PullEvent::Foreign { blob: &blob });
+        observer.on_event(PullEvent::Planned { blobs: &[] });
         let pulled = Pulled {
             digest: blob.digest,
             bytes: 0,

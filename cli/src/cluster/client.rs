@@ -269,7 +269,7 @@ impl LoginFile {
 }
 
 /// The directory in an environment variable. Relative paths are ignored, as the XDG specification demands.
-pub(super) fn variable(name: &str) -> Option<PathBuf> {
+pub(super) fn env_directory(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os(name).map(PathBuf::from);
     path.filter(|path| path.is_absolute())
 }
@@ -279,8 +279,8 @@ pub(super) fn login_file(given: Option<&Path>) -> Result<PathBuf, ClientError> {
     if let Some(path) = given {
         return Ok(path.to_owned());
     }
-    let home = || Some(variable("HOME")?.join(".config"));
-    let directory = variable("XDG_CONFIG_HOME").or_else(home);
+    let home = || Some(env_directory("HOME")?.join(".config"));
+    let directory = env_directory("XDG_CONFIG_HOME").or_else(home);
     let directory = directory.ok_or_else(|| {
         ClientError::Usage("neither XDG_CONFIG_HOME nor HOME is set: give --login-file".to_owned())
     })?;

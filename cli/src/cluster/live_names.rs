@@ -12,7 +12,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::cells::{elements, label_pairs, printable, short_digest, text};
-use super::client::{ManagerApiClient, variable};
+use super::client::{ManagerApiClient, env_directory};
 use super::collection::ApiCollection;
 use super::images::{IMAGES, tagged_names};
 use super::jobs::{JOBS, content_names};
@@ -123,7 +123,7 @@ fn login_file_in(words: impl Iterator<Item = OsString>) -> Option<PathBuf> {
         None => words.next()?,
     };
     match path.strip_prefix("~/") {
-        Some(path) => Some(variable("HOME")?.join(path)),
+        Some(path) => Some(env_directory("HOME")?.join(path)),
         None => Some(path.into()),
     }
 }

@@ -16,9 +16,9 @@ use super::client::{ClientError, LoginFile, ManagerApiClient, login_file};
 use super::terminal::TerminalMode;
 
 /// The API of a manager on this machine.
-const MANAGER: &str = "http://127.0.0.1:7424";
+const DEFAULT_MANAGER: &str = "http://127.0.0.1:7424";
 /// Thirty days; then users log in again.
-const LIFE_SECONDS: u64 = 30 * 24 * 3600;
+const TOKEN_LIFETIME_SECONDS: u64 = 30 * 24 * 3600;
 
 /// Log in to the manager; the password is read from standard input
 #[derive(Debug, Args)]
@@ -44,8 +44,8 @@ impl LoginArgs {
 
     async fn log_in(self) -> Result<ExitCode, ClientError> {
         let link = self.setup.as_deref().map(parse_link).transpose()?;
-        let of_link = link.map(|(manager, _)| manager);
-        let manager = self.manager.as_deref().or(of_link).unwrap_or(MANAGER);
+        let link_manager = link.map(|(manager, _)| manager);
+        let manager = self.manager.as_deref().or(link_manager).unwrap_or(DEFAULT_MANAGER);
         let manager = &with_scheme(manager);
         let path = login_file(self.login_file.as_deref())?;
         let client = ManagerApiClient::anonymous(manager)?;
@@ -106,7 +106,7 @@ impl CliLoginSession {
         let body = json!({
             "label": format!("darner login on {host}"),
             "role": self.role,
-            "expires_in_seconds": LIFE_SECONDS,
+            "expires_in_seconds": TOKEN_LIFETIME_SECONDS,
         });
         let with = |method: Method, path: &str| {
             let request = client.request(method, path);
@@ -137,8 +137,8 @@ fn with_scheme(manager: &str) -> String {
     let url = Url::parse(&plain).ok();
     let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
     let address: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
-    let is_here = host == "localhost" || address.is_some_and(|address| address.is_loopback());
-    match is_here {
+    let is_loopback = host == "localhost" || address.is_some_and(|address| address.is_loopback());
+    match is_loopback {
         true => plain,
         false => format!("https://{manager}"),
     }
@@ -154,8 +154,8 @@ fn parse_link(link: &str) -> Result<(&str, &str), ClientError> {
 /// One line of standard input; a terminal shows `prompt`, and not what is typed.
 pub(super) fn read_password(prompt: &str) -> Result<Secret, ClientError> {
     let unreadable = |error| ClientError::Usage(format!("no password can be read: {error}"));
-    let quiet = io::stdin().is_terminal().then(TerminalMode::quiet);
-    let _quiet = quiet.transpose().map_err(unreadable)?.inspect(|_| {
+    let no_echo = io::stdin().is_terminal().then(TerminalMode::no_echo);
+    let _no_echo = no_echo.transpose().map_err(unreadable)?.inspect(|_| {
         crate::run::say(format_args!("{prompt} (it does not show as you type):"));
     });
     let mut line = String::new();

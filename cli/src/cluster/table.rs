@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_gives_way_step_by_step() {
+    fn a_table_narrows_step_by_step() {
         let at = |width| TABLE.render(&items(), Some(width));
         let expected = "\
 IMAGE                                            NODES  DIGEST        WHY

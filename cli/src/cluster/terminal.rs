@@ -31,7 +31,7 @@ pub(super) struct TerminalMode(Termios);
 
 impl TerminalMode {
     /// Turns echo off.
-    pub(super) fn quiet() -> io::Result<Self> {
+    pub(super) fn no_echo() -> io::Result<Self> {
         Self::without(LocalModes::ECHO)
     }
 

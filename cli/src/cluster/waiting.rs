@@ -18,9 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive failed polls that are tolerated: the manager may be restarting.
 const MAX_FAILED_POLLS: u32 = 120;
 /// Without a terminal there is a line this often.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// Progress is counted in thousandths.
-const WHOLE: u64 = 1000;
+const FULL_PROGRESS: u64 = 1000;
 
 /// Waits until a job has ended, and shows it. An interrupt ends the waiting, not the job.
 pub(super) async fn wait(api: &ApiSession, id: &str) -> Result<ExitCode, ClientError> {
@@ -29,7 +29,7 @@ pub(super) async fn wait(api: &ApiSession, id: &str) -> Result<ExitCode, ClientE
     ));
     let mut progress = JobProgress::new(io::stderr().is_terminal());
     let job = tokio::select! {
-        job = ended(api, id, &mut progress) => job?,
+        job = poll_until_ended(api, id, &mut progress) => job?,
         Ok(()) = tokio::signal::ctrl_c() => {
             drop(progress);
             say(format_args!(
@@ -47,7 +47,7 @@ pub(super) async fn wait(api: &ApiSession, id: &str) -> Result<ExitCode, ClientE
 }
 
 /// Polls the job until it has ended, also while the manager restarts.
-async fn ended(
+async fn poll_until_ended(
     api: &ApiSession,
     id: &str,
     progress: &mut JobProgress,
@@ -74,7 +74,7 @@ async fn ended(
 /// A job's progress. It shows no speed, because `--rate` limits each node and not their sum.
 struct JobProgress {
     bar: Option<ProgressBar>,
-    /// Out of [`WHOLE`]. Never decreases, even when an item restarts.
+    /// Out of [`FULL_PROGRESS`]. Never decreases, even when an item restarts.
     position: u64,
     last_line: Option<Instant>,
 }
@@ -84,7 +84,7 @@ impl JobProgress {
         let style = ProgressStyle::with_template("[{bar:30}] {msg}, {elapsed}");
         let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
         let bar = || {
-            let bar = ProgressBar::new(WHOLE).with_style(style.progress_chars("=> "));
+            let bar = ProgressBar::new(FULL_PROGRESS).with_style(style.progress_chars("=> "));
             bar.with_message("waiting")
         };
         Self {
@@ -102,7 +102,7 @@ impl JobProgress {
         self.position = self.position.max(parts.checked_div(count).unwrap_or(0));
         let done = items.iter().filter(|item| item["state"] == "done").count();
         let bytes = items.iter().filter_map(|item| item["bytes"].as_u64()).sum();
-        let percent = self.position * 100 / WHOLE;
+        let percent = self.position * 100 / FULL_PROGRESS;
         let bytes = ByteSize::b(bytes);
         let line = format!("{percent} %, {done} of {count} done, {bytes} on nodes");
         if let Some(bar) = &self.bar {
@@ -112,7 +112,7 @@ impl JobProgress {
         }
         let is_due = self
             .last_line
-            .is_none_or(|last_line| last_line.elapsed() >= LINE_EVERY);
+            .is_none_or(|last_line| last_line.elapsed() >= LINE_INTERVAL);
         is_due.then(|| {
             self.last_line = Some(Instant::now());
             line
@@ -128,16 +128,16 @@ impl Drop for JobProgress {
     }
 }
 
-/// How much of one image is on one node, of [`WHOLE`].
+/// How much of one image is on one node, of [`FULL_PROGRESS`].
 fn part(item: &Value) -> u64 {
     if item["state"] == "done" {
-        return WHOLE;
+        return FULL_PROGRESS;
     }
     let number = |key: &str| item[key].as_u64().unwrap_or(0);
-    let part = number("bytes").saturating_mul(WHOLE);
+    let part = number("bytes").saturating_mul(FULL_PROGRESS);
     part.checked_div(number("total_bytes"))
         .unwrap_or(0)
-        .min(WHOLE)
+        .min(FULL_PROGRESS)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::counts::Fetched;
 use crate::pull::progress::{PullEvent, PullObserver};
 
 /// How often the bars update a node's bytes by source.
-const EVERY: Duration = Duration::from_millis(100);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The bars of all nodes.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl DemoBars {
 
     /// Keeps updating each node's bytes by source.
     pub(super) async fn follow(&self, nodes: &[DemoNode]) -> anyhow::Result<Infallible> {
-        let mut ticks = tokio::time::interval(EVERY);
+        let mut ticks = tokio::time::interval(REFRESH_INTERVAL);
         loop {
             ticks.tick().await;
             for ((bar, node), before) in self.nodes.iter().zip(nodes).zip(&self.before) {
@@ -71,7 +71,7 @@ impl DemoBars {
 }
 
 impl PullObserver for NodeBar {
-    fn see(&self, event: PullEvent<'_>) {
+    fn on_event(&self, event: PullEvent<'_>) {
         match event {
             PullEvent::Received { bytes, .. } => self.0.inc(bytes),
             PullEvent::Cut { blob, at, error } => {

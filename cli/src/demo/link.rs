@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 
-use super::pace::DemoRateLimiter;
+use super::rate_limiter::DemoRateLimiter;
 
 /// Bytes passed on at a time.
 const CHUNK: usize = 64 << 10;
@@ -24,7 +24,7 @@ const MAX_CONNECTIONS: usize = 256;
 pub(super) struct DemoThrottledLink {
     listener: TcpListener,
     address: SocketAddr,
-    pace: Arc<DemoRateLimiter>,
+    limiter: Arc<DemoRateLimiter>,
 }
 
 impl DemoThrottledLink {
@@ -34,7 +34,7 @@ impl DemoThrottledLink {
         Ok(Self {
             address: listener.local_addr()?,
             listener,
-            pace: Arc::new(DemoRateLimiter::new(rate)),
+            limiter: Arc::new(DemoRateLimiter::new(rate)),
         })
     }
 
@@ -45,39 +45,39 @@ impl DemoThrottledLink {
 
     /// Passes connections on to the node's own listener until `shutdown` drains.
     pub(super) fn serve(self, node: SocketAddr, shutdown: &ProcessShutdown) {
-        let ending = shutdown.clone();
+        let stopping = shutdown.clone();
         shutdown.spawn(async move {
             tokio::select! {
-                ended = self.accept(node, &ending) => if let Err(error) = ended {
+                ended = self.accept(node, &stopping) => if let Err(error) = ended {
                     tracing::error!(%node, %error, "a node's link has ended");
                 },
-                () = ending.draining() => {}
+                () = stopping.draining() => {}
             }
         });
     }
 
     async fn accept(&self, node: SocketAddr, shutdown: &ProcessShutdown) -> io::Result<()> {
-        let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
-            let place = places.clone().acquire_owned().await;
-            let place = place.map_err(io::Error::other)?;
+            let permit = slots.clone().acquire_owned().await;
+            let permit = permit.map_err(io::Error::other)?;
             let (peer, _) = self.listener.accept().await?;
-            let (pace, ending) = (self.pace.clone(), shutdown.clone());
+            let (limiter, stopping) = (self.limiter.clone(), shutdown.clone());
             shutdown.spawn(async move {
                 tokio::select! {
                     // Either side may hang up at any time.
-                    ended = pass(peer, node, &pace) => if let Err(error) = ended {
+                    ended = pass(peer, node, &limiter) => if let Err(error) = ended {
                         tracing::debug!(%node, %error, "a connection over a node's link broke");
                     },
-                    () = ending.draining() => {}
+                    () = stopping.draining() => {}
                 }
-                drop(place);
+                drop(permit);
             });
         }
     }
 }
 
-async fn pass(mut peer: TcpStream, node: SocketAddr, pace: &DemoRateLimiter) -> io::Result<()> {
+async fn pass(mut peer: TcpStream, node: SocketAddr, limiter: &DemoRateLimiter) -> io::Result<()> {
     let socket = TcpSocket::new_v4()?;
     socket.set_recv_buffer_size(BUFFER)?;
     let mut node = socket.connect(node).await?;
@@ -85,7 +85,7 @@ async fn pass(mut peer: TcpStream, node: SocketAddr, pace: &DemoRateLimiter) -> 
     peer.set_nodelay(true)?;
     let (mut from_node, mut to_node) = node.split();
     let (mut from_peer, mut to_peer) = peer.split();
-    let asking = async {
+    let requesting = async {
         tokio::io::copy(&mut from_peer, &mut to_node).await?;
         to_node.shutdown().await
     };
@@ -96,11 +96,11 @@ async fn pass(mut peer: TcpStream, node: SocketAddr, pace: &DemoRateLimiter) -> 
             if length == 0 {
                 return to_peer.shutdown().await;
             }
-            pace.wait(length).await;
+            limiter.wait(length).await;
             to_peer.write_all(&chunk[..length]).await?;
         }
     };
-    tokio::try_join!(asking, sending).map(|_| ())
+    tokio::try_join!(requesting, sending).map(|_| ())
 }
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_node_sends_comes_whole_and_no_faster_than_its_link() {
+    async fn the_link_forwards_all_bytes_at_its_rate_limit() {
         let node = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let shutdown = ProcessShutdown::default();
         let link = DemoThrottledLink::bind(1_000_000).await.unwrap();
@@ -119,22 +119,22 @@ mod tests {
         let sent: Vec<_> = (0..300_000_u32).map(|at| (at % 251) as u8).collect();
         let sending = async {
             let (mut peer, _) = node.accept().await.unwrap();
-            let mut question = Vec::new();
-            peer.read_to_end(&mut question).await.unwrap();
-            assert_eq!(question, b"all of it");
+            let mut request = Vec::new();
+            peer.read_to_end(&mut request).await.unwrap();
+            assert_eq!(request, b"all of it");
             peer.write_all(&sent).await.unwrap();
         };
-        let asking = async {
+        let requesting = async {
             let mut node = TcpStream::connect(address).await.unwrap();
             node.write_all(b"all of it").await.unwrap();
             node.shutdown().await.unwrap();
-            let mut came = Vec::new();
-            node.read_to_end(&mut came).await.unwrap();
-            came
+            let mut received = Vec::new();
+            node.read_to_end(&mut received).await.unwrap();
+            received
         };
         let started = Instant::now();
-        let ((), came) = tokio::join!(sending, asking);
-        assert_eq!(came, sent);
+        let ((), received) = tokio::join!(sending, requesting);
+        assert_eq!(received, sent);
         assert!(started.elapsed() > Duration::from_millis(250));
         assert!(shutdown.finish(Duration::from_secs(5)).await);
     }

@@ -20,7 +20,7 @@ use oci_distribution::manifest::OCI_IMAGE_MEDIA_TYPE;
 use tokio::net::TcpListener;
 
 use super::image::{DemoImage, REPOSITORY, TAG};
-use super::pace::DemoRateLimiter;
+use super::rate_limiter::DemoRateLimiter;
 
 /// Bytes sent at a time; small enough for the rate to be even.
 const CHUNK: usize = 64 << 10;
@@ -45,7 +45,7 @@ pub(super) struct DemoUpstreamCounts {
 #[derive(Debug)]
 struct DemoRegistryState {
     image: DemoImage,
-    pace: DemoRateLimiter,
+    limiter: DemoRateLimiter,
     blob_bytes: AtomicU64,
     blob_requests: AtomicU64,
     manifest_requests: AtomicU64,
@@ -62,7 +62,7 @@ impl DemoUpstream {
         let address = listener.local_addr()?;
         let registry = Arc::new(DemoRegistryState {
             image,
-            pace: DemoRateLimiter::new(rate),
+            limiter: DemoRateLimiter::new(rate),
             blob_bytes: AtomicU64::new(0),
             blob_requests: AtomicU64::new(0),
             manifest_requests: AtomicU64::new(0),
@@ -122,7 +122,7 @@ async fn manifest(
     registry.manifest_requests.fetch_add(1, Ordering::Relaxed);
     let digest = registry.image.digest().to_string();
     if reference != TAG && reference != digest {
-        return refusal("MANIFEST_UNKNOWN");
+        return not_found("MANIFEST_UNKNOWN");
     }
     let headers = [
         (header::CONTENT_TYPE.as_str(), OCI_IMAGE_MEDIA_TYPE),
@@ -138,7 +138,7 @@ async fn blob(
     headers: HeaderMap,
 ) -> Response {
     let Some(bytes) = registry.image.blob(&digest).cloned() else {
-        return refusal("BLOB_UNKNOWN");
+        return not_found("BLOB_UNKNOWN");
     };
     let size = bytes.len();
     let part = headers
@@ -169,7 +169,7 @@ async fn blob(
         Body::empty()
     } else {
         registry.blob_requests.fetch_add(1, Ordering::Relaxed);
-        Body::from_stream(paced(registry, bytes.slice(range)))
+        Body::from_stream(throttled(registry, bytes.slice(range)))
     };
     // Cannot fail: all headers are valid.
     let answer = answer.body(body);
@@ -177,7 +177,7 @@ async fn blob(
 }
 
 /// The bytes, no faster than the registry's pace, counted as they go.
-fn paced(
+fn throttled(
     registry: Arc<DemoRegistryState>,
     bytes: Bytes,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> {
@@ -186,7 +186,7 @@ fn paced(
             return None;
         }
         let chunk = left.split_to(CHUNK.min(left.len()));
-        registry.pace.wait(chunk.len()).await;
+        registry.limiter.wait(chunk.len()).await;
         let sent = chunk.len() as u64;
         registry.blob_bytes.fetch_add(sent, Ordering::Relaxed);
         Some((Ok(chunk), (registry, left)))
@@ -205,7 +205,7 @@ fn range(text: &str, size: usize) -> Option<Range<usize>> {
     Some(first.min(end)..end)
 }
 
-fn refusal(code: &str) -> Response {
+fn not_found(code: &str) -> Response {
     let body =
         serde_json::json!({ "errors": [{ "code": code, "message": "not in this registry" }] });
     let headers = [(header::CONTENT_TYPE, "application/json")];

@@ -112,10 +112,10 @@ pub(super) fn json(findings: &[Finding]) -> String {
             .filter(|finding| finding.level == level)
             .count()
     };
-    let told = serde_json::json!({
+    let report = serde_json::json!({
         "broken": count(Level::Failure),
         "warnings": count(Level::Warning),
         "findings": findings,
     });
-    serde_json::to_string_pretty(&told).unwrap_or_default()
+    serde_json::to_string_pretty(&report).unwrap_or_default()
 }

@@ -66,7 +66,7 @@ pub(super) fn advertised(settings: &Settings) -> Option<Finding> {
 
 /// Checks that a closed port on the mirror's address refuses connections, which runtimes need to fall back without
 /// delay. If the mirror is running, a free port on the same address is tested instead.
-pub(super) fn refusal(listen: SocketAddr, is_up: bool) -> Option<Finding> {
+pub(super) fn closed_port(listen: SocketAddr, is_up: bool) -> Option<Finding> {
     let free = match is_up {
         true => {
             let free = TcpListener::bind((listen.ip(), 0)).ok()?;
@@ -74,9 +74,9 @@ pub(super) fn refusal(listen: SocketAddr, is_up: bool) -> Option<Finding> {
         }
         false => listen,
     };
-    let began = Instant::now();
+    let started_at = Instant::now();
     let refused = TcpStream::connect_timeout(&free, CONNECT_TIMEOUT);
-    let took = began.elapsed();
+    let took = started_at.elapsed();
     let subject = listen.ip().to_string();
     match refused.map_err(|error| error.kind()) {
         Err(io::ErrorKind::ConnectionRefused) => {
@@ -88,7 +88,7 @@ pub(super) fn refusal(listen: SocketAddr, is_up: bool) -> Option<Finding> {
             Some(Finding::ok("fall-back", subject, found))
         }
         Err(io::ErrorKind::TimedOut) => {
-            let found = "a closed port says nothing: while the mirror is stopped, \
+            let found = "connections to a closed port time out: while the mirror is stopped, \
                          runtimes wait 15 to 150 s in each pull before they go on to the registry";
             let finding = Finding::warning("fall-back", subject, found);
             Some(
@@ -104,15 +104,15 @@ pub(super) fn refusal(listen: SocketAddr, is_up: bool) -> Option<Finding> {
 pub(super) fn disk(settings: &Settings) -> Finding {
     let data_dir = &settings.data_dir;
     let subject = data_dir.display().to_string();
-    let there = data_dir.ancestors().find(|path| path.exists());
-    let found = rustix::fs::statvfs(there.unwrap_or(Path::new("/")));
+    let existing = data_dir.ancestors().find(|path| path.exists());
+    let found = rustix::fs::statvfs(existing.unwrap_or(Path::new("/")));
     let (free, size) = match found {
         Ok(found) => (
             found.f_bavail * found.f_frsize,
             found.f_blocks * found.f_frsize,
         ),
         Err(error) => {
-            return Finding::failure("disk", subject, format!("cannot be looked at: {error}"))
+            return Finding::failure("disk", subject, format!("cannot be inspected: {error}"))
                 .fix("set data_dir to a directory that this user may read");
         }
     };

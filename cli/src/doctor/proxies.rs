@@ -23,12 +23,12 @@ const VARIABLES: [&str; 3] = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
 /// Variables by name in capitals, and where they are from.
 #[derive(Debug, Default)]
 struct Environment {
-    place: String,
+    origin: String,
     variables: BTreeMap<String, String>,
 }
 
 /// Checks whether a runtime's daemons would reach the URLs in `mirrors` through a proxy.
-pub(super) fn look(host: &HostRoot, runtime: RuntimeFamily, mirrors: &[&str]) -> Vec<Finding> {
+pub(super) fn run_checks(host: &HostRoot, runtime: RuntimeFamily, mirrors: &[&str]) -> Vec<Finding> {
     let daemons: &[(&str, &str)] = match runtime {
         RuntimeFamily::Containerd => &[("containerd", "containerd.service")],
         RuntimeFamily::Docker => &[("dockerd", "docker.service")],
@@ -43,7 +43,7 @@ pub(super) fn look(host: &HostRoot, runtime: RuntimeFamily, mirrors: &[&str]) ->
     let environments = daemons.iter().flat_map(|(process, unit)| {
         let mut environment = of_process(host, process).unwrap_or_else(|| of_unit(host, unit));
         if runtime == RuntimeFamily::Docker {
-            environment.of_docker(host);
+            environment.apply_daemon_json(host);
         }
         let proxied = VARIABLES[..2]
             .iter()
@@ -68,7 +68,7 @@ impl Environment {
     }
 
     /// A line of a unit.
-    fn of_line(&mut self, host: &HostRoot, line: &str) {
+    fn apply_unit_line(&mut self, host: &HostRoot, line: &str) {
         if let Some(pairs) = line.strip_prefix("Environment=") {
             for (key, value) in words(pairs).iter().filter_map(|pair| pair.split_once('=')) {
                 self.set(key, value);
@@ -83,29 +83,29 @@ impl Environment {
     }
 
     /// daemon.json overrides the environment.
-    fn of_docker(&mut self, host: &HostRoot) {
+    fn apply_daemon_json(&mut self, host: &HostRoot) {
         let text = host.text(DAEMON).unwrap_or_default();
-        let said: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        let config: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         for name in VARIABLES {
             let key = name.to_ascii_lowercase().replace('_', "-");
-            if let Some(value) = said["proxies"][key].as_str() {
+            if let Some(value) = config["proxies"][key].as_str() {
                 self.set(name, value);
-                self.place = DAEMON.to_owned();
+                self.origin = DAEMON.to_owned();
             }
         }
     }
 
     fn finding(&self, runtime: RuntimeFamily, mirrors: &[&str]) -> Finding {
         let subject = runtime.to_string();
-        let through = mirrors.iter().find_map(|mirror| {
+        let proxied_mirror = mirrors.iter().find_map(|mirror| {
             let variable = self.proxies(mirror)?;
             Some((mirror, variable))
         });
-        match through {
+        match proxied_mirror {
             None => {
                 let found = format!(
                     "{} has a proxy, which is not asked for the mirror",
-                    self.place
+                    self.origin
                 );
                 Finding::ok("proxy", subject, found)
             }
@@ -113,7 +113,7 @@ impl Environment {
                 // Do not print the value: it may contain a password.
                 let found = format!(
                     "{variable} in {} sends requests for the mirror {mirror} to a proxy",
-                    self.place
+                    self.origin
                 );
                 let host = address(mirror);
                 let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
@@ -174,7 +174,7 @@ fn of_process(host: &HostRoot, name: &str) -> Option<Environment> {
     let pid = host.processes(name).into_iter().next()?;
     let text = host.text(format!("/proc/{pid}/environ"))?;
     let mut environment = Environment {
-        place: format!("the environment of {name}"),
+        origin: format!("the environment of {name}"),
         ..Environment::default()
     };
     for (key, value) in text.split('\0').filter_map(|pair| pair.split_once('=')) {
@@ -186,7 +186,7 @@ fn of_process(host: &HostRoot, name: &str) -> Option<Environment> {
 /// The environment that systemd will give it.
 fn of_unit(host: &HostRoot, unit: &str) -> Environment {
     let mut environment = Environment {
-        place: unit.to_owned(),
+        origin: unit.to_owned(),
         ..Environment::default()
     };
     let own = UNITS.map(|directory| format!("{directory}/{unit}"));
@@ -199,7 +199,7 @@ fn of_unit(host: &HostRoot, unit: &str) -> Environment {
     let drop_ins = drop_ins.filter(|path| path.ends_with(".conf"));
     for path in own.into_iter().chain(drop_ins) {
         for line in host.text(&path).unwrap_or_default().lines() {
-            environment.of_line(host, line.trim());
+            environment.apply_unit_line(host, line.trim());
         }
     }
     environment
@@ -209,15 +209,15 @@ fn of_unit(host: &HostRoot, unit: &str) -> Environment {
 fn words(text: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut quote = None;
-    for letter in text.chars() {
+    for character in text.chars() {
         match quote {
-            Some(mark) if letter == mark => quote = None,
-            None if matches!(letter, '"' | '\'') => quote = Some(letter),
-            None if letter.is_whitespace() => words.push(String::new()),
+            Some(mark) if character == mark => quote = None,
+            None if matches!(character, '"' | '\'') => quote = Some(character),
+            None if character.is_whitespace() => words.push(String::new()),
             _ => words
                 .last_mut()
                 .into_iter()
-                .for_each(|word| word.push(letter)),
+                .for_each(|word| word.push(character)),
         }
     }
     words.retain(|word| !word.is_empty());

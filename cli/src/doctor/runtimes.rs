@@ -36,8 +36,8 @@ pub(super) async fn of_node(root: &Path, settings: &Settings, mirror: &str) -> F
     }
 }
 
-pub(super) fn look(host: &HostRoot, mirror: &str) -> Vec<Finding> {
-    let records = JournalDirectory::look(host, Path::new(JOURNAL));
+pub(super) fn run_checks(host: &HostRoot, mirror: &str) -> Vec<Finding> {
+    let records = JournalDirectory::open_read_only(host, Path::new(JOURNAL));
     let journal = match records.load() {
         Ok(journal) => journal,
         Err(error) => {
@@ -50,8 +50,8 @@ pub(super) fn look(host: &HostRoot, mirror: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !journal.pending.is_empty() {
         findings.push(
-            Finding::failure("setup", "", "a run was cut off and is left half done")
-                .fix("run `darner setup` or `darner teardown`, which takes it back first"),
+            Finding::failure("setup", "", "a run was interrupted and is unfinished")
+                .fix("run `darner setup` or `darner teardown`, which rolls it back first"),
         );
     }
     let view = HostView {
@@ -60,7 +60,7 @@ pub(super) fn look(host: &HostRoot, mirror: &str) -> Vec<Finding> {
         journal: &journal,
     };
     for runtime in RuntimeFamily::ALL {
-        findings.extend(one(view, runtime, mirror));
+        findings.extend(check_runtime(view, runtime, mirror));
     }
     if !findings.iter().any(|finding| finding.check == "runtime") {
         let none = Finding::note("runtime", "", "none was found on this host");
@@ -74,7 +74,7 @@ pub(super) fn look(host: &HostRoot, mirror: &str) -> Vec<Finding> {
     findings
 }
 
-fn one(view: HostView<'_>, runtime: RuntimeFamily, mirror: &str) -> Vec<Finding> {
+fn check_runtime(view: HostView<'_>, runtime: RuntimeFamily, mirror: &str) -> Vec<Finding> {
     let options = SetupOptions {
         mirror: mirror.to_owned(),
         registries: Vec::new(),
@@ -84,14 +84,14 @@ fn one(view: HostView<'_>, runtime: RuntimeFamily, mirror: &str) -> Vec<Finding>
         runtime_content: false,
         ca: None,
     };
-    let had: Vec<_> = of(view.journal, runtime).collect();
+    let entries: Vec<_> = entries_of(view.journal, runtime).collect();
     let found = match runtime.find(view, &options) {
         Ok(None) => return Vec::new(),
         Ok(Some(found)) => found,
         Err(fault) => {
             let refused = Finding::failure("runtime", runtime.to_string(), with_causes(&fault));
             let version = view.host.version(runtime.name());
-            return unread(view, runtime, version.as_ref())
+            return check_effective(view, runtime, version.as_ref())
                 .into_iter()
                 .chain([refused.fix(REFUSED)])
                 .collect();
@@ -99,28 +99,28 @@ fn one(view: HostView<'_>, runtime: RuntimeFamily, mirror: &str) -> Vec<Finding>
     };
     let programs = programs(&found);
     let subject = format!("{runtime}{programs}");
-    let mut findings = if had.is_empty() {
+    let mut findings = if entries.is_empty() {
         vec![check_manual_setup(view, &found, &options, subject)]
     } else {
-        check_written_files(view, &had, mirror, &subject)
+        check_written_files(view, &entries, mirror, &subject)
     };
-    findings.extend(unread(view, runtime, found.version()));
+    findings.extend(check_effective(view, runtime, found.version()));
     let notes = found.notes.iter();
     findings.extend(notes.map(|note| Finding::note("runtime", runtime.to_string(), note)));
-    let named = had.iter().map(|(_, entry)| entry.mirror.as_str());
+    let named = entries.iter().map(|(_, entry)| entry.mirror.as_str());
     let named: BTreeSet<_> = named.filter(|mirror| !mirror.is_empty()).collect();
     findings.extend(check_remote_mirrors(&named, &runtime));
     let mirrors: Vec<_> = match named.is_empty() {
         true => vec![mirror],
         false => named.into_iter().collect(),
     };
-    findings.extend(proxies::look(view.host, runtime, &mirrors));
-    findings.extend(fallback::look(view, &found, mirror));
+    findings.extend(proxies::run_checks(view.host, runtime, &mirrors));
+    findings.extend(fallback::run_checks(view, &found, mirror));
     findings
 }
 
 /// Settings because of which the runtime does not read what was written for it, or does not start.
-fn unread(
+fn check_effective(
     view: HostView<'_>,
     runtime: RuntimeFamily,
     version: Option<&ProgramVersion>,
@@ -133,7 +133,7 @@ fn unread(
     Some(Finding::failure("runtime", runtime.to_string(), found).fix(fix))
 }
 
-fn of(
+fn entries_of(
     journal: &SetupJournal,
     runtime: RuntimeFamily,
 ) -> impl Iterator<Item = (&PathBuf, &JournalEntry)> {
@@ -196,12 +196,12 @@ fn names(view: HostView<'_>, runtime: RuntimeFamily, options: &SetupOptions) -> 
 /// Checks that the files written by `darner setup` are unchanged, name this mirror, and are in effect.
 fn check_written_files(
     view: HostView<'_>,
-    had: &[(&PathBuf, &JournalEntry)],
+    entries: &[(&PathBuf, &JournalEntry)],
     mirror: &str,
     subject: &str,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (path, entry) in had {
+    for (path, entry) in entries {
         let now = view.host.read(path).ok().flatten();
         if now.is_none_or(|now| digest(&now.bytes) != entry.written) {
             let found = format!(
@@ -226,7 +226,7 @@ fn check_written_files(
         findings.extend(stale(view.host, path, entry, subject));
     }
     if findings.is_empty() {
-        let files = had.len();
+        let files = entries.len();
         findings.push(Finding::ok(
             "runtime",
             subject,
@@ -238,14 +238,14 @@ fn check_written_files(
 
 /// Warns of mirrors on another machine: when it is off, connections time out instead of being refused.
 fn check_remote_mirrors(mirrors: &BTreeSet<&str>, runtime: &RuntimeFamily) -> Option<Finding> {
-    let near = |url: &&&str| {
+    let is_local = |url: &&&str| {
         let address = address(url).replace("localhost", "127.0.0.1");
         let address = address.parse::<SocketAddr>();
         address.is_ok_and(|address| address.ip().is_loopback())
     };
-    let far = mirrors.iter().find(|url| !near(url))?;
+    let remote = mirrors.iter().find(|url| !is_local(url))?;
     let found = format!(
-        "its mirror {far} is not on loopback: when that machine is gone, each connection takes 15 \
+        "its mirror {remote} is not on loopback: when that machine is gone, each connection takes 15 \
          (Docker) to 60 s (Podman) before the registry is asked"
     );
     let fix = "run a mirror on this host; or, for containerd 2.1 and later, set dial_timeout for it in \
@@ -255,18 +255,18 @@ fn check_remote_mirrors(mirrors: &BTreeSet<&str>, runtime: &RuntimeFamily) -> Op
 
 /// Warns if the runtime has not been restarted since its file was written.
 fn stale(host: &HostRoot, path: &Path, entry: &JournalEntry, subject: &str) -> Option<Finding> {
-    let ReloadMethod::Restart(how) = ReloadMethod::of(path) else {
+    let ReloadMethod::Restart(command) = ReloadMethod::of(path) else {
         return None;
     };
     let name = &entry.runtime;
-    let written = host.place(path).metadata().ok()?.modified().ok()?;
+    let written = host.resolve(path).metadata().ok()?.modified().ok()?;
     let since = host
         .processes(name)
         .into_iter()
         .filter_map(|pid| host.started(pid));
     (since.max()? < written).then(|| {
         let found = format!("has run since before {} was changed", path.display());
-        Finding::warning("runtime", subject, found).fix(how)
+        Finding::warning("runtime", subject, found).fix(command)
     })
 }
 

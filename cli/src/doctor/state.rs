@@ -20,9 +20,9 @@ struct ReadyzResponse {
     degraded: BTreeMap<String, String>,
 }
 
-pub(super) async fn look(settings: &Settings) -> Vec<Finding> {
+pub(super) async fn run_checks(settings: &Settings) -> Vec<Finding> {
     let admin = reachable(settings.admin.listen);
-    match ask(&format!("http://{admin}/readyz")).await {
+    match fetch_readyz(&format!("http://{admin}/readyz")).await {
         Ok(state) => findings(state),
         Err(error) => {
             let found = format!("not asked at admin.listen {admin}: {}", with_causes(&error));
@@ -32,13 +32,13 @@ pub(super) async fn look(settings: &Settings) -> Vec<Finding> {
     }
 }
 
-async fn ask(url: &str) -> reqwest::Result<ReadyzResponse> {
+async fn fetch_readyz(url: &str) -> reqwest::Result<ReadyzResponse> {
     let client = reqwest::Client::builder()
         .no_proxy()
         .timeout(REQUEST_TIMEOUT);
-    let answer = client.build()?.get(url).send().await;
-    let answer = answer.map_err(reqwest::Error::without_url)?;
-    answer.json().await.map_err(reqwest::Error::without_url)
+    let response = client.build()?.get(url).send().await;
+    let response = response.map_err(reqwest::Error::without_url)?;
+    response.json().await.map_err(reqwest::Error::without_url)
 }
 
 fn findings(state: ReadyzResponse) -> Vec<Finding> {
@@ -67,8 +67,8 @@ fn missing(part: &str, why: String) -> Finding {
         ),
         "store" => Finding::failure("state", part, why),
         "membership" => Finding::warning("state", part, why).fix(
-            "start the manager, let this node through to it, or correct [manager] address; what it said \
-             last goes on to count",
+            "start the manager, let this node through to it, or correct [manager] address; its last \
+             settings stay in effect",
         ),
         _ => Finding::warning("state", part, why),
     }
@@ -81,9 +81,9 @@ mod tests {
 
     #[test]
     fn missing_components_are_reported_by_severity() {
-        let told = r#"{"ready": false, "waiting_for": {"mirror": "starting"},
+        let body = r#"{"ready": false, "waiting_for": {"mirror": "starting"},
             "degraded": {"membership": "away", "schedulers": "none", "other": "x"}}"#;
-        let found = findings(serde_json::from_str(told).unwrap());
+        let found = findings(serde_json::from_str(body).unwrap());
         let levels: Vec<_> = found.iter().map(|one| (&*one.subject, one.level)).collect();
         let expected = [
             ("mirror", Level::Failure),

@@ -15,19 +15,19 @@ use crate::setup::{CA_FILE, HostRoot, JOURNAL, JournalDirectory};
 const SETUP: &str = "`darner setup --tls`";
 
 /// Checks the TLS setup for the mirror at `mirror`, which may be down.
-pub(super) async fn look(
+pub(super) async fn run_checks(
     host: &HostRoot,
     settings: &Settings,
     (mirror, is_up): (&str, bool),
 ) -> Vec<Finding> {
-    let records = JournalDirectory::look(host, Path::new(JOURNAL));
+    let records = JournalDirectory::open_read_only(host, Path::new(JOURNAL));
     // The runtime checks report an unreadable journal.
     let journal = records.load().unwrap_or_default();
     let mirrors = || journal.files.values().map(|entry| entry.mirror.as_str());
     let secured = mirrors().any(|mirror| mirror.starts_with("https://"));
     let plain = mirrors().any(|mirror| mirror.starts_with("http://"));
     if !settings.registry.tls {
-        return without(mirror, secured, plain);
+        return without_tls(mirror, secured, plain);
     }
     let path = settings.data_dir.join(DIRECTORY).join(AUTHORITY);
     let authority = match fs::read_to_string(&path) {
@@ -43,11 +43,11 @@ pub(super) async fn look(
     };
     let mut findings = Vec::new();
     if is_up {
-        findings.push(answers(mirror, &authority).await);
+        findings.push(check_certificate(mirror, &authority).await);
     }
     for path in journal.files.keys().filter(|path| path.ends_with(CA_FILE)) {
-        let told = host.text(path).unwrap_or_default();
-        if !told.contains(authority.trim()) {
+        let trusted = host.text(path).unwrap_or_default();
+        if !trusted.contains(authority.trim()) {
             let found = "is not the authority that the mirror has now: runtimes refuse it, and go to \
                          the registry themselves";
             let path = path.display().to_string();
@@ -62,7 +62,7 @@ pub(super) async fn look(
 }
 
 /// The findings for a mirror without TLS.
-fn without(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
+fn without_tls(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
     if secured {
         let found = "runtimes are set up for TLS, and the mirror's settings have none";
         let fix = "set `[registry] tls = true` and start it again, or `darner setup` without --tls";
@@ -72,7 +72,7 @@ fn without(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
         return Vec::new();
     }
     let found = format!(
-        "runtimes speak plain HTTP to {mirror}: a process that takes that port while the mirror is away is \
+        "runtimes speak plain HTTP to {mirror}: a process that takes that port while the mirror is down is \
          shown the tokens and passwords that they have for registries"
     );
     let fix = format!(
@@ -82,13 +82,13 @@ fn without(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
 }
 
 /// Checks that the mirror's certificate is signed by the CA that runtimes trust.
-async fn answers(mirror: &str, authority: &str) -> Finding {
+async fn check_certificate(mirror: &str, authority: &str) -> Finding {
     let url = format!("https://{}", address(mirror));
-    let asked = MirrorEndpoint {
+    let endpoint = MirrorEndpoint {
         url: &url,
         ca: Some(authority),
     };
-    match prove::ping(asked).await {
+    match prove::ping(endpoint).await {
         Ok(()) => Finding::ok("tls", url, "answers, with a certificate of its authority"),
         Err(error) => Finding::failure("tls", url, error.to_string())
             .fix("what listens there is another mirror, or none; start this one again"),

@@ -26,15 +26,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Short, because the date of one registry is enough.
 const DATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Signed tokens and certificates are good for minutes; a request takes seconds.
-const SKEW: Duration = Duration::from_secs(30);
-const BAD_SKEW: Duration = Duration::from_secs(300);
+const WARNING_SKEW: Duration = Duration::from_secs(30);
+const FAILURE_SKEW: Duration = Duration::from_secs(300);
 /// With fewer requests left, a rollout may not get through.
-const FEW: u64 = 20;
+const LOW_RATE_LIMIT: u64 = 20;
 /// The image to probe with. Any registry can answer 404 for it, and Docker Hub has it.
 const PROBE: (&str, &str) = ("library/hello-world", "latest");
 
 /// Checks all registries concurrently. Built-in ones may be unreachable without harm.
-pub(super) async fn look(settings: &Settings, images: &[PullImageName]) -> Vec<Finding> {
+pub(super) async fn run_checks(settings: &Settings, images: &[PullImageName]) -> Vec<Finding> {
     let metrics = MetricsRegistry::default();
     let upstreams = match Upstreams::new(&settings.upstreams, &metrics, &ProcessShutdown::default())
     {
@@ -49,9 +49,9 @@ pub(super) async fn look(settings: &Settings, images: &[PullImageName]) -> Vec<F
     let configured = named(&settings.upstreams, images).into_iter();
     let configured = configured.filter_map(|(name, given)| Some((given, upstreams.get(&name)?)));
     let configured: Vec<_> = configured.collect();
-    let asked = configured.iter();
-    let asked = asked.map(|(given, upstream)| ask(given, upstream, images));
-    let mut findings: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+    let probes = configured.iter();
+    let probes = probes.map(|(given, upstream)| check_upstream(given, upstream, images));
+    let mut findings: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
     merge_unreachable(&mut findings);
     findings.extend(unconfigured(&settings.upstreams, images));
     findings.extend(left(&metrics.encode().unwrap_or_default()));
@@ -61,16 +61,16 @@ pub(super) async fn look(settings: &Settings, images: &[PullImageName]) -> Vec<F
 
 /// Merges the warnings about unreachable registries into one. Without internet, every built-in registry has one.
 fn merge_unreachable(findings: &mut Vec<Finding>) {
-    let is_away = |finding: &Finding| {
+    let is_unreachable = |finding: &Finding| {
         finding.level == Level::Warning && finding.fix.as_deref() == Some(UNREACHABLE)
     };
-    let away: Vec<_> = findings
-        .extract_if(.., |finding| is_away(finding))
+    let offline: Vec<_> = findings
+        .extract_if(.., |finding| is_unreachable(finding))
         .collect();
-    let names = away.iter().map(|finding| finding.subject.split(' ').next());
+    let names = offline.iter().map(|finding| finding.subject.split(' ').next());
     let names: Vec<_> = names.flatten().collect();
-    findings.extend(match &away[..] {
-        [] | [_] => away.first().cloned(),
+    findings.extend(match &offline[..] {
+        [] | [_] => offline.first().cloned(),
         [first, ..] => {
             let found = format!("cannot be reached; the first: {}", first.found);
             Some(Finding::warning("upstream", names.join(", "), found).fix(UNREACHABLE))
@@ -79,7 +79,7 @@ fn merge_unreachable(findings: &mut Vec<Finding>) {
 }
 
 /// The fix for a registry that is not configured.
-pub(super) fn known(registry: &RegistryName) -> String {
+pub(super) fn add_upstream_fix(registry: &RegistryName) -> String {
     format!(
         "add an [[upstream]] with name = \"{registry}\", or with name = \"*\" for every registry"
     )
@@ -120,22 +120,22 @@ fn has_credentials(upstream: &settings::UpstreamSettings) -> bool {
 }
 
 /// Checks one registry: the given images, or else whether it responds at all.
-async fn ask(
+async fn check_upstream(
     given: &settings::UpstreamSettings,
     upstream: &Upstream,
     images: &[PullImageName],
 ) -> Vec<Finding> {
-    let of_it = images
+    let own_images = images
         .iter()
         .filter(|image| image.source.registry == *upstream.name());
     let mut findings = Vec::new();
-    for image in of_it {
+    for image in own_images {
         let (repository, reference) = (&image.source.repository, &image.reference);
-        let answer = head(upstream, repository, reference).await;
-        let is_there = matches!(answer, Some(Ok(())));
+        let response = head(upstream, repository, reference).await;
+        let is_there = matches!(response, Some(Ok(())));
         findings.push(match refused(given, upstream, repository).await {
-            Some(error) if is_there => about_credentials(given, image, &error),
-            _ => about_image(given, image, answer),
+            Some(error) if is_there => credentials_finding(given, image, &error),
+            _ => image_finding(given, image, response),
         });
     }
     if findings.is_empty() {
@@ -143,13 +143,13 @@ async fn ask(
         let (Ok(repository), Ok(tag)) = (repository.parse(), tag.parse()) else {
             return findings;
         };
-        let answer = head(upstream, &repository, &Reference::Tag(tag)).await;
-        let mut finding = about_registry(given, answer);
+        let response = head(upstream, &repository, &Reference::Tag(tag)).await;
+        let mut finding = registry_finding(given, response);
         if finding.level == Level::Ok
             && let Ok(status) = upstream.ping().await
         {
             // Any HTTP server answers 404 for the probe, so check `/v2/` too.
-            finding = about_ping(given, &upstream.api(), status).unwrap_or(finding);
+            finding = ping_finding(given, &upstream.api(), status).unwrap_or(finding);
         }
         findings.push(finding);
     }
@@ -165,8 +165,8 @@ async fn head(
     reference: &Reference,
 ) -> UpstreamProbeResult {
     let head = upstream.head_manifest(repository, reference, Access::Configured);
-    let answer = timeout(REQUEST_TIMEOUT, head).await.ok()?;
-    Some(answer.map(drop))
+    let response = timeout(REQUEST_TIMEOUT, head).await.ok()?;
+    Some(response.map(drop))
 }
 
 /// The error, if the configured credentials do not work. Reading a public image would not reveal it.
@@ -180,7 +180,7 @@ async fn refused(
     timeout(REQUEST_TIMEOUT, credential).await.ok()?.err()
 }
 
-fn about_credentials(
+fn credentials_finding(
     given: &settings::UpstreamSettings,
     image: &PullImageName,
     error: &UpstreamError,
@@ -198,20 +198,20 @@ fn subject(given: &settings::UpstreamSettings) -> String {
     format!("{} ({})", given.name, given.url)
 }
 
-fn about_image(
+fn image_finding(
     given: &settings::UpstreamSettings,
     image: &PullImageName,
-    answer: UpstreamProbeResult,
+    response: UpstreamProbeResult,
 ) -> Finding {
     let subject = subject(given);
-    let Some(answer) = answer else {
+    let Some(response) = response else {
         return unreachable(Finding::failure("upstream", subject, timeout_message()));
     };
     let with = match has_credentials(given) {
         true => "with the configured credentials",
         false => "without credentials",
     };
-    let Err(error) = answer else {
+    let Err(error) = response else {
         return Finding::ok("upstream", subject, format!("has {image}, read {with}"));
     };
     let found = format!("{image}, asked {with}: {}", with_causes(&error));
@@ -229,13 +229,13 @@ fn about_image(
         ),
         UpstreamErrorKind::NotFound => failed.fix("check the spelling of the image"),
         UpstreamErrorKind::Unavailable => unreachable(failed),
-        UpstreamErrorKind::Invalid => misfit(failed),
+        UpstreamErrorKind::Invalid => misconfigured(failed),
     }
 }
 
-fn about_registry(given: &settings::UpstreamSettings, answer: UpstreamProbeResult) -> Finding {
+fn registry_finding(given: &settings::UpstreamSettings, response: UpstreamProbeResult) -> Finding {
     let subject = subject(given);
-    let found = match answer {
+    let found = match response {
         None => timeout_message(),
         Some(Ok(())) => return Finding::ok("upstream", subject, "answers"),
         Some(Err(error)) => match error.kind() {
@@ -249,7 +249,7 @@ fn about_registry(given: &settings::UpstreamSettings, answer: UpstreamProbeResul
                     .fix("name an image that the credentials may read with --image, to be sure");
             }
             UpstreamErrorKind::Invalid => {
-                return misfit(unusable(given, with_causes(&error)));
+                return misconfigured(unusable(given, with_causes(&error)));
             }
             UpstreamErrorKind::Unavailable => with_causes(&error),
         },
@@ -266,7 +266,7 @@ fn unusable(given: &settings::UpstreamSettings, found: String) -> Finding {
 }
 
 /// Checks the status of `/v2/`, which the specification requires to be 200 or 401.
-fn about_ping(
+fn ping_finding(
     given: &settings::UpstreamSettings,
     api: &Url,
     status: StatusCode,
@@ -291,7 +291,7 @@ fn timeout_message() -> String {
 }
 
 /// The registry responds, but not as its settings imply.
-fn misfit(finding: Finding) -> Finding {
+fn misconfigured(finding: Finding) -> Finding {
     finding.fix("correct its [[upstream]]")
 }
 
@@ -308,10 +308,10 @@ fn unconfigured(
     images: &[PullImageName],
 ) -> Vec<Finding> {
     let is_there = |name: &RegistryName| upstreams.iter().any(|given| given.name.covers(name));
-    let strange = images
+    let unknown = images
         .iter()
         .filter(|image| !is_there(&image.source.registry));
-    strange
+    unknown
         .map(|image| {
             let registry = image.source.registry.as_str();
             Finding::failure(
@@ -319,7 +319,7 @@ fn unconfigured(
                 registry,
                 "is not configured, so it is never asked",
             )
-            .fix(known(&image.source.registry))
+            .fix(add_upstream_fix(&image.source.registry))
         })
         .collect()
 }
@@ -327,16 +327,16 @@ fn unconfigured(
 /// The registries' remaining rate limits, read from the upstream client's metrics.
 fn left(metrics: &str) -> Vec<Finding> {
     let lines = metrics.lines();
-    let told = lines.filter_map(|line| line.strip_prefix("darner_upstream_rate_limit_remaining{"));
-    told.filter_map(|line| {
+    let reported = lines.filter_map(|line| line.strip_prefix("darner_upstream_rate_limit_remaining{"));
+    reported.filter_map(|line| {
         let (labels, value) = line.split_once("} ")?;
         let left: u64 = value.trim().parse().ok()?;
         let registry = labels.split('"').nth(1)?;
         let found = format!("{left} requests left");
         Some(if left == 0 {
-            Finding::failure("rate-limit", registry, found).fix(MORE)
-        } else if left < FEW {
-            Finding::warning("rate-limit", registry, found).fix(MORE)
+            Finding::failure("rate-limit", registry, found).fix(RATE_LIMIT_FIX)
+        } else if left < LOW_RATE_LIMIT {
+            Finding::warning("rate-limit", registry, found).fix(RATE_LIMIT_FIX)
         } else {
             Finding::ok("rate-limit", registry, found)
         })
@@ -344,14 +344,14 @@ fn left(metrics: &str) -> Vec<Finding> {
     .collect()
 }
 
-const MORE: &str = "give the [[upstream]] credentials of an account with a higher limit, or wait; \
-     what the mirrors have goes on to be served";
+const RATE_LIMIT_FIX: &str = "give the [[upstream]] credentials of an account with a higher limit, or wait; \
+     mirrors keep serving cached content";
 
 async fn clock(registries: impl Iterator<Item = Url>) -> Finding {
     let dates = join_all(registries.map(date)).await;
     match dates.into_iter().flatten().next() {
         Some(skew) => skewed(skew),
-        None => Finding::note("clock", "", "not compared: no registry told the time"),
+        None => Finding::note("clock", "", "not compared: no registry sent a Date header"),
     }
 }
 
@@ -361,19 +361,19 @@ async fn date(api: Url) -> Option<Duration> {
         .timeout(DATE_TIMEOUT)
         .build()
         .ok()?;
-    let answer = http.get(api).send().await.ok()?;
-    let told = httpdate::parse_http_date(answer.headers().get(DATE)?.to_str().ok()?).ok()?;
+    let response = http.get(api).send().await.ok()?;
+    let reported = httpdate::parse_http_date(response.headers().get(DATE)?.to_str().ok()?).ok()?;
     let now = SystemTime::now();
-    let ahead = now.duration_since(told);
+    let ahead = now.duration_since(reported);
     Some(ahead.unwrap_or_else(|behind| behind.duration()))
 }
 
 fn skewed(skew: Duration) -> Finding {
     let found = format!("within {} s of a registry's", skew.as_secs() + 1);
     let fix = "synchronise it (`timedatectl set-ntp true`): tokens and certificates are refused";
-    if skew > BAD_SKEW {
+    if skew > FAILURE_SKEW {
         Finding::failure("clock", "", found).fix(fix)
-    } else if skew > SKEW {
+    } else if skew > WARNING_SKEW {
         Finding::warning("clock", "", found).fix(fix)
     } else {
         Finding::ok("clock", "", found)
@@ -402,14 +402,14 @@ mod tests {
         let name = "reg.example".parse().unwrap();
         let given = settings::UpstreamSettings::new(name, "http://reg.example:5000", 1);
         let api = Url::parse("http://reg.example:5000/v2/").unwrap();
-        let level = |status| about_ping(&given, &api, status).map(|finding| finding.level);
+        let level = |status| ping_finding(&given, &api, status).map(|finding| finding.level);
         assert_eq!(level(StatusCode::OK), None);
         assert_eq!(level(StatusCode::UNAUTHORIZED), None);
         assert_eq!(level(StatusCode::FORBIDDEN), Some(Level::Warning));
         assert_eq!(level(StatusCode::NOT_FOUND), Some(Level::Failure));
         let (name, url) = KNOWN[0];
         let known = settings::UpstreamSettings::new(name.parse().unwrap(), url, 1);
-        let level = about_ping(&known, &api, StatusCode::NOT_FOUND).map(|finding| finding.level);
+        let level = ping_finding(&known, &api, StatusCode::NOT_FOUND).map(|finding| finding.level);
         assert_eq!(level, Some(Level::Warning));
     }
 
@@ -426,33 +426,33 @@ mod tests {
 
     #[test]
     fn without_internet_known_registries_share_a_line() {
-        let away = |name: &str| unreachable(Finding::warning("upstream", name, "no such host"));
+        let offline = |name: &str| unreachable(Finding::warning("upstream", name, "no such host"));
         let own = unreachable(Finding::failure("upstream", "r.example", "no such host"));
         let fine = Finding::ok("upstream", "quay.io (https://quay.io)", "answers");
         let mut findings = vec![
-            away("docker.io (https://registry-1.docker.io)"),
+            offline("docker.io (https://registry-1.docker.io)"),
             fine.clone(),
-            away("ghcr.io (https://ghcr.io)"),
+            offline("ghcr.io (https://ghcr.io)"),
             own.clone(),
         ];
         merge_unreachable(&mut findings);
-        let [one, other, gathered] = &findings[..] else {
+        let [one, other, merged] = &findings[..] else {
             panic!("{findings:?}");
         };
         assert_eq!((one, other), (&fine, &own));
-        assert_eq!(gathered.subject, "docker.io, ghcr.io");
-        assert!(gathered.found.contains("no such host"), "{gathered}");
+        assert_eq!(merged.subject, "docker.io, ghcr.io");
+        assert!(merged.found.contains("no such host"), "{merged}");
     }
 
     /// The finding for an image of a registry that gives this response to every request.
-    async fn about(answer: String) -> Finding {
+    async fn finding_for_response(response: String) -> Finding {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let shutdown = ProcessShutdown::default();
         shutdown.spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let _ = stream.read(&mut [0; 4096]).await;
-                let _ = stream.write_all(answer.as_bytes()).await;
+                let _ = stream.write_all(response.as_bytes()).await;
             }
         });
         let given = settings::UpstreamSettings::new("r.example".parse().unwrap(), url, 1);
@@ -460,18 +460,18 @@ mod tests {
         let upstreams = Upstreams::new(settings, &MetricsRegistry::default(), &shutdown).unwrap();
         let upstream = upstreams.get(&"r.example".parse().unwrap()).unwrap();
         let images = ["r.example/a:v1".parse().unwrap()];
-        ask(&given, &upstream, &images).await.remove(0)
+        check_upstream(&given, &upstream, &images).await.remove(0)
     }
 
     #[tokio::test]
-    async fn a_page_is_no_image() {
+    async fn an_html_page_is_not_accepted_as_a_manifest() {
         let manifest = "application/vnd.oci.image.manifest.v1+json";
         for (media_type, body, level) in [
             ("text/html", "<html></html>", Level::Failure),
             (manifest, r#"{"layers":[]}"#, Level::Ok),
         ] {
             let length = body.len();
-            let finding = about(format!(
+            let finding = finding_for_response(format!(
                 "HTTP/1.1 200 OK\r\nContent-Type: {media_type}\r\nContent-Length: {length}\r\n\
                  Connection: close\r\n\r\n{body}"
             ));

@@ -19,13 +19,13 @@ pub(crate) enum GetError {
     #[error("the HTTP client cannot be created")]
     Client(#[source] reqwest::Error),
     /// Two digests were given, for one file.
-    #[error("--digest is another digest than the one the file is called by; leave one out")]
+    #[error("--digest differs from the digest that names the file; leave one out")]
     TwoDigests,
     /// The connection failed or timed out.
-    #[error("{whom} cannot be reached")]
+    #[error("{server_name} cannot be reached")]
     Unreachable {
         /// The mirror, or the host.
-        whom: String,
+        server_name: String,
         #[source]
         source: reqwest::Error,
     },
@@ -33,30 +33,30 @@ pub(crate) enum GetError {
     #[error("its server redirects more than {0} times")]
     Redirects(usize),
     /// An unexpected HTTP status.
-    #[error("{whom} answers {status}{detail}")]
+    #[error("{server_name} answers {status}{detail}")]
     Status {
         /// The mirror, or the host.
-        whom: String,
+        server_name: String,
         status: StatusCode,
         /// `: ` and the response's message, if it has one.
         detail: String,
     },
     /// The connection broke or stalled.
-    #[error("the file was cut on its way")]
-    Cut {
+    #[error("the download was interrupted")]
+    Interrupted {
         /// `None` if the response ended early or stalled.
         #[source]
         source: Option<reqwest::Error>,
     },
     /// Digest mismatch. The bytes are discarded.
     #[error("the file's digest is {found}, not {expected}; nothing of it was kept")]
-    WrongBytes {
+    DigestMismatch {
         expected: Box<Digest>,
         found: Box<Digest>,
     },
-    /// As [`GetError::WrongBytes`], where they have been written already.
+    /// As [`GetError::DigestMismatch`], where they have been written already.
     #[error("the digest of what was written is {found}, not {expected}")]
-    WrongStream {
+    StreamDigestMismatch {
         expected: Box<Digest>,
         found: Box<Digest>,
     },
@@ -78,21 +78,21 @@ pub(crate) enum GetError {
     #[error("the server lists no files there")]
     NoFiles,
     /// Some files of a recursive download failed.
-    #[error("{came} files came; {missed} did not, for the reasons above")]
-    Missed {
+    #[error("{downloaded} files came; {failed} did not, for the reasons above")]
+    SomeFailed {
         /// Files downloaded.
-        came: usize,
+        downloaded: usize,
         /// Files and directories that failed.
-        missed: usize,
+        failed: usize,
         /// The last failure.
         last: Box<GetError>,
     },
     /// The name is not a valid local file name.
-    #[error("no file here can be called so")]
+    #[error("the name is not a valid local file name")]
     Name,
     /// More files than `--max-files` allows.
-    #[error("there are more than {most} files and directories; allow more with --max-files")]
-    TooMany { most: usize },
+    #[error("there are more than {limit} files and directories; allow more with --max-files")]
+    TooMany { limit: usize },
     /// The storage library failed.
     #[cfg(feature = "object-storage")]
     #[error(
@@ -121,11 +121,11 @@ pub(crate) enum GetError {
     InUse(PathBuf),
     /// The download must restart, but the output is a device or pipe and cannot be rewound.
     #[error(
-        "the file was cut on its way, and its server cannot go on where it ended; {} cannot be written once more, so give a file with -o and try again", .0.display()
+        "the download was interrupted, and its server cannot resume it; {} cannot be written once more, so give a file with -o and try again", .0.display()
     )]
-    NotAgain(PathBuf),
+    NotRewindable(PathBuf),
     /// The output path cannot be a file.
-    #[error("{} is no file that could be written; give another with -o", .0.display())]
+    #[error("{} is not a writable file path; give another with -o", .0.display())]
     NoFile(PathBuf),
     /// The file system refuses.
     #[error("{} cannot be {doing}", .path.display())]
@@ -152,7 +152,7 @@ impl GetError {
     /// Whether a retry may succeed.
     pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::Unreachable { .. } | Self::Cut { .. } => true,
+            Self::Unreachable { .. } | Self::Interrupted { .. } => true,
             Self::Status { status, .. } => {
                 status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
             }
@@ -168,7 +168,7 @@ impl GetError {
     pub(super) fn is_request_error(&self) -> bool {
         matches!(
             self,
-            Self::Unreachable { .. } | Self::Status { .. } | Self::Cut { .. }
+            Self::Unreachable { .. } | Self::Status { .. } | Self::Interrupted { .. }
         )
     }
 
@@ -181,7 +181,7 @@ impl GetError {
     pub(crate) fn exit_status(&self) -> u8 {
         match self {
             Self::Unreachable { .. } => UNREACHABLE,
-            Self::Missed { last, .. } => last.exit_status(),
+            Self::SomeFailed { last, .. } => last.exit_status(),
             Self::Status { status, .. } if is_denied(*status) => DENIED,
             #[cfg(feature = "object-storage")]
             Self::StorageRefuses { status, .. } if is_denied(*status) => DENIED,
@@ -190,7 +190,7 @@ impl GetError {
     }
 
     /// The message with all its causes.
-    pub(crate) fn in_full(&self) -> String {
+    pub(crate) fn full_message(&self) -> String {
         with_causes(self)
     }
 }

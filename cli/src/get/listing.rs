@@ -21,7 +21,7 @@ pub(super) enum ListingEntry {
     Directory(Url, PathBuf),
     File(Url, PathBuf),
     /// A name that is not a valid local file name.
-    Odd(String),
+    InvalidName(String),
 }
 
 /// The entries below `page` that `html` links to, deduplicated, in the page's order.
@@ -60,7 +60,7 @@ fn entry(page: &Url, mut url: Url) -> Option<ListingEntry> {
         return None;
     }
     let Some(path) = names.split('/').map(name).collect() else {
-        return Some(ListingEntry::Odd(names.to_owned()));
+        return Some(ListingEntry::InvalidName(names.to_owned()));
     };
     Some(match is_directory {
         true => ListingEntry::Directory(url, path),
@@ -92,11 +92,11 @@ fn links(html: &str) -> (Option<String>, Vec<String>) {
             rest = comment.split_once("-->").map_or("", |(_, after)| after);
             continue;
         }
-        let end = rest.find(|letter: char| !letter.is_ascii_alphanumeric());
+        let end = rest.find(|character: char| !character.is_ascii_alphanumeric());
         let (name, inner) = rest.split_at(end.unwrap_or(rest.len()));
         if name.eq_ignore_ascii_case("script") {
             rest = after_script(inner);
-        } else if inner.starts_with(|letter: char| letter.is_ascii_whitespace()) {
+        } else if inner.starts_with(|character: char| character.is_ascii_whitespace()) {
             let is_base = name.eq_ignore_ascii_case("base");
             if !is_base && !name.eq_ignore_ascii_case("a") {
                 continue;
@@ -128,16 +128,16 @@ fn link(mut rest: &str) -> (Option<String>, &str) {
     let mut found = None;
     loop {
         rest =
-            rest.trim_start_matches(|letter: char| letter.is_ascii_whitespace() || letter == '/');
+            rest.trim_start_matches(|character: char| character.is_ascii_whitespace() || character == '/');
         if rest.is_empty() || rest.starts_with('>') {
             return (found, rest);
         }
-        let ends = |letter: char| letter.is_ascii_whitespace() || matches!(letter, '=' | '>' | '/');
+        let ends = |character: char| character.is_ascii_whitespace() || matches!(character, '=' | '>' | '/');
         // An attribute without a name is skipped like any other, by at least one letter.
         let end = rest
             .char_indices()
             .skip(1)
-            .find(|(_, letter)| ends(*letter));
+            .find(|(_, character)| ends(*character));
         let (name, after) = rest.split_at(end.map_or(rest.len(), |(at, _)| at));
         let (value, after) = value(after);
         if name.eq_ignore_ascii_case("href") && found.is_none() {
@@ -160,7 +160,7 @@ fn value(rest: &str) -> (Option<&str>, &str) {
             return (Some(value), after);
         }
     }
-    let end = after.find(|letter: char| letter.is_ascii_whitespace() || letter == '>');
+    let end = after.find(|character: char| character.is_ascii_whitespace() || character == '>');
     let (value, after) = after.split_at(end.unwrap_or(after.len()));
     (Some(value), after)
 }
@@ -172,16 +172,16 @@ fn unescaped(text: &str) -> String {
     while let Some((before, after)) = rest.split_once('&') {
         unescaped.push_str(before);
         let entity = after.split_once(';');
-        let entity = entity.and_then(|(name, after)| Some((letter(name)?, after)));
-        let (letter, after) = entity.unwrap_or(('&', after));
-        unescaped.push(letter);
+        let entity = entity.and_then(|(name, after)| Some((character(name)?, after)));
+        let (character, after) = entity.unwrap_or(('&', after));
+        unescaped.push(character);
         rest = after;
     }
     unescaped + rest
 }
 
 /// The letter that an entity stands for: one of HTML's own syntax, or any by its number.
-fn letter(entity: &str) -> Option<char> {
+fn character(entity: &str) -> Option<char> {
     Some(match entity {
         "lt" => '<',
         "gt" => '>',
@@ -228,12 +228,12 @@ mod tests {
 
     fn found(html: &str) -> Vec<String> {
         let found = entries(&url("http://h.test/pub/x/"), html);
-        let told = found.into_iter().filter_map(|entry| match entry {
+        let names = found.into_iter().filter_map(|entry| match entry {
             ListingEntry::Directory(url, _) => Some(url.path().to_owned()),
             ListingEntry::File(_, path) => Some(path.display().to_string()),
-            ListingEntry::Odd(_) => None,
+            ListingEntry::InvalidName(_) => None,
         });
-        told.collect()
+        names.collect()
     }
 
     #[test]
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_relative_to_what_the_page_says() {
+    fn links_are_relative_to_the_base_element() {
         let html = r#"<BASE href="/pub/"><a href="x/one">1</a><a href="two">2</a>"#;
         assert_eq!(found(html), ["one"]);
         let html = r#"<base href="http://other.test/pub/x/"><a href="one">1</a>"#;
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leads_elsewhere() {
+    fn links_outside_the_directory_are_ignored() {
         for link in [
             "http://other.test/pub/x/a",
             "https://h.test/pub/x/a",
@@ -287,7 +287,7 @@ mod tests {
             entries(&page, html),
             [
                 ListingEntry::File(url("http://h.test/x/caf%E9"), latin),
-                ListingEntry::Odd("a%2f..".to_owned())
+                ListingEntry::InvalidName("a%2f..".to_owned())
             ]
         );
     }

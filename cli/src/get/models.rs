@@ -47,7 +47,7 @@ pub(super) async fn get(args: &mut GetArgs, revision: &Revision) -> Result<(), G
     }
     match files.is_empty() {
         true => Err(missing()),
-        false => tree::bring(args, &client, files).await,
+        false => tree::download_all(args, &client, files).await,
     }
 }
 
@@ -77,12 +77,12 @@ fn url(rest: &str) -> Result<Url, GetError> {
 
 /// A response of the hub's API, and the URL of the next page.
 async fn json(client: &GetClient, url: Url) -> Result<(Value, Option<Url>), GetError> {
-    let what = GetTarget::Url(Box::new(url));
-    let mut place = GetSource::Mirror;
+    let target = GetTarget::Url(Box::new(url));
+    let mut route = GetSource::Mirror;
     loop {
-        match read(client, place, &what).await {
-            Err(error) => match client.after(place, &what, &error) {
-                Some(next) => place = next,
+        match read(client, route, &target).await {
+            Err(error) => match client.fallback(route, &target, &error) {
+                Some(next) => route = next,
                 None => return Err(error),
             },
             read => return read,
@@ -92,10 +92,10 @@ async fn json(client: &GetClient, url: Url) -> Result<(Value, Option<Url>), GetE
 
 async fn read(
     client: &GetClient,
-    place: GetSource,
-    what: &GetTarget,
+    route: GetSource,
+    target: &GetTarget,
 ) -> Result<(Value, Option<Url>), GetError> {
-    let mut body = client.open(place, what, GetConditions::default()).await?;
+    let mut body = client.open(route, target, GetConditions::default()).await?;
     let next = body.next_page();
     let mut text = Vec::new();
     while let Some(chunk) = body.chunk().await? {

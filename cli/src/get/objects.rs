@@ -9,7 +9,7 @@ mod azure;
 #[cfg(feature = "object-storage")]
 mod connection;
 #[cfg(feature = "object-storage")]
-mod odd;
+mod rejected;
 #[cfg(feature = "object-storage")]
 mod storage;
 

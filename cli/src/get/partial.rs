@@ -34,11 +34,11 @@ const OTHER_STDOUTS: [&str; 3] = ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"]
 #[derive(Debug)]
 pub(super) struct PartialGetFile {
     output: PathBuf,
-    beside: Option<PartialFilePaths>,
+    paths: Option<PartialFilePaths>,
     /// Holds the partial file if it cannot be created beside the output.
     _scratch: Option<TempDir>,
     /// The digest of the requested URL or digest.
-    asked: Digest,
+    request_digest: Digest,
     file: Arc<File>,
     hasher: Hasher,
     length: u64,
@@ -99,7 +99,7 @@ pub(super) fn is_stdout(output: &Path) -> bool {
 }
 
 /// Where `output` leads.
-fn place(output: &Path) -> io::Result<GetOutputKind> {
+fn output_kind(output: &Path) -> io::Result<GetOutputKind> {
     if is_stdout(output) {
         let stdout = io::stdout().as_fd().try_clone_to_owned()?;
         return Ok(GetOutputKind::Stream(stdout.into()));
@@ -160,24 +160,24 @@ impl PartialGetFile {
     /// Resumes an earlier run's download of the same file, or starts a new one.
     pub(super) async fn open(
         output: &Path,
-        what: &GetTarget,
+        target: &GetTarget,
         expected: Option<Digest>,
     ) -> Result<Self, GetError> {
-        let asked = match what {
+        let request_digest = match target {
             GetTarget::Url(url) | GetTarget::Object(url) => Digest::sha256(url.as_str().as_bytes()),
             GetTarget::Digest(digest) => Digest::sha256(digest.to_string().as_bytes()),
         };
         let hasher = expected.unwrap_or(Digest::Sha256([0; 32])).hasher();
         let output = output.to_owned();
-        blocking(move || Self::open_now(output, asked, hasher)).await
+        blocking(move || Self::open_now(output, request_digest, hasher)).await
     }
 
-    fn open_now(output: PathBuf, asked: Digest, hasher: Hasher) -> Result<Self, GetError> {
-        let new = |output, beside, file| Self {
+    fn open_now(output: PathBuf, request_digest: Digest, hasher: Hasher) -> Result<Self, GetError> {
+        let new = |output, paths, file| Self {
             output,
-            beside,
+            paths,
             _scratch: None,
-            asked,
+            request_digest,
             file: Arc::new(file),
             hasher,
             length: 0,
@@ -187,17 +187,17 @@ impl PartialGetFile {
         if output.as_os_str().as_encoded_bytes().ends_with(b"/") {
             return Err(GetError::NoFile(output));
         }
-        let output = match place(&output).map_err(GetError::file(&output, "opened"))? {
+        let output = match output_kind(&output).map_err(GetError::file(&output, "opened"))? {
             GetOutputKind::File(output) => output,
             GetOutputKind::Stream(file) => return Ok(new(output, None, file)),
         };
         let name = output.file_name().filter(|_| !output.is_dir());
-        let Some(mut beside) = name.map(|name| PartialFilePaths::of(&output, name)) else {
+        let Some(mut paths) = name.map(|name| PartialFilePaths::of(&output, name)) else {
             return Err(GetError::NoFile(output));
         };
         let mut options = File::options();
         options.read(true).write(true).create(true);
-        let mut opened = options.open(&beside.path);
+        let mut opened = options.open(&paths.path);
         let mut scratch = None;
         if let Err(error) = &opened
             && matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem)
@@ -205,8 +205,8 @@ impl PartialGetFile {
         {
             let made = tempfile::tempdir();
             let made = made.map_err(GetError::file(&std::env::temp_dir(), "written to"))?;
-            beside = PartialFilePaths::of(&made.path().join("file"), OsStr::new("file"));
-            opened = options.open(&beside.path);
+            paths = PartialFilePaths::of(&made.path().join("file"), OsStr::new("file"));
+            opened = options.open(&paths.path);
             scratch = Some(made);
         }
         let file = opened.map_err(GetError::file(&output, "written to"))?;
@@ -218,22 +218,22 @@ impl PartialGetFile {
         }
         // The partial file is readable for the same users as the file itself.
         inherit(&file, &output, 0o600);
-        beside.keep = false;
+        paths.keep = false;
         let mut new = Self {
             _scratch: scratch,
-            ..new(output, Some(beside), file)
+            ..new(output, Some(paths), file)
         };
         new.resume()?;
         Ok(new)
     }
 
     fn resume(&mut self) -> Result<(), GetError> {
-        let Some(beside) = &self.beside else {
+        let Some(paths) = &self.paths else {
             return Ok(());
         };
-        let told = std::fs::read_to_string(&beside.from).unwrap_or_default();
-        let mut lines = told.lines();
-        let same = lines.next() == Some(&self.asked.to_string());
+        let metadata_text = std::fs::read_to_string(&paths.from).unwrap_or_default();
+        let mut lines = metadata_text.lines();
+        let same = lines.next() == Some(&self.request_digest.to_string());
         let Some(tag) = lines.next().filter(|tag| same && !tag.is_empty()) else {
             return self.truncate();
         };
@@ -241,7 +241,7 @@ impl PartialGetFile {
         let mut buffer = vec![0; 1 << 20];
         loop {
             let read = (&*self.file).read(&mut buffer);
-            match read.map_err(GetError::file(&beside.path, "read"))? {
+            match read.map_err(GetError::file(&paths.path, "read"))? {
                 0 => break,
                 read => {
                     self.hasher.update(&buffer[..read]);
@@ -249,14 +249,14 @@ impl PartialGetFile {
                 }
             }
         }
-        self.note_use();
+        self.update_keep();
         Ok(())
     }
 
     /// Keeps the partial file if a later run can resume it, which needs a known version.
-    fn note_use(&mut self) {
-        if let Some(beside) = &mut self.beside {
-            beside.keep = self.length > 0 && self.tag.is_some();
+    fn update_keep(&mut self) {
+        if let Some(paths) = &mut self.paths {
+            paths.keep = self.length > 0 && self.tag.is_some();
         }
     }
 
@@ -289,20 +289,20 @@ impl PartialGetFile {
 
     /// Restarts at the first byte, for the version with this tag.
     pub(super) async fn restart(&mut self, tag: Option<&str>) -> Result<(), GetError> {
-        if self.beside.is_none() && self.length > 0 {
-            return Err(GetError::NotAgain(self.output.clone()));
+        if self.paths.is_none() && self.length > 0 {
+            return Err(GetError::NotRewindable(self.output.clone()));
         }
         self.length = 0;
         self.joined = false;
         self.hasher = self.hasher.anew();
         self.tag = tag.map(str::to_owned);
-        self.note_use();
-        let Some(beside) = &self.beside else {
+        self.update_keep();
+        let Some(paths) = &self.paths else {
             return Ok(());
         };
         self.truncate()?;
-        let text = format!("{}\n{}\n", self.asked, tag.unwrap_or_default());
-        let from = beside.from.clone();
+        let text = format!("{}\n{}\n", self.request_digest, tag.unwrap_or_default());
+        let from = paths.from.clone();
         blocking(move || std::fs::write(&from, text).map_err(GetError::file(&from, "written")))
             .await
     }
@@ -310,7 +310,7 @@ impl PartialGetFile {
     pub(super) async fn write(&mut self, bytes: &bytes::Bytes) -> Result<(), GetError> {
         self.hasher.update(bytes);
         self.length += bytes.len() as u64;
-        self.note_use();
+        self.update_keep();
         let (file, bytes, path) = (self.file.clone(), bytes.clone(), self.output.clone());
         blocking(move || {
             (&*file)
@@ -331,15 +331,15 @@ impl PartialGetFile {
 
     /// Marks the partial file for removal.
     pub(super) fn forget(&mut self) {
-        if let Some(beside) = &mut self.beside {
-            beside.keep = false;
+        if let Some(paths) = &mut self.paths {
+            paths.keep = false;
         }
     }
 
     /// The partial file, if it is kept for a later run.
     pub(super) fn kept(&self) -> Option<&Path> {
-        let beside = self.beside.as_ref()?;
-        beside.keep.then_some(&beside.path)
+        let paths = self.paths.as_ref()?;
+        paths.keep.then_some(&paths.path)
     }
 
     /// Leaves the existing output unchanged, and returns its digest.
@@ -356,17 +356,17 @@ impl PartialGetFile {
         let found = self.hasher.finish();
         let wrong = expected.filter(|expected| *expected != found);
         let wrong = wrong.map(|expected| (Box::new(expected), Box::new(found)));
-        let Some(beside) = &mut self.beside else {
+        let Some(paths) = &mut self.paths else {
             return match wrong {
-                Some((expected, found)) => Err(GetError::WrongStream { expected, found }),
+                Some((expected, found)) => Err(GetError::StreamDigestMismatch { expected, found }),
                 None => Ok(found),
             };
         };
         if let Some((expected, found)) = wrong {
-            beside.keep = false;
-            return Err(GetError::WrongBytes { expected, found });
+            paths.keep = false;
+            return Err(GetError::DigestMismatch { expected, found });
         }
-        let PartialFilePaths { path, from, .. } = &*beside;
+        let PartialFilePaths { path, from, .. } = &*paths;
         if let Some(modified) = modified {
             let dated = self.file.set_modified(modified);
             dated.map_err(GetError::file(path, "given its date"))?;
@@ -382,7 +382,7 @@ impl PartialGetFile {
         named.map_err(GetError::file(&self.output, "given its name"))?;
         let _ = std::fs::remove_file(from);
         // Another run may use the name of the partial file by now.
-        beside.keep = true;
+        paths.keep = true;
         // Best effort: some file systems cannot sync a directory, and do not need to.
         let _ = File::open(directory_of(&self.output)).and_then(|directory| directory.sync_all());
         Ok(found)

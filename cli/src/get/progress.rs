@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::run::say;
 
 /// A file that takes long has a line this often.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How far a file is.
 #[derive(Debug)]
@@ -21,10 +21,10 @@ pub(crate) struct FileProgress {
 
 #[derive(Debug)]
 struct FileProgressState {
-    began: Instant,
-    told: Instant,
+    started_at: Instant,
+    printed_at: Instant,
     at: u64,
-    came: u64,
+    received_bytes: u64,
     size: Option<u64>,
     /// With several files: the total, and how many are done.
     many: Option<(usize, usize)>,
@@ -45,10 +45,10 @@ impl FileProgress {
         Self {
             bar: terminal.then(|| ProgressBar::no_length().with_style(style)),
             state: Mutex::new(FileProgressState {
-                began: now,
-                told: now,
+                started_at: now,
+                printed_at: now,
                 at: 0,
-                came: 0,
+                received_bytes: 0,
                 size: None,
                 many,
             }),
@@ -69,13 +69,13 @@ impl FileProgress {
 
     /// A response has started. `source` is where the mirror got its first byte.
     pub(crate) fn opened(&self, at: u64, size: Option<u64>, source: Option<&str>) {
-        let alone = self.change(|state| {
+        let is_single = self.change(|state| {
             if state.many.is_none() {
                 (state.at, state.size) = (at, size);
             }
             state.many.is_none()
         });
-        if !alone {
+        if !is_single {
             return;
         }
         let from = source
@@ -99,11 +99,11 @@ impl FileProgress {
         }
         let line = self.change(|state| {
             state.at += bytes;
-            state.came += bytes;
-            if state.told.elapsed() < LINE_EVERY {
+            state.received_bytes += bytes;
+            if state.printed_at.elapsed() < LINE_INTERVAL {
                 return None;
             }
-            state.told = Instant::now();
+            state.printed_at = Instant::now();
             Some(state.line())
         });
         if let (Some(line), None) = (line, &self.bar) {
@@ -145,16 +145,16 @@ impl FileProgress {
 
 impl FileProgressState {
     fn line(&self) -> String {
-        let seconds = self.began.elapsed().as_secs_f64().max(0.001);
+        let seconds = self.started_at.elapsed().as_secs_f64().max(0.001);
         // Sums far below 2^53.
-        let rate = BinaryBytes((self.came as f64 / seconds) as u64);
-        let there = BinaryBytes(self.at);
+        let rate = BinaryBytes((self.received_bytes as f64 / seconds) as u64);
+        let position = BinaryBytes(self.at);
         if let Some((files, done)) = self.many {
-            return format!("{done} of {files} files, {there}, {rate}/s");
+            return format!("{done} of {files} files, {position}, {rate}/s");
         }
         match self.size {
-            Some(size) => format!("{there} of {}, {rate}/s", BinaryBytes(size)),
-            None => format!("{there}, {rate}/s"),
+            Some(size) => format!("{position} of {}, {rate}/s", BinaryBytes(size)),
+            None => format!("{position}, {rate}/s"),
         }
     }
 }

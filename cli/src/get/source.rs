@@ -46,8 +46,8 @@ pub(super) enum GetSource {
 /// Asks for files.
 #[derive(Debug)]
 pub(super) struct GetClient {
-    near: GetEndpoint,
-    far: GetEndpoint,
+    mirror_endpoint: GetEndpoint,
+    origin_endpoint: GetEndpoint,
     via: Url,
     headers: HeaderMap,
     expected: Option<Digest>,
@@ -60,14 +60,14 @@ pub(super) struct GetClient {
 struct GetEndpoint {
     http: reqwest::Client,
     /// Whether the server has responded since the client last gave up on it.
-    met: AtomicBool,
+    has_responded: AtomicBool,
 }
 
 impl GetEndpoint {
     fn new(builder: reqwest::ClientBuilder) -> Result<Self, GetError> {
         Ok(Self {
             http: builder.build().map_err(GetError::Client)?,
-            met: AtomicBool::new(false),
+            has_responded: AtomicBool::new(false),
         })
     }
 }
@@ -110,11 +110,11 @@ impl GetClient {
                 .http1_allow_obsolete_multiline_headers_in_responses(true)
                 .http1_ignore_invalid_headers_in_responses(true)
         };
-        let near = builder().redirect(redirect::Policy::none()).no_proxy();
-        let far = builder().redirect(redirect::Policy::limited(MAX_REDIRECTS));
+        let mirror_endpoint = builder().redirect(redirect::Policy::none()).no_proxy();
+        let origin_endpoint = builder().redirect(redirect::Policy::limited(MAX_REDIRECTS));
         Ok(Self {
-            near: GetEndpoint::new(near)?,
-            far: GetEndpoint::new(far)?,
+            mirror_endpoint: GetEndpoint::new(mirror_endpoint)?,
+            origin_endpoint: GetEndpoint::new(origin_endpoint)?,
             via: (*args.via).clone(),
             headers: args.headers.iter().cloned().collect(),
             expected,
@@ -123,44 +123,44 @@ impl GetClient {
         })
     }
 
-    fn side(&self, place: GetSource) -> &GetEndpoint {
-        match place {
-            GetSource::Mirror => &self.near,
-            GetSource::Server => &self.far,
+    fn endpoint(&self, route: GetSource) -> &GetEndpoint {
+        match route {
+            GetSource::Mirror => &self.mirror_endpoint,
+            GetSource::Server => &self.origin_endpoint,
         }
     }
 
     /// How many consecutive retries without progress are allowed after `error`.
-    pub(super) fn max_retries(&self, place: GetSource, what: &GetTarget, error: &GetError) -> u32 {
-        let last = self.next(place, what).is_none();
+    pub(super) fn max_retries(&self, route: GetSource, target: &GetTarget, error: &GetError) -> u32 {
+        let last = self.next(route, target).is_none();
         match error {
             // A server that has never responded is unlikely to be restarting.
-            GetError::Unreachable { .. } if !self.side(place).met.load(Ordering::Relaxed) => 0,
+            GetError::Unreachable { .. } if !self.endpoint(route).has_responded.load(Ordering::Relaxed) => 0,
             // A restarting mirror refuses connections. A timeout means that it hangs, so fall back.
             GetError::Unreachable { source, .. } if !last && source.is_timeout() => 0,
             GetError::Status { .. } if !last => 0,
-            GetError::Cut { .. } if !last => 1,
+            GetError::Interrupted { .. } if !last => 1,
             error if error.is_transient() => MAX_RETRIES,
             _ => 0,
         }
     }
 
     /// The fallback, if any, once the retries for `error` are used up.
-    pub(super) fn after(
+    pub(super) fn fallback(
         &self,
-        place: GetSource,
-        what: &GetTarget,
+        route: GetSource,
+        target: &GetTarget,
         error: &GetError,
     ) -> Option<GetSource> {
         if error.is_unreachable() {
-            self.side(place).met.store(false, Ordering::Relaxed);
+            self.endpoint(route).has_responded.store(false, Ordering::Relaxed);
         }
-        self.next(place, what).filter(|_| error.is_request_error())
+        self.next(route, target).filter(|_| error.is_request_error())
     }
 
-    fn next(&self, place: GetSource, what: &GetTarget) -> Option<GetSource> {
-        let has_server = !matches!(what, GetTarget::Digest(_)) && !self.only_mirror;
-        (place == GetSource::Mirror && has_server).then_some(GetSource::Server)
+    fn next(&self, route: GetSource, target: &GetTarget) -> Option<GetSource> {
+        let has_server = !matches!(target, GetTarget::Digest(_)) && !self.only_mirror;
+        (route == GetSource::Mirror && has_server).then_some(GetSource::Server)
     }
 
     /// What a directory of a storage has.
@@ -172,21 +172,21 @@ impl GetClient {
     /// digest instead.
     pub(super) async fn open(
         &self,
-        place: GetSource,
-        what: &GetTarget,
+        route: GetSource,
+        target: &GetTarget,
         part: GetConditions<'_>,
     ) -> Result<GetResponse, GetError> {
-        let opened = self.ask(place, what, part).await;
+        let opened = self.send_request(route, target, part).await;
         let (Err(error @ GetError::Status { .. }), Some(digest)) = (&opened, self.expected) else {
             return opened;
         };
-        if place != GetSource::Mirror || matches!(what, GetTarget::Digest(_)) {
+        if route != GetSource::Mirror || matches!(target, GetTarget::Digest(_)) {
             return opened;
         }
         let tag = format!("\"{digest}\"");
         let from = part.from.map(|(at, _)| (at, tag.as_str()));
         let part = GetConditions { from, ..part };
-        match self.ask(place, &GetTarget::Digest(digest), part).await {
+        match self.send_request(route, &GetTarget::Digest(digest), part).await {
             Ok(held) => {
                 say(format_args!("{error}; the cluster holds it by its digest"));
                 Ok(held)
@@ -195,25 +195,25 @@ impl GetClient {
         }
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
-        place: GetSource,
-        what: &GetTarget,
+        route: GetSource,
+        target: &GetTarget,
         part: GetConditions<'_>,
     ) -> Result<GetResponse, GetError> {
         let signed;
-        let what = match what {
+        let target = match target {
             GetTarget::Object(url) => {
                 signed = GetTarget::Url(Box::new(self.objects.signed(url).await?));
                 &signed
             }
-            what => what,
+            target => target,
         };
-        let mut asked = what.clone();
+        let mut current = target.clone();
         for _ in 0..=MAX_REDIRECTS {
-            let (request, whom) = self.request(place, &asked);
+            let (request, server_name) = self.request(route, &current);
             let mut request = request.header(ACCEPT_ENCODING, "identity");
-            if has_same_host(what, &asked) {
+            if has_same_host(target, &current) {
                 request = request.headers(self.headers.clone());
             }
             if let Some(since) = part.since {
@@ -224,29 +224,29 @@ impl GetClient {
                     .header(RANGE, format!("bytes={at}-"))
                     .header(IF_RANGE, tag);
             }
-            let sent = match place {
+            let sent = match route {
                 GetSource::Mirror => self.send_to_mirror(request).await,
                 GetSource::Server => request.send().await,
             };
             let response = sent.map_err(|source| GetError::Unreachable {
-                whom: whom.clone(),
+                server_name: server_name.clone(),
                 source: source.without_url(),
             })?;
-            self.side(place).met.store(true, Ordering::Relaxed);
+            self.endpoint(route).has_responded.store(true, Ordering::Relaxed);
             // The mirror passes on redirects for files that it does not share.
-            if let Some(next) = redirected(&asked, &response).filter(|_| place == GetSource::Mirror)
+            if let Some(next) = redirected(&current, &response).filter(|_| route == GetSource::Mirror)
             {
-                asked = next;
+                current = next;
                 continue;
             }
-            let url = match (&asked, place) {
+            let url = match (&current, route) {
                 (GetTarget::Digest(_), _) => None,
                 (_, GetSource::Server) => Some(response.url().clone()),
                 (GetTarget::Url(url) | GetTarget::Object(url), GetSource::Mirror) => {
                     Some((**url).clone())
                 }
             };
-            return opened(response, (whom, url), part).await;
+            return opened(response, (server_name, url), part).await;
         }
         Err(GetError::Redirects(MAX_REDIRECTS))
     }
@@ -260,35 +260,35 @@ impl GetClient {
         let sent = request.send();
         tokio::pin!(sent);
         loop {
-            if let Ok(answered) = timeout(PING_TIMEOUT, &mut sent).await {
-                return answered;
+            if let Ok(result) = timeout(PING_TIMEOUT, &mut sent).await {
+                return result;
             }
-            let ping = self.near.http.get(path(&self.via, "v2/"));
+            let ping = self.mirror_endpoint.http.get(path(&self.via, "v2/"));
             ping.timeout(PING_TIMEOUT).send().await?;
         }
     }
 
-    fn request(&self, place: GetSource, what: &GetTarget) -> (reqwest::RequestBuilder, String) {
+    fn request(&self, route: GetSource, target: &GetTarget) -> (reqwest::RequestBuilder, String) {
         let mirror = format!("the mirror at {}", shown(&self.via));
-        match (place, what) {
+        match (route, target) {
             (GetSource::Server, GetTarget::Url(url)) => {
                 let host = url.host_str().unwrap_or_default();
                 (
-                    self.far.http.get((**url).clone()),
+                    self.origin_endpoint.http.get((**url).clone()),
                     format!("the host {host}"),
                 )
             }
             (_, GetTarget::Digest(digest)) => {
                 let url = path(&self.via, &format!("file/{digest}"));
-                (self.near.http.get(url), mirror)
+                (self.mirror_endpoint.http.get(url), mirror)
             }
-            (_, GetTarget::Url(url)) if is_of_hub(url) => {
+            (_, GetTarget::Url(url)) if is_hub_url(url) => {
                 let mut here = path(&self.via, &format!("hf{}", url.path()));
                 here.set_query(url.query());
-                (self.near.http.get(here), mirror)
+                (self.mirror_endpoint.http.get(here), mirror)
             }
             (_, GetTarget::Url(url) | GetTarget::Object(url)) => {
-                let mut request = self.near.http.get(path(&self.via, "file"));
+                let mut request = self.mirror_endpoint.http.get(path(&self.via, "file"));
                 // A URL is ASCII once it is parsed.
                 if let Ok(mut value) = HeaderValue::from_str(url.as_str()) {
                     value.set_sensitive(true);
@@ -304,7 +304,7 @@ impl GetClient {
 }
 
 /// Whether this is a Hugging Face Hub URL, which mirrors serve under `/hf`.
-fn is_of_hub(url: &Url) -> bool {
+fn is_hub_url(url: &Url) -> bool {
     let (_, hub) = HUB;
     url.origin().ascii_serialization() == hub
 }
@@ -318,14 +318,14 @@ fn has_same_host(first: &GetTarget, now: &GetTarget) -> bool {
 }
 
 /// The target of a redirect.
-fn redirected(what: &GetTarget, response: &Response) -> Option<GetTarget> {
-    let GetTarget::Url(url) = what else {
+fn redirected(target: &GetTarget, response: &Response) -> Option<GetTarget> {
+    let GetTarget::Url(url) = target else {
         return None;
     };
     let redirects = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
     let location = text(response.headers(), &LOCATION)?;
     // The mirror serves the hub's paths under `/hf`.
-    let own = location.strip_prefix("/hf").filter(|_| is_of_hub(url));
+    let own = location.strip_prefix("/hf").filter(|_| is_hub_url(url));
     let next = url.join(own.unwrap_or(location)).ok()?;
     let is_safe = url.scheme() == "http" || next.scheme() == "https";
     (redirects && is_safe).then(|| GetTarget::Url(Box::new(next)))
@@ -346,7 +346,7 @@ pub(crate) fn shown(via: &Url) -> &str {
 
 async fn opened(
     response: Response,
-    (whom, url): (String, Option<Url>),
+    (server_name, url): (String, Option<Url>),
     part: GetConditions<'_>,
 ) -> Result<GetResponse, GetError> {
     let status = response.status();
@@ -361,7 +361,7 @@ async fn opened(
             match range {
                 Some((first, size)) if first == at => (at, size),
                 // Not the requested range.
-                _ => return Err(refused(response, whom).await),
+                _ => return Err(refused(response, server_name).await),
             }
         }
         // The partial file is already complete.
@@ -370,7 +370,7 @@ async fn opened(
         {
             (at, Some(at))
         }
-        _ => return Err(refused(response, whom).await),
+        _ => return Err(refused(response, server_name).await),
     };
     Ok(GetResponse {
         at,
@@ -411,8 +411,8 @@ impl GetResponse {
             return Ok(None);
         }
         let chunk = timeout(READ_TIMEOUT, self.response.chunk()).await;
-        let chunk = chunk.map_err(|_| GetError::Cut { source: None })?;
-        chunk.map_err(|source| GetError::Cut {
+        let chunk = chunk.map_err(|_| GetError::Interrupted { source: None })?;
+        chunk.map_err(|source| GetError::Interrupted {
             source: Some(source.without_url()),
         })
     }
@@ -425,22 +425,22 @@ fn is_html(media_type: &str) -> bool {
     pages.iter().any(|page| essence.eq_ignore_ascii_case(page))
 }
 
-async fn refused(mut response: Response, whom: String) -> GetError {
+async fn refused(mut response: Response, server_name: String) -> GetError {
     let status = response.status();
     let first = response.chunk().await.ok().flatten().unwrap_or_default();
     let words = String::from_utf8_lossy(&first);
     let line = words.lines().next().unwrap_or_default();
     let line = line.trim().trim_start_matches("darner: ");
     let is_page = line.starts_with('<');
-    let is_odd = |letter: char| letter.is_control() || letter == char::REPLACEMENT_CHARACTER;
-    let is_text = !line.contains(is_odd);
+    let is_unprintable = |letter: char| letter.is_control() || letter == char::REPLACEMENT_CHARACTER;
+    let is_text = !line.contains(is_unprintable);
     let line: String = line.chars().take(MAX_DETAIL).collect();
     let detail = match line.is_empty() || is_page || !is_text {
         true => String::new(),
         false => format!(": {line}"),
     };
     GetError::Status {
-        whom,
+        server_name,
         status,
         detail,
     }

@@ -22,7 +22,7 @@ const MIRROR_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GetOutcome {
     /// All of the file is in the partial.
-    Whole {
+    Complete {
         /// `Last-Modified`.
         modified: Option<SystemTime>,
     },
@@ -30,14 +30,14 @@ pub(super) enum GetOutcome {
     Unchanged,
 }
 
-/// A file on its way.
+/// The download of one file.
 pub(super) struct GetTransfer<'a> {
     client: &'a GetClient,
-    what: &'a GetTarget,
-    /// Where it is asked for.
-    place: GetSource,
+    target: &'a GetTarget,
+    /// Where the file is requested from.
+    route: GetSource,
     /// While the mirror is down: when it was last tried.
-    away: Option<Instant>,
+    mirror_tried_at: Option<Instant>,
     /// The modification time of the existing output.
     since: Option<SystemTime>,
     /// Whether an HTML page is accepted.
@@ -57,10 +57,10 @@ impl<'a> GetTransfer<'a> {
     ) -> Self {
         Self {
             client,
-            what: wanted.what,
+            target: wanted.target,
             may_be_page: wanted.may_be_page,
-            place: GetSource::Mirror,
-            away: None,
+            route: GetSource::Mirror,
+            mirror_tried_at: None,
             since,
             partial,
             progress,
@@ -73,7 +73,7 @@ impl<'a> GetTransfer<'a> {
         loop {
             let before = self.partial.len();
             let error = match self.attempt().await {
-                Ok(ended) => return Ok(ended),
+                Ok(outcome) => return Ok(outcome),
                 Err(error) => error,
             };
             if self.partial.len() > before {
@@ -84,17 +84,17 @@ impl<'a> GetTransfer<'a> {
                 self.partial.restart(None).await?;
                 continue;
             }
-            if failures <= self.client.max_retries(self.place, self.what, &error) {
+            if failures <= self.client.max_retries(self.route, self.target, &error) {
                 self.progress.cut(self.partial.len(), &error);
                 sleep(INITIAL_BACKOFF * (1 << (failures - 1))).await;
                 continue;
             }
-            let Some(place) = self.client.after(self.place, self.what, &error) else {
+            let Some(route) = self.client.fallback(self.route, self.target, &error) else {
                 return Err(error);
             };
             say(format_args!("{error}; reading from the file's own server"));
-            self.away = error.is_unreachable().then(Instant::now);
-            self.place = place;
+            self.mirror_tried_at = error.is_unreachable().then(Instant::now);
+            self.route = route;
             failures = 0;
         }
     }
@@ -102,14 +102,14 @@ impl<'a> GetTransfer<'a> {
     /// One request, from where the partial ends.
     async fn attempt(&mut self) -> Result<GetOutcome, GetError> {
         let since = self.since;
-        let mut body = self.open(self.place, since).await?;
+        let mut body = self.open(self.route, since).await?;
         if body.is_unchanged() {
             if body.modified == since {
                 return Ok(GetOutcome::Unchanged);
             }
             // The server's file is older than the local one, so they differ.
             self.since = None;
-            body = self.open(self.place, None).await?;
+            body = self.open(self.route, None).await?;
         }
         if body.is_page && !self.may_be_page {
             let is_of_directory = body.is_of_directory();
@@ -122,14 +122,14 @@ impl<'a> GetTransfer<'a> {
         while let Some(chunk) = body.chunk().await? {
             self.partial.write(&chunk).await?;
             self.progress.received(chunk.len() as u64);
-            if let Some(rest) = self.back().await {
+            if let Some(rest) = self.retry_mirror().await {
                 self.opened(&rest);
                 body = rest;
             }
         }
         match body.size {
-            Some(size) if self.partial.len() != size => Err(GetError::Cut { source: None }),
-            _ => Ok(GetOutcome::Whole {
+            Some(size) if self.partial.len() != size => Err(GetError::Interrupted { source: None }),
+            _ => Ok(GetOutcome::Complete {
                 modified: body.modified,
             }),
         }
@@ -138,14 +138,14 @@ impl<'a> GetTransfer<'a> {
     /// Requests the bytes that the partial file lacks.
     async fn open(
         &self,
-        place: GetSource,
+        route: GetSource,
         since: Option<SystemTime>,
     ) -> Result<GetResponse, GetError> {
         let held = self.partial.len();
         let from = self.partial.tag().filter(|_| held > 0);
         let from = from.map(|tag| (held, tag));
         let part = GetConditions { from, since };
-        self.client.open(place, self.what, part).await
+        self.client.open(route, self.target, part).await
     }
 
     fn opened(&mut self, body: &GetResponse) {
@@ -157,13 +157,13 @@ impl<'a> GetTransfer<'a> {
     }
 
     /// Requests the rest from the mirror, if it was down and is back.
-    async fn back(&mut self) -> Option<GetResponse> {
-        self.away
-            .filter(|asked| asked.elapsed() >= MIRROR_RETRY_INTERVAL)?;
+    async fn retry_mirror(&mut self) -> Option<GetResponse> {
+        self.mirror_tried_at
+            .filter(|tried_at| tried_at.elapsed() >= MIRROR_RETRY_INTERVAL)?;
         let rest = self.open(GetSource::Mirror, None).await;
-        self.away = Some(Instant::now());
+        self.mirror_tried_at = Some(Instant::now());
         let rest = rest.ok().filter(|rest| rest.at == self.partial.len())?;
-        (self.place, self.away) = (GetSource::Mirror, None);
+        (self.route, self.mirror_tried_at) = (GetSource::Mirror, None);
         Some(rest)
     }
 }

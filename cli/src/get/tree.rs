@@ -18,11 +18,11 @@ use super::partial::digest_of;
 use super::progress::FileProgress;
 use super::source::{GetClient, GetConditions, GetSource};
 use super::{GetArgs, GetError, GetRequest, GetTarget, blocking, file};
-use crate::made::MadePaths;
+use crate::created::CreatedPaths;
 use crate::run::{say, show};
 
-/// Files that come at once, as many as a browser would fetch from one host.
-const AT_ONCE: usize = 6;
+/// Concurrent downloads, as many as a browser would fetch from one host.
+const MAX_CONCURRENT_FILES: usize = 6;
 /// Enough for the listing of a hundred thousand files.
 const MAX_PAGE: usize = 16 << 20;
 /// Files whose names end so are pages.
@@ -47,7 +47,7 @@ pub(super) struct ListedTreeFile {
     pub(super) url: Url,
     /// Below the output.
     pub(super) path: PathBuf,
-    /// Where the list tells it.
+    /// `None` if the list has none.
     pub(super) digest: Option<Digest>,
 }
 
@@ -56,8 +56,8 @@ struct Tree<'a> {
     args: &'a GetArgs,
     client: &'a GetClient,
     seen: BTreeSet<Url>,
-    came: usize,
-    missed: usize,
+    downloaded: usize,
+    failed: usize,
     last: Option<GetError>,
 }
 
@@ -73,8 +73,8 @@ pub(super) async fn get(args: &GetArgs, start: &Url) -> Result<(), GetError> {
         args,
         client: &client,
         seen: BTreeSet::from([start.clone()]),
-        came: 0,
-        missed: 0,
+        downloaded: 0,
+        failed: 0,
         last: None,
     };
     let first = TreeEntry {
@@ -86,17 +86,17 @@ pub(super) async fn get(args: &GetArgs, start: &Url) -> Result<(), GetError> {
     };
     let listed = tree.list(&first).await?;
     let mut files = tree.below(listed).await?;
-    if files.is_empty() && tree.missed == 0 {
+    if files.is_empty() && tree.failed == 0 {
         return Err(GetError::NoFiles);
     }
     while !files.is_empty() {
-        let directories = tree.bring(files).await?;
+        let directories = tree.download_all(files).await?;
         files = tree.below(directories).await?;
     }
     tree.end()
 }
 
-pub(super) async fn bring(
+pub(super) async fn download_all(
     args: &GetArgs,
     client: &GetClient,
     files: Vec<ListedTreeFile>,
@@ -105,8 +105,8 @@ pub(super) async fn bring(
         args,
         client,
         seen: BTreeSet::new(),
-        came: 0,
-        missed: 0,
+        downloaded: 0,
+        failed: 0,
         last: None,
     };
     let files = files.into_iter().map(|file| TreeEntry {
@@ -116,37 +116,37 @@ pub(super) async fn bring(
         maybe_page: true,
         expected: file.digest,
     });
-    tree.bring(files.collect()).await?;
+    tree.download_all(files.collect()).await?;
     tree.end()
 }
 
 impl Tree<'_> {
     /// Reports the outcome.
     fn end(self) -> Result<(), GetError> {
-        let (came, missed) = (self.came, self.missed);
+        let (downloaded, failed) = (self.downloaded, self.failed);
         match self.last {
             None => {
-                say(format_args!("{came} files came: all there are"));
+                say(format_args!("{downloaded} files came: all there are"));
                 Ok(())
             }
-            Some(last) => Err(GetError::Missed {
-                came,
-                missed,
+            Some(last) => Err(GetError::SomeFailed {
+                downloaded,
+                failed,
                 last: Box::new(last),
             }),
         }
     }
 
-    fn miss(&mut self, path: &Path, error: GetError) {
-        say(format_args!("{}: {}", path.display(), error.in_full()));
-        self.missed += 1;
+    fn record_failure(&mut self, path: &Path, error: GetError) {
+        say(format_args!("{}: {}", path.display(), error.full_message()));
+        self.failed += 1;
         self.last = Some(error);
     }
 
     /// All files in these and in the directories below.
     async fn below(&mut self, found: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, GetError> {
-        let (mut files, mut due) = (Vec::new(), VecDeque::from(found));
-        while let Some(found) = due.pop_front() {
+        let (mut files, mut queue) = (Vec::new(), VecDeque::from(found));
+        while let Some(found) = queue.pop_front() {
             let is_directory = found.url.path().ends_with('/');
             if !is_directory {
                 files.push(found);
@@ -162,9 +162,9 @@ impl Tree<'_> {
                 continue;
             }
             match listed {
-                Ok(listed) => due.extend(listed),
+                Ok(listed) => queue.extend(listed),
                 Err(error @ GetError::TooMany { .. }) => return Err(error),
-                Err(error) => self.miss(&found.path, error),
+                Err(error) => self.record_failure(&found.path, error),
             }
         }
         // Folders that a storage's console has made are objects without bytes.
@@ -188,8 +188,8 @@ impl Tree<'_> {
             let (url, path) = match entry {
                 ListingEntry::Directory(_, _) if directory.depth >= self.args.depth => continue,
                 ListingEntry::Directory(url, path) | ListingEntry::File(url, path) => (url, path),
-                ListingEntry::Odd(name) => {
-                    self.miss(&directory.path.join(name), GetError::Name);
+                ListingEntry::InvalidName(name) => {
+                    self.record_failure(&directory.path.join(name), GetError::Name);
                     continue;
                 }
             };
@@ -203,31 +203,31 @@ impl Tree<'_> {
                 });
             }
             if self.seen.len() > self.args.max_files {
-                let most = self.args.max_files;
-                return Err(GetError::TooMany { most });
+                let limit = self.args.max_files;
+                return Err(GetError::TooMany { limit });
             }
         }
         Ok(found)
     }
 
     /// Downloads files, and returns those that turn out to be directories.
-    async fn bring(&mut self, files: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, GetError> {
+    async fn download_all(&mut self, files: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, GetError> {
         let progress = FileProgress::of_many(io::stderr().is_terminal(), files.len());
         let (args, client) = (self.args, self.client);
         // Directories without a file in the end are not kept.
-        let made = Arc::new(MadePaths::default());
+        let created = Arc::new(CreatedPaths::default());
         let outcomes = files.into_iter().map(async |found| {
-            let brought = one(client, &found, &args.output, (&made, &progress)).await;
-            (found, brought)
+            let outcome = download_file(client, &found, &args.output, (&created, &progress)).await;
+            (found, outcome)
         });
-        let mut outcomes = stream::iter(outcomes).buffer_unordered(AT_ONCE);
+        let mut outcomes = stream::iter(outcomes).buffer_unordered(MAX_CONCURRENT_FILES);
         let mut directories = Vec::new();
-        while let Some((mut found, brought)) = outcomes.next().await {
-            match brought {
+        while let Some((mut found, outcome)) = outcomes.next().await {
+            match outcome {
                 Ok(digest) => {
                     let line = show(format_args!("{digest}  {}\n", found.path.display()));
                     line.map_err(GetError::file(Path::new("standard output"), "written to"))?;
-                    self.came += 1;
+                    self.downloaded += 1;
                 }
                 Err(GetError::Page { is_of_directory }) => {
                     let path = format!("{}/", found.url.path());
@@ -235,7 +235,7 @@ impl Tree<'_> {
                     found.maybe_page = !is_of_directory;
                     directories.push(found);
                 }
-                Err(error) => self.miss(&found.path, error),
+                Err(error) => self.record_failure(&found.path, error),
             }
         }
         progress.done();
@@ -244,34 +244,34 @@ impl Tree<'_> {
 }
 
 /// Creates a file's directory and downloads the file.
-async fn one(
+async fn download_file(
     client: &GetClient,
     found: &TreeEntry,
     below: &Path,
-    (made, progress): (&Arc<MadePaths>, &FileProgress),
+    (created, progress): (&Arc<CreatedPaths>, &FileProgress),
 ) -> Result<Digest, GetError> {
     let output = &below.join(&found.path);
     let is_object = SCHEMES.contains(&found.url.scheme());
     let url = Box::new(found.url.clone());
-    let what = match is_object {
+    let target = match is_object {
         true => GetTarget::Object(url),
         false => GetTarget::Url(url),
     };
     let directory = output.parent().map(Path::to_owned).unwrap_or_default();
-    let made = made.clone();
+    let created = created.clone();
     blocking(move || {
-        let made = made.directory(&directory);
-        made.map_err(GetError::file(&directory, "made"))
+        let created = created.directory(&directory);
+        created.map_err(GetError::file(&directory, "made"))
     })
     .await?;
     let is_page = output
         .extension()
         .is_some_and(|end| PAGES.iter().any(|page| end.eq_ignore_ascii_case(page)));
     let wanted = GetRequest {
-        what: &what,
+        target: &target,
         output,
         expected: found.expected,
-        dated: true,
+        sync_mtime: true,
         may_be_page: is_object || is_page || found.maybe_page,
     };
     let mut digest = file(client, &wanted, progress).await?;
@@ -286,12 +286,12 @@ async fn one(
 
 /// Fetches a directory's listing and its final URL, through the mirror or else from the origin server.
 async fn text(client: &GetClient, page: &Url) -> Result<(Url, String), GetError> {
-    let what = GetTarget::Url(Box::new(page.clone()));
-    let mut place = GetSource::Mirror;
+    let target = GetTarget::Url(Box::new(page.clone()));
+    let mut route = GetSource::Mirror;
     loop {
-        match read(client, place, &what).await {
-            Err(error) => match client.after(place, &what, &error) {
-                Some(next) => place = next,
+        match read(client, route, &target).await {
+            Err(error) => match client.fallback(route, &target, &error) {
+                Some(next) => route = next,
                 None => return Err(error),
             },
             read => return read,
@@ -301,10 +301,10 @@ async fn text(client: &GetClient, page: &Url) -> Result<(Url, String), GetError>
 
 async fn read(
     client: &GetClient,
-    place: GetSource,
-    what: &GetTarget,
+    route: GetSource,
+    target: &GetTarget,
 ) -> Result<(Url, String), GetError> {
-    let mut body = client.open(place, what, GetConditions::default()).await?;
+    let mut body = client.open(route, target, GetConditions::default()).await?;
     let url = body.url.take().filter(|_| body.is_page);
     let url = url.ok_or(GetError::NoListing)?;
     let mut page = Vec::new();

@@ -17,7 +17,7 @@ use crate::cluster::{LOCAL_JOIN_TOKENS, OutputFlags, live_names};
 use crate::run::{self, RoleArgs};
 
 /// The actor in the audit log. No account is involved: access to the manager's data is enough.
-const BY: &str = "darner manager";
+const AUDIT_ACTOR: &str = "darner manager";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ManagerTokenSubcommand {
@@ -104,22 +104,22 @@ pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
             output,
         } => {
             let create = async |authority: Authority| {
-                let token = authority.create_token(role.into(), Some(uses), expires, BY);
+                let token = authority.create_token(role.into(), Some(uses), expires, AUDIT_ACTOR);
                 output.bare(&json!({ "token": token.await?.reveal() }), "token");
                 Ok(())
             };
-            with(settings, create).await
+            with_authority(settings, create).await
         }
         ManagerTokenSubcommand::List { settings, output } => {
-            with(settings, async |authority| list(authority, &output).await).await
+            with_authority(settings, async |authority| list(authority, &output).await).await
         }
         ManagerTokenSubcommand::Remove { settings, number } => {
             let remove =
-                async |authority: Authority| match authority.remove_token(&number, BY).await? {
+                async |authority: Authority| match authority.remove_token(&number, AUDIT_ACTOR).await? {
                     true => Ok(()),
                     false => anyhow::bail!("there is no token {number}"),
                 };
-            with(settings, remove).await
+            with_authority(settings, remove).await
         }
     }
 }
@@ -132,8 +132,8 @@ pub(super) async fn revoke(revoke: Revoke) -> ExitCode {
     } = revoke;
     let revoke = async |authority: Authority| {
         let revoked = match anyway {
-            true => authority.revoke_unlisted(&node, BY).await?,
-            false => authority.revoke(&node, BY).await?,
+            true => authority.revoke_unlisted(&node, AUDIT_ACTOR).await?,
+            false => authority.revoke(&node, AUDIT_ACTOR).await?,
         };
         say(&format!(
             "{node}: its certificates are revoked; every process refuses them within a minute"
@@ -145,12 +145,12 @@ pub(super) async fn revoke(revoke: Revoke) -> ExitCode {
         }
         Ok(())
     };
-    with(settings, revoke).await
+    with_authority(settings, revoke).await
 }
 
 pub(super) async fn rotate(rotate: Rotate) -> ExitCode {
-    with(rotate.settings, async |authority: Authority| {
-        Ok(authority.rotate(BY).await?)
+    with_authority(rotate.settings, async |authority: Authority| {
+        Ok(authority.rotate(AUDIT_ACTOR).await?)
     })
     .await
 }
@@ -171,10 +171,10 @@ async fn list(authority: Authority, output: &OutputFlags) -> anyhow::Result<()> 
 }
 
 /// Runs `act` with the certificate authority of the manager that `args` configure.
-async fn with(args: RoleArgs, act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>) -> ExitCode {
+async fn with_authority(args: RoleArgs, act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>) -> ExitCode {
     let settings = match run::settings(ProcessCommand::Manager, args) {
         Ok(settings) => settings,
-        Err(ended) => return ended,
+        Err(exit_code) => return exit_code,
     };
     let acted = async {
         anyhow::ensure!(

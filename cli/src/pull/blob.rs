@@ -20,10 +20,10 @@ pub(super) async fn fetch(
     client: &PullClient,
     layout: &Layout,
     blob: &PullBlob,
-    watch: &impl PullObserver,
+    observer: &impl PullObserver,
 ) -> Result<u64, PullError> {
     if layout.holds(&blob.digest, blob.size).await? {
-        watch.see(PullEvent::Kept { blob });
+        observer.on_event(PullEvent::Kept { blob });
         return Ok(0);
     }
     let partial = layout.begin(&blob.digest, blob.size).await?;
@@ -31,31 +31,31 @@ pub(super) async fn fetch(
     let mut transfer = PullBlobTransfer {
         client,
         blob,
-        watch,
+        observer,
         partial,
-        brought: 0,
+        fetched_bytes: 0,
     };
     transfer.complete().await?;
     let found = match transfer.partial.finish().await? {
         Finished::Held => {
-            watch.see(PullEvent::Finished { blob });
-            return Ok(transfer.brought);
+            observer.on_event(PullEvent::Finished { blob });
+            return Ok(transfer.fetched_bytes);
         }
         Finished::Wrong(found) => found,
     };
-    let what = blob_name(&blob.digest);
+    let subject = blob_name(&blob.digest);
     if left == 0 {
-        return Err(PullError::WrongBytes { what, found });
+        return Err(PullError::DigestMismatch { subject, found });
     }
     // The resumed bytes may be the corrupt ones: retry once from the start.
     transfer.partial = layout.begin(&blob.digest, blob.size).await?;
     transfer.complete().await?;
     match transfer.partial.finish().await? {
         Finished::Held => {
-            watch.see(PullEvent::Finished { blob });
-            Ok(transfer.brought)
+            observer.on_event(PullEvent::Finished { blob });
+            Ok(transfer.fetched_bytes)
         }
-        Finished::Wrong(found) => Err(PullError::WrongBytes { what, found }),
+        Finished::Wrong(found) => Err(PullError::DigestMismatch { subject, found }),
     }
 }
 
@@ -63,26 +63,26 @@ pub(super) async fn fetch(
 pub(super) async fn check(
     client: &PullClient,
     blob: &PullBlob,
-    watch: &impl PullObserver,
+    observer: &impl PullObserver,
 ) -> Result<u64, PullError> {
     let mut transfer = PullBlobTransfer {
         client,
         blob,
-        watch,
+        observer,
         partial: HashOnlySink {
             hasher: blob.digest.hasher(),
             len: 0,
         },
-        brought: 0,
+        fetched_bytes: 0,
     };
     transfer.complete().await?;
     let found = transfer.partial.hasher.finish();
     if found != blob.digest {
-        let what = blob_name(&blob.digest);
-        return Err(PullError::WrongBytes { what, found });
+        let subject = blob_name(&blob.digest);
+        return Err(PullError::DigestMismatch { subject, found });
     }
-    watch.see(PullEvent::Finished { blob });
-    Ok(transfer.brought)
+    observer.on_event(PullEvent::Finished { blob });
+    Ok(transfer.fetched_bytes)
 }
 
 /// Where the bytes of a blob go, in order.
@@ -125,10 +125,10 @@ impl Sink for HashOnlySink {
 struct PullBlobTransfer<'a, W, S> {
     client: &'a PullClient,
     blob: &'a PullBlob,
-    watch: &'a W,
+    observer: &'a W,
     partial: S,
     /// Bytes received, including duplicates.
-    brought: u64,
+    fetched_bytes: u64,
 }
 
 impl<W: PullObserver, S: Sink> PullBlobTransfer<'_, W, S> {
@@ -148,7 +148,7 @@ impl<W: PullObserver, S: Sink> PullBlobTransfer<'_, W, S> {
                 return Err(error);
             }
             let blob = self.blob;
-            self.watch.see(PullEvent::Cut {
+            self.observer.on_event(PullEvent::Cut {
                 blob,
                 at: self.partial.len(),
                 error: &error,
@@ -161,30 +161,30 @@ impl<W: PullObserver, S: Sink> PullBlobTransfer<'_, W, S> {
     /// One request, from where the partial ends.
     async fn attempt(&mut self) -> Result<(), PullError> {
         let PullBlob { digest, size } = self.blob;
-        let what = blob_name(digest);
+        let subject = blob_name(digest);
         let held = self.partial.len();
         let mut body = self.client.blob(digest, held, *size).await?;
-        self.watch.see(PullEvent::Opened {
+        self.observer.on_event(PullEvent::Opened {
             blob: self.blob,
             at: held,
             source: body.source.as_deref(),
         });
         // A mirror without range support restarts at byte 0.
         let mut known = held - body.at;
-        let mut came = body.at;
+        let mut received_bytes = body.at;
         loop {
             let chunk = body.response.chunk().await;
-            let Some(mut chunk) = chunk.map_err(|error| cut(&what, Some(error)))? else {
+            let Some(mut chunk) = chunk.map_err(|error| cut(&subject, Some(error)))? else {
                 break;
             };
             let length = chunk.len() as u64;
-            came += length;
-            self.brought += length;
-            if came > *size {
-                return Err(PullError::WrongSize {
-                    what,
+            received_bytes += length;
+            self.fetched_bytes += length;
+            if received_bytes > *size {
+                return Err(PullError::SizeMismatch {
+                    subject,
                     expected: *size,
-                    found: came,
+                    found: received_bytes,
                 });
             }
             let skipped = known.min(length);
@@ -192,13 +192,13 @@ impl<W: PullObserver, S: Sink> PullBlobTransfer<'_, W, S> {
             // No larger than the chunk.
             let fresh = chunk.split_off(skipped as usize);
             self.partial.write(&fresh).await?;
-            self.watch.see(PullEvent::Received {
+            self.observer.on_event(PullEvent::Received {
                 blob: self.blob,
                 bytes: fresh.len() as u64,
             });
         }
         if self.partial.len() < *size {
-            return Err(cut(&what, None));
+            return Err(cut(&subject, None));
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest manifest or index, as registries have it.
 pub(super) const MAX_MANIFEST: usize = 4 << 20;
 /// How much of an error response's body is read.
-const MAX_REFUSAL: usize = 16 << 10;
+const MAX_ERROR_BODY: usize = 16 << 10;
 /// How much of an error response's message is shown.
 const MAX_DETAIL: usize = 300;
 /// Every form that an image can have.
@@ -110,14 +110,14 @@ impl PullClient {
         &self,
         reference: &Reference,
     ) -> Result<PullManifestResponse, PullError> {
-        let what = self.manifest_name(reference);
+        let subject = self.manifest_name(reference);
         let request = self
             .http
             .get(self.url("manifests", reference))
             .header(ACCEPT, MANIFEST_TYPES);
-        let response = self.send(&what, request).await?;
+        let response = self.send(&subject, request).await?;
         let headers = response.headers().clone();
-        let bytes = read_all(&what, response, MAX_MANIFEST).await?;
+        let bytes = read_all(&subject, response, MAX_MANIFEST).await?;
         let claimed = text(&headers, "docker-content-digest");
         let claimed = claimed.and_then(|text| text.parse::<Digest>().ok());
         let digest = match reference {
@@ -126,7 +126,7 @@ impl PullClient {
         };
         if !digest.matches(&bytes) {
             let found = found(&digest, &bytes);
-            return Err(PullError::WrongBytes { what, found });
+            return Err(PullError::DigestMismatch { subject, found });
         }
         let media_type = text(&headers, CONTENT_TYPE.as_str()).unwrap_or_default();
         let media_type = media_type.split(';').next().unwrap_or_default().trim();
@@ -145,7 +145,7 @@ impl PullClient {
         at: u64,
         size: u64,
     ) -> Result<PullBlobResponse, PullError> {
-        let what = blob_name(digest);
+        let subject = blob_name(digest);
         let mut request = self
             .http
             .get(self.url("blobs", digest))
@@ -153,16 +153,16 @@ impl PullClient {
         if at > 0 {
             request = request.header(RANGE, format!("bytes={at}-"));
         }
-        let response = self.send(&what, request).await?;
+        let response = self.send(&subject, request).await?;
         let headers = response.headers();
         let at = match response.status() {
-            StatusCode::PARTIAL_CONTENT => part(&what, headers, at, size)?,
+            StatusCode::PARTIAL_CONTENT => part(&subject, headers, at, size)?,
             _ => 0,
         };
         let length = text(headers, CONTENT_LENGTH.as_str()).and_then(|text| text.parse().ok());
         if let Some(length) = length.filter(|length: &u64| *length != size - at) {
-            return Err(PullError::WrongSize {
-                what,
+            return Err(PullError::SizeMismatch {
+                subject,
                 expected: size,
                 found: at.saturating_add(length),
             });
@@ -190,7 +190,7 @@ impl PullClient {
 
     async fn send(
         &self,
-        what: &str,
+        subject: &str,
         request: reqwest::RequestBuilder,
     ) -> Result<Response, PullError> {
         let sent = request.send().await.map_err(reqwest::Error::without_url);
@@ -200,14 +200,14 @@ impl PullClient {
                 let via = self.via.clone();
                 return Err(PullError::Unreachable { via, source });
             }
-            Err(source) => return Err(cut(what, Some(source))),
+            Err(source) => return Err(cut(subject, Some(source))),
         };
         let status = response.status();
         if matches!(status, StatusCode::OK | StatusCode::PARTIAL_CONTENT) {
             return Ok(response);
         }
-        let detail = detail(what, response).await;
-        Err(PullError::refused(what.to_owned(), status, detail))
+        let detail = detail(subject, response).await;
+        Err(PullError::refused(subject.to_owned(), status, detail))
     }
 }
 
@@ -217,9 +217,9 @@ pub(super) fn blob_name(digest: &Digest) -> String {
 }
 
 /// The error for a response that ended early.
-pub(super) fn cut(what: &str, source: Option<reqwest::Error>) -> PullError {
+pub(super) fn cut(subject: &str, source: Option<reqwest::Error>) -> PullError {
     PullError::Cut {
-        what: what.to_owned(),
+        subject: subject.to_owned(),
         source: source.map(reqwest::Error::without_url),
     }
 }
@@ -232,14 +232,14 @@ fn found(expected: &Digest, bytes: &[u8]) -> Digest {
 }
 
 /// The start of a 206 response, which must cover exactly the requested range.
-fn part(what: &str, headers: &HeaderMap, at: u64, size: u64) -> Result<u64, PullError> {
+fn part(subject: &str, headers: &HeaderMap, at: u64, size: u64) -> Result<u64, PullError> {
     let range = text(headers, CONTENT_RANGE.as_str()).unwrap_or_default();
     let expected = format!("bytes {at}-{}/{size}", size - 1);
     if range == expected {
         return Ok(at);
     }
-    Err(PullError::Nonsense {
-        what: what.to_owned(),
+    Err(PullError::Malformed {
+        subject: subject.to_owned(),
         why: format!("its Content-Range is {range:?} where {expected:?} was asked for"),
     })
 }
@@ -248,16 +248,16 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-async fn read_all(what: &str, mut response: Response, limit: usize) -> Result<Bytes, PullError> {
+async fn read_all(subject: &str, mut response: Response, limit: usize) -> Result<Bytes, PullError> {
     let mut body = BytesMut::new();
     while let Some(chunk) = response
         .chunk()
         .await
-        .map_err(|error| cut(what, Some(error)))?
+        .map_err(|error| cut(subject, Some(error)))?
     {
         if body.len() + chunk.len() > limit {
-            return Err(PullError::Nonsense {
-                what: what.to_owned(),
+            return Err(PullError::Malformed {
+                subject: subject.to_owned(),
                 why: format!("it is larger than {limit} bytes"),
             });
         }
@@ -267,8 +267,8 @@ async fn read_all(what: &str, mut response: Response, limit: usize) -> Result<By
 }
 
 /// The message of an error response, sanitised for a terminal.
-async fn detail(what: &str, response: Response) -> Detail {
-    let body = read_all(what, response, MAX_REFUSAL).await;
+async fn detail(subject: &str, response: Response) -> Detail {
+    let body = read_all(subject, response, MAX_ERROR_BODY).await;
     let body = body.unwrap_or_default();
     let envelope = serde_json::from_slice::<OciEnvelope>(&body).ok();
     let message = envelope.and_then(|envelope| envelope.errors.into_iter().next());
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_mirror_is_refused() {
+    fn invalid_mirror_urls_are_refused() {
         for text in [
             "",
             "127.0.0.1:7420",

@@ -30,93 +30,93 @@ pub(crate) enum PullError {
     },
     /// 401.
     #[error(
-        "{what}: access is denied ({status}{detail}); `darner pull` has no credentials to show, so it cannot get private images"
+        "{subject}: access is denied ({status}{detail}); `darner pull` has no credentials to show, so it cannot get private images"
     )]
     Private {
-        /// What was asked for.
-        what: String,
-        /// The mirror's answer.
+        /// The requested item.
+        subject: String,
+        /// The mirror's status.
         status: StatusCode,
         /// Its reason, if it gives one.
         detail: Detail,
     },
     /// 403: credentials would not help, as with what a cluster's rules block.
-    #[error("{what} is refused ({status}{detail})")]
+    #[error("{subject} is refused ({status}{detail})")]
     Denied {
-        /// What was asked for.
-        what: String,
-        /// The mirror's answer.
+        /// The requested item.
+        subject: String,
+        /// The mirror's status.
         status: StatusCode,
         /// Its reason, if it gives one.
         detail: Detail,
     },
     /// 404.
     #[error(
-        "{what} is not there ({status}{detail}); check its spelling, and that the mirror's settings have its registry"
+        "{subject} is not there ({status}{detail}); check its spelling, and that the mirror's settings have its registry"
     )]
     NotFound {
-        /// What was asked for.
-        what: String,
-        /// The mirror's answer.
+        /// The requested item.
+        subject: String,
+        /// The mirror's status.
         status: StatusCode,
         /// Its reason, if it gives one.
         detail: Detail,
     },
     /// Any other status but success.
-    #[error("{what} is not served ({status}{detail}); the mirror's log says more")]
+    #[error("{subject} is not served ({status}{detail}); the mirror's log says more")]
     Status {
-        /// What was asked for.
-        what: String,
-        /// The mirror's answer.
+        /// The requested item.
+        subject: String,
+        /// The mirror's status.
         status: StatusCode,
         /// Its reason, if it gives one.
         detail: Detail,
     },
     /// The connection broke or stalled during a response.
-    #[error("{what} was cut; pull again to go on from there, and see the mirror's log")]
+    #[error("{subject} was interrupted; pull again to resume, and see the mirror's log")]
     Cut {
-        /// What was on its way.
-        what: String,
+        /// The requested item.
+        subject: String,
         /// `None` if the response just ended early.
         #[source]
         source: Option<reqwest::Error>,
     },
     /// Digest mismatch. The bytes are discarded.
     #[error(
-        "{what} came with the wrong bytes: their digest is {found}; nothing of it was kept. The mirror or what is behind it is broken"
+        "{subject} came with the wrong bytes: their digest is {found}; nothing of it was kept. The mirror or what is behind it is broken"
     )]
-    WrongBytes {
-        /// What was asked for.
-        what: String,
-        /// What came.
+    DigestMismatch {
+        /// The requested item.
+        subject: String,
+        /// The digest of the received bytes.
         found: Digest,
     },
     /// The size is not the one that the manifest states.
-    #[error("{what} came with {found} bytes where its manifest says {expected}")]
-    WrongSize {
-        /// What was asked for.
-        what: String,
+    #[error("{subject} came with {found} bytes where its manifest says {expected}")]
+    SizeMismatch {
+        /// The requested item.
+        subject: String,
         /// What the manifest says.
         expected: u64,
         /// The size that the response states or has.
         found: u64,
     },
     /// An invalid response.
-    #[error("{what} makes no sense: {why}")]
-    Nonsense {
-        /// What was asked for.
-        what: String,
+    #[error("{subject} is malformed: {why}")]
+    Malformed {
+        /// The requested item.
+        subject: String,
         /// What is wrong with it.
         why: String,
     },
     /// The image is for other platforms.
     #[error(
-        "{what} is not there for {wanted}, only for {offered}; choose one of these with --platform"
+        "{subject} is not there for {wanted}, only for {offered}; choose one of these with --platform"
     )]
     Platform {
         /// The image.
-        what: String,
-        /// What was asked for.
+        subject: String,
+        /// The requested item.
         wanted: String,
         /// What there is.
         offered: String,
@@ -166,25 +166,25 @@ impl std::fmt::Display for Detail {
 
 impl PullError {
     /// A refusal, by its status.
-    pub(super) fn refused(what: String, status: StatusCode, detail: Detail) -> Self {
+    pub(super) fn refused(subject: String, status: StatusCode, detail: Detail) -> Self {
         match status {
             StatusCode::UNAUTHORIZED => Self::Private {
-                what,
+                subject,
                 status,
                 detail,
             },
             StatusCode::FORBIDDEN => Self::Denied {
-                what,
+                subject,
                 status,
                 detail,
             },
             StatusCode::NOT_FOUND => Self::NotFound {
-                what,
+                subject,
                 status,
                 detail,
             },
             _ => Self::Status {
-                what,
+                subject,
                 status,
                 detail,
             },
@@ -222,7 +222,7 @@ impl PullError {
     }
 
     /// The message with all its causes.
-    pub(crate) fn in_full(&self) -> String {
+    pub(crate) fn full_message(&self) -> String {
         with_causes(self)
     }
 }

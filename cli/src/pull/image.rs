@@ -14,7 +14,7 @@ pub(crate) struct PullImageName {
     /// The digest if one was given, since a tag can move; otherwise the tag.
     pub(crate) reference: Reference,
     /// The tag, if it was written beside a digest.
-    beside: Option<Tag>,
+    tag_with_digest: Option<Tag>,
 }
 
 /// An invalid image name.
@@ -31,7 +31,7 @@ pub(crate) enum ImageError {
 impl PullImageName {
     /// What a layout calls it: the tag, else the digest.
     pub(crate) fn short_name(&self) -> String {
-        match &self.beside {
+        match &self.tag_with_digest {
             Some(tag) => tag.to_string(),
             None => self.reference.to_string(),
         }
@@ -45,7 +45,7 @@ impl FromStr for PullImageName {
     fn from_str(text: &str) -> Result<Self, ImageError> {
         let parsed = oci_distribution::Reference::try_from(text).map_err(ImageError::Form)?;
         let tag = parsed.tag().map(str::parse::<Tag>).transpose()?;
-        let (reference, beside) = match (parsed.digest(), tag) {
+        let (reference, tag_with_digest) = match (parsed.digest(), tag) {
             (Some(digest), tag) => (Reference::Digest(digest.parse()?), tag),
             (None, Some(tag)) => (Reference::Tag(tag), None),
             (None, None) => (Reference::Tag("latest".parse()?), None),
@@ -56,7 +56,7 @@ impl FromStr for PullImageName {
                 repository: parsed.repository().parse()?,
             },
             reference,
-            beside,
+            tag_with_digest,
         })
     }
 }
@@ -64,7 +64,7 @@ impl FromStr for PullImageName {
 impl fmt::Display for PullImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.source.fmt(f)?;
-        if let Some(tag) = &self.beside {
+        if let Some(tag) = &self.tag_with_digest {
             write!(f, ":{tag}")?;
         }
         match &self.reference {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_refused() {
+    fn invalid_image_names_are_refused() {
         let short = "name@sha256:abc";
         for text in [
             "",

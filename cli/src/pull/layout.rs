@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::PullError;
 use super::image::PullImageName;
 use super::manifests::RootDescriptor;
-use crate::made::MadePaths;
+use crate::created::CreatedPaths;
 
 /// The version of the layout that this is, by the image specification.
 const VERSION: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
@@ -36,7 +36,7 @@ pub(super) struct Layout {
     /// Held for its lock.
     _version: File,
     /// Cleans up after a pull of an image that does not exist.
-    made: Arc<MadePaths>,
+    created: Arc<CreatedPaths>,
 }
 
 /// A blob on its way into the layout.
@@ -68,7 +68,7 @@ impl Layout {
 
     /// Keeps the files for a later pull. Called once the image's manifests are known.
     pub(super) fn keep(&self) {
-        self.made.keep_files();
+        self.created.keep_files();
     }
 
     /// Whether the layout has the blob. Reads it to verify the digest.
@@ -105,12 +105,12 @@ impl Layout {
     /// Takes a small blob whose bytes have been checked.
     pub(super) async fn put(&self, digest: &Digest, bytes: &[u8]) -> Result<(), PullError> {
         let (path, bytes) = (self.blob(digest), bytes.to_owned());
-        let (partial, made) = (self.partial(digest), self.made.clone());
+        let (partial, created) = (self.partial(digest), self.created.clone());
         blocking(move || {
-            make_dir_of(&partial, &made)?;
-            make_dir_of(&path, &made)?;
+            make_dir_of(&partial, &created)?;
+            make_dir_of(&path, &created)?;
             if !path.exists() {
-                made.file(&path);
+                created.file(&path);
             }
             replace(&path, &partial, &bytes)
         })
@@ -124,13 +124,13 @@ impl Layout {
         size: u64,
     ) -> Result<PartialLayoutBlob, PullError> {
         let (path, target, digest) = (self.partial(digest), self.blob(digest), *digest);
-        let made = self.made.clone();
+        let created = self.created.clone();
         blocking(move || {
-            make_dir_of(&path, &made)?;
-            make_dir_of(&target, &made)?;
+            make_dir_of(&path, &created)?;
+            make_dir_of(&target, &created)?;
             for file in [&path, &target] {
                 if !file.exists() {
-                    made.file(file);
+                    created.file(file);
                 }
             }
             let failed = |error| PullError::file(&path, "written")(error);
@@ -169,7 +169,7 @@ impl Layout {
         let path = self.root.join(INDEX_FILE);
         let partial = self.root.join(PARTIAL_DIR).join(INDEX_FILE);
         let entry = entry(top, image);
-        let made = self.made.clone();
+        let created = self.created.clone();
         blocking(move || {
             let mut index = read_index(&path)?;
             let Some(manifests) = manifests(&mut index) else {
@@ -178,7 +178,7 @@ impl Layout {
             };
             manifests.retain(|other| !same_name(other, &entry));
             manifests.push(entry);
-            make_dir_of(&partial, &made)?;
+            make_dir_of(&partial, &created)?;
             replace(&path, &partial, index.to_string().as_bytes())?;
             // Fails, as intended, while it holds other partial blobs.
             if let Some(dir) = partial.parent() {
@@ -237,8 +237,8 @@ impl PartialLayoutBlob {
 }
 
 fn open(root: PathBuf) -> Result<Layout, PullError> {
-    let made = MadePaths::default();
-    made.directory(&root)
+    let created = CreatedPaths::default();
+    created.directory(&root)
         .map_err(PullError::file(&root, "made"))?;
     let path = root.join(VERSION_FILE);
     let read = |error| PullError::file(&path, "read")(error);
@@ -262,7 +262,7 @@ fn open(root: PathBuf) -> Result<Layout, PullError> {
     let mut text = String::new();
     file.read_to_string(&mut text).map_err(read)?;
     if text.is_empty() {
-        made.file(&path);
+        created.file(&path);
         let written = file.write_all(VERSION.as_bytes());
         written.map_err(PullError::file(&path, "written"))?;
     } else {
@@ -271,7 +271,7 @@ fn open(root: PathBuf) -> Result<Layout, PullError> {
     Ok(Layout {
         root,
         _version: file,
-        made: Arc::new(made),
+        created: Arc::new(created),
     })
 }
 
@@ -340,9 +340,9 @@ fn same_name(one: &Value, other: &Value) -> bool {
     }
 }
 
-fn make_dir_of(path: &Path, made: &MadePaths) -> Result<(), PullError> {
+fn make_dir_of(path: &Path, created: &CreatedPaths) -> Result<(), PullError> {
     match path.parent() {
-        Some(dir) => made.directory(dir).map_err(PullError::file(dir, "made")),
+        Some(dir) => created.directory(dir).map_err(PullError::file(dir, "made")),
         None => Ok(()),
     }
 }

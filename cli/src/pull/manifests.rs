@@ -66,20 +66,20 @@ pub(super) async fn fetch(
     client: &PullClient,
     layout: &Layout,
     request: &ImagePullRequest<'_>,
-    watch: &impl PullObserver,
+    observer: &impl PullObserver,
 ) -> Result<PullImageContent, PullError> {
-    let gathering = PullManifestFetcher {
+    let fetcher = PullManifestFetcher {
         client,
         layout,
-        watch,
+        observer,
     };
     let image = request.image;
-    let top = gathering.manifest(&image.reference, None).await?;
+    let top = fetcher.manifest(&image.reference, None).await?;
     match &request.choice {
-        PlatformChoice::All => gathering.all(image, top).await,
-        PlatformChoice::Only(wanted) => gathering.one(image, top, wanted, true).await,
+        PlatformChoice::All => fetcher.all(image, top).await,
+        PlatformChoice::Only(wanted) => fetcher.one(image, top, wanted, true).await,
         PlatformChoice::Host => {
-            gathering
+            fetcher
                 .one(image, top, &PullPlatform::host(), false)
                 .await
         }
@@ -89,7 +89,7 @@ pub(super) async fn fetch(
 struct PullManifestFetcher<'a, W> {
     client: &'a PullClient,
     layout: &'a Layout,
-    watch: &'a W,
+    observer: &'a W,
 }
 
 impl<W: PullObserver> PullManifestFetcher<'_, W> {
@@ -124,19 +124,19 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
         let (mut depth, mut platform) = (1, None);
         let (mut search, mut offered) = (Pending::default(), Vec::new());
         loop {
-            let what = self.name(&manifest);
-            let index = match parse(&what, &manifest.bytes)? {
+            let subject = self.name(&manifest);
+            let index = match parse(&subject, &manifest.bytes)? {
                 Parsed::Index(index) => index,
                 Parsed::Image(parsed) => {
                     let mut blobs = PullBlobSet::default();
-                    self.add_image(&what, &parsed, &mut blobs)?;
+                    self.add_image(&subject, &parsed, &mut blobs)?;
                     if strict && platform.is_none() {
                         self.check_platform(image, blobs.in_order.first(), wanted)
                             .await?;
                     }
                     let top =
                         RootDescriptor::of(&manifest, image_type(&parsed, &manifest), platform);
-                    self.watch.see(PullEvent::Resolved {
+                    self.observer.on_event(PullEvent::Resolved {
                         image,
                         digest: &top.digest,
                     });
@@ -147,9 +147,9 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
                 }
             };
             let next = for_platform(index, wanted, &mut offered);
-            search.add(image, &what, next, depth)?;
+            search.add(image, &subject, next, depth)?;
             let Some(named) = search.named.pop() else {
-                return Err(not_for(image, wanted, &offered));
+                return Err(no_platform_error(image, wanted, &offered));
             };
             let own = named.entry.platform.as_ref();
             platform = own.and_then(|own| serde_json::to_value(own).ok());
@@ -172,7 +172,7 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
         }
         let top = RootDescriptor::of(&top, media_type, None);
         let digest = &top.digest;
-        self.watch.see(PullEvent::Resolved { image, digest });
+        self.observer.on_event(PullEvent::Resolved { image, digest });
         Ok(PullImageContent {
             top,
             blobs: all.blobs.in_order,
@@ -187,16 +187,16 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
         depth: usize,
         all: &mut IndexTraversal,
     ) -> Result<String, PullError> {
-        let what = self.name(manifest);
-        let index = match parse(&what, &manifest.bytes)? {
+        let subject = self.name(manifest);
+        let index = match parse(&subject, &manifest.bytes)? {
             Parsed::Image(parsed) => {
-                self.add_image(&what, &parsed, &mut all.blobs)?;
+                self.add_image(&subject, &parsed, &mut all.blobs)?;
                 return Ok(image_type(&parsed, manifest));
             }
             Parsed::Index(index) => index,
         };
         let media_type = index_type(&index, manifest);
-        all.pending.add(image, &what, index.manifests, depth)?;
+        all.pending.add(image, &subject, index.manifests, depth)?;
         Ok(media_type)
     }
 
@@ -207,16 +207,16 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
 
     async fn child(
         &self,
-        what: &str,
+        subject: &str,
         entry: &ImageIndexEntry,
     ) -> Result<PullManifestResponse, PullError> {
-        let blob = blob_of(what, &entry.digest, entry.size)?;
+        let blob = blob_of(subject, &entry.digest, entry.size)?;
         let reference = Reference::Digest(blob.digest);
         let manifest = self.manifest(&reference, Some(&entry.media_type)).await?;
         let found = manifest.bytes.len() as u64;
         if found != blob.size {
-            return Err(PullError::WrongSize {
-                what: self.client.manifest_name(&reference),
+            return Err(PullError::SizeMismatch {
+                subject: self.client.manifest_name(&reference),
                 expected: blob.size,
                 found,
             });
@@ -226,17 +226,17 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
 
     fn add_image(
         &self,
-        what: &str,
+        subject: &str,
         manifest: &OciImageManifest,
         blobs: &mut PullBlobSet,
     ) -> Result<(), PullError> {
         for descriptor in std::iter::once(&manifest.config).chain(&manifest.layers) {
-            let blob = blob_of(what, &descriptor.digest, descriptor.size)?;
+            let blob = blob_of(subject, &descriptor.digest, descriptor.size)?;
             if is_foreign(descriptor) {
                 // Not in the registry, by its licence; skopeo and others leave it out too.
-                self.watch.see(PullEvent::Foreign { blob: &blob });
+                self.observer.on_event(PullEvent::Foreign { blob: &blob });
             } else {
-                blobs.add(what, blob)?;
+                blobs.add(subject, blob)?;
             }
         }
         Ok(())
@@ -252,7 +252,7 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
         let Some(config) = config.filter(|config| config.size <= MAX_CONFIG) else {
             return Ok(());
         };
-        blob::fetch(self.client, self.layout, config, self.watch).await?;
+        blob::fetch(self.client, self.layout, config, self.observer).await?;
         let bytes = self.layout.read(&config.digest, MAX_CONFIG).await;
         let parsed = bytes.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
         let config = parsed.unwrap_or_default();
@@ -267,7 +267,7 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
             return Ok(());
         }
         Err(PullError::Platform {
-            what: image.to_string(),
+            subject: image.to_string(),
             wanted: wanted.to_string(),
             offered: offered.to_string(),
         })
@@ -311,8 +311,8 @@ impl Pending {
         }
         self.count += entries.len();
         if self.count > MAX_MANIFESTS {
-            return Err(PullError::Nonsense {
-                what: by.to_owned(),
+            return Err(PullError::Malformed {
+                subject: by.to_owned(),
                 why: format!("it and the other indexes name more than {MAX_MANIFESTS} manifests"),
             });
         }
@@ -334,20 +334,20 @@ struct PullBlobSet {
 }
 
 impl PullBlobSet {
-    fn add(&mut self, what: &str, blob: PullBlob) -> Result<(), PullError> {
-        let nonsense = |why| PullError::Nonsense {
-            what: what.to_owned(),
+    fn add(&mut self, subject: &str, blob: PullBlob) -> Result<(), PullError> {
+        let malformed = |why| PullError::Malformed {
+            subject: subject.to_owned(),
             why,
         };
         match self.sizes.entry(blob.digest.to_string()) {
             Entry::Vacant(entry) => entry.insert(blob.size),
             Entry::Occupied(entry) if *entry.get() == blob.size => return Ok(()),
             Entry::Occupied(entry) => {
-                return Err(nonsense(format!("it gives {} two sizes", entry.key())));
+                return Err(malformed(format!("it gives {} two sizes", entry.key())));
             }
         };
         if self.in_order.len() == MAX_BLOBS {
-            return Err(nonsense(format!("it has more than {MAX_BLOBS} blobs")));
+            return Err(malformed(format!("it has more than {MAX_BLOBS} blobs")));
         }
         self.in_order.push(blob);
         Ok(())
@@ -376,18 +376,18 @@ fn image(bytes: &Bytes) -> Result<Box<OciImageManifest>, serde_json::Error> {
 
 /// Parses a manifest by its fields. An ambiguous one is refused, so that one reader's image cannot be another's index
 /// (CVE-2021-41190).
-fn parse(what: &str, bytes: &Bytes) -> Result<Parsed, PullError> {
+fn parse(subject: &str, bytes: &Bytes) -> Result<Parsed, PullError> {
     #[derive(Deserialize)]
     struct ManifestFieldProbe {
         manifests: Option<IgnoredAny>,
         config: Option<IgnoredAny>,
         layers: Option<IgnoredAny>,
     }
-    let nonsense = |why: String| PullError::Nonsense {
-        what: what.to_owned(),
+    let malformed = |why: String| PullError::Malformed {
+        subject: subject.to_owned(),
         why,
     };
-    let bad = |error: serde_json::Error| nonsense(error.to_string());
+    let bad = |error: serde_json::Error| malformed(error.to_string());
     let shape: ManifestFieldProbe = serde_json::from_slice(bytes).map_err(bad)?;
     let is_image = shape.config.is_some() || shape.layers.is_some();
     match (shape.manifests.is_some(), is_image) {
@@ -395,8 +395,8 @@ fn parse(what: &str, bytes: &Bytes) -> Result<Parsed, PullError> {
             .map(Parsed::Index)
             .map_err(bad),
         (false, true) => image(bytes).map(Parsed::Image).map_err(bad),
-        (true, true) => Err(nonsense("it is a manifest and an index at once".to_owned())),
-        (false, false) => Err(nonsense(
+        (true, true) => Err(malformed("it is a manifest and an index at once".to_owned())),
+        (false, false) => Err(malformed(
             "it is neither an image manifest nor an index (Docker's schema 1 is not supported)"
                 .to_owned(),
         )),
@@ -449,31 +449,31 @@ fn for_platform(
     index.manifests.into_iter().filter(is_index).collect()
 }
 
-fn not_for(image: &super::PullImageName, wanted: &PullPlatform, offered: &[String]) -> PullError {
-    let what = image.to_string();
+fn no_platform_error(image: &super::PullImageName, wanted: &PullPlatform, offered: &[String]) -> PullError {
+    let subject = image.to_string();
     match offered.is_empty() {
-        true => PullError::Nonsense {
-            what,
+        true => PullError::Malformed {
+            subject,
             why: "it is an index that names no image for any platform".to_owned(),
         },
         false => PullError::Platform {
-            what,
+            subject,
             wanted: wanted.to_string(),
             offered: offered.join(", "),
         },
     }
 }
 
-fn blob_of(what: &str, digest: &str, size: i64) -> Result<PullBlob, PullError> {
-    let nonsense = |why: String| PullError::Nonsense {
-        what: what.to_owned(),
+fn blob_of(subject: &str, digest: &str, size: i64) -> Result<PullBlob, PullError> {
+    let malformed = |why: String| PullError::Malformed {
+        subject: subject.to_owned(),
         why,
     };
     Ok(PullBlob {
         digest: digest
             .parse()
-            .map_err(|error| nonsense(format!("{error}")))?,
-        size: u64::try_from(size).map_err(|_| nonsense(format!("{digest} has size {size}")))?,
+            .map_err(|error| malformed(format!("{error}")))?,
+        size: u64::try_from(size).map_err(|_| malformed(format!("{digest} has size {size}")))?,
     })
 }
 
@@ -483,8 +483,8 @@ fn is_foreign(descriptor: &OciDescriptor) -> bool {
 }
 
 fn too_deep(image: &super::PullImageName) -> PullError {
-    PullError::Nonsense {
-        what: image.to_string(),
+    PullError::Malformed {
+        subject: image.to_string(),
         why: format!("its indexes are nested more than {MAX_DEPTH} deep"),
     }
 }

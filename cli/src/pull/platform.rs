@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_platform_is_refused() {
+    fn invalid_platforms_are_refused() {
         for text in ["", "linux", "linux/", "/amd64", "a/b/c/d", "linux/a b"] {
             assert!(text.parse::<PullPlatform>().is_err(), "{text:?}");
         }

@@ -13,7 +13,7 @@ use super::{PullError, PullImageName, Pulled};
 use crate::run::say;
 
 /// A blob that takes long has a line this often.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// Digits of a digest that are shown, as Docker does.
 const SHORT: usize = 12;
 
@@ -56,7 +56,7 @@ pub(crate) enum PullEvent<'a> {
 
 /// Receives the events of a pull.
 pub(crate) trait PullObserver {
-    fn see(&self, event: PullEvent<'_>);
+    fn on_event(&self, event: PullEvent<'_>);
 }
 
 /// Ignores all events.
@@ -64,7 +64,7 @@ pub(crate) trait PullObserver {
 pub(crate) struct SilentPullObserver;
 
 impl PullObserver for SilentPullObserver {
-    fn see(&self, _: PullEvent<'_>) {}
+    fn on_event(&self, _: PullEvent<'_>) {}
 }
 
 /// For a terminal: a bar for each blob on its way, and one for the image. Nothing of them stays.
@@ -90,14 +90,14 @@ pub(super) struct Lines {
     started: Instant,
 }
 
-/// A blob on its way.
+/// A blob being downloaded.
 #[derive(Debug)]
 struct BlobLineProgress {
     started: Instant,
     /// When the last line was printed.
     last: Instant,
     at: u64,
-    came: u64,
+    received_bytes: u64,
     source: Option<String>,
 }
 
@@ -184,7 +184,7 @@ impl Drop for PullBars {
 }
 
 impl PullObserver for PullBars {
-    fn see(&self, event: PullEvent<'_>) {
+    fn on_event(&self, event: PullEvent<'_>) {
         match event {
             PullEvent::Resolved { image, digest } => self.say(format_args!("{image} is {digest}")),
             PullEvent::Foreign { blob } => self.say(format_args!("{}", left_out(blob))),
@@ -226,7 +226,7 @@ impl Lines {
             started: now,
             last: now,
             at,
-            came: 0,
+            received_bytes: 0,
             source: source.map(str::to_owned),
         });
         if at > 0 {
@@ -243,8 +243,8 @@ impl Lines {
         let Some(transfer) = transfers.get_mut(&blob.digest) else {
             return;
         };
-        transfer.came += bytes;
-        if transfer.last.elapsed() >= LINE_EVERY {
+        transfer.received_bytes += bytes;
+        if transfer.last.elapsed() >= LINE_INTERVAL {
             transfer.last = Instant::now();
             say(format_args!("{}", transfer.line(blob)));
         }
@@ -262,10 +262,10 @@ impl Lines {
 impl BlobLineProgress {
     fn line(&self, blob: &PullBlob) -> String {
         let name = short(&blob.digest);
-        let (there, size) = (BinaryBytes(self.at + self.came), BinaryBytes(blob.size));
+        let (there, size) = (BinaryBytes(self.at + self.received_bytes), BinaryBytes(blob.size));
         let seconds = self.started.elapsed().as_secs_f64();
         // Sums far below 2^53.
-        let rate = BinaryBytes((self.came as f64 / seconds.max(0.001)) as u64);
+        let rate = BinaryBytes((self.received_bytes as f64 / seconds.max(0.001)) as u64);
         let source = self.source.as_deref();
         let from = source
             .map(|source| format!(" from {source}"))
@@ -275,7 +275,7 @@ impl BlobLineProgress {
 }
 
 impl PullObserver for Lines {
-    fn see(&self, event: PullEvent<'_>) {
+    fn on_event(&self, event: PullEvent<'_>) {
         match event {
             PullEvent::Resolved { image, digest } => say(format_args!("{image} is {digest}")),
             PullEvent::Foreign { blob } => say(format_args!("{}", left_out(blob))),
@@ -408,14 +408,14 @@ mod tests {
         let blobs = [blob(1), blob(2), blob(3)];
         let screen = Screen::default();
         let bars = PullBars::on(ProgressDrawTarget::term_like(Box::new(screen.clone())));
-        bars.see(PullEvent::Planned { blobs: &blobs });
-        bars.see(PullEvent::Kept { blob: &blobs[0] });
+        bars.on_event(PullEvent::Planned { blobs: &blobs });
+        bars.on_event(PullEvent::Kept { blob: &blobs[0] });
         for blob in &blobs[1..] {
             let (at, source) = (0, Some("seed"));
-            bars.see(PullEvent::Opened { blob, at, source });
+            bars.on_event(PullEvent::Opened { blob, at, source });
             let bytes = blob.size;
-            bars.see(PullEvent::Received { blob, bytes });
-            bars.see(PullEvent::Finished { blob });
+            bars.on_event(PullEvent::Received { blob, bytes });
+            bars.on_event(PullEvent::Finished { blob });
         }
         assert_eq!(bars.image.position(), 3 << 20);
         let pulled = Pulled {
@@ -423,7 +423,7 @@ mod tests {
             bytes: 3 << 20,
             fetched: 2 << 20,
         };
-        bars.see(PullEvent::Done { pulled: &pulled });
+        bars.on_event(PullEvent::Done { pulled: &pulled });
         let text = screen.text();
         assert!(text.starts_with("2.00 MiB of 3.00 MiB fetched"), "{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
@@ -431,7 +431,7 @@ mod tests {
         // A pull that fails leaves no bar either.
         let screen = Screen::default();
         let bars = PullBars::on(ProgressDrawTarget::term_like(Box::new(screen.clone())));
-        bars.see(PullEvent::Planned { blobs: &blobs });
+        bars.on_event(PullEvent::Planned { blobs: &blobs });
         drop(bars);
         assert_eq!(screen.text(), "");
     }

@@ -91,7 +91,7 @@ async fn an_index_is_resolved_and_the_image_laid_out() {
     );
     assert!(!output.join(".partial").exists());
     assert_eq!(
-        registry.asked(&layers[0]),
+        registry.requests(&layers[0]),
         ["?ns=registry.example%3A5000 "],
         "once"
     );
@@ -115,7 +115,7 @@ async fn an_index_is_resolved_and_the_image_laid_out() {
         .pull(":1", &output, platform("linux/s390x"))
         .await
         .unwrap_err();
-    let message = missing.in_full();
+    let message = missing.full_message();
     assert!(
         message.contains("only for linux/arm64, linux/amd64"),
         "{message}"
@@ -123,7 +123,7 @@ async fn an_index_is_resolved_and_the_image_laid_out() {
 }
 
 #[tokio::test]
-async fn a_pull_of_what_is_not_there_leaves_nothing() {
+async fn a_pull_of_a_missing_image_leaves_no_files() {
     let (registry, dir) = (Registry::start().await, output());
     let layer = registry.blob(bytes(3000, 1));
     registry.image(Some("1"), "arm64", std::slice::from_ref(&layer));
@@ -192,7 +192,7 @@ async fn an_interrupted_blob_is_resumed() {
         .unwrap();
     assert_eq!(pulled.fetched, pulled.bytes, "nothing came twice");
     assert_eq!(held(dir.path(), &layer).unwrap(), bytes(300_000, 1));
-    let ranges = registry.asked(&layer);
+    let ranges = registry.requests(&layer);
     let ranges: Vec<_> = ranges
         .iter()
         .map(|line| line.split(' ').next_back().unwrap())
@@ -222,7 +222,7 @@ async fn a_mirror_without_ranges_serves_a_cut_blob_from_the_beginning() {
 }
 
 #[tokio::test]
-async fn what_a_failed_pull_leaves_is_used_by_the_next() {
+async fn the_next_pull_resumes_a_failed_one() {
     let (registry, dir) = (Registry::start().await, output());
     let layer = registry.blob(bytes(300_000, 1));
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
@@ -237,13 +237,13 @@ async fn what_a_failed_pull_leaves_is_used_by_the_next() {
         "named before it is whole"
     );
     assert_eq!(held(dir.path(), &layer), None);
-    registry.asked(&layer);
+    registry.requests(&layer);
     registry
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap();
     assert_eq!(
-        registry.asked(&layer),
+        registry.requests(&layer),
         ["?ns=registry.example%3A5000 bytes=200000-"]
     );
     assert_eq!(held(dir.path(), &layer).unwrap(), bytes(300_000, 1));
@@ -278,11 +278,11 @@ async fn wrong_bytes_are_not_kept() {
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
-    assert!(matches!(failed, PullError::WrongBytes { .. }), "{failed}");
+    assert!(matches!(failed, PullError::DigestMismatch { .. }), "{failed}");
     assert_eq!(failed.exit_status(), 1);
     assert_eq!(held(dir.path(), &layer), None);
     assert_eq!(
-        registry.asked(&layer).len(),
+        registry.requests(&layer).len(),
         1,
         "wrong bytes do not get right"
     );
@@ -291,7 +291,7 @@ async fn wrong_bytes_are_not_kept() {
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
-    assert!(matches!(failed, PullError::WrongSize { .. }), "{failed}");
+    assert!(matches!(failed, PullError::SizeMismatch { .. }), "{failed}");
     registry
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await
@@ -303,7 +303,7 @@ async fn wrong_bytes_are_not_kept() {
         .pull(&name, output().path(), PlatformChoice::Host)
         .await
         .unwrap_err();
-    assert!(matches!(failed, PullError::WrongBytes { .. }), "{failed}");
+    assert!(matches!(failed, PullError::DigestMismatch { .. }), "{failed}");
 }
 
 #[tokio::test]
@@ -323,7 +323,7 @@ async fn failures_have_their_exit_status_and_say_what_to_do() {
             .await
             .unwrap_err();
         assert_eq!(failed.exit_status(), expected);
-        let message = failed.in_full();
+        let message = failed.full_message();
         assert!(
             message.contains(hint) && message.contains(": by the script"),
             "{message}"
@@ -336,14 +336,14 @@ async fn failures_have_their_exit_status_and_say_what_to_do() {
         .unwrap_err();
     assert_eq!(failed.exit_status(), 4);
     assert!(
-        failed.in_full().contains("darner up"),
+        failed.full_message().contains("darner up"),
         "{}",
-        failed.in_full()
+        failed.full_message()
     );
 }
 
 #[tokio::test]
-async fn an_image_of_no_index_has_to_be_for_the_platform_that_was_asked_for() {
+async fn an_image_without_an_index_must_match_the_requested_platform() {
     let (registry, dir) = (Registry::start().await, output());
     registry.image(Some("1"), "arm64", &[registry.blob(bytes(10, 1))]);
     let failed = registry
@@ -351,9 +351,9 @@ async fn an_image_of_no_index_has_to_be_for_the_platform_that_was_asked_for() {
         .await
         .unwrap_err();
     assert!(
-        failed.in_full().contains("only for linux/arm64"),
+        failed.full_message().contains("only for linux/arm64"),
         "{}",
-        failed.in_full()
+        failed.full_message()
     );
     registry
         .pull(":1", dir.path(), platform("linux/arm64/v8"))
@@ -380,7 +380,7 @@ async fn an_index_within_an_index_is_followed_to_the_platform() {
         assert_eq!(pulled.unwrap().digest, digest(expected), "{wanted}");
     }
     let missing = registry.pull(":1", dir.path(), platform("linux/s390x"));
-    let message = missing.await.unwrap_err().in_full();
+    let message = missing.await.unwrap_err().full_message();
     assert!(
         message.contains("only for linux/arm64, linux/amd64"),
         "{message}"
@@ -454,14 +454,14 @@ async fn a_directory_with_other_things_in_it_is_left_alone() {
         .await
         .unwrap_err();
     assert!(
-        failed.in_full().contains("version \"2.0.0\""),
+        failed.full_message().contains("version \"2.0.0\""),
         "{}",
-        failed.in_full()
+        failed.full_message()
     );
 }
 
 #[tokio::test]
-async fn manifests_that_make_no_sense_are_refused() {
+async fn malformed_manifests_are_refused() {
     let (registry, dir) = (Registry::start().await, output());
     let image = registry.image(None, "amd64", &[]);
     let config = registry.blob("{}");
@@ -477,7 +477,7 @@ async fn manifests_that_make_no_sense_are_refused() {
     }
     for (document, expected) in [
         (json!({}), "neither an image manifest nor an index"),
-        (json!([]), "makes no sense"),
+        (json!([]), "is malformed"),
         (
             json!({ "schemaVersion": 2, "manifests": [], "config": config, "layers": [] }),
             "at once",
@@ -499,9 +499,9 @@ async fn manifests_that_make_no_sense_are_refused() {
         for choice in [platform("linux/amd64"), PlatformChoice::All] {
             let failed = registry.pull(":1", dir.path(), choice).await.unwrap_err();
             assert!(
-                failed.in_full().contains(expected),
+                failed.full_message().contains(expected),
                 "{expected}: {}",
-                failed.in_full()
+                failed.full_message()
             );
         }
     }

@@ -12,7 +12,7 @@ use super::step::FileStep;
 
 /// Extension of the copy that keeps the original of a file which another program changed during a
 /// run.
-const ASIDE: &str = "darner-before";
+const BACKUP_EXTENSION: &str = "darner-before";
 
 /// The host and its journal, locked for this process.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct HostEditor {
     pub(crate) journal: SetupJournal,
     /// For tests: the number of steps after which the process counts as killed.
     #[cfg(test)]
-    pub(crate) life: std::cell::Cell<Option<usize>>,
+    pub(crate) steps_left: std::cell::Cell<Option<usize>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +39,7 @@ pub(crate) enum ApplyError {
     },
     /// A file has neither its old nor its new contents.
     #[error(
-        "{0} was changed by another program during the setup, and was left as it is; its original, if there was one, is beside it, with the extension {ASIDE}"
+        "{0} was changed by another program during the setup, and was left as it is; its original, if there was one, is beside it, with the extension {BACKUP_EXTENSION}"
     )]
     Foreign(PathBuf),
 }
@@ -54,7 +54,7 @@ impl HostEditor {
             records,
             journal,
             #[cfg(test)]
-            life: std::cell::Cell::default(),
+            steps_left: std::cell::Cell::default(),
         })
     }
 
@@ -102,7 +102,7 @@ impl HostEditor {
             journal.files.remove(path);
         }
         journal.files.extend(plan.files.clone());
-        self.settle(journal)
+        self.finish_run(journal)
     }
 
     /// Ends the run and restores the original files.
@@ -110,19 +110,19 @@ impl HostEditor {
         let mut journal = self.journal.clone();
         let mut foreign = None;
         for change in std::mem::take(&mut journal.pending).iter().rev() {
-            let partial = FileStep::clear(&self.host.safe_place(&change.path)?);
+            let partial = FileStep::clear(&self.host.resolve_for_write(&change.path)?);
             self.perform(&[partial])?;
             let before = change.before.as_ref();
-            let before = before.map(|kept| self.records.restore(kept)).transpose()?;
+            let before = before.map(|backup| self.records.restore(backup)).transpose()?;
             if !self.is_old_or_new(change)? {
-                self.set_aside(&change.path, before)?;
+                self.save_original(&change.path, before)?;
                 foreign.get_or_insert(ApplyError::Foreign(change.path.clone()));
                 continue;
             }
             let steps = self.steps(change, before, &change.drops, &change.makes)?;
             self.perform(&steps)?;
         }
-        self.settle(journal)?;
+        self.finish_run(journal)?;
         foreign.map_or(Ok(()), Err)
     }
 
@@ -138,9 +138,9 @@ impl HostEditor {
             }
             let mut steps = Vec::new();
             for directory in &entry.directories {
-                steps.push(FileStep::MakeDirectory(self.host.safe_place(directory)?));
+                steps.push(FileStep::MakeDirectory(self.host.resolve_for_write(directory)?));
             }
-            steps.extend(FileStep::replace(self.host.safe_place(path)?, file));
+            steps.extend(FileStep::replace(self.host.resolve_for_write(path)?, file));
             self.perform(&steps)?;
             restored.push(path.clone());
         }
@@ -152,19 +152,19 @@ impl HostEditor {
         self.perform(&self.records.leave(&self.journal))
     }
 
-    fn settle(&mut self, journal: SetupJournal) -> Result<(), ApplyError> {
+    fn finish_run(&mut self, journal: SetupJournal) -> Result<(), ApplyError> {
         self.perform(&self.records.save(&journal))?;
         self.journal = journal;
         self.perform(&self.records.tidy(&self.journal))
     }
 
     /// Saves the original of `path` beside it.
-    fn set_aside(&self, path: &Path, before: Option<FileState>) -> Result<(), ApplyError> {
+    fn save_original(&self, path: &Path, before: Option<FileState>) -> Result<(), ApplyError> {
         let mut aside = path.to_owned();
-        aside.add_extension(ASIDE);
-        let place = self.host.safe_place(&aside)?;
+        aside.add_extension(BACKUP_EXTENSION);
+        let resolved = self.host.resolve_for_write(&aside)?;
         match before {
-            Some(before) => self.perform(&FileStep::replace(place, before)),
+            Some(before) => self.perform(&FileStep::replace(resolved, before)),
             None => Ok(()),
         }
     }
@@ -176,7 +176,7 @@ impl HostEditor {
         let both = [&change.before, &change.after];
         Ok(both
             .iter()
-            .any(|kept| kept.as_ref().map(|kept| &kept.digest) == now.as_ref()))
+            .any(|backup| backup.as_ref().map(|backup| &backup.digest) == now.as_ref()))
     }
 
     /// The steps that give the file of `change` the contents `wanted`.
@@ -188,16 +188,16 @@ impl HostEditor {
         drops: &[PathBuf],
     ) -> Result<Vec<FileStep>, ApplyError> {
         let mut steps = Vec::new();
-        let place = self.host.safe_place(&change.path)?;
+        let resolved = self.host.resolve_for_write(&change.path)?;
         for directory in makes {
-            steps.push(FileStep::MakeDirectory(self.host.safe_place(directory)?));
+            steps.push(FileStep::MakeDirectory(self.host.resolve_for_write(directory)?));
         }
         match wanted {
-            Some(file) => steps.extend(FileStep::replace(place, file)),
-            None => steps.push(FileStep::Remove(place)),
+            Some(file) => steps.extend(FileStep::replace(resolved, file)),
+            None => steps.push(FileStep::Remove(resolved)),
         }
         for directory in drops.iter().rev() {
-            steps.push(FileStep::RemoveDirectory(self.host.safe_place(directory)?));
+            steps.push(FileStep::RemoveDirectory(self.host.resolve_for_write(directory)?));
         }
         Ok(steps)
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::host::HostRoot;
 
 /// The path for a mirror that runs as a service.
-const PLACE: &str = "/var/lib/darner/registry-tls/authority.pem";
+const DEFAULT_PATH: &str = "/var/lib/darner/registry-tls/authority.pem";
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 const MAX_BYTES: u64 = 64 << 10;
@@ -32,7 +32,7 @@ pub(crate) enum MirrorAuthorityError {
 pub(crate) fn read(named: Option<&Path>, host: &HostRoot) -> Result<String, MirrorAuthorityError> {
     let path = match named {
         Some(path) => path.to_owned(),
-        None => host.place(Path::new(PLACE)),
+        None => host.resolve(Path::new(DEFAULT_PATH)),
     };
     let mut text = String::new();
     let read =
@@ -41,7 +41,7 @@ pub(crate) fn read(named: Option<&Path>, host: &HostRoot) -> Result<String, Mirr
         return Err(MirrorAuthorityError::Absent { path, source });
     }
     let certificates = certificates(&text);
-    match certificates.is_empty() || reqwest_takes(&certificates).is_none() {
+    match certificates.is_empty() || validate_pem(&certificates).is_none() {
         true => Err(MirrorAuthorityError::NoCertificate(path)),
         false => Ok(certificates),
     }
@@ -63,7 +63,7 @@ fn certificates(text: &str) -> String {
     found
 }
 
-fn reqwest_takes(pem: &str) -> Option<()> {
+fn validate_pem(pem: &str) -> Option<()> {
     let taken = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).ok()?;
     (!taken.is_empty()).then_some(())
 }

@@ -55,7 +55,7 @@ impl BoltDatabase {
             .into_iter()
             .chain(meta(&file, page))
             .max_by_key(|meta| meta.transaction);
-        let newest = newest.ok_or_else(|| torn("no database of bbolt"))?;
+        let newest = newest.ok_or_else(|| corrupt("no database of bbolt"))?;
         let page = newest.page;
         Ok((Self { file, page }, BoltBucket::Tree(newest.root)))
     }
@@ -90,19 +90,19 @@ impl BoltDatabase {
                 }
                 Ok(())
             }
-            _ => Err(torn("a page that is no part of a tree")),
+            _ => Err(corrupt("a page that is no part of a tree")),
         }
     }
 
     fn page(&self, id: u64) -> io::Result<Vec<u8>> {
         let at = id
             .checked_mul(self.page)
-            .ok_or_else(|| torn("a page past the end"))?;
+            .ok_or_else(|| corrupt("a page past the end"))?;
         let mut header = [0; HEADER];
         self.file.read_exact_at(&mut header, at)?;
         let length = (u64::from(number_32(&header, 12)?) + 1) * self.page;
         if number_64(&header, 0)? != id || length > MAX_PAGE {
-            return Err(torn("a page that is another"));
+            return Err(corrupt("a page that is another"));
         }
         let mut page = vec![0; usize::try_from(length).unwrap_or(0)];
         self.file.read_exact_at(&mut page, at)?;
@@ -160,7 +160,7 @@ fn checksum(bytes: &[u8]) -> u64 {
 fn bytes(page: &[u8], at: usize, length: usize) -> io::Result<&[u8]> {
     let end = at.checked_add(length);
     let found = end.and_then(|end| page.get(at..end));
-    found.ok_or_else(|| torn("an element past the end of its page"))
+    found.ok_or_else(|| corrupt("an element past the end of its page"))
 }
 
 fn number_16(page: &[u8], at: usize) -> io::Result<u16> {
@@ -177,10 +177,10 @@ fn number_64(page: &[u8], at: usize) -> io::Result<u64> {
 
 fn array<const N: usize>(page: &[u8], at: usize) -> io::Result<[u8; N]> {
     let found = bytes(page, at, N)?.try_into();
-    found.map_err(|_| torn("an element past the end of its page"))
+    found.map_err(|_| corrupt("an element past the end of its page"))
 }
 
-fn torn(what: &str) -> io::Error {
+fn corrupt(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
@@ -199,8 +199,8 @@ pub(super) mod tests {
                 BoltTestNode::Value(value) => (0, value.as_bytes().to_vec()),
                 BoltTestNode::Bucket(items) => (1, [vec![0; 16], leaf(0, items)].concat()),
             };
-            let place = (items.len() - index) * ELEMENT + content.len();
-            for number in [is_bucket, place, key.len(), value.len()] {
+            let offset = (items.len() - index) * ELEMENT + content.len();
+            for number in [is_bucket, offset, key.len(), value.len()] {
                 page.extend(u32::try_from(number).unwrap().to_le_bytes());
             }
             content.extend([key.as_bytes(), &value].concat());

@@ -38,8 +38,8 @@ impl DiscardLayersArgs {
                 self.discard
             ));
         };
-        let (place, file) = changed_file(&host, &path, &text)?;
-        for step in FileStep::replace(place, file) {
+        let (resolved, file) = changed_file(&host, &path, &text)?;
+        for step in FileStep::replace(resolved, file) {
             let path = path.clone();
             step.perform()
                 .map_err(|source| NodeError::File { path, source })?;
@@ -61,5 +61,5 @@ fn changed_file(
         Some(old) => old.with_text(&form::saved_as(&String::from_utf8_lossy(&old.bytes), text)),
         None => FileState::new(text),
     };
-    Ok((host.safe_place(path)?, file))
+    Ok((host.resolve_for_write(path)?, file))
 }

@@ -114,7 +114,7 @@ impl HostRoot {
 
     /// The path for this process of a file on the host. Below another root, links are resolved
     /// relative to that root and never lead out of it.
-    pub(crate) fn place(&self, path: &Path) -> PathBuf {
+    pub(crate) fn resolve(&self, path: &Path) -> PathBuf {
         if self.is_running() {
             return path.to_owned();
         }
@@ -123,15 +123,15 @@ impl HostRoot {
             .unwrap_or_else(|_| self.root.join("\0"))
     }
 
-    /// Like [`HostRoot::place`], but for writing: resolves links, so that the file is replaced and not
+    /// Like [`HostRoot::resolve`], but for writing: resolves links, so that the file is replaced and not
     /// the link, and refuses links that other users could redirect.
-    pub(crate) fn safe_place(&self, path: &Path) -> Result<PathBuf, HostError> {
+    pub(crate) fn resolve_for_write(&self, path: &Path) -> Result<PathBuf, HostError> {
         let mut links = Vec::new();
-        let place = self.follow(&self.root, path, &mut links)?;
+        let resolved = self.follow(&self.root, path, &mut links)?;
         for link in links {
-            let way = link.leads_to.ancestors().skip(1);
-            let mut way = way.take_while(|directory| *directory != self.root);
-            let open = way.find(|directory| is_open_to_others(directory));
+            let parents = link.leads_to.ancestors().skip(1);
+            let mut parents = parents.take_while(|directory| *directory != self.root);
+            let open = parents.find(|directory| is_open_to_others(directory));
             if fs::symlink_metadata(&link.leads_to).is_err() {
                 return Err(link.error("which does not exist"));
             } else if let Some(open) = open {
@@ -139,7 +139,7 @@ impl HostRoot {
                 return Err(link.error(&format!("and users other than root can write to {open}")));
             }
         }
-        Ok(place)
+        Ok(resolved)
     }
 
     /// Resolves `path` from the directory `from`, and adds the links on the way to `links`.
@@ -149,16 +149,16 @@ impl HostRoot {
         path: &Path,
         links: &mut Vec<SymbolicLink>,
     ) -> Result<PathBuf, HostError> {
-        let mut place = from.to_owned();
+        let mut resolved = from.to_owned();
         for part in path.components() {
             match part {
-                Component::RootDir => place.clone_from(&self.root),
-                Component::ParentDir if place != self.root => drop(place.pop()),
-                Component::Normal(name) => place = self.enter(&place, name, links)?,
+                Component::RootDir => resolved.clone_from(&self.root),
+                Component::ParentDir if resolved != self.root => drop(resolved.pop()),
+                Component::Normal(name) => resolved = self.enter(&resolved, name, links)?,
                 Component::ParentDir | Component::CurDir | Component::Prefix(_) => {}
             }
         }
-        Ok(place)
+        Ok(resolved)
     }
 
     /// Resolves one component of a path.
@@ -181,19 +181,19 @@ impl HostRoot {
         }
         let number = links.len();
         links.push(link);
-        let place = self.follow(directory, &target, links)?;
-        links[number].leads_to.clone_from(&place);
-        Ok(place)
+        let resolved = self.follow(directory, &target, links)?;
+        links[number].leads_to.clone_from(&resolved);
+        Ok(resolved)
     }
 
     /// Reads a file that may be written later; `None` if it does not exist.
     pub(crate) fn read(&self, path: &Path) -> Result<Option<FileState>, HostError> {
-        let place = self.safe_place(path)?;
+        let resolved = self.resolve_for_write(path)?;
         let failed = |source| HostError::Read {
             path: path.to_owned(),
             source,
         };
-        let found = match fs::symlink_metadata(&place) {
+        let found = match fs::symlink_metadata(&resolved) {
             Ok(found) => found,
             Err(error) if is_absent(&error) => return Ok(None),
             Err(error) => return Err(failed(error)),
@@ -205,7 +205,7 @@ impl HostRoot {
             return Err(HostError::Large(path.to_owned()));
         }
         Ok(Some(FileState {
-            bytes: fs::read(&place).map_err(failed)?,
+            bytes: fs::read(&resolved).map_err(failed)?,
             mode: found.mode() & 0o7777,
             user: found.uid(),
             group: found.gid(),
@@ -221,21 +221,21 @@ impl HostRoot {
 
     /// Reads a file that is only inspected; `None` if it cannot be read.
     pub(crate) fn text(&self, path: impl AsRef<Path>) -> Option<String> {
-        let place = self.place(path.as_ref());
+        let resolved = self.resolve(path.as_ref());
         // A pipe or a device would never end.
-        let found = fs::metadata(&place).ok()?;
+        let found = fs::metadata(&resolved).ok()?;
         let is_readable = found.is_file() && found.len() <= MAX_FILE;
-        let text = is_readable.then(|| fs::read_to_string(&place).ok())??;
+        let text = is_readable.then(|| fs::read_to_string(&resolved).ok())??;
         Some(without_mark(&text).to_owned())
     }
 
     pub(crate) fn exists(&self, path: impl AsRef<Path>) -> bool {
-        self.place(path.as_ref()).exists()
+        self.resolve(path.as_ref()).exists()
     }
 
     /// The sorted names in a directory; none if it cannot be listed.
     pub(crate) fn list(&self, directory: &Path) -> Vec<String> {
-        let entries = fs::read_dir(self.place(directory)).into_iter().flatten();
+        let entries = fs::read_dir(self.resolve(directory)).into_iter().flatten();
         let mut names: Vec<_> = entries
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
             .collect();
@@ -257,8 +257,8 @@ impl HostRoot {
         }
         let mut command = Command::new(self.program(name)?);
         let command = command.arg("--version").stdin(Stdio::null());
-        let said = command.output().ok()?;
-        ProgramVersion::find(&String::from_utf8_lossy(&said.stdout))
+        let printed = command.output().ok()?;
+        ProgramVersion::find(&String::from_utf8_lossy(&printed.stdout))
     }
 
     /// The running processes with this name; none below another root.
@@ -287,8 +287,8 @@ impl HostRoot {
 }
 
 fn is_process(pid: i32, name: &str) -> bool {
-    let said = fs::read_to_string(format!("/proc/{pid}/comm"));
-    said.is_ok_and(|said| said.trim() == name)
+    let printed = fs::read_to_string(format!("/proc/{pid}/comm"));
+    printed.is_ok_and(|printed| printed.trim() == name)
 }
 
 /// Whether a user other than root and the current one can replace files in a directory.
@@ -317,8 +317,8 @@ pub(crate) struct ProgramVersion {
 
 impl ProgramVersion {
     /// The first word of a program's output that is a version.
-    pub(crate) fn find(said: &str) -> Option<Self> {
-        said.split_whitespace().find_map(|word| {
+    pub(crate) fn find(printed: &str) -> Option<Self> {
+        printed.split_whitespace().find_map(|word| {
             let text = word.trim_start_matches('v').trim_end_matches(',');
             let mut parts = text.split('.');
             let major = parts.next()?.parse().ok()?;
@@ -346,7 +346,7 @@ mod tests {
 
     #[test]
     fn versions_are_parsed_from_program_output() {
-        for (said, major, minor) in [
+        for (printed, major, minor) in [
             (
                 "containerd github.com/containerd/containerd 1.6.20~ds1 1.6.20~ds1-1+b1",
                 1,
@@ -362,8 +362,8 @@ mod tests {
             ("crio version 1.30.0\nGitCommit: x", 1, 30),
             ("k3s version v1.31.4+k3s1 (a562d090)", 1, 31),
         ] {
-            let version = ProgramVersion::find(said).unwrap();
-            assert_eq!((version.major, version.minor), (major, minor), "{said}");
+            let version = ProgramVersion::find(printed).unwrap();
+            assert_eq!((version.major, version.minor), (major, minor), "{printed}");
         }
         assert_eq!(ProgramVersion::find("no version here"), None);
     }
@@ -414,7 +414,7 @@ mod tests {
         ] {
             let link = root.path().join("etc/docker/daemon.json");
             symlink(target, &link).unwrap();
-            assert_eq!(host.safe_place(path).unwrap(), file, "{target}");
+            assert_eq!(host.resolve_for_write(path).unwrap(), file, "{target}");
             assert_eq!(host.read(path).unwrap().unwrap().bytes, b"{}");
             assert_eq!(host.text(path).as_deref(), Some("{}"));
             fs::remove_file(link).unwrap();
@@ -445,7 +445,7 @@ mod tests {
             "{read:?}"
         );
         assert_eq!(host.text(path), None);
-        let up = host.safe_place(Path::new("/etc/../../x")).unwrap();
+        let up = host.resolve_for_write(Path::new("/etc/../../x")).unwrap();
         assert_eq!(up, root.path().join("x"));
         assert_eq!(host.read(Path::new("/etc/absent/file")).unwrap(), None);
     }

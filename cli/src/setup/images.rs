@@ -15,8 +15,8 @@ use super::bolt::{BoltBucket, BoltDatabase, BoltItem};
 /// The prefix of labels whose name ends in a registry and whose value lists repositories of that registry.
 const SOURCE: &str = "containerd.io/distribution.source.";
 /// containerd may write while this reads.
-const TRIES: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(100);
+const MAX_ATTEMPTS: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Write down which images containerd has, for the mirror
 ///
@@ -48,9 +48,9 @@ impl RuntimeImagesArgs {
         loop {
             match sources(&self.metadata) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
-                Err(_) if tries < TRIES => {
+                Err(_) if tries < MAX_ATTEMPTS => {
                     tries += 1;
-                    std::thread::sleep(PAUSE);
+                    std::thread::sleep(RETRY_DELAY);
                 }
                 read => return Ok(read?.into_iter().collect()),
             }

@@ -132,7 +132,7 @@ pub(crate) struct JournalDirectory {
 impl JournalDirectory {
     /// Locks the directory for this process, and creates it if it is missing.
     pub(crate) fn lock(host: &HostRoot, directory: &Path) -> Result<Self, JournalError> {
-        let directory = host.place(directory);
+        let directory = host.resolve(directory);
         let failed = |source| JournalError::File {
             path: directory.clone(),
             source,
@@ -149,7 +149,7 @@ impl JournalDirectory {
         // The process that held the lock removes its file at the end, and the next process creates
         // another.
         let mine = file.metadata().map_err(failed)?.ino();
-        if fs::metadata(directory.join(LOCK)).is_ok_and(|there| there.ino() != mine) {
+        if fs::metadata(directory.join(LOCK)).is_ok_and(|existing| existing.ino() != mine) {
             return Err(JournalError::Busy);
         }
         Ok(Self {
@@ -159,9 +159,9 @@ impl JournalDirectory {
     }
 
     /// Opens the directory for reading only.
-    pub(crate) fn look(host: &HostRoot, directory: &Path) -> Self {
+    pub(crate) fn open_read_only(host: &HostRoot, directory: &Path) -> Self {
         Self {
-            directory: host.place(directory),
+            directory: host.resolve(directory),
             _lock: None,
         }
     }
@@ -201,7 +201,7 @@ impl JournalDirectory {
     /// The steps that add contents to the backups.
     pub(crate) fn keep(&self, bytes: &[u8]) -> Vec<FileStep> {
         let path = self.backup(&digest(bytes));
-        if fs::read(&path).is_ok_and(|there| there == bytes) {
+        if fs::read(&path).is_ok_and(|existing| existing == bytes) {
             return Vec::new();
         }
         let file = FileState {
@@ -218,14 +218,14 @@ impl JournalDirectory {
     }
 
     /// Reads a file from the backups.
-    pub(crate) fn restore(&self, kept: &Backup) -> Result<FileState, JournalError> {
-        let path = self.backup(&kept.digest);
+    pub(crate) fn restore(&self, saved: &Backup) -> Result<FileState, JournalError> {
+        let path = self.backup(&saved.digest);
         match fs::read(&path) {
-            Ok(bytes) if digest(&bytes) == kept.digest => Ok(FileState {
+            Ok(bytes) if digest(&bytes) == saved.digest => Ok(FileState {
                 bytes,
-                mode: kept.mode,
-                user: kept.user,
-                group: kept.group,
+                mode: saved.mode,
+                user: saved.user,
+                group: saved.group,
             }),
             _ => Err(JournalError::Backup(path)),
         }
@@ -246,15 +246,15 @@ impl JournalDirectory {
     pub(crate) fn tidy(&self, journal: &SetupJournal) -> Vec<FileStep> {
         let entries = journal.files.values();
         let digests = entries.flat_map(|entry| {
-            let original = entry.original.iter().map(|kept| &kept.digest);
+            let original = entry.original.iter().map(|saved| &saved.digest);
             let written = (entry.kind == FileKind::Own).then_some(&entry.written);
             original.chain(written)
         });
         let needed: Vec<_> = digests.map(|digest| self.backup(digest)).collect();
         let backups = self.directory.join(BACKUPS);
-        let there = fs::read_dir(&backups).into_iter().flatten();
-        let there = there.filter_map(|entry| Some(entry.ok()?.path()));
-        let mut steps: Vec<_> = there
+        let existing = fs::read_dir(&backups).into_iter().flatten();
+        let existing = existing.filter_map(|entry| Some(entry.ok()?.path()));
+        let mut steps: Vec<_> = existing
             .filter(|path| !needed.contains(path))
             .map(FileStep::Remove)
             .collect();

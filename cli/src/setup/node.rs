@@ -340,7 +340,7 @@ fn write(path: &Path, text: &str) -> io::Result<HostsFileOutcome> {
 
 impl DataDir {
     fn run(&self) -> Result<HostsFileOutcome, NodeError> {
-        let done = give(&self.directory, self.owner);
+        let done = create_with_owner(&self.directory, self.owner);
         done.map_err(|source| NodeError::File {
             path: self.directory.clone(),
             source,
@@ -348,7 +348,7 @@ impl DataDir {
     }
 }
 
-fn give(directory: &Path, owner: DataDirOwner) -> io::Result<HostsFileOutcome> {
+fn create_with_owner(directory: &Path, owner: DataDirOwner) -> io::Result<HostsFileOutcome> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)

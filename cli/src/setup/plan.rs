@@ -131,7 +131,7 @@ impl HostView<'_> {
             Some(entry) if digest(&now.bytes) == entry.written => {
                 let original = entry.original.as_ref();
                 Ok(original
-                    .map(|kept| self.records.restore(kept))
+                    .map(|backup| self.records.restore(backup))
                     .transpose()?)
             }
             Some(entry) => {
@@ -160,16 +160,16 @@ impl HostView<'_> {
         let mut plan = FilePlan::default();
         let mut faults = Vec::new();
         for target in targets {
-            if let Err(fault) = self.fulfil(runtime, target, mirror, &mut plan) {
+            if let Err(fault) = self.plan_target(runtime, target, mirror, &mut plan) {
                 faults.push(fault);
             }
         }
-        let had = self.journal.files.iter().rev();
-        let mut had: Vec<_> = had.filter(|(_, entry)| entry.runtime == runtime).collect();
+        let entries = self.journal.files.iter().rev();
+        let mut entries: Vec<_> = entries.filter(|(_, entry)| entry.runtime == runtime).collect();
         // A runtime may read the files at any moment: remove settings before the host files that
         // they refer to, and the certificate authority last.
-        had.sort_by_key(|(path, _)| path.ends_with(CA_FILE));
-        for (path, entry) in had {
+        entries.sort_by_key(|(path, _)| path.ends_with(CA_FILE));
+        for (path, entry) in entries {
             if targets.iter().any(|target| target.path == *path) {
                 continue;
             }
@@ -184,7 +184,7 @@ impl HostView<'_> {
         }
     }
 
-    fn fulfil(
+    fn plan_target(
         &self,
         runtime: &str,
         target: &TargetFile,
@@ -216,7 +216,7 @@ impl HostView<'_> {
         };
         let before = self.host.read(path)?;
         let makes = self.missing_directories(path);
-        let directories = self.made_for(path, &makes);
+        let directories = self.created_directories(path, &makes);
         let new = JournalEntry {
             runtime: runtime.to_owned(),
             kind: target.edit.kind(),
@@ -276,7 +276,7 @@ impl HostView<'_> {
 
     /// The parent directories that exist only for files that darner created, outermost first. They
     /// are removed with the last of these files.
-    fn made_for(&self, path: &Path, makes: &[PathBuf]) -> Vec<PathBuf> {
+    fn created_directories(&self, path: &Path, makes: &[PathBuf]) -> Vec<PathBuf> {
         let before = self.journal.files.values();
         let before: Vec<_> = before.flat_map(|entry| &entry.directories).collect();
         let ancestors = path.ancestors().skip(1).map(Path::to_owned);

@@ -39,7 +39,7 @@ impl<'a> MirrorEndpoint<'a> {
 pub(crate) struct ProbeReport {
     pub(crate) shown: Vec<String>,
     /// Problems of single registries or runtimes.
-    pub(crate) doubts: Vec<String>,
+    pub(crate) probe_warnings: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -57,9 +57,9 @@ pub(crate) enum MirrorProbeError {
     #[error("the mirror at {mirror} does not respond ({why})")]
     Unreachable { mirror: String, why: String },
     /// The address belongs to another program, or the mirror cannot serve the request.
-    #[error("the request that {who} will send got status {status}: {request}")]
+    #[error("the request that {client_name} will send got status {status}: {request}")]
     Status {
-        who: String,
+        client_name: String,
         request: String,
         status: StatusCode,
     },
@@ -83,7 +83,7 @@ pub(crate) enum MirrorProbeError {
     Interrupted,
     /// The failure is on this host.
     #[error("the pull cannot be tested: {0}")]
-    Here(String),
+    Local(String),
 }
 
 impl MirrorProbeError {
@@ -99,7 +99,7 @@ impl MirrorProbeError {
 
 impl Probe {
     /// The default test: an image of Docker Hub, if that registry is set up.
-    pub(crate) fn fitting(options: &SetupOptions) -> Self {
+    pub(crate) fn default_for(options: &SetupOptions) -> Self {
         let has_hub = options.registries.iter().any(|name| name.as_str() == HUB);
         match IMAGE.parse() {
             Ok(image) if !options.only || has_hub => Self::Image(Box::new(image)),
@@ -131,8 +131,8 @@ pub(crate) async fn prove(
     let answers = format!("the mirror at {} answers", mirror.url);
     proof.shown.push(answers);
     for name in &options.registries {
-        if !knows(mirror, name).await? {
-            proof.doubts.push(format!(
+        if !has_registry(mirror, name).await? {
+            proof.probe_warnings.push(format!(
                 "the mirror is not configured for {name}, so runtimes fall back to the registry itself; unless that is \
                  intended, add an [[upstream]] with name = \"{name}\" or \"*\" to its settings"
             ));
@@ -140,19 +140,19 @@ pub(crate) async fn prove(
     }
     if let Probe::Image(image) = probe {
         let registry = &image.source.registry;
-        let told = runtimes.iter().filter(|found| !found.targets.is_empty());
-        let (asking, others): (Vec<_>, Vec<_>) =
-            told.partition(|found| found.asks_for(registry, options));
-        let asking: Vec<_> = asking.iter().map(|found| found.runtime).collect();
-        proof.shown.extend(ask(mirror, image, &asking).await?);
+        let configured = runtimes.iter().filter(|found| !found.targets.is_empty());
+        let (mirrored, others): (Vec<_>, Vec<_>) =
+            configured.partition(|found| found.uses_mirror_for(registry, options));
+        let mirrored: Vec<_> = mirrored.iter().map(|found| found.runtime).collect();
+        proof.shown.extend(ask(mirror, image, &mirrored).await?);
         proof.shown.push(pull(mirror, image).await?);
-        let unproved = others.iter().map(|found| unproved(found.runtime, registry));
-        proof.doubts.extend(unproved);
+        let untested = others.iter().map(|found| untested(found.runtime, registry));
+        proof.probe_warnings.extend(untested);
     }
     Ok(proof)
 }
 
-fn unproved(runtime: RuntimeFamily, registry: &RegistryName) -> String {
+fn untested(runtime: RuntimeFamily, registry: &RegistryName) -> String {
     format!(
         "{runtime} was not tested, since it does not use the mirror for {registry}; give an image \
          of another registry with --probe"
@@ -161,34 +161,34 @@ fn unproved(runtime: RuntimeFamily, registry: &RegistryName) -> String {
 
 /// Whether the mirror is configured for a registry. It checks the registry's name before the
 /// digest, which is invalid here, so it sends no request upstream.
-pub(crate) async fn knows(
+pub(crate) async fn has_registry(
     mirror: MirrorEndpoint<'_>,
     registry: &RegistryName,
 ) -> Result<bool, MirrorProbeError> {
     let path = format!("{PING}any/blobs/none?ns={registry}");
-    let answer = MirrorClient::new(mirror)?.send(Method::GET, &path).await?;
-    Ok(answer.status() != StatusCode::NOT_FOUND)
+    let response = MirrorClient::new(mirror)?.send(Method::GET, &path).await?;
+    Ok(response.status() != StatusCode::NOT_FOUND)
 }
 
 /// Whether the mirror responds.
 pub(crate) async fn ping(mirror: MirrorEndpoint<'_>) -> Result<(), MirrorProbeError> {
     let client = MirrorClient::new(mirror)?;
-    let answer = client.send(Method::GET, PING).await?;
+    let response = client.send(Method::GET, PING).await?;
     // A mirror that clients can log in to demands a token from each.
-    let challenge = answer.headers().get(WWW_AUTHENTICATE);
+    let challenge = response.headers().get(WWW_AUTHENTICATE);
     let challenge = challenge.and_then(|value| value.to_str().ok());
     let is_ours = challenge.is_some_and(|text| text.contains(MIRROR_CHALLENGE));
-    match answer.status() {
+    match response.status() {
         StatusCode::UNAUTHORIZED if is_ours => Ok(()),
         status => checked(status, "a runtime", format!("{} {PING}", Method::GET)),
     }
 }
 
-fn checked(status: StatusCode, who: &str, request: String) -> Result<(), MirrorProbeError> {
+fn checked(status: StatusCode, client_name: &str, request: String) -> Result<(), MirrorProbeError> {
     match status {
         StatusCode::OK => Ok(()),
         status => Err(MirrorProbeError::Status {
-            who: who.to_owned(),
+            client_name: client_name.to_owned(),
             request,
             status,
         }),
@@ -250,12 +250,12 @@ async fn pull(
     mirror: MirrorEndpoint<'_>,
     image: &PullImageName,
 ) -> Result<String, MirrorProbeError> {
-    let here = |why: String| MirrorProbeError::Here(why);
-    let directory = temporary_directory().map_err(|error| here(error.to_string()))?;
+    let local_error = |why: String| MirrorProbeError::Local(why);
+    let directory = temporary_directory().map_err(|error| local_error(error.to_string()))?;
     let via: Url = mirror
         .url
         .parse()
-        .map_err(|_| here(mirror.url.to_owned()))?;
+        .map_err(|_| local_error(mirror.url.to_owned()))?;
     let request = pull::ImagePullRequest {
         image,
         via: &via,
@@ -272,7 +272,7 @@ async fn pull(
         Err(error) => Err(MirrorProbeError::Pull {
             image: image.to_string(),
             status: error.exit_status(),
-            why: error.in_full(),
+            why: error.full_message(),
         }),
     }
 }
@@ -284,27 +284,27 @@ struct MirrorClient<'a> {
 
 impl<'a> MirrorClient<'a> {
     fn new(mirror: MirrorEndpoint<'a>) -> Result<Self, MirrorProbeError> {
-        let here = |error: &dyn std::error::Error| MirrorProbeError::Here(with_causes(error));
+        let local_error = |error: &dyn std::error::Error| MirrorProbeError::Local(with_causes(error));
         let mut builder = Client::builder().no_proxy().timeout(TIMEOUT);
         if let Some(ca) = mirror.ca {
-            let ca = Certificate::from_pem_bundle(ca.as_bytes()).map_err(|error| here(&error))?;
+            let ca = Certificate::from_pem_bundle(ca.as_bytes()).map_err(|error| local_error(&error))?;
             builder = builder.tls_certs_only(ca);
         }
-        let http = builder.build().map_err(|error| here(&error))?;
+        let http = builder.build().map_err(|error| local_error(&error))?;
         let mirror = mirror.url;
         Ok(Self { http, mirror })
     }
 
     async fn ask(
         &self,
-        who: &str,
+        client_name: &str,
         method: Method,
         path: &str,
     ) -> Result<HeaderMap, MirrorProbeError> {
         let request = format!("{method} {path}");
-        let answer = self.send(method, path).await?;
-        checked(answer.status(), who, request)?;
-        Ok(answer.headers().clone())
+        let response = self.send(method, path).await?;
+        checked(response.status(), client_name, request)?;
+        Ok(response.headers().clone())
     }
 
     async fn send(&self, method: Method, path: &str) -> Result<Response, MirrorProbeError> {

@@ -14,7 +14,7 @@ use super::report::SetupReport;
 use super::runtimes::{ReloadMethod, docker};
 
 /// Daemons read their configuration within milliseconds of a reload.
-const READ_TIME: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reloads the runtimes whose files have changed. No run is in progress any more.
 pub(super) fn reload(
@@ -25,10 +25,10 @@ pub(super) fn reload(
     let effects: BTreeSet<_> = changed.map(|path| ReloadMethod::of(&path)).collect();
     for effect in effects {
         match effect {
-            ReloadMethod::AtOnce => {}
-            ReloadMethod::Restart(how) => report.needs(how),
+            ReloadMethod::NotNeeded => {}
+            ReloadMethod::Restart(command) => report.needs_restart(command),
             ReloadMethod::Reload(docker::DAEMON) => docker(editor, report)?,
-            ReloadMethod::Reload(name) if hang_up(&editor.host, name) => report.reloads(name),
+            ReloadMethod::Reload(name) if send_sighup(&editor.host, name) => report.reloads(name),
             ReloadMethod::Reload(_) => {}
         }
     }
@@ -42,33 +42,33 @@ fn docker(editor: &mut HostEditor, report: &mut SetupReport) -> Result<(), Apply
     if editor.host.processes(docker::DAEMON).is_empty() {
         return Ok(());
     }
-    let forgetting = docker::forgetting(editor.view()).map_err(ApplyError::from)?;
-    let Some(forgetting) = forgetting else {
-        if hang_up(&editor.host, docker::DAEMON) {
+    let clear_mirrors_plan = docker::clear_mirrors_plan(editor.view()).map_err(ApplyError::from)?;
+    let Some(clear_mirrors_plan) = clear_mirrors_plan else {
+        if send_sighup(&editor.host, docker::DAEMON) {
             report.reloads(docker::DAEMON);
         }
         return Ok(());
     };
-    let begun = editor.begin(&forgetting);
+    let started = editor.begin(&clear_mirrors_plan);
     let host = &editor.host;
-    let is_told = begun.is_ok()
-        && is_read(&host.place(Path::new(docker::FILE)), || {
-            hang_up(host, docker::DAEMON)
+    let is_reloaded = started.is_ok()
+        && is_read(&host.resolve(Path::new(docker::FILE)), || {
+            send_sighup(host, docker::DAEMON)
         });
     editor.roll_back()?;
-    begun?;
-    match is_told {
+    started?;
+    match is_reloaded {
         true => report.reloads(docker::DAEMON),
-        false => report.needs("systemctl restart docker"),
+        false => report.needs_restart("systemctl restart docker"),
     }
     Ok(())
 }
 
 /// Whether a SIGHUP was sent to any process with this name.
-fn hang_up(host: &HostRoot, name: &str) -> bool {
+fn send_sighup(host: &HostRoot, name: &str) -> bool {
     let pids = host.processes(name).into_iter().filter_map(Pid::from_raw);
-    let told = pids.map(|pid| kill_process(pid, Signal::HUP).is_ok());
-    told.fold(false, |any, told| any | told)
+    let signalled = pids.map(|pid| kill_process(pid, Signal::HUP).is_ok());
+    signalled.fold(false, |any, signalled| any | signalled)
 }
 
 /// Whether a process reads the file to its end soon after `ask` requested it.
@@ -79,14 +79,14 @@ fn is_read(path: &Path, ask: impl FnOnce() -> bool) -> bool {
     if inotify::add_watch(&watch, path, WatchFlags::CLOSE_NOWRITE).is_err() {
         return false;
     }
-    let (tell, told) = mpsc::channel();
+    let (sender, signalled) = mpsc::channel();
     // Ends with the process if no other process reads the file.
     std::thread::spawn(move || {
         let mut event = [0; 1024];
         // The receiver is gone after the timeout.
-        let _ = rustix::io::read(&watch, &mut event).map(|_| tell.send(()));
+        let _ = rustix::io::read(&watch, &mut event).map(|_| sender.send(()));
     });
-    ask() && told.recv_timeout(READ_TIME).is_ok()
+    ask() && signalled.recv_timeout(READ_TIMEOUT).is_ok()
 }
 
 #[cfg(test)]

@@ -126,7 +126,7 @@ impl SetupReport {
     }
 
     fn warnings(&self) -> impl Iterator<Item = &String> {
-        self.warnings.iter().chain(&self.proof.doubts)
+        self.warnings.iter().chain(&self.proof.probe_warnings)
     }
 
     pub(super) fn proved(&mut self, proof: ProbeReport) {
@@ -138,9 +138,9 @@ impl SetupReport {
         self.recovered = pending.iter().map(|change| change.path.clone()).collect();
     }
 
-    pub(super) fn needs(&mut self, how: &'static str) {
-        if !self.restarts.contains(&how) {
-            self.restarts.push(how);
+    pub(super) fn needs_restart(&mut self, command: &'static str) {
+        if !self.restarts.contains(&command) {
+            self.restarts.push(command);
         }
     }
 
@@ -281,8 +281,8 @@ impl fmt::Display for SetupReport {
         for line in self.warnings() {
             writeln!(f, "warning: {line}")?;
         }
-        for how in &self.restarts {
-            writeln!(f, "for the changes to take effect, run: {how}")?;
+        for command in &self.restarts {
+            writeln!(f, "for the changes to take effect, run: {command}")?;
         }
         let is_done = self.refused.is_empty() && self.recovered.is_empty();
         if self.status == RunStatus::Unchanged && is_done {

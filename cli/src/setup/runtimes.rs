@@ -109,7 +109,7 @@ impl SetupOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReloadMethod {
     /// Not needed: it reads the file at every pull.
-    AtOnce,
+    NotNeeded,
     /// SIGHUP to the processes with this name.
     Reload(&'static str),
     /// The user has to run this command.
@@ -154,10 +154,10 @@ impl RuntimeFamily {
         options: &SetupOptions,
     ) -> Result<Option<FoundRuntime>, PlanError> {
         let (programs, marks) = self.signs();
-        let there = programs
+        let installed = programs
             .iter()
             .filter(|name| view.host.program(name).is_some());
-        let programs: Vec<_> = there
+        let programs: Vec<_> = installed
             .map(|name| ((*name).to_owned(), view.host.version(name)))
             .collect();
         let marked = marks.iter().any(|path| view.host.exists(path));
@@ -220,11 +220,11 @@ impl FoundRuntime {
     }
 
     /// Whether it will use the mirror for this registry.
-    pub(crate) fn asks_for(&self, registry: &RegistryName, options: &SetupOptions) -> bool {
+    pub(crate) fn uses_mirror_for(&self, registry: &RegistryName, options: &SetupOptions) -> bool {
         let is_left_out = options.only && !options.registries.contains(registry);
         let is_among = |names: &[String]| names.iter().any(|name| name == registry.as_str());
-        let is_wished = !self.targets.is_empty() && !is_left_out && !is_among(&self.not_mirrored);
-        is_wished || is_among(&self.mirrored)
+        let is_planned = !self.targets.is_empty() && !is_left_out && !is_among(&self.not_mirrored);
+        is_planned || is_among(&self.mirrored)
     }
 }
 
@@ -243,7 +243,7 @@ impl ReloadMethod {
     /// Depends only on the path, so that the changes of an interrupted run can be reverted in full.
     pub(crate) fn of(path: &Path) -> Self {
         if path.ends_with(CA_FILE) {
-            Self::AtOnce
+            Self::NotNeeded
         } else if path == Path::new(docker::FILE) {
             Self::Reload(docker::DAEMON)
         } else if path.starts_with(containers::DIRECTORY) {
@@ -255,7 +255,7 @@ impl ReloadMethod {
         } else if path.ends_with(super::service::DROP_IN) {
             Self::Restart("systemctl daemon-reload && systemctl try-restart 'darner@*'")
         } else if path.ends_with(containerd::HOSTS_FILE) {
-            Self::AtOnce
+            Self::NotNeeded
         } else {
             Self::Restart("systemctl restart containerd")
         }

@@ -48,7 +48,7 @@ impl SetupRun {
         probe: Option<&Probe>,
     ) -> Result<SetupReport, SetupError> {
         if self.dry_run {
-            return self.look(|view, report| plan_setup(view, runtimes, options, report));
+            return self.preview(|view, report| plan_setup(view, runtimes, options, report));
         }
         let (editor, mut report) = self.open()?;
         let planned = plan_setup(editor.view(), runtimes, options, &mut report);
@@ -86,7 +86,7 @@ impl SetupRun {
     /// Reverts the changes that were made for these runtimes.
     pub(crate) fn tear_down(self, runtimes: &[RuntimeFamily]) -> Result<SetupReport, SetupError> {
         if self.dry_run {
-            return self.look(|view, report| Ok(plan_teardown(view, runtimes, report)));
+            return self.preview(|view, report| Ok(plan_teardown(view, runtimes, report)));
         }
         let (editor, mut report) = self.open()?;
         let plan = plan_teardown(editor.view(), runtimes, &mut report);
@@ -113,11 +113,11 @@ impl SetupRun {
     }
 
     /// Reports what a run would change.
-    fn look(
+    fn preview(
         self,
         plan: impl FnOnce(HostView<'_>, &mut SetupReport) -> Result<FilePlan, SetupError>,
     ) -> Result<SetupReport, SetupError> {
-        let records = JournalDirectory::look(&self.host, Path::new(JOURNAL));
+        let records = JournalDirectory::open_read_only(&self.host, Path::new(JOURNAL));
         let journal = records.load()?;
         let mut report = SetupReport::default();
         if !journal.pending.is_empty() {

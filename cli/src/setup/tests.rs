@@ -17,7 +17,7 @@ use super::runtimes::{RuntimeFamily, SetupOptions};
 use super::session::{JOURNAL, SetupRun, plan_setup, plan_teardown};
 
 mod containerd;
-mod cut_off;
+mod killed_runs;
 mod disk;
 mod fixtures;
 mod forms;
@@ -123,7 +123,7 @@ fn secured(options: SetupOptions) -> SetupOptions {
     }
 }
 
-fn every_terms() -> [SetupOptions; 7] {
+fn option_sets() -> [SetupOptions; 7] {
     let adopt = SetupOptions {
         adopt: true,
         ..options(&["docker.io", "quay.io"])
@@ -153,7 +153,7 @@ fn json(report: &SetupReport) -> serde_json::Value {
 async fn teardown_restores_every_host_byte_for_byte() {
     let mut changed = 0;
     for (name, files) in fixtures::HOSTS {
-        for options in every_terms() {
+        for options in option_sets() {
             let sandbox = Sandbox::new(files);
             let before = sandbox.snapshot();
             let dry = sandbox
@@ -367,26 +367,26 @@ async fn later_foreign_changes_are_kept() {
 
 #[tokio::test]
 async fn uneditable_runtime_is_refused_and_the_rest_are_set_up() {
-    for (path, text, said) in fixtures::REFUSED {
+    for (path, text, expected_text) in fixtures::REFUSED {
         let sandbox = Sandbox::new(fixtures::EVERYTHING);
         sandbox.write(path, text);
         let before = sandbox.snapshot();
         let report = sandbox.set_up(&options(&[])).await.unwrap();
         let shown = report.to_string();
         assert!(
-            shown.contains(path) && shown.contains(said),
+            shown.contains(path) && shown.contains(expected_text),
             "{path}: {shown}"
         );
         assert!(report.refusal().is_some(), "{path}");
-        let told = json(&report);
-        let refused = told["refused"].as_array().unwrap();
-        assert_eq!(refused.len(), 1, "{told}");
-        let changes = told["changes"].as_array().unwrap();
+        let report_json = json(&report);
+        let refused = report_json["refused"].as_array().unwrap();
+        assert_eq!(refused.len(), 1, "{report_json}");
+        let changes = report_json["changes"].as_array().unwrap();
         let is_left = changes
             .iter()
             .all(|change| change["runtime"] != refused[0]["name"]);
-        assert!(is_left && !changes.is_empty(), "{told}");
-        assert_eq!(told["runtimes"].as_array().unwrap().len(), 3, "{told}");
+        assert!(is_left && !changes.is_empty(), "{report_json}");
+        assert_eq!(report_json["runtimes"].as_array().unwrap().len(), 3, "{report_json}");
         sandbox.tear_down().unwrap();
         assert_eq!(sandbox.snapshot(), before, "{path}");
     }

@@ -66,7 +66,7 @@ struct KubernetesNode {
     api: KubernetesApi,
     name: String,
     status: Option<NodeStatus>,
-    asked: Option<Instant>,
+    refreshed_at: Option<Instant>,
 }
 
 /// The problems that were found.
@@ -86,15 +86,15 @@ pub(crate) fn start(
     shutdown: &ProcessShutdown,
 ) {
     let mut watch = RuntimeWatch::new(settings, registry);
-    let told: Arc<Mutex<WatchFindings>> = Arc::default();
-    let asked = told.clone();
-    health.add_check("runtime", move || asked.lock().runtime.clone());
-    let asked = told.clone();
-    health.add_check("registries", move || asked.lock().registries.clone());
+    let findings: Arc<Mutex<WatchFindings>> = Arc::default();
+    let shared = findings.clone();
+    health.add_check("runtime", move || shared.lock().runtime.clone());
+    let shared = findings.clone();
+    health.add_check("registries", move || shared.lock().registries.clone());
     let ending = shutdown.clone();
     shutdown.spawn(async move {
         tokio::select! {
-            () = watch.run(&told) => {}
+            () = watch.run(&findings) => {}
             () = ending.draining() => {}
         }
     });
@@ -109,7 +109,7 @@ impl RuntimeWatch {
                 api: KubernetesApi::of(&settings.gossip),
                 name: settings.node.id.to_string(),
                 status: None,
-                asked: None,
+                refreshed_at: None,
             }),
         };
         Self {
@@ -119,21 +119,21 @@ impl RuntimeWatch {
         }
     }
 
-    async fn run(&mut self, told: &Mutex<WatchFindings>) {
+    async fn run(&mut self, findings: &Mutex<WatchFindings>) {
         let mut before = None;
         loop {
             if let WatchTarget::Pod(node) = &mut self.target
-                && node.ask().await
+                && node.refresh().await
             {
                 let images = node.status.as_ref().map(|status| &status.images[..]);
                 let found = unmirrored(&self.mirror, images.unwrap_or_default()).await;
-                if let Some(found) = found.as_ref().filter(|_| told.lock().registries != found) {
+                if let Some(found) = found.as_ref().filter(|_| findings.lock().registries != found) {
                     tracing::warn!(found, "images are not mirrored");
                 }
-                told.lock().registries = found;
+                findings.lock().registries = found;
             }
-            let found = self.look();
-            let is_new = told.lock().runtime != found;
+            let found = self.check_once();
+            let is_new = findings.lock().runtime != found;
             if is_new && found == before {
                 match &found {
                     Some(found) => {
@@ -141,14 +141,14 @@ impl RuntimeWatch {
                     }
                     None => tracing::info!("the container runtimes pull through the mirror again"),
                 }
-                told.lock().runtime.clone_from(&found);
+                findings.lock().runtime.clone_from(&found);
             }
             before = found;
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    fn look(&mut self) -> Option<String> {
+    fn check_once(&mut self) -> Option<String> {
         match &mut self.target {
             WatchTarget::HostRoot(named) => lost(&self.host, &self.mirror, named),
             WatchTarget::Pod(node) => {
@@ -162,14 +162,14 @@ impl RuntimeWatch {
 impl KubernetesNode {
     /// Reads the node's description from the Kubernetes API, if the service account may. Returns
     /// whether it did.
-    async fn ask(&mut self) -> bool {
+    async fn refresh(&mut self) -> bool {
         let is_early = self
-            .asked
-            .is_some_and(|asked| asked.elapsed() < KUBERNETES_INTERVAL);
+            .refreshed_at
+            .is_some_and(|refreshed_at| refreshed_at.elapsed() < KUBERNETES_INTERVAL);
         if is_early || !self.api.has_account() {
             return false;
         }
-        self.asked = Some(Instant::now());
+        self.refreshed_at = Some(Instant::now());
         match node_status(&self.api, &self.name).await {
             Ok(status) => self.status = Some(status),
             Err(error) => {
@@ -196,7 +196,7 @@ async fn unmirrored(mirror: &str, images: &[String]) -> Option<String> {
     let registries = registries.filter(|registry| !registry.as_str().starts_with("localhost"));
     let (url, mut unknown) = (format!("http://{mirror}"), Vec::new());
     for registry in registries.collect::<BTreeSet<_>>() {
-        let known = prove::knows(prove::MirrorEndpoint::plain(&url), &registry).await;
+        let known = prove::has_registry(prove::MirrorEndpoint::plain(&url), &registry).await;
         if let Ok(false) = known {
             unknown.push(registry.to_string());
         }
@@ -231,7 +231,7 @@ pub(crate) fn missed(host: &HostRoot, runtime: Option<&str>, mirror: &str) -> Op
         }
         "containerd" => {
             let (records, journal) = (
-                JournalDirectory::look(host, Path::new(JOURNAL)),
+                JournalDirectory::open_read_only(host, Path::new(JOURNAL)),
                 SetupJournal::default(),
             );
             let view = HostView {
@@ -265,7 +265,7 @@ fn lost(host: &HostRoot, mirror: &str, named: &mut BTreeSet<PathBuf>) -> Option<
         return None;
     }
     let names = |path: &Path| host.text(path).is_some_and(|text| text.contains(mirror));
-    match JournalDirectory::look(host, Path::new(JOURNAL)).load() {
+    match JournalDirectory::open_read_only(host, Path::new(JOURNAL)).load() {
         Ok(journal) if !journal.pending.is_empty() => return None,
         Ok(journal) => {
             let files = journal.files.iter().filter(|(path, entry)| {

@@ -8,8 +8,8 @@ use crate::run::NamedListenAddress;
 /// The whole text.
 pub(super) fn text(settings: &Settings, bound: &[NamedListenAddress]) -> String {
     let mut text = String::from("Darner is ready.\n\n");
-    for (what, address) in bound {
-        text.push_str(&format!("  {what:<10} {address}\n"));
+    for (listener, address) in bound {
+        text.push_str(&format!("  {listener:<10} {address}\n"));
     }
     text.push_str(&format!(
         "  {:<10} {}\n",
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_runtimes_are_told_is_in_their_own_form() {
+    fn each_runtimes_snippet_is_in_its_own_format() {
         let text = runtimes("127.0.0.1:7420");
         let between = |from: &str, to: &str| {
             let (_, rest) = text.split_once(from).unwrap();

@@ -165,7 +165,7 @@ const MISCONFIGURATIONS: &[Misconfiguration] = &[
             "etc/containers/registries.conf",
             "[[registry]]\nprefix = \"quay.io\"\nlocation = \"127.0.0.1:1/quay.io\"\n",
         )],
-        ["fall-back", "quay.io", "failure", "nobody else is asked"],
+        ["fall-back", "quay.io", "failure", "there is no fallback"],
     ),
     (
         &[(

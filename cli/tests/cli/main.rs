@@ -11,5 +11,5 @@ mod output;
 mod password;
 mod restart;
 mod settings;
-mod unread;
+mod closed_output;
 mod up;

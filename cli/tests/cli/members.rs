@@ -22,23 +22,23 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 const MEMBERS: u32 = 2000;
-/// A tenth of the members goes every minute, and as many come.
-const CHANGE: Duration = Duration::from_millis(300);
+/// A tenth of the members is replaced every minute.
+const CHURN_INTERVAL: Duration = Duration::from_millis(300);
 /// At that rate a table keeper leaves every 15 minutes. The test removes one this often.
-const KEEPER_GOES: Duration = Duration::from_secs(6);
+const KEEPER_LEAVE_INTERVAL: Duration = Duration::from_secs(6);
 const CONTENTS: u32 = 500;
 const HOLDERS: usize = 4;
-const LOOKUP: Duration = Duration::from_millis(25);
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(25);
 /// After this time no lookup may return a departed member.
-const KNOWN_TO_BE_GONE: Duration = Duration::from_secs(5);
+const MAX_STALENESS: Duration = Duration::from_secs(5);
 /// The lookup timeout.
-const ANSWERED: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const TURN: Duration = Duration::from_millis(100);
 const HEARTBEAT: Duration = Duration::from_millis(1500);
 /// One-way latency, connection setup time, and reconnect delay.
-const WAY: Duration = Duration::from_millis(2);
-const CONNECTING: Duration = Duration::from_millis(10);
-const AGAIN: Duration = Duration::from_millis(500);
+const LATENCY: Duration = Duration::from_millis(2);
+const CONNECT_TIME: Duration = Duration::from_millis(10);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// A session with a silent machine times out after this.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 const SETTLE: Duration = Duration::from_secs(2);
@@ -51,18 +51,18 @@ enum End {
     Silent,
 }
 
-enum Due {
+enum SimEvent {
     Turn(u32),
     Heartbeat(u32),
     Tick(u32),
-    Hear(u32, Arc<Vec<Arc<Member>>>),
+    LearnKeepers(u32, Arc<Vec<Arc<Member>>>),
     Connect(u32, u32),
     ToNode(u32, u32, SchedulerMessage),
     Lost(u32, u32, SessionId),
     Lookup,
     Overdue(u64),
     Change,
-    KeeperGoes,
+    KeeperLeaves,
 }
 
 struct Node {
@@ -72,13 +72,13 @@ struct Node {
     /// The schedulers that this node wants a session with, and each session if open.
     links: BTreeMap<u32, Option<SessionId>>,
     swarm: SchedulerState,
-    attended: HashMap<SessionId, u32>,
+    node_by_session: HashMap<SessionId, u32>,
 }
 
 struct MembershipSimulation {
     now: Duration,
     random: SmallRng,
-    queue: BTreeMap<(Duration, u64), Due>,
+    queue: BTreeMap<(Duration, u64), SimEvent>,
     queued: u64,
     next: u32,
     nodes: BTreeMap<u32, Node>,
@@ -89,7 +89,7 @@ struct MembershipSimulation {
     gone: HashMap<u32, Duration>,
     sessions: u64,
     lookups: BTreeMap<u64, Digest>,
-    asked: u64,
+    lookup_count: u64,
     failed: Vec<String>,
 }
 
@@ -141,10 +141,10 @@ impl MembershipSimulation {
             gone: HashMap::new(),
             sessions: 0,
             lookups: BTreeMap::new(),
-            asked: 0,
+            lookup_count: 0,
             failed: Vec::new(),
         };
-        (0..MEMBERS).for_each(|_| world.begin());
+        (0..MEMBERS).for_each(|_| world.add_member());
         let names: Vec<_> = world.nodes.keys().copied().collect();
         for content in 0..CONTENTS {
             let key = Digest::sha256(&content.to_be_bytes());
@@ -156,15 +156,15 @@ impl MembershipSimulation {
             }
         }
         let keepers = world.first();
-        let heard = Arc::new(keepers.iter().map(|name| member(*name)).collect::<Vec<_>>());
+        let keeper_list = Arc::new(keepers.iter().map(|name| member(*name)).collect::<Vec<_>>());
         world.keepers = keepers;
         for name in names {
-            world.at(Duration::ZERO, Due::Hear(name, heard.clone()));
+            world.at(Duration::ZERO, SimEvent::LearnKeepers(name, keeper_list.clone()));
         }
         world
     }
 
-    fn begin(&mut self) {
+    fn add_member(&mut self) {
         let name = self.next;
         self.next += 1;
         let options = SchedulerOptions {
@@ -178,24 +178,24 @@ impl MembershipSimulation {
             keys: BTreeSet::new(),
             links: BTreeMap::new(),
             swarm: SchedulerState::new(self.now, options),
-            attended: HashMap::new(),
+            node_by_session: HashMap::new(),
         };
         self.nodes.insert(name, node);
         let first = self.up_to(TURN);
-        self.at(first, Due::Turn(name));
+        self.at(first, SimEvent::Turn(name));
         let first = self.up_to(HEARTBEAT);
-        self.at(first, Due::Heartbeat(name));
+        self.at(first, SimEvent::Heartbeat(name));
         let first = self.up_to(TURN);
-        self.at(first, Due::Tick(name));
+        self.at(first, SimEvent::Tick(name));
     }
 
-    fn up_to(&mut self, most: Duration) -> Duration {
-        most.mul_f64(self.random.random())
+    fn up_to(&mut self, limit: Duration) -> Duration {
+        limit.mul_f64(self.random.random())
     }
 
-    fn at(&mut self, after: Duration, due: Due) {
+    fn at(&mut self, after: Duration, event: SimEvent) {
         self.queued += 1;
-        self.queue.insert((self.now + after, self.queued), due);
+        self.queue.insert((self.now + after, self.queued), event);
     }
 
     /// The members that should keep the table, given the true membership.
@@ -213,53 +213,53 @@ impl MembershipSimulation {
             if first.key().0 > end {
                 break;
             }
-            let ((at, _), due) = first.remove_entry();
+            let ((at, _), event) = first.remove_entry();
             self.now = at;
-            self.happens(due);
+            self.handle(event);
         }
         self.now = end;
     }
 
-    fn happens(&mut self, due: Due) {
-        match due {
-            Due::Turn(name) if self.nodes.contains_key(&name) => {
+    fn handle(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Turn(name) if self.nodes.contains_key(&name) => {
                 self.input(name, SessionInput::Turn);
-                self.at(TURN, Due::Turn(name));
+                self.at(TURN, SimEvent::Turn(name));
             }
-            Due::Heartbeat(name) => self.heartbeat(name),
-            Due::Tick(name) => self.tick(name),
-            Due::Hear(name, keepers) => {
+            SimEvent::Heartbeat(name) => self.heartbeat(name),
+            SimEvent::Tick(name) => self.tick(name),
+            SimEvent::LearnKeepers(name, keepers) => {
                 if let Some(node) = self.nodes.get_mut(&name) {
                     node.table.keep(&keepers);
                 }
             }
-            Due::Connect(name, keeper) => self.connect(name, keeper),
-            Due::ToNode(name, keeper, message) => self.tell_node(name, keeper, message),
-            Due::Lost(name, keeper, session) => self.lost(name, keeper, session),
-            Due::Lookup => self.lookup(),
-            Due::Overdue(request) => {
+            SimEvent::Connect(name, keeper) => self.connect(name, keeper),
+            SimEvent::ToNode(name, keeper, message) => self.deliver_to_node(name, keeper, message),
+            SimEvent::Lost(name, keeper, session) => self.lost(name, keeper, session),
+            SimEvent::Lookup => self.lookup(),
+            SimEvent::Overdue(request) => {
                 if let Some(key) = self.lookups.remove(&request) {
                     self.failed.push(format!("{key}: no answer"));
                 }
             }
-            Due::Change => {
+            SimEvent::Change => {
                 let names: Vec<_> = self.nodes.keys().copied().collect();
-                let goes = *names.choose(&mut self.random).expect("many");
-                self.one_goes(goes);
-                self.at(CHANGE, Due::Change);
+                let leaver = *names.choose(&mut self.random).expect("many");
+                self.replace_member(leaver);
+                self.at(CHURN_INTERVAL, SimEvent::Change);
             }
-            Due::KeeperGoes => {
+            SimEvent::KeeperLeaves => {
                 let keepers = self.first();
-                let goes = *keepers.choose(&mut self.random).expect("five");
-                self.one_goes(goes);
-                self.at(KEEPER_GOES, Due::KeeperGoes);
+                let leaver = *keepers.choose(&mut self.random).expect("five");
+                self.replace_member(leaver);
+                self.at(KEEPER_LEAVE_INTERVAL, SimEvent::KeeperLeaves);
             }
-            Due::Turn(_) => {}
+            SimEvent::Turn(_) => {}
         }
     }
 
     /// Removes a member and adds a new one.
-    fn one_goes(&mut self, name: u32) {
+    fn replace_member(&mut self, name: u32) {
         let end = if self.random.random_bool(0.7) {
             End::Known
         } else {
@@ -272,21 +272,21 @@ impl MembershipSimulation {
                 holders.remove(&name);
             }
         }
-        let after = if end == End::Known { WAY } else { KEEPALIVE };
-        for (session, attendant) in node.attended {
-            self.at(after, Due::Lost(attendant, name, session));
+        let after = if end == End::Known { LATENCY } else { KEEPALIVE };
+        for (session, client) in node.node_by_session {
+            self.at(after, SimEvent::Lost(client, name, session));
         }
         if end == End::Known {
             for (keeper, session) in node.links {
                 if let (Some(keeper), Some(session)) = (self.nodes.get_mut(&keeper), session) {
-                    keeper.attended.remove(&session);
+                    keeper.node_by_session.remove(&session);
                     keeper
                         .swarm
                         .apply(self.now, SchedulerEvent::Closed(session));
                 }
             }
         }
-        self.begin();
+        self.add_member();
         self.membership(end);
     }
 
@@ -294,8 +294,8 @@ impl MembershipSimulation {
     fn membership(&mut self, end: End) {
         let newest = self.next - 1;
         let keepers = self.first();
-        let heard = Arc::new(keepers.iter().map(|name| member(*name)).collect::<Vec<_>>());
-        self.at(WAY, Due::Hear(newest, heard.clone()));
+        let keeper_list = Arc::new(keepers.iter().map(|name| member(*name)).collect::<Vec<_>>());
+        self.at(LATENCY, SimEvent::LearnKeepers(newest, keeper_list.clone()));
         if keepers == self.keepers {
             return;
         }
@@ -312,7 +312,7 @@ impl MembershipSimulation {
             .collect();
         for name in names {
             let after = Duration::from_millis(self.random.random_range(first..last));
-            self.at(after, Due::Hear(name, heard.clone()));
+            self.at(after, SimEvent::LearnKeepers(name, keeper_list.clone()));
         }
     }
 
@@ -330,23 +330,23 @@ impl MembershipSimulation {
             outputs.extend(node.sessions.apply(input));
         }
         for output in outputs {
-            self.carry_out(name, output)?;
+            self.execute(name, output)?;
         }
         Some(())
     }
 
-    fn carry_out(&mut self, name: u32, output: SessionOutput) -> Option<()> {
+    fn execute(&mut self, name: u32, output: SessionOutput) -> Option<()> {
         match output {
             SessionOutput::Connect(scheduler, _) => {
                 let keeper = number(&scheduler);
                 self.nodes.get_mut(&name)?.links.insert(keeper, None);
-                self.at(CONNECTING, Due::Connect(name, keeper));
+                self.at(CONNECT_TIME, SimEvent::Connect(name, keeper));
             }
             SessionOutput::Disconnect(scheduler) => {
                 let keeper = number(&scheduler);
                 let link = self.nodes.get_mut(&name)?.links.remove(&keeper).flatten();
                 if let (Some(session), Some(keeper)) = (link, self.nodes.get_mut(&keeper)) {
-                    keeper.attended.remove(&session);
+                    keeper.node_by_session.remove(&session);
                     keeper
                         .swarm
                         .apply(self.now, SchedulerEvent::Closed(session));
@@ -355,7 +355,7 @@ impl MembershipSimulation {
             SessionOutput::Send(scheduler, message) => {
                 let keeper = number(&scheduler);
                 let session = (*self.nodes.get(&name)?.links.get(&keeper)?)?;
-                self.tell_keeper(keeper, SchedulerEvent::Message(session, message));
+                self.deliver_to_keeper(keeper, SchedulerEvent::Message(session, message));
             }
             SessionOutput::Check(scheduler, key) => {
                 let keys = vec![key];
@@ -366,7 +366,7 @@ impl MembershipSimulation {
                     },
                     false => NodeMessage::Withdraw(keys),
                 };
-                self.carry_out(name, SessionOutput::Send(scheduler, message));
+                self.execute(name, SessionOutput::Send(scheduler, message));
             }
             SessionOutput::Found(request, holders) => self.found(request, &holders),
             SessionOutput::Notify(..) | SessionOutput::Begin(..) | SessionOutput::Owners(_) => {}
@@ -383,7 +383,7 @@ impl MembershipSimulation {
             return;
         }
         if !self.nodes.contains_key(&keeper) {
-            return self.at(AGAIN, Due::Connect(name, keeper));
+            return self.at(RECONNECT_DELAY, SimEvent::Connect(name, keeper));
         }
         self.sessions += 1;
         let session = SessionId(self.sessions);
@@ -391,13 +391,13 @@ impl MembershipSimulation {
             node.links.insert(keeper, Some(session));
         }
         if let Some(keeper) = self.nodes.get_mut(&keeper) {
-            keeper.attended.insert(session, name);
+            keeper.node_by_session.insert(session, name);
         }
         let hello = NodeMessage::Hello(host(name));
-        self.tell_keeper(keeper, SchedulerEvent::Message(session, hello));
+        self.deliver_to_keeper(keeper, SchedulerEvent::Message(session, hello));
     }
 
-    fn tell_keeper(&mut self, name: u32, event: SchedulerEvent) {
+    fn deliver_to_keeper(&mut self, name: u32, event: SchedulerEvent) {
         let Some(keeper) = self.nodes.get_mut(&name) else {
             return;
         };
@@ -406,11 +406,11 @@ impl MembershipSimulation {
         for action in actions {
             match action {
                 SchedulerAction::Send(session, message) => {
-                    sent.extend(keeper.attended.get(&session).map(|to| (*to, message)));
+                    sent.extend(keeper.node_by_session.get(&session).map(|to| (*to, message)));
                 }
                 SchedulerAction::Close(session, _) => {
-                    if let Some(attendant) = keeper.attended.remove(&session) {
-                        self.at(WAY, Due::Lost(attendant, name, session));
+                    if let Some(client) = keeper.node_by_session.remove(&session) {
+                        self.at(LATENCY, SimEvent::Lost(client, name, session));
                         return;
                     }
                 }
@@ -418,16 +418,16 @@ impl MembershipSimulation {
             }
         }
         for (to, message) in sent {
-            self.at(WAY, Due::ToNode(to, name, message));
+            self.at(LATENCY, SimEvent::ToNode(to, name, message));
         }
     }
 
-    fn tell_node(&mut self, name: u32, keeper: u32, message: SchedulerMessage) {
-        let attends = self
+    fn deliver_to_node(&mut self, name: u32, keeper: u32, message: SchedulerMessage) {
+        let link = self
             .nodes
             .get(&name)
             .and_then(|node| node.links.get(&keeper));
-        if attends.is_none_or(Option::is_none) {
+        if link.is_none_or(Option::is_none) {
             return;
         }
         let scheduler: HostId = format!("node-{keeper}.mirror").parse().expect("valid");
@@ -452,7 +452,7 @@ impl MembershipSimulation {
         *link = None;
         let scheduler = format!("node-{keeper}.mirror").parse().expect("valid");
         self.input(name, SessionInput::Down(scheduler));
-        self.at(AGAIN, Due::Connect(name, keeper));
+        self.at(RECONNECT_DELAY, SimEvent::Connect(name, keeper));
     }
 
     fn heartbeat(&mut self, name: u32) {
@@ -465,24 +465,24 @@ impl MembershipSimulation {
             .collect();
         for (keeper, session) in open {
             let beat = NodeMessage::Heartbeat;
-            self.tell_keeper(keeper, SchedulerEvent::Message(session, beat));
+            self.deliver_to_keeper(keeper, SchedulerEvent::Message(session, beat));
         }
-        self.at(HEARTBEAT, Due::Heartbeat(name));
+        self.at(HEARTBEAT, SimEvent::Heartbeat(name));
     }
 
     fn tick(&mut self, name: u32) {
         let Some(node) = self.nodes.get(&name) else {
             return;
         };
-        if !node.attended.is_empty() {
-            self.tell_keeper(name, SchedulerEvent::Tick);
+        if !node.node_by_session.is_empty() {
+            self.deliver_to_keeper(name, SchedulerEvent::Tick);
         }
-        self.at(TURN, Due::Tick(name));
+        self.at(TURN, SimEvent::Tick(name));
     }
 
     /// One member looks up content that another holds.
     fn lookup(&mut self) {
-        self.at(LOOKUP, Due::Lookup);
+        self.at(LOOKUP_INTERVAL, SimEvent::Lookup);
         let held: Vec<_> = self
             .holders
             .iter()
@@ -495,25 +495,25 @@ impl MembershipSimulation {
             .copied()
             .filter(|name| !holders.contains(name))
             .collect();
-        let (key, asks) = (*key, *names.choose(&mut self.random).expect("many"));
+        let (key, requester) = (*key, *names.choose(&mut self.random).expect("many"));
         // A member that has just started has no session yet, and does not read.
-        if self.nodes[&asks].links.values().all(Option::is_none) {
+        if self.nodes[&requester].links.values().all(Option::is_none) {
             return;
         }
-        self.asked += 1;
-        let request = self.asked;
+        self.lookup_count += 1;
+        let request = self.lookup_count;
         self.lookups.insert(request, key);
-        self.at(ANSWERED, Due::Overdue(request));
-        self.input(asks, SessionInput::Find { request, key });
+        self.at(LOOKUP_TIMEOUT, SimEvent::Overdue(request));
+        self.input(requester, SessionInput::Find { request, key });
     }
 
     fn found(&mut self, request: u64, holders: &[Host]) {
         let Some(key) = self.lookups.remove(&request) else {
             return;
         };
-        let latest = self.now.saturating_sub(KNOWN_TO_BE_GONE);
+        let latest = self.now.saturating_sub(MAX_STALENESS);
         for host in holders.iter().map(|host| number(&host.id)) {
-            if self.gone.get(&host).is_some_and(|went| *went < latest) {
+            if self.gone.get(&host).is_some_and(|left_at| *left_at < latest) {
                 self.failed.push(format!("{key}: {host} is long gone"));
             }
         }
@@ -533,11 +533,11 @@ impl MembershipSimulation {
 fn lookups_among_two_thousand_churning_members_find_live_holders_only() {
     let mut world = MembershipSimulation::new(1);
     world.run(Duration::from_secs(8));
-    world.at(Duration::ZERO, Due::Lookup);
-    world.at(CHANGE, Due::Change);
-    world.at(KEEPER_GOES / 2, Due::KeeperGoes);
+    world.at(Duration::ZERO, SimEvent::Lookup);
+    world.at(CHURN_INTERVAL, SimEvent::Change);
+    world.at(KEEPER_LEAVE_INTERVAL / 2, SimEvent::KeeperLeaves);
     world.run(Duration::from_secs(20));
-    println!("{} looked up, {} in vain", world.asked, world.failed.len());
-    assert!(world.asked > 500, "{}", world.asked);
+    println!("{} looked up, {} in vain", world.lookup_count, world.failed.len());
+    assert!(world.lookup_count > 500, "{}", world.lookup_count);
     assert!(world.failed.is_empty(), "{:#?}", world.failed);
 }

@@ -34,7 +34,7 @@ impl CryptoProvider for Signing {
         Ok(Box::new(Signature {
             key: hmac::Key::new(hmac::HMAC_SHA256, secret),
             text: Vec::new(),
-            made: Vec::new(),
+            signature: Vec::new(),
         }))
     }
 
@@ -53,7 +53,7 @@ fn not_needed(what: &str) -> object_store::Error {
 struct Signature {
     key: hmac::Key,
     text: Vec<u8>,
-    made: Vec<u8>,
+    signature: Vec<u8>,
 }
 
 impl HmacContext for Signature {
@@ -63,15 +63,15 @@ impl HmacContext for Signature {
 
     fn finish(&mut self) -> object_store::Result<&[u8]> {
         let text = String::from_utf8_lossy(&self.text);
-        let tag = hmac::sign(&self.key, named(&text).as_bytes());
-        self.made = tag.as_ref().to_vec();
-        Ok(&self.made)
+        let tag = hmac::sign(&self.key, with_decoded_name(&text).as_bytes());
+        self.signature = tag.as_ref().to_vec();
+        Ok(&self.signature)
     }
 }
 
 /// Decodes the blob's name in the string to sign. Request signatures have a number or nothing in that line, and stay
 /// unchanged.
-fn named(text: &str) -> Cow<'_, str> {
+fn with_decoded_name(text: &str) -> Cow<'_, str> {
     let mut lines: Vec<_> = text.split('\n').map(Cow::Borrowed).collect();
     match lines.get_mut(NAME.0) {
         Some(line) if line.starts_with(NAME.1) => {
@@ -104,7 +104,7 @@ mod tests {
             ),
             ("", ""),
         ] {
-            assert_eq!(named(given), signed);
+            assert_eq!(with_decoded_name(given), signed);
         }
     }
 }

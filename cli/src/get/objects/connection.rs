@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use reqwest::StatusCode;
 use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE};
 
-use super::odd;
+use super::rejected;
 
 /// The responses of a storage.
 #[derive(Debug, Clone, Default)]
@@ -23,7 +23,7 @@ pub(super) struct StorageResponseRecorder(Arc<Mutex<RecordedStorageResponses>>);
 struct RecordedStorageResponses {
     /// The host and status of the last response.
     last: Option<(String, StatusCode)>,
-    odd: Vec<String>,
+    rejected: Vec<String>,
 }
 
 impl StorageResponseRecorder {
@@ -34,8 +34,8 @@ impl StorageResponseRecorder {
     }
 
     /// Returns the rejected names that were listed since the last call.
-    pub(super) fn take_odd(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock().odd)
+    pub(super) fn take_rejected(&self) -> Vec<String> {
+        std::mem::take(&mut self.0.lock().rejected)
     }
 }
 
@@ -43,7 +43,7 @@ impl HttpConnector for StorageResponseRecorder {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(RecordingHttpClient {
             client: ReqwestConnector::default().connect(options)?,
-            heard: self.clone(),
+            recorder: self.clone(),
         }))
     }
 }
@@ -51,34 +51,34 @@ impl HttpConnector for StorageResponseRecorder {
 #[derive(Debug)]
 struct RecordingHttpClient {
     client: HttpClient,
-    heard: StorageResponseRecorder,
+    recorder: StorageResponseRecorder,
 }
 
 type StorageHttpResult = Result<HttpResponse, HttpError>;
 
 impl RecordingHttpClient {
-    async fn answer(&self, request: HttpRequest) -> StorageHttpResult {
+    async fn response(&self, request: HttpRequest) -> StorageHttpResult {
         let host = request.uri().host().unwrap_or_default().to_owned();
-        let answer = self.client.execute(request).await;
-        let status = answer.as_ref().ok().map(|answer| answer.status());
-        self.heard.0.lock().last = status.map(|status| (host, status));
-        let answer = answer?;
-        let media_type = answer.headers().get(CONTENT_TYPE);
+        let response = self.client.execute(request).await;
+        let status = response.as_ref().ok().map(|response| response.status());
+        self.recorder.0.lock().last = status.map(|status| (host, status));
+        let response = response?;
+        let media_type = response.headers().get(CONTENT_TYPE);
         let media_type = media_type.and_then(|value| value.to_str().ok());
-        match answer.status().is_success() && media_type.is_some_and(|told| told.contains("xml")) {
-            true => self.listing(answer).await,
-            false => Ok(answer),
+        match response.status().is_success() && media_type.is_some_and(|media| media.contains("xml")) {
+            true => self.listing(response).await,
+            false => Ok(response),
         }
     }
 
-    async fn listing(&self, answer: HttpResponse) -> StorageHttpResult {
-        let (mut parts, body) = answer.into_parts();
+    async fn listing(&self, response: HttpResponse) -> StorageHttpResult {
+        let (mut parts, body) = response.into_parts();
         let bytes = body.bytes().await?;
         let text = String::from_utf8_lossy(&bytes);
-        let separated = odd::separate(&text);
-        let (rest, odd) =
+        let separated = rejected::separate(&text);
+        let (rest, rejected) =
             separated.map_err(|error| HttpError::new(HttpErrorKind::Decode, error))?;
-        self.heard.0.lock().odd.extend(odd);
+        self.recorder.0.lock().rejected.extend(rejected);
         parts.headers.remove(CONTENT_LENGTH);
         Ok(HttpResponse::from_parts(parts, rest.into()))
     }
@@ -93,6 +93,6 @@ impl HttpService for RecordingHttpClient {
         'a: 'b,
         Self: 'b,
     {
-        Box::pin(self.answer(request))
+        Box::pin(self.response(request))
     }
 }

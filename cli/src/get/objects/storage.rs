@@ -18,40 +18,40 @@ use super::connection::StorageResponseRecorder;
 
 /// How long a signed URL is valid. A large file can take this long from a slow storage, and every participating node
 /// reads with it.
-const SIGNED_FOR: Duration = Duration::from_secs(6 * 3600);
+const SIGNED_URL_LIFETIME: Duration = Duration::from_secs(6 * 3600);
 
 /// A bucket.
 pub(super) struct Storage {
     objects: Arc<dyn ObjectStore>,
     signer: Arc<dyn Signer>,
-    heard: StorageResponseRecorder,
+    recorder: StorageResponseRecorder,
 }
 
 impl Storage {
     /// The bucket of `url`, with the credentials of the environment.
     pub(super) fn of(url: &Url, profile: &str) -> Result<Self, GetError> {
-        let heard = StorageResponseRecorder::default();
+        let recorder = StorageResponseRecorder::default();
         let bucket = match url.scheme() {
-            "s3" => s3(url, profile, &heard).map(|bucket| Self::from(bucket, heard)),
-            "gs" => google(url, &heard).map(|bucket| Self::from(bucket, heard)),
-            _ => azure(url, &heard).map(|bucket| Self::from(bucket, heard)),
+            "s3" => s3(url, profile, &recorder).map(|bucket| Self::from(bucket, recorder)),
+            "gs" => google(url, &recorder).map(|bucket| Self::from(bucket, recorder)),
+            _ => azure(url, &recorder).map(|bucket| Self::from(bucket, recorder)),
         };
-        bucket.map_err(|error| unknown(&error))
+        bucket.map_err(|error| storage_error(&error))
     }
 
-    fn from<S: ObjectStore + Signer>(storage: S, heard: StorageResponseRecorder) -> Self {
+    fn from<S: ObjectStore + Signer>(storage: S, recorder: StorageResponseRecorder) -> Self {
         let storage = Arc::new(storage);
         Self {
             objects: storage.clone(),
             signer: storage,
-            heard,
+            recorder,
         }
     }
 
     pub(super) async fn signed(&self, url: &Url) -> Result<Url, GetError> {
         let signed = self
             .signer
-            .signed_url(Method::GET, &key(url)?, SIGNED_FOR)
+            .signed_url(Method::GET, &key(url)?, SIGNED_URL_LIFETIME)
             .await;
         signed.map_err(|error| self.failed(&error))
     }
@@ -68,16 +68,16 @@ impl Storage {
         let all = directories.chain(objects);
         let all =
             all.filter_map(|(path, is_directory)| entry(directory, (&prefix, &path), is_directory));
-        let odd = self.heard.take_odd().into_iter();
-        let odd = odd.map(|name| ListingEntry::Odd(below(&prefix, &name)));
-        Ok(all.chain(odd).collect())
+        let rejected = self.recorder.take_rejected().into_iter();
+        let rejected = rejected.map(|name| ListingEntry::InvalidName(below(&prefix, &name)));
+        Ok(all.chain(rejected).collect())
     }
 
     /// Prefers the HTTP status, which says more than the library's message.
     fn failed(&self, error: &object_store::Error) -> GetError {
-        match self.heard.refusal() {
+        match self.recorder.refusal() {
             Some((host, status)) => GetError::StorageRefuses { host, status },
-            None => unknown(error),
+            None => storage_error(error),
         }
     }
 }
@@ -96,7 +96,7 @@ fn entry(
         .iter()
         .all(|name| listing::is_name(name.as_ref().as_bytes()))
     {
-        return Some(ListingEntry::Odd(below(prefix, path.as_ref())));
+        return Some(ListingEntry::InvalidName(below(prefix, path.as_ref())));
     }
     let mut url = directory.clone();
     if let Ok(mut segments) = url.path_segments_mut() {
@@ -105,10 +105,10 @@ fn entry(
             segments.push("");
         }
     }
-    let place = names.iter().map(AsRef::as_ref).collect();
+    let relative_path = names.iter().map(AsRef::as_ref).collect();
     Some(match is_directory {
-        true => ListingEntry::Directory(url, place),
-        false => ListingEntry::File(url, place),
+        true => ListingEntry::Directory(url, relative_path),
+        false => ListingEntry::File(url, relative_path),
     })
 }
 
@@ -119,16 +119,16 @@ fn below(directory: &Path, key: &str) -> String {
 }
 
 fn key(url: &Url) -> Result<Path, GetError> {
-    Path::from_url_path(url.path()).map_err(|error| unknown(&error.into()))
+    Path::from_url_path(url.path()).map_err(|error| storage_error(&error.into()))
 }
 
 /// The library's message already includes its causes.
-fn unknown(error: &object_store::Error) -> GetError {
+fn storage_error(error: &object_store::Error) -> GetError {
     GetError::Storage(error.to_string())
 }
 
 /// Takes credentials from the environment, else from `~/.aws/credentials`, else from the machine's role.
-fn s3(url: &Url, profile: &str, heard: &StorageResponseRecorder) -> object_store::Result<AmazonS3> {
+fn s3(url: &Url, profile: &str, recorder: &StorageResponseRecorder) -> object_store::Result<AmazonS3> {
     let mut builder = AmazonS3Builder::from_env().with_url(url.as_str());
     if builder
         .get_config_value(&AmazonS3ConfigKey::AccessKeyId)
@@ -143,18 +143,18 @@ fn s3(url: &Url, profile: &str, heard: &StorageResponseRecorder) -> object_store
             }
         }
     }
-    builder.with_http_connector(heard.clone()).build()
+    builder.with_http_connector(recorder.clone()).build()
 }
 
-fn google(url: &Url, heard: &StorageResponseRecorder) -> object_store::Result<GoogleCloudStorage> {
+fn google(url: &Url, recorder: &StorageResponseRecorder) -> object_store::Result<GoogleCloudStorage> {
     let builder = GoogleCloudStorageBuilder::from_env().with_url(url.as_str());
-    builder.with_http_connector(heard.clone()).build()
+    builder.with_http_connector(recorder.clone()).build()
 }
 
-fn azure(url: &Url, heard: &StorageResponseRecorder) -> object_store::Result<MicrosoftAzure> {
+fn azure(url: &Url, recorder: &StorageResponseRecorder) -> object_store::Result<MicrosoftAzure> {
     let builder = MicrosoftAzureBuilder::from_env().with_url(url.as_str());
     let builder = builder.with_crypto_provider(Arc::new(Signing));
-    builder.with_http_connector(heard.clone()).build()
+    builder.with_http_connector(recorder.clone()).build()
 }
 
 /// The `aws_` entries of a profile in an AWS credentials file.

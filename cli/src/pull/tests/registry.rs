@@ -49,7 +49,7 @@ struct Script {
     blobs: HashMap<String, Bytes>,
     faults: HashMap<String, VecDeque<Fault>>,
     /// `<reference or digest>?<query> <range>`
-    asked: Vec<String>,
+    requests: Vec<String>,
     received: Received,
 }
 
@@ -133,12 +133,12 @@ impl Registry {
     }
 
     /// What was asked for about `descriptor` since the last time.
-    pub(super) fn asked(&self, descriptor: &Value) -> Vec<String> {
+    pub(super) fn requests(&self, descriptor: &Value) -> Vec<String> {
         let digest = descriptor["digest"].as_str().unwrap();
         let mut script = self.script.lock();
         let of_it = |line: &mut String| line.starts_with(digest);
-        let asked = script.asked.extract_if(.., of_it);
-        asked.map(|line| line[digest.len()..].to_owned()).collect()
+        let requests = script.requests.extract_if(.., of_it);
+        requests.map(|line| line[digest.len()..].to_owned()).collect()
     }
 
     pub(super) async fn pull(
@@ -178,7 +178,7 @@ struct Watched {
 }
 
 impl PullObserver for Watched {
-    fn see(&self, event: PullEvent<'_>) {
+    fn on_event(&self, event: PullEvent<'_>) {
         let mut blobs = self.blobs.lock();
         match event {
             PullEvent::Kept { blob } => drop(blobs.insert(blob.digest, blob.size)),
@@ -203,7 +203,7 @@ fn note(script: &mut Script, name: &str, query: Option<String>, headers: &Header
         .get(header::RANGE)
         .map_or("", |range| range.to_str().unwrap());
     let query = query.unwrap_or_default();
-    script.asked.push(format!("{name}?{query} {range}"));
+    script.requests.push(format!("{name}?{query} {range}"));
 }
 
 async fn manifest(

@@ -9,11 +9,11 @@ use super::{ApplyError, HostEditor, perform};
 
 impl HostEditor {
     pub(super) fn perform(&self, steps: &[FileStep]) -> Result<(), ApplyError> {
-        steps.iter().try_for_each(|step| match self.life.get() {
+        steps.iter().try_for_each(|step| match self.steps_left.get() {
             None => perform(step),
             Some(0) => Err(die_within(step)),
             Some(left) => {
-                self.life.set(Some(left - 1));
+                self.steps_left.set(Some(left - 1));
                 perform(step)
             }
         })

@@ -99,8 +99,8 @@ mod tests {
             let adopted = adopt(text, MIRROR, None).unwrap();
             assert!(names(&adopted, MIRROR).unwrap(), "{adopted}");
         }
-        let odd = "host = { \"https://a.example\" = { skip_verify = true } }\n";
-        assert!(adopt(odd, MIRROR, None).is_err());
+        let inline = "host = { \"https://a.example\" = { skip_verify = true } }\n";
+        assert!(adopt(inline, MIRROR, None).is_err());
         let hidden = "note = '''\n[not a table]\n'''\n[host.\"https://a.example\"]\n";
         assert!(adopt(hidden, MIRROR, None).is_err());
         let broken = adopt("[host", MIRROR, None).unwrap_err();

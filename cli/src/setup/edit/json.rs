@@ -25,7 +25,7 @@ pub(crate) fn add(text: Option<&str>, mirror: &str) -> Result<String, EditError>
     }
     let mut expected = parse(text)?;
     let mirrors = mirrors(&expected)?;
-    if mirrors.iter().any(|there| is(there, mirror)) {
+    if mirrors.iter().any(|existing| is_same_mirror(existing, mirror)) {
         return Ok(text.to_owned());
     }
     let wanted = [vec![mirror.to_owned()], mirrors].concat();
@@ -61,10 +61,10 @@ pub(crate) fn strip(text: &str, mirror: &str) -> Result<Option<String>, EditErro
     }
     let mut expected = parse(text)?;
     let mut left = mirrors(&expected)?;
-    if !left.iter().any(|there| is(there, mirror)) {
+    if !left.iter().any(|existing| is_same_mirror(existing, mirror)) {
         return Ok(Some(text.to_owned()));
     }
-    left.retain(|there| !is(there, mirror));
+    left.retain(|existing| !is_same_mirror(existing, mirror));
     let (root, object) = tree(text)?;
     if left.is_empty() {
         if let Some(object) = expected.as_object_mut() {
@@ -77,7 +77,7 @@ pub(crate) fn strip(text: &str, mirror: &str) -> Result<Option<String>, EditErro
         expected[KEY] = left.into();
         let array = object.get(KEY).and_then(|property| property.array_value());
         for element in array.iter().flat_map(CstArray::elements) {
-            if decoded(&element).is_some_and(|there| is(&there, mirror)) {
+            if decoded(&element).is_some_and(|existing| is_same_mirror(&existing, mirror)) {
                 element.remove();
             }
         }
@@ -132,8 +132,8 @@ fn decoded(node: &CstNode) -> Option<String> {
 }
 
 /// Docker appends a slash to the mirrors that it was given.
-pub(crate) fn is(there: &str, mirror: &str) -> bool {
-    there.trim_end_matches('/') == mirror
+pub(crate) fn is_same_mirror(existing: &str, mirror: &str) -> bool {
+    existing.trim_end_matches('/') == mirror
 }
 
 fn checked(text: String, expected: &Value) -> Result<String, EditError> {

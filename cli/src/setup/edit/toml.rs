@@ -143,7 +143,7 @@ mod tests {
 
     const CRI: &Path = &["plugins", "io.containerd.grpc.v1.cri", "registry"];
     const V1: &Path = &["plugins", "cri", "registry"];
-    const PLACE: &str = "/etc/containerd/certs.d";
+    const CERTS_DIR: &str = "/etc/containerd/certs.d";
 
     fn set(text: &str, tables: &[&Path], directory: &str) -> Result<String, EditError> {
         super::set(text, tables, CONFIG_PATH, &directory.into())
@@ -174,7 +174,7 @@ version = 2
     [plugins."io.containerd.grpc.v1.cri".registry.configs."a.example".auth]
       username = "u"
 "#;
-        let edited = set(text, &[CRI], PLACE).unwrap();
+        let edited = set(text, &[CRI], CERTS_DIR).unwrap();
         let added: Vec<_> = edited.lines().filter(|line| !text.contains(line)).collect();
         assert_eq!(added.len(), 3, "{edited}");
         assert_eq!(added[1], "    config_path = \"/etc/containerd/certs.d\"");
@@ -184,7 +184,7 @@ version = 2
     #[test]
     fn comments_at_the_end_stay_out_of_the_new_table() {
         let text = "#root = \"/var/lib/containerd\"\n\n#[grpc]\n#  uid = 0\n";
-        let edited = set(text, &[V1, CRI], PLACE).unwrap();
+        let edited = set(text, &[V1, CRI], CERTS_DIR).unwrap();
         assert!(edited.starts_with(text), "{edited}");
         let uncommented = edited.replace("#root", "root").parse::<Table>().unwrap();
         assert_eq!(uncommented["root"].as_str(), Some("/var/lib/containerd"));
@@ -223,7 +223,7 @@ version = 2
             "note = '''\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n'''\n",
             "version = \n",
         ] {
-            assert!(set(text, &[CRI], PLACE).is_err(), "{text}");
+            assert!(set(text, &[CRI], CERTS_DIR).is_err(), "{text}");
         }
     }
 }

@@ -47,10 +47,10 @@ fn put(
     if top.is_some_and(|top| !top.data.is_mapping() && !top.data.is_null()) {
         return Err(EditError::shape("it is not a mapping"));
     }
-    let there = top.and_then(|top| top.data.as_mapping_get(section));
+    let existing = top.and_then(|top| top.data.as_mapping_get(section));
     let (mut empty, mut new) = (Vec::new(), Map::new());
     for name in names {
-        match there.and_then(|there| there.data.as_mapping_get(name)) {
+        match existing.and_then(|existing| existing.data.as_mapping_get(name)) {
             None => {
                 new.insert(name.clone(), settings.clone().into());
             }
@@ -84,26 +84,26 @@ fn is_bare(entry: &MarkedYaml<'_>) -> bool {
 /// Adds `entries` to the mapping at `path`, which is created if it is missing.
 fn insert(text: &str, path: &[&str], mut entries: Map<String, Value>) -> Result<String, EditError> {
     let document = parse(text)?;
-    let (mut header, mut place) = (None, document.as_ref());
+    let (mut header, mut node) = (None, document.as_ref());
     for (depth, name) in path.iter().enumerate() {
-        let mapping = place.and_then(|place| place.data.as_mapping());
-        let mut there = mapping.into_iter().flatten();
-        let Some((key, value)) = there.find(|(key, _)| key.data.as_str() == Some(name)) else {
+        let mapping = node.and_then(|node| node.data.as_mapping());
+        let mut existing = mapping.into_iter().flatten();
+        let Some((key, value)) = existing.find(|(key, _)| key.data.as_str() == Some(name)) else {
             for name in path[depth..].iter().rev() {
                 entries = entry(name, entries.into());
             }
             break;
         };
-        (header, place) = (Some(key.span.start), Some(value));
+        (header, node) = (Some(key.span.start), Some(value));
     }
-    if let Some(null) = place.and_then(|place| written_null(text, place)) {
+    if let Some(null) = node.and_then(|node| written_null(text, node)) {
         return insert(
             &format!("{}{{}}{}", &text[..null.start], &text[null.end..]),
             path,
             entries,
         );
     }
-    let mapping = place.filter(|place| place.data.is_mapping());
+    let mapping = node.filter(|node| node.data.is_mapping());
     let edited = match mapping.and_then(|mapping| after_brace(text, mapping.span.start.index())) {
         Some(at) => {
             let (before, after) = text.split_at(at);
@@ -116,7 +116,7 @@ fn insert(text: &str, path: &[&str], mut entries: Map<String, Value>) -> Result<
         None => {
             let first = mapping.and_then(|mapping| mapping.data.as_mapping()?.keys().next());
             let first = first.map(|first| first.span.start);
-            let is_null = place.is_none_or(|place| place.data.is_null());
+            let is_null = node.is_none_or(|node| node.data.is_null());
             let (line, indent) = match (header, first) {
                 (None, first) => (text.lines().count(), first.map_or(0, |first| first.col())),
                 (Some(header), Some(first)) if first.line() > header.line() => {
@@ -139,16 +139,16 @@ fn after_brace(text: &str, character: usize) -> Option<usize> {
 }
 
 /// Where `null` or `~` is written in place of a mapping.
-fn written_null(text: &str, place: &MarkedYaml<'_>) -> Option<Range<usize>> {
-    let [start, end] = [place.span.start, place.span.end].map(|at| byte(text, at.index()));
-    let is_written = place.data.is_null() && !text.get(start..end)?.trim().is_empty();
+fn written_null(text: &str, node: &MarkedYaml<'_>) -> Option<Range<usize>> {
+    let [start, end] = [node.span.start, node.span.end].map(|at| byte(text, at.index()));
+    let is_written = node.data.is_null() && !text.get(start..end)?.trim().is_empty();
     is_written.then_some(start..end)
 }
 
 /// The byte offset of a character, counted from zero.
 fn byte(text: &str, character: usize) -> usize {
-    let place = text.char_indices().nth(character);
-    place.map_or(text.len(), |(at, _)| at)
+    let node = text.char_indices().nth(character);
+    node.map_or(text.len(), |(at, _)| at)
 }
 
 fn entry(name: &str, value: Value) -> Map<String, Value> {
@@ -210,7 +210,7 @@ pub(crate) fn configured(text: &str) -> Result<Vec<String>, EditError> {
             settings
                 .data
                 .as_mapping_get(kind)
-                .is_some_and(|there| !there.data.is_null())
+                .is_some_and(|existing| !existing.data.is_null())
         })
     })
 }
@@ -219,14 +219,14 @@ pub(crate) fn configured(text: &str) -> Result<Vec<String>, EditError> {
 fn names(
     text: &str,
     section: &str,
-    is_meant: impl Fn(&MarkedYaml<'_>) -> bool,
+    predicate: impl Fn(&MarkedYaml<'_>) -> bool,
 ) -> Result<Vec<String>, EditError> {
     let document = parse(text)?;
     let section = document
         .as_ref()
         .and_then(|top| top.data.as_mapping_get(section)?.data.as_mapping());
     let entries = section.into_iter().flatten();
-    let names = entries.filter(|(_, settings)| is_meant(settings));
+    let names = entries.filter(|(_, settings)| predicate(settings));
     Ok(names
         .filter_map(|(name, _)| name.data.as_str().map(str::to_owned))
         .collect())
@@ -288,7 +288,7 @@ fn check(
 ) -> Result<(), EditError> {
     let plain = |text: &str| Yaml::load_from_str(text).map_err(|_| unsafe_to_edit());
     let added = registries.iter().all(|registry| {
-        endpoints(edited, registry).is_ok_and(|there| there == [mirror.to_owned()])
+        endpoints(edited, registry).is_ok_and(|existing| existing == [mirror.to_owned()])
     });
     let trusted = ca.is_none_or(|ca| trusts(edited, mirror, ca));
     let (before, after) = (plain(text)?, plain(edited)?);
@@ -310,8 +310,8 @@ fn includes(document: &Yaml<'_>, other: &Yaml<'_>) -> bool {
     match (document.as_mapping(), other.as_mapping()) {
         (_, Some(other)) if other.is_empty() => true,
         (Some(document), Some(other)) => other.iter().all(|(key, value)| {
-            let there = document.get(key);
-            there.is_some_and(|there| includes(there, value))
+            let existing = document.get(key);
+            existing.is_some_and(|existing| includes(existing, value))
         }),
         _ => other.is_null() || document == other,
     }
@@ -345,7 +345,7 @@ mod tests {
             assert_eq!(strip(&added).unwrap().unwrap(), text);
             for line in text.lines() {
                 assert!(
-                    added.lines().any(|there| there == line),
+                    added.lines().any(|existing| existing == line),
                     "{line} of {added}"
                 );
             }

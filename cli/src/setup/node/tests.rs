@@ -77,13 +77,13 @@ fn registries_that_miss_the_mirror_are_named() {
     }
     fs::create_dir(dir.path().join("empty.example:5000")).unwrap();
     fs::write(dir.path().join("a-file"), "").unwrap();
-    let told = NodeCommand::HostsFile(setup).run_once().unwrap();
+    let output = NodeCommand::HostsFile(setup).run_once().unwrap();
     let missed = "the mirror: broken.example, empty.example:5000, ghcr.io. ";
-    assert!(told.contains(missed), "{told}");
+    assert!(output.contains(missed), "{output}");
 
     let fresh = containerd(&dir.path().join("new"), "http://127.0.0.1:7420");
-    let told = NodeCommand::HostsFile(fresh).run_once().unwrap();
-    assert!(told.ends_with("hosts.toml: written"), "{told}");
+    let output = NodeCommand::HostsFile(fresh).run_once().unwrap();
+    assert!(output.ends_with("hosts.toml: written"), "{output}");
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_data_directory_is_made_for_its_owner() {
         group: mine.gid(),
     };
     assert_eq!(
-        give(&directory, owner).unwrap(),
+        create_with_owner(&directory, owner).unwrap(),
         HostsFileOutcome::Unchanged
     );
     let made = fs::metadata(&directory).unwrap();
@@ -138,13 +138,13 @@ fn a_data_directory_is_made_for_its_owner() {
         user: 65532,
         group: 65532,
     };
-    match give(&directory, other) {
+    match create_with_owner(&directory, other) {
         Ok(done) => {
             assert_eq!(done, HostsFileOutcome::Written);
             let given = fs::metadata(&directory).unwrap();
             assert_eq!((given.uid(), given.gid()), (65532, 65532));
             assert_eq!(
-                give(&directory, other).unwrap(),
+                create_with_owner(&directory, other).unwrap(),
                 HostsFileOutcome::Unchanged
             );
         }

@@ -23,11 +23,11 @@ mod settings;
 /// The host file's name in the directory of a registry.
 pub(crate) const HOSTS_FILE: &str = "hosts.toml";
 /// The directory for all registries without a directory of their own.
-const EVERY: &str = "_default";
+const DEFAULT_DIRECTORY: &str = "_default";
 /// The customary directory of host files.
-const PLACE: &str = "/etc/containerd/certs.d";
+const CERTS_DIR: &str = "/etc/containerd/certs.d";
 /// Also read by nerdctl, and by containerd 2.2 and later if no directory is configured.
-const DOCKERS: &str = "/etc/docker/certs.d";
+const DOCKER_CERTS_DIR: &str = "/etc/docker/certs.d";
 
 /// The advice if containerd does not read the mirror's host file.
 const SET_UP: &str = "`darner setup containerd`, and restart containerd";
@@ -50,7 +50,7 @@ pub(super) fn targets(
 ) -> Result<RuntimePlan, PlanError> {
     let settings = ContainerdSettings::read(view.host, version, |path| view.base_text(path))?;
     let mut targets = RuntimePlan::default();
-    let place = if settings.is_cri_disabled() {
+    let hosts_dir = if settings.is_cri_disabled() {
         targets.notes.push(format!(
             "its CRI plugin is disabled in {CONFIG}, as in Docker's package: only nerdctl uses the mirror, and \
              `ctr` with --hosts-dir"
@@ -75,22 +75,22 @@ pub(super) fn targets(
         targets.notes.push(
             "`ctr` does not read this configuration: use `ctr images pull --hosts-dir`".to_owned(),
         );
-        let place = place(view, &settings, version)?;
-        targets.files.extend(keys(&settings, &place, options)?);
-        place
+        let hosts_dir = choose_hosts_dir(view, &settings, version)?;
+        targets.files.extend(keys(&settings, &hosts_dir, options)?);
+        hosts_dir
     };
-    let (directories, hidden) = directories(view, options, &place);
-    if !hidden.is_empty() {
+    let (directories, not_mirrored) = directories(view, options, &hosts_dir);
+    if !not_mirrored.is_empty() {
         targets.notes.push(format!(
             "registries with a directory of their own in {} do not use the mirror: {}; --adopt adds \
              it to their host files, and --registry writes one where there is none",
-            place.display(),
-            hidden.join(", ")
+            hosts_dir.display(),
+            not_mirrored.join(", ")
         ));
     }
-    targets.not_mirrored = hidden;
+    targets.not_mirrored = not_mirrored;
     // The host files refer to it.
-    let ca = options.ca_in(&place);
+    let ca = options.ca_in(&hosts_dir);
     let ca_path = ca.as_ref().map(|target| target.path.clone());
     targets.files.extend(ca);
     for directory in directories {
@@ -101,14 +101,14 @@ pub(super) fn targets(
 }
 
 /// The one directory of host files that containerd reads now, or will read.
-fn place(
+fn choose_hosts_dir(
     view: HostView<'_>,
     settings: &ContainerdSettings,
     version: Option<&ProgramVersion>,
 ) -> Result<PathBuf, PlanError> {
     let set = settings.directories()?;
     // The second is the key that an earlier run set.
-    for directories in [&set, &now(view, version)?.directories()?] {
+    for directories in [&set, &current_settings(view, version)?.directories()?] {
         if let [directory] = &directories[..] {
             return Ok(directory.clone());
         }
@@ -154,13 +154,13 @@ fn reads_lists(version: Option<&ProgramVersion>) -> bool {
 
 fn or_default(directories: Vec<PathBuf>) -> Vec<PathBuf> {
     match directories.is_empty() {
-        true => vec![PLACE.into(), DOCKERS.into()],
+        true => vec![CERTS_DIR.into(), DOCKER_CERTS_DIR.into()],
         false => directories,
     }
 }
 
 /// The current configuration, including darner's changes.
-fn now(
+fn current_settings(
     view: HostView<'_>,
     version: Option<&ProgramVersion>,
 ) -> Result<ContainerdSettings, PlanError> {
@@ -170,18 +170,18 @@ fn now(
 /// The changes that make containerd read host files in `place`, and discard layers if `options` ask for that.
 fn keys(
     settings: &ContainerdSettings,
-    place: &Path,
+    hosts_dir: &Path,
     options: &SetupOptions,
 ) -> Result<Vec<TargetFile>, PlanError> {
     if let Some(name) = settings.excluding()? {
         return Err(refused(format!(
             "it has `{name}`, and with `config_path` beside it the CRI plugin does not load; write each as a \
-             hosts.toml under {PLACE}, remove it, and run this again"
+             hosts.toml under {CERTS_DIR}, remove it, and run this again"
         )));
     }
     let mut wanted = settings.clone();
-    if settings.directories()? != [place] {
-        wanted = wanted.with(ContainerdKey::ConfigPath(&place.display().to_string()))?;
+    if settings.directories()? != [hosts_dir] {
+        wanted = wanted.with(ContainerdKey::ConfigPath(&hosts_dir.display().to_string()))?;
     }
     if options.discard_unpacked_layers {
         wanted = wanted.with(ContainerdKey::DiscardUnpackedLayers(true))?;
@@ -221,20 +221,20 @@ fn read_settings(host: &HostRoot) -> Result<ContainerdSettings, PlanError> {
 fn directories(
     view: HostView<'_>,
     options: &SetupOptions,
-    place: &Path,
+    hosts_dir: &Path,
 ) -> (Vec<PathBuf>, Vec<String>) {
     if options.only {
         let names = options.registries.iter();
-        let directories = names.map(|name| directory_of(view.host, place, name.as_str()));
+        let directories = names.map(|name| directory_of(view.host, hosts_dir, name.as_str()));
         return (directories.collect(), Vec::new());
     }
     // The file for every registry covers those without a directory of their own.
-    let (mut directories, mut hidden) = (vec![place.join(EVERY)], Vec::new());
-    for ForeignDirectory { registry, path } in foreign(view, place) {
+    let (mut directories, mut not_mirrored) = (vec![hosts_dir.join(DEFAULT_DIRECTORY)], Vec::new());
+    for ForeignDirectory { registry, path } in foreign(view, hosts_dir) {
         let file = path.join(HOSTS_FILE);
         let text = view.base_text(&file).ok().flatten();
         let has_mirror = text.is_some_and(|text| hosts::names(&text, &options.mirror) == Ok(true));
-        if registry == EVERY || has_mirror {
+        if registry == DEFAULT_DIRECTORY || has_mirror {
             continue;
         }
         let is_named = options
@@ -245,15 +245,15 @@ fn directories(
         if is_named || is_adopted || was_adopted(view, &file) {
             directories.push(path);
         } else {
-            hidden.push(registry);
+            not_mirrored.push(registry);
         }
     }
-    (directories, hidden)
+    (directories, not_mirrored)
 }
 
 /// The directories of registries that darner did not create.
-fn foreign(view: HostView<'_>, place: &Path) -> Vec<ForeignDirectory> {
-    let names = view.host.list(place);
+fn foreign(view: HostView<'_>, hosts_dir: &Path) -> Vec<ForeignDirectory> {
+    let names = view.host.list(hosts_dir);
     let is_ours = |path: &Path| {
         let file = path.join(HOSTS_FILE);
         let entry = view.journal.files.get(&file);
@@ -269,19 +269,19 @@ fn foreign(view: HostView<'_>, place: &Path) -> Vec<ForeignDirectory> {
     };
     let found = names.iter().filter(is_read).map(|name| ForeignDirectory {
         registry: with_port(name),
-        path: place.join(name),
+        path: hosts_dir.join(name),
     });
     found
-        .filter(|found| view.host.place(&found.path).is_dir() && !is_ours(&found.path))
+        .filter(|found| view.host.resolve(&found.path).is_dir() && !is_ours(&found.path))
         .collect()
 }
 
 /// The directory in which containerd looks for the host file of a registry.
-fn directory_of(host: &HostRoot, place: &Path, registry: &str) -> PathBuf {
-    let preferred = place.join(underscored(registry));
+fn directory_of(host: &HostRoot, hosts_dir: &Path, registry: &str) -> PathBuf {
+    let preferred = hosts_dir.join(underscored(registry));
     match host.exists(&preferred) {
         true => preferred,
-        false => place.join(registry),
+        false => hosts_dir.join(registry),
     }
 }
 
@@ -359,19 +359,19 @@ pub(super) fn check(
 ) -> Result<(), PlanError> {
     let mut targets = found.targets.iter();
     let file = targets.find(|target| target.path.ends_with(HOSTS_FILE));
-    let Some(place) = file.and_then(|target| target.path.ancestors().nth(2)) else {
+    let Some(hosts_dir) = file.and_then(|target| target.path.ancestors().nth(2)) else {
         return Ok(());
     };
     let version = found.version();
-    if plan.is_empty() || now(view, version)?.is_cri_disabled() {
+    if plan.is_empty() || current_settings(view, version)?.is_cri_disabled() {
         return Ok(());
     }
-    dump::check(view, version, plan, place, options.discard_unpacked_layers)
+    dump::check(view, version, plan, hosts_dir, options.discard_unpacked_layers)
 }
 
 /// The directory in which containerd looks for host files at present.
 pub(crate) fn host_directory(view: HostView<'_>, version: Option<&ProgramVersion>) -> PathBuf {
-    let directories = now(view, version).and_then(|settings| settings.directories());
+    let directories = current_settings(view, version).and_then(|settings| settings.directories());
     or_default(directories.unwrap_or_default()).swap_remove(0)
 }
 
@@ -384,8 +384,8 @@ pub(crate) fn missed(
 ) -> Option<(String, &'static str)> {
     let host = view.host;
     let is_unreadable = host.exists(CONFIG) && host.text(CONFIG).is_none();
-    let directories = match now(view, version).and_then(|settings| settings.directories()) {
-        Ok(directories) if directories.is_empty() && is_unreadable => vec![PLACE.into()],
+    let directories = match current_settings(view, version).and_then(|settings| settings.directories()) {
+        Ok(directories) if directories.is_empty() && is_unreadable => vec![CERTS_DIR.into()],
         Ok(directories) => directories,
         Err(error) => {
             let found = format!(
@@ -395,10 +395,10 @@ pub(crate) fn missed(
             return Some((found, SET_UP));
         }
     };
-    let place = match &directories[..] {
+    let hosts_dir = match &directories[..] {
         [] => return Some((format!("{CONFIG} has no `config_path`"), SET_UP)),
-        [place] => place,
-        [place, ..] if reads_lists(version) => place,
+        [hosts_dir] => hosts_dir,
+        [hosts_dir, ..] if reads_lists(version) => hosts_dir,
         _ => {
             let found = format!("`config_path` in {CONFIG} names several directories");
             return Some((found, SET_UP));
@@ -408,7 +408,7 @@ pub(crate) fn missed(
         let text = host.text(directory.join(HOSTS_FILE)).unwrap_or_default();
         text.contains(address)
     };
-    let every = place.join(EVERY);
+    let every = hosts_dir.join(DEFAULT_DIRECTORY);
     if !has_mirror(&every) {
         let found = format!(
             "{} does not name the mirror",
@@ -416,8 +416,8 @@ pub(crate) fn missed(
         );
         return Some((found, ADOPT));
     }
-    let own = foreign(view, place).into_iter();
-    let own = own.filter(|own| own.registry != EVERY && !has_mirror(&own.path));
+    let own = foreign(view, hosts_dir).into_iter();
+    let own = own.filter(|own| own.registry != DEFAULT_DIRECTORY && !has_mirror(&own.path));
     let names: Vec<_> = own.map(|own| own.registry).collect();
     let more = names.len().saturating_sub(MAX_NAMED);
     let more = match more {
@@ -429,7 +429,7 @@ pub(crate) fn missed(
     (!names.is_empty()).then(|| {
         let found = format!(
             "{named}{more} have directories of their own in {}",
-            place.display()
+            hosts_dir.display()
         );
         (found, ADOPT)
     })
@@ -441,7 +441,7 @@ pub(crate) fn fault(
     view: HostView<'_>,
     version: Option<&ProgramVersion>,
 ) -> Option<(String, &'static str)> {
-    let settings = now(view, version).ok()?;
+    let settings = current_settings(view, version).ok()?;
     if settings.is_cri_disabled() {
         return None;
     }

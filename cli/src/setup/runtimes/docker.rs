@@ -32,7 +32,7 @@ pub(crate) const DAEMON: &str = "dockerd";
 
 /// The contents that make dockerd forget mirrors on reload which are no longer in its file; see
 /// `reload`.
-pub(crate) fn forgetting(view: HostView<'_>) -> Result<Option<FilePlan>, HostError> {
+pub(crate) fn clear_mirrors_plan(view: HostView<'_>) -> Result<Option<FilePlan>, HostError> {
     let path = PathBuf::from(FILE);
     let before = view.host.read(&path)?;
     let text = before.as_ref().map(|file| std::str::from_utf8(&file.bytes));
@@ -40,14 +40,14 @@ pub(crate) fn forgetting(view: HostView<'_>) -> Result<Option<FilePlan>, HostErr
     let Ok(text) = text.transpose() else {
         return Ok(None);
     };
-    let Some(silent) = json::without_mirrors(text.map(form::without_mark)) else {
+    let Some(cleared) = json::without_mirrors(text.map(form::without_mark)) else {
         return Ok(None);
     };
     let change = PlannedChange {
         runtime: "docker".to_owned(),
         after: Some(match &before {
-            Some(before) => before.with_text(&silent),
-            None => FileState::new(&silent),
+            Some(before) => before.with_text(&cleared),
+            None => FileState::new(&cleared),
         }),
         makes: view.missing_directories(&path),
         drops: Vec::new(),
@@ -125,7 +125,7 @@ pub(super) fn targets(
     let hosts: Vec<_> = hosts.collect::<Result<_, _>>()?;
     let mut hub = hosts.iter().filter(|(name, _)| *name == HUB);
     let is_hub_checked = !reads_host_files(version) || hub.any(|(_, file)| file.names_hosts());
-    let store = image_store::is_containerds(view.host).or(settings.has_containerd_store);
+    let store = image_store::is_containerd_store(view.host).or(settings.has_containerd_store);
     let has_key = names.contains(&HUB) && is_hub_checked && needs_key(version, store);
 
     let mut targets = of_host_files(hosts);

@@ -60,7 +60,7 @@ pub(super) fn targets(
             path: path.clone(),
             why,
         })?;
-        if let Some(why) = unfit(host, directory).or_else(|| file.unfit(&path)) {
+        if let Some(why) = incompatibility(host, directory).or_else(|| file.incompatibility(&path)) {
             let note = format!("{program} was not set up: {why}");
             targets.notes.push(note);
             continue;
@@ -80,13 +80,13 @@ pub(super) fn targets(
 }
 
 /// Why the mirror must not be added, because of settings outside registries.yaml.
-fn unfit(host: &HostRoot, directory: &Path) -> Option<String> {
-    let mut unfit = INCOMPATIBLE.iter().filter_map(|(key, why)| {
+fn incompatibility(host: &HostRoot, directory: &Path) -> Option<String> {
+    let mut incompatibility = INCOMPATIBLE.iter().filter_map(|(key, why)| {
         let file = files_with(host, directory, key).into_iter().next()?;
         let file = file.display();
         Some(format!("{file} has `{key}`, with which {why}"))
     });
-    unfit.next()
+    incompatibility.next()
 }
 
 /// The contents of a registries.yaml, compared with what the mirror needs.
@@ -108,7 +108,7 @@ impl RegistriesYaml {
     fn read(text: &str, options: &SetupOptions, shares: bool) -> Result<Self, EditError> {
         let named = yaml::registries(text)?;
         let bare = yaml::bare(text)?;
-        let is_asked = |name: &String| {
+        let has_mirror = |name: &String| {
             let endpoints = yaml::endpoints(text, name).unwrap_or_default();
             endpoints.first() == Some(&options.mirror)
         };
@@ -123,9 +123,9 @@ impl RegistriesYaml {
         wanted.sort();
         wanted.dedup();
         let is_of_others = |name: &String| {
-            name != yaml::EVERY && named.contains(name) && !bare.contains(name) && !is_asked(name)
+            name != yaml::EVERY && named.contains(name) && !bare.contains(name) && !has_mirror(name)
         };
-        wanted.retain(|name| !is_asked(name) && !is_of_others(name));
+        wanted.retain(|name| !has_mirror(name) && !is_of_others(name));
         let is_shared = |name: &String| {
             named
                 .iter()
@@ -148,7 +148,7 @@ impl RegistriesYaml {
         })
     }
 
-    fn unfit(&self, path: &Path) -> Option<String> {
+    fn incompatibility(&self, path: &Path) -> Option<String> {
         let why = "has credentials or TLS settings for every registry (\"*\" in `configs`), which are lost for \
                    each registry that has a mirror";
         self.configures_every
@@ -227,11 +227,11 @@ pub(crate) fn files_with(host: &HostRoot, directory: &Path, key: &str) -> Vec<Pa
         .map(|name| drop_ins.join(name));
     let files = std::iter::once(directory.join("config.yaml")).chain(files);
     let files = files.filter(|file| host.text(file).is_some_and(|text| yaml::has(&text, key)));
-    let units = UNITS.iter().map(Path::new).flat_map(|place| {
-        let names = host.list(place).into_iter();
+    let units = UNITS.iter().map(Path::new).flat_map(|unit_dir| {
+        let names = host.list(unit_dir).into_iter();
         names
             .filter(|name| name.starts_with(program(directory)))
-            .map(|name| place.join(name))
+            .map(|name| unit_dir.join(name))
     });
     let units = units.filter(|unit| host.text(unit).is_some_and(|text| has_flag(&text, key)));
     files.chain(units).collect()

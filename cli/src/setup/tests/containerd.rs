@@ -8,7 +8,7 @@ use crate::setup::plan::HostView;
 use crate::setup::runtimes::containerd::fault;
 
 const CONFIG: &str = "/etc/containerd/config.toml";
-const PLACE: &str = "/etc/containerd/certs.d";
+const CERTS_DIR: &str = "/etc/containerd/certs.d";
 const PORTED: &str = "reg.example:5000";
 
 /// The finding of `darner doctor` about the host.
@@ -20,7 +20,7 @@ fn doctor(sandbox: &Sandbox) -> Option<String> {
 fn doctor_of(version: &str, sandbox: &Sandbox) -> Option<String> {
     let version = ProgramVersion::find(version);
     let host = sandbox.host();
-    let records = JournalDirectory::look(&host, Path::new(JOURNAL));
+    let records = JournalDirectory::open_read_only(&host, Path::new(JOURNAL));
     let journal = records.load().unwrap();
     let view = HostView {
         host: &host,
@@ -42,7 +42,7 @@ async fn refusal(files: &[(&str, &str)], options: &SetupOptions) -> String {
 
 #[tokio::test]
 async fn host_files_that_containerd_does_not_read_stay_unread() {
-    let ghcr = format!("{PLACE}/ghcr.io/hosts.toml");
+    let ghcr = format!("{CERTS_DIR}/ghcr.io/hosts.toml");
     let docker = "/etc/docker/certs.d/reg.example:5000/ca.crt";
     let list = WITH_HOSTS.replace("certs.d\"", "certs.d:/etc/docker/certs.d\"");
     for (config, file, named) in [
@@ -51,8 +51,8 @@ async fn host_files_that_containerd_does_not_read_stay_unread() {
         (&list, &ghcr, "ghcr.io"),
         (&list, docker, PORTED),
     ] {
-        let said = refusal(&[(CONFIG, config), (file, THEIR_HOSTS)], &options(&[])).await;
-        assert!(said.contains(named), "{config}: {said}");
+        let expected_text = refusal(&[(CONFIG, config), (file, THEIR_HOSTS)], &options(&[])).await;
+        assert!(expected_text.contains(named), "{config}: {expected_text}");
     }
 
     // The later file takes precedence.
@@ -66,10 +66,10 @@ async fn host_files_that_containerd_does_not_read_stay_unread() {
 
 #[tokio::test]
 async fn a_registry_with_a_port_has_its_host_file_where_containerd_looks() {
-    let preferred = format!("{PLACE}/reg.example_5000_");
+    let preferred = format!("{CERTS_DIR}/reg.example_5000_");
     let (readme, unread) = (
         format!("{preferred}/README"),
-        format!("{PLACE}/{PORTED}/README"),
+        format!("{CERTS_DIR}/{PORTED}/README"),
     );
     let sandbox = Sandbox::new(&[(CONFIG, WITH_HOSTS), (&readme, ""), (&unread, "")]);
     let before = sandbox.snapshot();
@@ -90,7 +90,7 @@ async fn a_registry_with_a_port_has_its_host_file_where_containerd_looks() {
         );
         assert!(
             !sandbox
-                .path(&format!("{PLACE}/{PORTED}/hosts.toml"))
+                .path(&format!("{CERTS_DIR}/{PORTED}/hosts.toml"))
                 .exists()
         );
     }
@@ -100,8 +100,8 @@ async fn a_registry_with_a_port_has_its_host_file_where_containerd_looks() {
 
 #[tokio::test]
 async fn foreign_host_files_and_certificates_are_not_replaced() {
-    let file = |name: &str| format!("{PLACE}/{name}");
-    for (name, text, said) in [
+    let file = |name: &str| format!("{CERTS_DIR}/{name}");
+    for (name, text, expected_text) in [
         ("_default/hosts.toml", THEIR_HOSTS, "not written by darner"),
         ("_default/hosts.toml", "[host.", "TOML"),
         ("_default/ca.crt", "", "certificates"),
@@ -113,7 +113,7 @@ async fn foreign_host_files_and_certificates_are_not_replaced() {
         };
         let files = [(CONFIG, WITH_HOSTS), (&file(name), text)];
         let shown = refusal(&files, &named).await;
-        assert!(shown.contains(said), "{name}: {shown}");
+        assert!(shown.contains(expected_text), "{name}: {shown}");
     }
 }
 
@@ -138,13 +138,13 @@ async fn the_doctor_sees_host_files_that_are_not_read_and_a_plugin_that_does_not
     let mirrors = "[plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors.\"docker.io\"]\nendpoint = [\"https://a\"]\n";
     sandbox.write(CONFIG, &format!("{}{mirrors}", sandbox.read(CONFIG)));
     assert!(doctor(&sandbox).unwrap().contains("no pod starts"));
-    for (path, said) in [
+    for (path, expected_text) in [
         ("", "is not set"),
         ("/srv/hosts", "another directory"),
         ("/etc/containerd/certs.d:/etc/docker/certs.d", "several"),
     ] {
-        sandbox.write(CONFIG, &WITH_HOSTS.replace(PLACE, path));
-        assert!(doctor(&sandbox).unwrap().contains(said), "{path}");
+        sandbox.write(CONFIG, &WITH_HOSTS.replace(CERTS_DIR, path));
+        assert!(doctor(&sandbox).unwrap().contains(expected_text), "{path}");
     }
 }
 
@@ -160,7 +160,7 @@ async fn the_doctor_sees_that_2_x_merges_what_was_set_up_for_1_x() {
     ];
     let sandbox = Sandbox::new(&files);
     sandbox.set_up(&options(&[])).await.unwrap();
-    let theirs = WITH_HOSTS.replace(PLACE, "/srv/hosts");
+    let theirs = WITH_HOSTS.replace(CERTS_DIR, "/srv/hosts");
     sandbox.write(CONFIG, &format!("{imports}{theirs}"));
     assert_eq!(doctor_of("1.7.24", &sandbox), None);
     assert!(doctor_of("2.1.9", &sandbox).unwrap().contains("/srv/hosts"));

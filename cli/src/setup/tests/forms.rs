@@ -38,7 +38,7 @@ async fn set_up(sandbox: &Sandbox) -> serde_json::Value {
     report
 }
 
-async fn comes_back(path: &str, text: &str) {
+async fn assert_restored(path: &str, text: &str) {
     let sandbox = Sandbox::new(EVERYTHING);
     sandbox.write(path, text);
     let before = sandbox.snapshot();
@@ -70,7 +70,7 @@ async fn every_file_format_is_kept_and_restored() {
         for (name, text) in forms(original) {
             // Printed if the test fails.
             println!("{path} with {name}");
-            comes_back(path, &text).await;
+            assert_restored(path, &text).await;
         }
     }
 }
@@ -98,7 +98,7 @@ async fn a_link_stays_and_the_file_that_it_leads_to_is_edited() {
 
 #[tokio::test]
 async fn syntax_errors_are_reported_with_their_position() {
-    for (path, text, said) in [
+    for (path, text, expected_text) in [
         (
             "/etc/containerd/config.toml",
             "version = 2\nroot = /var\n",
@@ -114,8 +114,8 @@ async fn syntax_errors_are_reported_with_their_position() {
         sandbox.write(path, text);
         let report = json(&sandbox.set_up(&options(&[])).await.unwrap());
         let reason = report["refused"][0]["reasons"][0].to_string();
-        for said in said {
-            assert!(reason.contains(said), "no {said:?} in {report}");
+        for expected_text in expected_text {
+            assert!(reason.contains(expected_text), "no {expected_text:?} in {report}");
         }
     }
 }

@@ -17,18 +17,18 @@ const CACHED: Files = &[
 ];
 
 /// Those of `names` that some runtime does not pull through the mirror.
-fn unasked(sandbox: &Sandbox, options: &SetupOptions, names: &[&str]) -> Vec<String> {
+fn unmirrored(sandbox: &Sandbox, options: &SetupOptions, names: &[&str]) -> Vec<String> {
     let editor = HostEditor::open(sandbox.host(), Path::new(JOURNAL)).unwrap();
     let mut report = SetupReport::default();
     plan_setup(editor.view(), &RuntimeFamily::ALL, options, &mut report).unwrap();
     editor.close().unwrap();
-    let is_asked = |name: &RegistryName| {
+    let is_mirrored = |name: &RegistryName| {
         let mut found = report.runtimes.iter();
-        found.all(|found| found.asks_for(name, options))
+        found.all(|found| found.uses_mirror_for(name, options))
     };
     let names = names.iter().map(|name| name.parse().unwrap());
-    let unasked = names.filter(|name| !is_asked(name));
-    unasked.map(|name| name.as_str().to_owned()).collect()
+    let unmirrored = names.filter(|name| !is_mirrored(name));
+    unmirrored.map(|name| name.as_str().to_owned()).collect()
 }
 
 #[tokio::test]
@@ -39,7 +39,7 @@ async fn foreign_host_files_are_adopted_beside_the_default_one() {
     let names = ["docker.io", "ghcr.io", "quay.io"];
     sandbox.set_up(&plain).await.unwrap();
     assert_eq!(sandbox.read(HUB), THEIR_HOSTS);
-    assert_eq!(unasked(&sandbox, &plain, &names), ["docker.io", "quay.io"]);
+    assert_eq!(unmirrored(&sandbox, &plain, &names), ["docker.io", "quay.io"]);
 
     let adopt = SetupOptions {
         adopt: true,
@@ -49,18 +49,18 @@ async fn foreign_host_files_are_adopted_beside_the_default_one() {
     let shown = report.to_string();
     assert!(shown.contains("do not use the mirror: quay.io;"), "{shown}");
     assert!(sandbox.read(HUB).contains(MIRROR) && sandbox.read(EVERY).contains(MIRROR));
-    assert_eq!(unasked(&sandbox, &adopt, &names), ["quay.io"]);
+    assert_eq!(unmirrored(&sandbox, &adopt, &names), ["quay.io"]);
 
     // This remains until the teardown.
     let again = json(&sandbox.set_up(&plain).await.unwrap());
     assert_eq!(again["status"], "unchanged", "{again}");
-    assert_eq!(unasked(&sandbox, &plain, &names), ["quay.io"]);
+    assert_eq!(unmirrored(&sandbox, &plain, &names), ["quay.io"]);
     let quay = SetupOptions {
         only: false,
         ..options(&["quay.io"])
     };
     sandbox.set_up(&quay).await.unwrap();
-    assert_eq!(unasked(&sandbox, &quay, &names), [""; 0]);
+    assert_eq!(unmirrored(&sandbox, &quay, &names), [""; 0]);
     sandbox.tear_down().unwrap();
     assert_eq!(sandbox.snapshot(), before);
 }
@@ -90,7 +90,7 @@ async fn named_registry_is_added_to_the_defaults() {
     assert!(yaml.contains("\"*\":") && yaml.contains("\"reg.example:5000\":"));
     let names = ["docker.io", "quay.io", "registry.example"];
     assert_eq!(
-        unasked(&sandbox, &named, &names),
+        unmirrored(&sandbox, &named, &names),
         ["quay.io", "registry.example"]
     );
 }

@@ -168,8 +168,8 @@ async fn no_registry_is_shared_with_other_nodes_that_was_not() {
                     "{edited}"
                 );
             }
-            let is_told = report.contains("shares the images");
-            assert_eq!(is_told, !asked.contains(&"*"), "{report}");
+            let is_reported = report.contains("shares the images");
+            assert_eq!(is_reported, !asked.contains(&"*"), "{report}");
         }
     }
 }

@@ -76,8 +76,8 @@ fn take_discard(dump: &mut Table, version: Option<&ProgramVersion>) -> bool {
     let early = take(cri.and_then(|cri| cri.get_mut("containerd")));
     let late = take(plugins.get_mut(PLUGINS[1]));
     plugins.retain(|_, plugin| !plugin.as_table().is_some_and(Table::is_empty));
-    let is_late = version.is_some_and(|version| version.major >= 2);
-    (if is_late { late } else { early }) == Some(true.into())
+    let is_v2 = version.is_some_and(|version| version.major >= 2);
+    (if is_v2 { late } else { early }) == Some(true.into())
 }
 
 /// The configuration that containerd prints without the directory of host files, and that
@@ -93,21 +93,21 @@ fn dump(
     let directory = tempfile::tempdir().map_err(|error| failed(&error))?;
     let main = write(settings, directory.path()).map_err(|error| failed(&error))?;
     // Version 2.0 shows settings of older formats only after migration.
-    let is_late = version.is_some_and(|version| version.major >= 2);
+    let is_v2 = version.is_some_and(|version| version.major >= 2);
     let mut command = Command::new(program);
     command.arg("--config").arg(main);
-    command.args(["config", if is_late { "migrate" } else { "dump" }]);
+    command.args(["config", if is_v2 { "migrate" } else { "dump" }]);
     let output = command.stdin(Stdio::null()).output();
     let output = output.map_err(|error| failed(&error))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
+        let printed = String::from_utf8_lossy(&output.stderr);
         return Err(refused(format!(
             "containerd cannot read it: {}",
-            said.trim()
+            printed.trim()
         )));
     }
-    let said = String::from_utf8_lossy(&output.stdout);
-    let mut whole: Table = said.parse().map_err(|error| failed(&error))?;
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let mut whole: Table = printed.parse().map_err(|error| failed(&error))?;
     let mut found = String::new();
     for name in PLUGINS {
         let registry = whole

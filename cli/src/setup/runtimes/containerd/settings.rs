@@ -223,8 +223,8 @@ fn convert(plugins: &mut Table) {
 /// Merges key by key; the later value wins, even if it is empty.
 fn merge(into: &mut Table, from: Table) {
     for (key, value) in from {
-        if let (Some(Value::Table(there)), Value::Table(more)) = (into.get_mut(&key), &value) {
-            merge(there, more.clone());
+        if let (Some(Value::Table(existing)), Value::Table(more)) = (into.get_mut(&key), &value) {
+            merge(existing, more.clone());
         } else {
             into.insert(key, value);
         }
@@ -343,12 +343,12 @@ impl ContainerdSettings {
         if wanted == before {
             return Ok(self.clone());
         }
-        let places = self.files.iter().enumerate().flat_map(|(number, file)| {
+        let candidates = self.files.iter().enumerate().flat_map(|(number, file)| {
             let tables = key.tables(file.version()).iter();
             tables.map(move |tables| (number, *tables))
         });
         let mut fault = None;
-        for (number, tables) in places {
+        for (number, tables) in candidates {
             let mut changed = self.clone();
             match self.files[number].with_key(tables, key) {
                 Ok(file) => changed.files[number] = file,
@@ -418,12 +418,12 @@ fn matching(host: &HostRoot, parent: &Path, import: &str) -> Result<Vec<PathBuf>
         });
     }
     let names = host.list(directory).into_iter();
-    let names = names.filter(|name| fits(name, &parts));
+    let names = names.filter(|name| matches_glob(name, &parts));
     Ok(names.map(|name| directory.join(name)).collect())
 }
 
 /// Whether `name` consists of these parts with any text between them.
-fn fits(name: &str, parts: &[&str]) -> bool {
+fn matches_glob(name: &str, parts: &[&str]) -> bool {
     let [first, middle @ .., last] = parts else {
         return parts == [name];
     };

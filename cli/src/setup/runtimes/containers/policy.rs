@@ -9,7 +9,7 @@ use crate::setup::host::HostRoot;
 
 /// After the user's own file, the first one that exists applies. Podman 6 and later read the
 /// second.
-const PLACES: [&str; 2] = ["/etc/containers", "/usr/share/containers"];
+const DIRECTORIES: [&str; 2] = ["/etc/containers", "/usr/share/containers"];
 /// Rules that do not require a signature.
 const UNSIGNED: [&str; 2] = ["insecureAcceptAnything", "reject"];
 
@@ -58,12 +58,12 @@ impl SignaturePolicy {
 }
 
 fn file(host: &HostRoot, user: &HostUser) -> Option<PathBuf> {
-    let places = user
+    let directories = user
         .settings
         .as_deref()
         .into_iter()
-        .chain(PLACES.map(Path::new));
-    let mut files = places.map(|place| place.join("policy.json"));
+        .chain(DIRECTORIES.map(Path::new));
+    let mut files = directories.map(|directory| directory.join("policy.json"));
     files.find(|file| host.exists(file))
 }
 

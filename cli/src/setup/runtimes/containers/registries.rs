@@ -68,7 +68,7 @@ impl RegistryTable {
             "" => location,
             prefix => prefix,
         };
-        let says = |key| get(table, key).and_then(Value::as_bool) == Some(true);
+        let is_true = |key| get(table, key).and_then(Value::as_bool) == Some(true);
         let mirrors = tables(table, "mirror").map(|mirror| text(mirror, "location").to_owned());
         let is_unknown = |(key, value): (&String, &Value)| {
             let known = ["prefix", "location", "insecure", "blocked"];
@@ -78,8 +78,8 @@ impl RegistryTable {
         Self {
             file: file.to_owned(),
             prefix: prefix.to_owned(),
-            blocked: says("blocked"),
-            insecure: says("insecure"),
+            blocked: is_true("blocked"),
+            insecure: is_true("insecure"),
             mirrors: mirrors.collect(),
             is_special: !["", prefix].contains(&location) || table.iter().any(is_unknown),
         }
@@ -97,7 +97,7 @@ impl RegistryTables {
         }
         let mut tables = BTreeMap::new();
         for path in paths {
-            let is_of_user = ![SYSTEM, VENDOR].iter().any(|place| path.starts_with(place));
+            let is_of_user = ![SYSTEM, VENDOR].iter().any(|base| path.starts_with(base));
             let text = match is_of_user {
                 true => view.host.text(&path),
                 false => view.base_text(&path)?,
@@ -134,7 +134,7 @@ impl RegistryTables {
     }
 
     /// Whether the tables in force name this mirror for the registry.
-    pub(super) fn ask(&self, location: &str, registry: &str) -> bool {
+    pub(super) fn name_mirror(&self, location: &str, registry: &str) -> bool {
         let location = location.to_owned();
         self.in_all(registry, |table| {
             !table.blocked && table.mirrors.contains(&location)
@@ -153,9 +153,9 @@ impl RegistryTables {
         self.orders.iter().filter(|order| has_ours(order))
     }
 
-    fn in_all(&self, registry: &str, is_so: impl Fn(&RegistryTable) -> bool) -> bool {
+    fn in_all(&self, registry: &str, predicate: impl Fn(&RegistryTable) -> bool) -> bool {
         self.orders_with_ours()
-            .all(|order| self.in_force(order, registry, None).is_some_and(&is_so))
+            .all(|order| self.in_force(order, registry, None).is_some_and(&predicate))
     }
 
     /// The table that applies to a registry for programs that read these files, with `new` in
@@ -232,9 +232,9 @@ fn order_before_podman_6(host: &HostRoot, user: &HostUser) -> Vec<PathBuf> {
     let own = user.settings.as_deref();
     let main = own.filter(|own| host.exists(own.join(MAIN)));
     let system = main.is_none().then_some(Path::new(SYSTEM));
-    let main = main.or(system).map(|place| place.join(MAIN));
-    let places = system.into_iter().chain(own);
-    let drop_ins = places.flat_map(|place| conf_files(host, &place.join(DROP_INS)));
+    let main = main.or(system).map(|base| base.join(MAIN));
+    let bases = system.into_iter().chain(own);
+    let drop_ins = bases.flat_map(|base| conf_files(host, &base.join(DROP_INS)));
     main.into_iter().chain(drop_ins).collect()
 }
 
@@ -244,7 +244,7 @@ fn order(host: &HostRoot, user: &HostUser) -> Vec<PathBuf> {
     const ROOTLESS: &str = "registries.rootless.conf.d";
     let system = [SYSTEM, VENDOR].map(Path::new);
     let own = user.settings.as_deref();
-    let mut mains = own.into_iter().chain(system).map(|place| place.join(MAIN));
+    let mut mains = own.into_iter().chain(system).map(|base| base.join(MAIN));
     let mut names = match user.id.as_str() {
         "0" => vec!["registries.rootful.conf.d".to_owned()],
         id => vec![format!("{ROOTLESS}/{id}"), ROOTLESS.to_owned()],
@@ -252,7 +252,7 @@ fn order(host: &HostRoot, user: &HostUser) -> Vec<PathBuf> {
     names.push(DROP_INS.to_owned());
     let of_system = system
         .iter()
-        .flat_map(|place| names.iter().map(|name| place.join(name)));
+        .flat_map(|base| names.iter().map(|name| base.join(name)));
     let directories: Vec<_> = own
         .map(|own| own.join(DROP_INS))
         .into_iter()

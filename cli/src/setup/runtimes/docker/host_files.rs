@@ -19,7 +19,7 @@ use crate::setup::runtimes::containerd::HOSTS_FILE;
 /// Certificates and host files by registry.
 pub(super) const DIRECTORY: &str = "/etc/docker/certs.d";
 /// The directory for all registries without a directory of their own.
-const EVERY: &str = "_default";
+const DEFAULT_DIRECTORY: &str = "_default";
 
 /// How to treat the host file of a registry.
 #[derive(Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub(super) fn plan(
     let Some(theirs) = view.base_text(&path)? else {
         let certificates = certificates(view.host, &directory);
         let edit = Edit::Own(text(settings, name, (options, ca), &certificates));
-        let path = match directory.ends_with(EVERY) {
+        let path = match directory.ends_with(DEFAULT_DIRECTORY) {
             true => own,
             false => path,
         };
@@ -112,7 +112,7 @@ pub(super) fn names_hosts(text: &str) -> bool {
 fn directories(name: &str) -> Vec<PathBuf> {
     let with_port = name.rsplit_once(':');
     let with_port = with_port.map(|(host, port)| format!("{host}_{port}_"));
-    let names = [name.to_owned(), EVERY.to_owned()];
+    let names = [name.to_owned(), DEFAULT_DIRECTORY.to_owned()];
     let names = with_port.into_iter().chain(names);
     names.map(|name| Path::new(DIRECTORY).join(name)).collect()
 }
@@ -137,7 +137,7 @@ fn text(
 ) -> String {
     let ours = hosts::table(&options.mirror, ca);
     let others = settings.mirrors.iter().filter(|_| name == HUB);
-    let others = others.filter(|mirror| !json::is(mirror, &options.mirror));
+    let others = others.filter(|mirror| !json::is_same_mirror(mirror, &options.mirror));
     let others: String = others
         .filter_map(|mirror| other_mirror(settings, mirror, certificates))
         .collect();

@@ -18,24 +18,24 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const CONTAINERD: &str = "io.containerd.snapshotter.v1";
 
 /// Whether it is containerd's; `None` without a response.
-pub(super) fn is_containerds(host: &HostRoot) -> Option<bool> {
+pub(super) fn is_containerd_store(host: &HostRoot) -> Option<bool> {
     if host.processes(DAEMON).is_empty() {
         return None;
     }
-    says(&ask(&host.place(Path::new(SOCKET))).ok()?)
+    parse_info(&request_info(&host.resolve(Path::new(SOCKET))).ok()?)
 }
 
-fn ask(socket: &Path) -> io::Result<String> {
+fn request_info(socket: &Path) -> io::Result<String> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(b"GET /info HTTP/1.0\r\nHost: docker\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
-fn says(answer: &str) -> Option<bool> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn parse_info(response: &str) -> Option<bool> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     if !head.lines().next()?.contains(" 200 ") {
         return None;
     }
@@ -43,8 +43,8 @@ fn says(answer: &str) -> Option<bool> {
     let driver = info.get("Driver")?.as_str()?;
     let status = info["DriverStatus"].as_array();
     let mut values = status.into_iter().flatten().filter_map(|pair| pair.get(1));
-    let is_containerds = values.any(|value| value == CONTAINERD);
-    (!driver.is_empty()).then_some(is_containerds)
+    let is_containerd_store = values.any(|value| value == CONTAINERD);
+    (!driver.is_empty()).then_some(is_containerd_store)
 }
 
 #[cfg(test)]
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn the_store_is_read_from_the_daemons_answer() {
-        for (answer, store) in [
+        for (response, store) in [
             (
                 "HTTP/1.0 200 OK\r\nA: b\r\n\r\n{\"Driver\":\"overlayfs\",\"DriverStatus\":[[\"driver-type\",\"io.containerd.snapshotter.v1\"]]}",
                 Some(true),
@@ -70,7 +70,7 @@ mod tests {
             ("HTTP/1.0 200 OK\r\n\r\n", None),
             ("", None),
         ] {
-            assert_eq!(says(answer), store, "{answer}");
+            assert_eq!(parse_info(response), store, "{response}");
         }
     }
 }

@@ -14,7 +14,7 @@ fn host(files: &[(&str, &str)]) -> (TempDir, HostRoot) {
     let root = tempfile::tempdir().unwrap();
     let host = HostRoot::new(root.path().to_owned());
     for (path, text) in files {
-        let place = host.place(Path::new(path));
+        let place = host.resolve(Path::new(path));
         fs::create_dir_all(place.parent().unwrap()).unwrap();
         fs::write(place, text).unwrap();
     }
@@ -36,10 +36,10 @@ fn options(registries: &[&str]) -> SetupOptions {
     }
 }
 
-fn wished(host: &HostRoot, version: &str, options: &SetupOptions) -> RuntimePlan {
+fn planned(host: &HostRoot, version: &str, options: &SetupOptions) -> RuntimePlan {
     let view = HostView {
         host,
-        records: &JournalDirectory::look(host, Path::new("/var/lib/darner-setup")),
+        records: &JournalDirectory::open_read_only(host, Path::new("/var/lib/darner-setup")),
         journal: &SetupJournal::default(),
     };
     targets(view, options, ProgramVersion::find(version).as_ref()).unwrap()
@@ -74,7 +74,7 @@ fn docker_hub_has_a_host_file_and_the_key_stands_where_it_is_needed() {
         ("unknown", CONTAINERDS, true, true),
     ] {
         let (_root, host) = host(&[(FILE, settings)]);
-        let targets = wished(&host, version, &options(&["a.example"]));
+        let targets = planned(&host, version, &options(&["a.example"]));
         assert!(text(&targets, HUB_FILE).contains(MIRROR), "{version}");
         for name in ["ghcr.io", "a.example"] {
             let path = format!("/etc/docker/certs.d/{name}/hosts.toml");
@@ -86,16 +86,16 @@ fn docker_hub_has_a_host_file_and_the_key_stands_where_it_is_needed() {
 
 #[test]
 fn registries_that_may_speak_plain_http_have_no_host_file() {
-    let asked = ["a.example:5000", "b.example"];
+    let requested = ["a.example:5000", "b.example"];
     for (insecure, hidden) in [
-        ("\"a.example:5000\"", &asked[..1]),
-        ("\"http://a.example:5000\"", &asked[..1]),
-        ("\"10.0.0.0/8\"", &asked[..]),
+        ("\"a.example:5000\"", &requested[..1]),
+        ("\"http://a.example:5000\"", &requested[..1]),
+        ("\"10.0.0.0/8\"", &requested[..]),
         ("\"c.example\"", &[]),
     ] {
         let settings = format!("{{\"insecure-registries\": [{insecure}]}}");
         let (_root, host) = host(&[(FILE, &settings)]);
-        let targets = wished(&host, "28.5.2", &options(&asked));
+        let targets = planned(&host, "28.5.2", &options(&requested));
         assert_eq!(targets.not_mirrored, hidden, "{insecure}");
         assert!(has(&targets, HUB_FILE) && has(&targets, FILE), "{insecure}");
     }
@@ -104,12 +104,12 @@ fn registries_that_may_speak_plain_http_have_no_host_file() {
     for insecure in ["0.0.0.0/0", "registry-1.docker.io"] {
         let settings = format!("{{\"insecure-registries\": [\"{insecure}\"]}}");
         let (_root, host) = host(&[(FILE, &settings)]);
-        let targets = wished(&host, "28.5.2", &options(&[]));
+        let targets = planned(&host, "28.5.2", &options(&[]));
         assert!(
             !has(&targets, HUB_FILE) && !has(&targets, FILE),
             "{insecure}"
         );
-        assert!(has(&wished(&host, "27.5.1", &options(&[])), FILE));
+        assert!(has(&planned(&host, "27.5.1", &options(&[])), FILE));
     }
 }
 
@@ -123,7 +123,7 @@ fn host_file_keeps_dockers_previous_mirrors_and_certificates() {
         ("/etc/docker/certs.d/_default/a.cert", ""),
         ("/etc/docker/certs.d/_default/a.key", ""),
     ]);
-    let targets = wished(&host, "28.5.2", &options(&[]));
+    let targets = planned(&host, "28.5.2", &options(&[]));
     let hub: toml::Table = text(&targets, HUB_FILE).parse().unwrap();
     let hosts: Vec<_> = hub["host"].as_table().unwrap().keys().collect();
     assert_eq!(hosts.len(), 3, "{hub}");
@@ -154,18 +154,18 @@ fn a_foreign_host_file_is_left_unless_it_is_adopted() {
     let theirs = "[host.\"https://cache.example\"]\n";
     let empty = "server = \"https://registry-1.docker.io\"\n";
     let by_hand = format!("[host.\"{MIRROR}\"]\n");
-    for (text, told, key) in [
+    for (text, is_mirrored, key) in [
         (theirs, false, true),
         (empty, false, false),
         (&by_hand, true, true),
     ] {
         let (_root, host) = host(&[(FILE, "{}"), (HUB_FILE, text)]);
-        let targets = wished(&host, "28.5.2", &options(&[]));
+        let targets = planned(&host, "28.5.2", &options(&[]));
         assert!(!has(&targets, HUB_FILE), "{text}");
-        assert_eq!(targets.mirrored.contains(&HUB.to_owned()), told, "{text}");
+        assert_eq!(targets.mirrored.contains(&HUB.to_owned()), is_mirrored, "{text}");
         assert_eq!(
             targets.not_mirrored.contains(&HUB.to_owned()),
-            !told,
+            !is_mirrored,
             "{text}"
         );
         assert_eq!(has(&targets, FILE), key, "{text}");
@@ -175,7 +175,7 @@ fn a_foreign_host_file_is_left_unless_it_is_adopted() {
         adopt: true,
         ..options(&[])
     };
-    let targets = wished(&host, "28.5.2", &adopt);
+    let targets = planned(&host, "28.5.2", &adopt);
     assert!(targets.not_mirrored.is_empty() && has(&targets, HUB_FILE) && has(&targets, FILE));
 }
 

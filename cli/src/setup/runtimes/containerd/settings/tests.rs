@@ -1,6 +1,6 @@
 use super::*;
 
-const PLACE: &str = "/etc/containerd/certs.d";
+const CERTS_DIR: &str = "/etc/containerd/certs.d";
 const DROP_IN: &str = "/etc/containerd/conf.d/nvidia.toml";
 /// The output of `nvidia-ctk runtime configure`.
 const NVIDIA: &str = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes.nvidia]\n  \
@@ -24,7 +24,7 @@ impl ContainerdSettings {
 }
 
 #[test]
-fn layers_are_discarded_by_the_file_that_has_the_last_word() {
+fn discard_is_set_in_the_file_that_takes_precedence() {
     let keeps =
         format!("{NVIDIA}[plugins.\"io.containerd.grpc.v1.cri\".containerd]\n{DISCARD} = false\n");
     let main = main("");
@@ -57,7 +57,7 @@ fn a_drop_in_replaces_the_section_in_1_x_and_is_merged_in_2_x() {
     for version in ["1.6.20", "1.7.24"] {
         let settings = settings(version, &files);
         assert!(settings.directories().unwrap().is_empty(), "{version}");
-        let (path, text) = settings.with_directory(PLACE).unwrap();
+        let (path, text) = settings.with_directory(CERTS_DIR).unwrap();
         assert_eq!(path, Path::new(DROP_IN), "{version}");
         assert!(text.starts_with(NVIDIA), "{text}");
     }
@@ -95,7 +95,7 @@ fn tls_of_registries_excludes_host_files_in_1_x_only() {
 fn the_key_comes_into_a_file_that_containerd_reads() {
     let files = [(CONFIG, "version = 3\n"), (DROP_IN, "version = 3\n")];
     for version in ["", "2.1.9", "2.2.1", "2.4.0"] {
-        let (path, _) = settings(version, &files).with_directory(PLACE).unwrap();
+        let (path, _) = settings(version, &files).with_directory(CERTS_DIR).unwrap();
         assert_eq!(path, Path::new(CONFIG), "{version}");
     }
 }
@@ -111,11 +111,11 @@ fn every_version_of_the_form_can_have_the_key() {
         ("version = 9\n", 1),
     ] {
         let files = [(CONFIG, text)];
-        let (_, edited) = settings("", &files).with_directory(PLACE).unwrap();
+        let (_, edited) = settings("", &files).with_directory(CERTS_DIR).unwrap();
         assert!(edited.starts_with(text), "{edited}");
         assert_eq!(edited.matches("config_path").count(), tables, "{edited}");
         let found = settings("", &[(CONFIG, edited.as_str())]);
-        assert_eq!(found.directories().unwrap(), [Path::new(PLACE)], "{edited}");
+        assert_eq!(found.directories().unwrap(), [Path::new(CERTS_DIR)], "{edited}");
     }
 }
 
@@ -124,7 +124,7 @@ fn settings_of_2_x_in_a_file_without_a_version_stay() {
     let text = "[plugins.\"io.containerd.cri.v1.images\".registry.headers]\n  a = [\"b\"]\n";
     // The old name of the plugin would replace them.
     let settings = settings("2.3.0", &[(CONFIG, text)]);
-    let (_, edited) = settings.with_directory(PLACE).unwrap();
+    let (_, edited) = settings.with_directory(CERTS_DIR).unwrap();
     assert!(!edited.contains("plugins.cri"), "{edited}");
 }
 
@@ -138,7 +138,7 @@ fn patterns_of_imports() {
         ("ab*ba", "aba", false),
     ] {
         let parts: Vec<_> = pattern.split('*').collect();
-        assert_eq!(fits(name, &parts), is_match, "{pattern} {name}");
+        assert_eq!(matches_glob(name, &parts), is_match, "{pattern} {name}");
     }
     let host = HostRoot::new("/nonexistent".into());
     for pattern in ["/etc/*/a.toml", "conf.d/[ab].toml"] {

@@ -17,41 +17,41 @@ const ENTRIES: [(&str, &str); 4] = [
 /// Returns the listing without the rejected names, and these names.
 pub(super) fn separate(listing: &str) -> Result<(String, Vec<String>), quick_xml::Error> {
     let mut reader = Reader::from_str(listing);
-    let (mut rest, mut odd) = (String::new(), Vec::new());
+    let (mut rest, mut rejected) = (String::new(), Vec::new());
     let mut copied = 0;
     loop {
-        let begin = place(&reader);
+        let begin = position(&reader);
         match reader.read_event()? {
             Event::Eof => break,
             Event::Start(start) => {
                 let element = start.name();
                 let mut entries = ENTRIES.iter();
                 let entry = entries.find(|(entry, _)| entry.as_bytes() == element.as_ref());
-                let Some((_, holder)) = entry else { continue };
+                let Some((_, name_element)) = entry else { continue };
                 let content = reader.read_text(element)?.decode()?.into_owned();
-                if let Some(name) = name(&content, holder)?.filter(|name| !is_taken(name)) {
+                if let Some(name) = name(&content, name_element)?.filter(|name| !is_accepted(name)) {
                     rest.push_str(&listing[copied..begin]);
-                    copied = place(&reader);
-                    odd.push(name);
+                    copied = position(&reader);
+                    rejected.push(name);
                 }
             }
             _ => {}
         }
     }
     rest.push_str(&listing[copied..]);
-    Ok((rest, odd))
+    Ok((rest, rejected))
 }
 
-fn place(reader: &Reader<&[u8]>) -> usize {
+fn position(reader: &Reader<&[u8]>) -> usize {
     usize::try_from(reader.buffer_position()).unwrap_or(usize::MAX)
 }
 
-fn name(entry: &str, holder: &str) -> Result<Option<String>, quick_xml::Error> {
+fn name(entry: &str, name_element: &str) -> Result<Option<String>, quick_xml::Error> {
     let mut reader = Reader::from_str(entry);
     loop {
         match reader.read_event()? {
             Event::Eof => return Ok(None),
-            Event::Start(start) if start.name().as_ref() == holder.as_bytes() => {
+            Event::Start(start) if start.name().as_ref() == name_element.as_bytes() => {
                 let text = reader.read_text(start.name())?.decode()?.into_owned();
                 return Ok(Some(unescape(&text)?.into_owned()));
             }
@@ -61,7 +61,7 @@ fn name(entry: &str, holder: &str) -> Result<Option<String>, quick_xml::Error> {
 }
 
 /// Whether the library accepts this name without changing it.
-fn is_taken(name: &str) -> bool {
+fn is_accepted(name: &str) -> bool {
     let folder = name.strip_suffix('/').unwrap_or(name);
     Path::parse(name).is_ok_and(|path| path.as_ref() == folder)
 }
@@ -78,9 +78,9 @@ mod tests {
         <Contents><Key>/f</Key></Contents><IsTruncated>false</IsTruncated></ListBucketResult>";
 
     #[test]
-    fn a_listing_loses_only_what_the_library_does_not_take() {
-        let (rest, odd) = separate(S3).unwrap();
-        assert_eq!(odd, ["a//c&d", "a/../", "/f"]);
+    fn only_rejected_names_are_removed_from_a_listing() {
+        let (rest, rejected) = separate(S3).unwrap();
+        assert_eq!(rejected, ["a//c&d", "a/../", "/f"]);
         assert_eq!(
             rest,
             "<?xml version=\"1.0\"?><ListBucketResult><Prefix>a//</Prefix>\
@@ -91,8 +91,8 @@ mod tests {
         assert_eq!(separate(&rest).unwrap(), (rest, Vec::new()));
         let azure =
             "<Blobs><Blob><Name>a//b</Name></Blob><BlobPrefix><Name>c/</Name></BlobPrefix></Blobs>";
-        let (rest, odd) = separate(azure).unwrap();
-        assert_eq!(odd, ["a//b"]);
+        let (rest, rejected) = separate(azure).unwrap();
+        assert_eq!(rejected, ["a//b"]);
         assert_eq!(
             rest,
             "<Blobs><BlobPrefix><Name>c/</Name></BlobPrefix></Blobs>"
@@ -100,11 +100,11 @@ mod tests {
     }
 
     #[test]
-    fn mutated_listings_lose_only_odd_entries() {
+    fn mutated_listings_lose_only_rejected_entries() {
         darner_mutate::each_text("object-listings", &[S3], |text| {
-            if let Ok((rest, odd)) = separate(text) {
+            if let Ok((rest, rejected)) = separate(text) {
                 assert!(rest.len() <= text.len());
-                assert_eq!(odd.is_empty(), rest == text);
+                assert_eq!(rejected.is_empty(), rest == text);
             }
         });
     }

@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 
 /// On drop, removes the files (unless [`MadePaths::keep_files`] was called), then the empty directories.
 #[derive(Debug, Default)]
-pub(crate) struct MadePaths {
+pub(crate) struct CreatedPaths {
     /// In the order in which they were made.
     paths: Mutex<Vec<PathBuf>>,
     keeps_files: AtomicBool,
 }
 
-impl MadePaths {
+impl CreatedPaths {
     /// Makes a directory with its parents.
     pub(crate) fn directory(&self, path: &Path) -> io::Result<()> {
         let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
@@ -37,7 +37,7 @@ impl MadePaths {
     }
 }
 
-impl Drop for MadePaths {
+impl Drop for CreatedPaths {
     fn drop(&mut self) {
         let keeps_files = self.keeps_files.load(Ordering::Relaxed);
         for path in self.paths.lock().iter().rev() {
@@ -60,16 +60,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().join("a");
         for keeps in [true, false] {
-            let made = MadePaths::default();
-            made.directory(&root.join("b")).unwrap();
-            made.directory(&root.join("c/d")).unwrap();
+            let created = CreatedPaths::default();
+            created.directory(&root.join("b")).unwrap();
+            created.directory(&root.join("c/d")).unwrap();
             let file = root.join("b/file");
-            made.file(&file);
+            created.file(&file);
             fs::write(&file, "x").unwrap();
             if keeps {
-                made.keep_files();
+                created.keep_files();
             }
-            drop(made);
+            drop(created);
             assert_eq!(file.exists(), keeps);
             assert!(!root.join("c").exists());
             fs::remove_dir_all(&root).ok();

@@ -5,12 +5,12 @@ use super::super::plan::FilePlan;
 use super::*;
 
 /// A run that is killed after `life` steps. Returns whether it finished before.
-fn run(sandbox: &Sandbox, life: usize, plan: impl Fn(&HostEditor) -> FilePlan) -> bool {
+fn run(sandbox: &Sandbox, steps_left: usize, plan: impl Fn(&HostEditor) -> FilePlan) -> bool {
     let mut editor = HostEditor::open(sandbox.host(), Path::new(JOURNAL)).unwrap();
     editor.recover().unwrap();
     let plan = plan(&editor);
     assert!(!plan.is_empty());
-    editor.life.set(Some(life));
+    editor.steps_left.set(Some(steps_left));
     let done = editor.begin(&plan).and_then(|()| editor.commit(&plan));
     let done = done.and_then(|()| editor.close());
     match done {
@@ -21,9 +21,9 @@ fn run(sandbox: &Sandbox, life: usize, plan: impl Fn(&HostEditor) -> FilePlan) -
 }
 
 /// The recovery at the beginning of the next run, which can be killed too.
-fn recover(sandbox: &Sandbox, life: Option<usize>) -> bool {
+fn recover(sandbox: &Sandbox, steps_left: Option<usize>) -> bool {
     let mut editor = HostEditor::open(sandbox.host(), Path::new(JOURNAL)).unwrap();
-    editor.life.set(life);
+    editor.steps_left.set(steps_left);
     editor.recover().and_then(|_| editor.close()).is_ok()
 }
 
@@ -51,18 +51,18 @@ fn tearing_down(editor: &HostEditor) -> FilePlan {
 /// restores the old state, afterwards it keeps the new one. Returns the number of steps until then.
 fn walk(sandbox: &Sandbox, plan: impl Fn(&HostEditor) -> FilePlan) -> usize {
     let before = sandbox.snapshot();
-    for life in 0.. {
-        let ended = run(sandbox, life, &plan);
-        let journal = JournalDirectory::look(&sandbox.host(), Path::new(JOURNAL)).load();
+    for steps_left in 0.. {
+        let ended = run(sandbox, steps_left, &plan);
+        let journal = JournalDirectory::open_read_only(&sandbox.host(), Path::new(JOURNAL)).load();
         if journal.unwrap().pending.is_empty() {
             // Only the cleanup is left, which can be killed too.
-            assert!((0..100).any(|life| recover(sandbox, Some(life))));
+            assert!((0..100).any(|steps_left| recover(sandbox, Some(steps_left))));
         }
         assert!(recover(sandbox, None));
         if sandbox.snapshot() != before {
-            return life;
+            return steps_left;
         }
-        assert!(!ended, "{life} steps, and nothing done");
+        assert!(!ended, "{steps_left} steps, and nothing done");
     }
     unreachable!("a run that never ends")
 }
@@ -113,18 +113,18 @@ fn rollback_can_be_killed_too() {
     let setting_up = setting_up(&options);
     let whole = Sandbox::new(fixtures::EVERYTHING);
     let steps = walk(&whole, &setting_up);
-    for life in 0..steps {
+    for steps_left in 0..steps {
         let sandbox = Sandbox::new(fixtures::EVERYTHING);
         let before = sandbox.snapshot();
         for again in 0.. {
-            assert!(!run(&sandbox, life, &setting_up));
+            assert!(!run(&sandbox, steps_left, &setting_up));
             if recover(&sandbox, Some(again)) {
                 break;
             }
             assert!(recover(&sandbox, None));
-            assert_eq!(sandbox.snapshot(), before, "{life}, {again}");
+            assert_eq!(sandbox.snapshot(), before, "{steps_left}, {again}");
         }
-        assert_eq!(sandbox.snapshot(), before, "{life}");
+        assert_eq!(sandbox.snapshot(), before, "{steps_left}");
     }
 }
 
@@ -136,11 +136,11 @@ fn file_changed_by_another_program_is_not_rolled_back() {
     let path = "/etc/docker/daemon.json";
     let theirs = "{\"debug\": false}";
     let written = |sandbox: &Sandbox| sandbox.read(path).contains(MIRROR);
-    let life = (0..).find(|life| {
-        assert!(!run(&sandbox, *life, &setting_up));
+    let steps_left = (0..).find(|steps_left| {
+        assert!(!run(&sandbox, *steps_left, &setting_up));
         written(&sandbox)
     });
-    assert!(life.is_some());
+    assert!(steps_left.is_some());
     sandbox.write(path, theirs);
     let mut editor = HostEditor::open(sandbox.host(), Path::new(JOURNAL)).unwrap();
     let foreign = editor.recover().unwrap_err();
