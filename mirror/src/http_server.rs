@@ -72,7 +72,7 @@ pub(crate) trait Front: Send + Sync + 'static {
     /// A client that reads nothing for this long is disconnected.
     const STALL_TIMEOUT: Duration;
     /// Limit on unsent bytes in the socket buffer; `None` for the system's default.
-    const AHEAD: Option<u32> = None;
+    const MAX_UNSENT_BYTES: Option<u32> = None;
 
     /// This node's identity, if only members of the cluster may connect.
     fn members(&self) -> Option<&ProcessIdentity> {
@@ -85,7 +85,7 @@ pub(crate) trait Front: Send + Sync + 'static {
     }
 
     /// Whether clients without TLS are served.
-    fn takes_plain(&self) -> bool {
+    fn accepts_plain_http(&self) -> bool {
         true
     }
 
@@ -111,7 +111,7 @@ pub(crate) async fn accept<F: Front>(
     shutdown: ProcessShutdown,
 ) {
     let front = Arc::new(front);
-    let places = Arc::new(Semaphore::new(F::MAX_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(F::MAX_CONNECTIONS));
     let copies = copied::BufferPool::default();
     let mut failing = false;
     loop {
@@ -136,14 +136,14 @@ pub(crate) async fn accept<F: Front>(
             }
         };
         failing = false;
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             metrics.refused(F::NAME, ConnectionRefusal::TooMany);
             continue;
         };
         let (front, metrics, ending) = (front.clone(), metrics.clone(), shutdown.clone());
         let copies = copies.clone();
         shutdown.spawn(async move {
-            let _place = place;
+            let _permit = permit;
             connection(stream, front, copies, metrics, ending).await;
         });
     }
@@ -168,8 +168,8 @@ async fn connection<F: Front>(
     let address = stream.peer_addr().ok();
     let address = ClientAddress(address.map(|address| address.ip().to_canonical()));
     tune(&stream, address);
-    if let Some(ahead) = F::AHEAD
-        && let Err(error) = SockRef::from(&stream).set_tcp_notsent_lowat(ahead)
+    if let Some(max_unsent) = F::MAX_UNSENT_BYTES
+        && let Err(error) = SockRef::from(&stream).set_tcp_notsent_lowat(max_unsent)
     {
         tracing::debug!(%error, "cannot limit unsent bytes in a socket buffer");
     }
@@ -219,7 +219,7 @@ async fn connection<F: Front>(
             }
             return;
         }
-        Ok(Ok(1)) if !front.takes_plain() => {
+        Ok(Ok(1)) if !front.accepts_plain_http() => {
             metrics.refused(F::NAME, ConnectionRefusal::Plain);
             return refuse(stream, NOT_PLAIN).await;
         }
@@ -265,7 +265,7 @@ async fn serve<F: Front>(
             span.status(response.status());
             let until_sent = response.extensions_mut().remove::<UntilSent>();
             Ok::<_, Infallible>(response.map(|body| TrackedBody {
-                _leaving: until_sent.map(|UntilSent(held)| HoldUntilSent { held, activity }),
+                _hold_until_sent: until_sent.map(|UntilSent(held)| HoldUntilSent { held, activity }),
                 body: Box::pin(body),
                 _answering: answering,
                 span,
@@ -334,7 +334,7 @@ async fn refuse(mut stream: TcpStream, answer: &[u8]) {
 struct TrackedBody<B> {
     /// Before the body, so that it is dropped first: when the body is dropped, the connection
     /// already holds the resource.
-    _leaving: Option<HoldUntilSent>,
+    _hold_until_sent: Option<HoldUntilSent>,
     body: Pin<Box<B>>,
     _answering: Arc<ResponseInProgress>,
     /// The request's span, which ends with the body.

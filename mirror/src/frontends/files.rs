@@ -20,7 +20,7 @@ mod by_digest;
 mod conditions;
 pub mod local;
 mod metrics;
-mod passing;
+mod forward;
 mod replicas;
 pub(crate) mod version;
 mod with_credentials;
@@ -45,9 +45,9 @@ use crate::frontends::registry::range::{WantedRange, wanted};
 use crate::http_server::BodyOutlet;
 use crate::sources::upstream::files::{Files, shows_credentials};
 pub(crate) use conditions::is_known;
-use conditions::wants_another;
+use conditions::wants_other_version;
 use metrics::{FileMetrics, FileOutcome};
-use passing::of_the_file;
+use forward::file_response_headers;
 use version::FileVersion;
 
 /// The source of the first byte, as for blobs.
@@ -58,7 +58,7 @@ const SOURCE: HeaderName = HeaderName::from_static("x-darner-source");
 pub struct FileFront {
     tasks: Downloads,
     /// Downloads of files that need credentials; `None` if such files are not cached.
-    own: Option<Downloads>,
+    credentialed_tasks: Option<Downloads>,
     metrics: FileMetrics,
 }
 
@@ -100,11 +100,11 @@ impl FileRefusal {
 }
 
 impl FileFront {
-    /// Files that need credentials are downloaded with `own`.
-    pub fn new(tasks: &Downloads, own: Option<Downloads>, metrics: &MetricsRegistry) -> Self {
+    /// Files that need credentials are downloaded with `credentialed_tasks`.
+    pub fn new(tasks: &Downloads, credentialed_tasks: Option<Downloads>, metrics: &MetricsRegistry) -> Self {
         Self {
             tasks: tasks.clone(),
-            own,
+            credentialed_tasks,
             metrics: FileMetrics::new(metrics),
         }
     }
@@ -155,7 +155,7 @@ impl FileFront {
         checked.map_err(|error| FileRefusal::new(StatusCode::FORBIDDEN, error.to_string()))?;
         let to = self.hosts().route(request.url).unwrap_or(otherwise);
         let reads = matches!(*request.method, Method::GET | Method::HEAD) && body.is_none();
-        let one_callers = shows_credentials(request.url, request.headers);
+        let has_credentials = shows_credentials(request.url, request.headers);
         if to == RouteTo::Refuse {
             let message = "its host is not allowed; add a [[route]] for it";
             return Err(FileRefusal::new(StatusCode::FORBIDDEN, message));
@@ -163,12 +163,12 @@ impl FileFront {
         if to != RouteTo::Swarm || !reads {
             return self.pass(request, body).await;
         }
-        let found = match one_callers {
+        let found = match has_credentials {
             false => self
                 .version(request)
                 .await?
                 .map(|found| (found, &self.tasks)),
-            true => self.own_version(request).await,
+            true => self.version_with_credentials(request).await,
         };
         match found {
             Some((version, tasks)) => self.shared(request, (version, tasks), outlet).await,
@@ -211,14 +211,14 @@ impl FileFront {
     ) -> Result<Response<Body>, FileRefusal> {
         let FileVersion { key, size, .. } = version;
         // Let the host answer, in the form that its clients expect.
-        if wants_another(request.headers, &version.headers) {
+        if wants_other_version(request.headers, &version.headers) {
             return self.pass(request, None).await;
         }
         if is_known(request.headers, &version.headers) {
             self.metrics.answered(FileOutcome::Shared);
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NOT_MODIFIED;
-            *response.headers_mut() = of_the_file(&version.headers, true);
+            *response.headers_mut() = file_response_headers(&version.headers, true);
             return Ok(response);
         }
         let part = match wanted(request.headers, size, &version.tag) {
@@ -226,7 +226,7 @@ impl FileFront {
             // the whole.
             WantedRange::Whole | WantedRange::Parts(_) => None,
             WantedRange::Part(part) => Some(part),
-            WantedRange::Outside => return Ok(outside(size)),
+            WantedRange::Outside => return Ok(range_not_satisfiable(size)),
         };
         let range = part.clone().unwrap_or(0..size);
         let opened = if *request.method == Method::HEAD {
@@ -235,9 +235,9 @@ impl FileFront {
             let sources = version.sources;
             let opened = open(tasks, (&key, size), sources, range.clone());
             let opened = timeout_at(request.deadline, opened).await;
-            let late = "it did not arrive in time";
+            let timed_out = "it did not arrive in time";
             let opened = opened
-                .map_err(|_| FileRefusal::new(StatusCode::GATEWAY_TIMEOUT, late.to_owned()))?;
+                .map_err(|_| FileRefusal::new(StatusCode::GATEWAY_TIMEOUT, timed_out.to_owned()))?;
             opened.map(|(from, spans)| (self.body(outlet, spans, from), Some(from)))
         };
         // The client can still get it from the host.
@@ -245,8 +245,8 @@ impl FileFront {
             return self.pass(request, None).await;
         };
         self.metrics.answered(FileOutcome::Shared);
-        let told = of_the_file(&version.headers, part.is_some());
-        let mut response = part_of(body, size, part, told);
+        let file_headers = file_response_headers(&version.headers, part.is_some());
+        let mut response = content_response(body, size, part, file_headers);
         if let Some(from) = from {
             let from = HeaderValue::from_static(from.as_str());
             response.headers_mut().insert(SOURCE, from);
@@ -294,10 +294,10 @@ async fn open(
 
 type Spans = futures_util::stream::BoxStream<'static, std::io::Result<FileSpan>>;
 
-/// A response with all of the content, or a part of it. `told` are its other headers.
-fn part_of(body: Body, size: u64, part: Option<Range<u64>>, told: HeaderMap) -> Response<Body> {
+/// A response with all of the content, or a part of it. `file_headers` are its other headers.
+fn content_response(body: Body, size: u64, part: Option<Range<u64>>, file_headers: HeaderMap) -> Response<Body> {
     let mut response = Response::new(body);
-    *response.headers_mut() = told;
+    *response.headers_mut() = file_headers;
     let mut length = size;
     if let Some(part) = part {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
@@ -311,7 +311,7 @@ fn part_of(body: Body, size: u64, part: Option<Range<u64>>, told: HeaderMap) -> 
     response
 }
 
-fn outside(size: u64) -> Response<Body> {
+fn range_not_satisfiable(size: u64) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::RANGE_NOT_SATISFIABLE;
     let range = format!("bytes */{size}");

@@ -54,11 +54,11 @@ const PATH: &str = "/hf";
 pub(crate) const TAG: &str = "latest";
 
 /// Files of a commit never change, but access to them is checked again after this time.
-const KEPT_FOR: Duration = Duration::from_secs(300);
+const MANIFEST_CACHE_TTL: Duration = Duration::from_secs(300);
 /// Limit on the memory of cached manifests.
-const MAX_KEPT: u64 = 32 << 20;
+const MAX_CACHED_BYTES: u64 = 32 << 20;
 /// How long a revision is remembered as private, for clients that send a token.
-const NOT_PUBLIC_FOR: Duration = Duration::from_secs(60);
+const NOT_PUBLIC_TTL: Duration = Duration::from_secs(60);
 /// The longest request body with a list of files.
 const MAX_PATHS: usize = 1 << 20;
 
@@ -160,11 +160,11 @@ impl Default for ModelsFront {
     fn default() -> Self {
         Self {
             known: LazyCache::sized(
-                MAX_KEPT,
+                MAX_CACHED_BYTES,
                 |_, known: &KnownRevision| known.manifest.len(),
-                Some(KEPT_FOR),
+                Some(MANIFEST_CACHE_TTL),
             ),
-            not_public: LazyCache::expiring(10_000, NOT_PUBLIC_FOR),
+            not_public: LazyCache::expiring(10_000, NOT_PUBLIC_TTL),
         }
     }
 }
@@ -212,7 +212,7 @@ impl ModelsFront {
                 named = request::paths(&form);
                 body = Some(Body::from(form));
             }
-            match call.held(parsed, &named).await {
+            match call.serve_shared(parsed, &named).await {
                 Ok(Some(answer)) => return answer,
                 Ok(None) => {}
                 Err(refusal) => return refusal.into_response(),
@@ -224,7 +224,7 @@ impl ModelsFront {
 
 impl ModelCall<'_> {
     /// The response, if it can be given from cached or shared content.
-    async fn held(
+    async fn serve_shared(
         &self,
         parsed: &ModelRequest,
         named: &[String],
@@ -289,7 +289,7 @@ impl ModelCall<'_> {
         }
         let is_public = found.is_some();
         if let (None, Some(authorization)) = (&found, authorization) {
-            found = self.own(&source, authorization).await;
+            found = self.private_manifest(&source, authorization).await;
         }
         let read = found.and_then(|manifest| KnownRevision::read(&source, manifest, is_public));
         if let Some(read) = read.as_ref().filter(|_| revision.is_commit()) {
@@ -327,22 +327,22 @@ impl ModelCall<'_> {
     }
 
     /// The manifest of a revision that the hub lets this client read.
-    async fn own(&self, source: &Source, authorization: &HeaderValue) -> Option<Bytes> {
+    async fn private_manifest(&self, source: &Source, authorization: &HeaderValue) -> Option<Bytes> {
         let private = self.images.private()?;
         let target = ResolveTarget::Manifest(TAG.parse::<Reference>().ok()?);
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, authorization.clone())]);
-        let asked = proof::AccessRequest {
+        let outgoing = proof::AccessRequest {
             source,
             target: &target,
             headers: &headers,
             passwords: false,
             deadline: self.deadline,
         };
-        let decision = private.checker.decide(&asked).await;
+        let decision = private.checker.decide(&outgoing).await;
         let may_read = matches!(decision.step, AccessStep::Serve { .. });
         tracing::debug!(%source, step = ?decision.step, "checked whether a client may read a revision");
         let known = decision.known.filter(|_| may_read)?;
-        match private.manifest(&asked, &known).await {
+        match private.manifest(&outgoing, &known).await {
             Ok(manifest) => Some(manifest.bytes),
             Err(error) => {
                 tracing::warn!(%source, ?error, "cannot list the files of a revision");
@@ -396,7 +396,7 @@ impl ModelCall<'_> {
         let mut response = self.images.files().forward(&head, None).await;
         if response.status().is_client_error() || response.status().is_server_error() {
             response.headers_mut().remove(header::CONTENT_LENGTH);
-            return Ok(self.moved(response));
+            return Ok(self.with_local_links(response));
         }
         let message = "no source delivered this file with the hash that the hub lists for it; \
             see the mirror's log";
@@ -425,12 +425,12 @@ impl ModelCall<'_> {
                 .insert(header::AUTHORIZATION, authorization.clone());
         }
         let mut answer = self.images.answer(head, self.outlet).await;
-        let fits = [
+        let served_statuses = [
             StatusCode::OK,
             StatusCode::PARTIAL_CONTENT,
             StatusCode::RANGE_NOT_SATISFIABLE,
         ];
-        if !fits.contains(&answer.status()) {
+        if !served_statuses.contains(&answer.status()) {
             return None;
         }
         answers::describe(answer.headers_mut(), file_headers.clone());
@@ -439,21 +439,21 @@ impl ModelCall<'_> {
 
     /// Passes the request on to the hub.
     async fn pass(&self, body: Option<Body>) -> Response<Body> {
-        let asked = self.file_request();
+        let outgoing = self.file_request();
         let files = self.images.files();
         // A file of a revision without a manifest, or the target of a redirect to one.
         let is_file = self.head.method == Method::GET && self.url.path().contains("/resolve");
         let answer = match is_file && body.is_none() {
             true => {
-                let answer = files.answer(&asked, RouteTo::Swarm, None, self.outlet);
+                let answer = files.answer(&outgoing, RouteTo::Swarm, None, self.outlet);
                 self.images.hold(answer, self.outlet).await
             }
             false => {
-                let answer = files.forward(&asked, body);
+                let answer = files.forward(&outgoing, body);
                 self.images.hold(answer, self.outlet).await
             }
         };
-        answer.map_or_else(busy, |answer| self.moved(answer))
+        answer.map_or_else(busy, |answer| self.with_local_links(answer))
     }
 
     fn file_request(&self) -> FileRequest<'_> {
@@ -468,7 +468,7 @@ impl ModelCall<'_> {
     }
 
     /// The hub's response, with links changed so that they lead to this mirror.
-    fn moved(&self, mut answer: Response<Body>) -> Response<Body> {
+    fn with_local_links(&self, mut answer: Response<Body>) -> Response<Body> {
         let host = self.head.headers.get(header::HOST);
         let host = host.and_then(|host| host.to_str().ok());
         let here = host.filter(|_| self.images.is_plain());

@@ -115,7 +115,7 @@ pub struct PiecesMetrics {
     busy: Counter,
     uploading: Gauge,
     tickets: Counter,
-    no_right: Counter,
+    forbidden: Counter,
 }
 
 impl PiecesMetrics {
@@ -156,7 +156,7 @@ impl PiecesMetrics {
             registry.register(
                 "private_refused",
                 "Requests of nodes for private content refused because they had no valid credential or ticket",
-                new.no_right.clone(),
+                new.forbidden.clone(),
             );
         });
         metrics.add_figures(&new, |new, figures| {
@@ -227,7 +227,7 @@ impl http_server::Front for PeersFront {
     const STALL_TIMEOUT: Duration = Duration::from_secs(20);
     /// Bytes in the socket buffer count as sent: a megabyte for each child would hide how slow a
     /// link is, and a piece that is chosen so early may reach the child from another node first.
-    const AHEAD: Option<u32> = Some(256 << 10);
+    const MAX_UNSENT_BYTES: Option<u32> = Some(256 << 10);
 
     fn members(&self) -> Option<&ProcessIdentity> {
         Some(&self.identity)
@@ -254,14 +254,14 @@ enum PieceRefusal {
     Busy(Duration),
     Unreadable,
     /// The ticket or certificate is missing or invalid.
-    NoRight,
+    Forbidden,
     /// The content cannot be held here.
     NoRoom,
 }
 
 impl From<NotSent> for PieceRefusal {
-    fn from(turned: NotSent) -> Self {
-        match turned {
+    fn from(not_sent: NotSent) -> Self {
+        match not_sent {
             NotSent::Busy(again) => Self::Busy(again),
             NotSent::NotHeld => Self::NotHeld,
         }
@@ -281,7 +281,7 @@ impl axum::response::IntoResponse for PieceRefusal {
                 (StatusCode::BAD_REQUEST, invalid.to_string()).into_response()
             }
             Self::NotHeld => StatusCode::NOT_FOUND.into_response(),
-            Self::NoRight => StatusCode::FORBIDDEN.into_response(),
+            Self::Forbidden => StatusCode::FORBIDDEN.into_response(),
             Self::NoRoom => StatusCode::INSUFFICIENT_STORAGE.into_response(),
             Self::Busy(again) => {
                 let again = [(BUSY_FOR, again.as_millis().to_string())];
@@ -303,12 +303,12 @@ async fn send_run(
     let query = query.unwrap_or_default();
     let want = wanted_pieces::parse(query.strip_prefix("want=").unwrap_or_default())?;
     let held = serving.held(&task).ok_or(PieceRefusal::NotHeld)?;
-    let (here, source) = held.here(serving.role);
+    let (held_pieces, source) = held.held_pieces(serving.role);
     let geometry = held.geometry();
     let holding = Holding {
         task,
         geometry,
-        held: &here,
+        held: &held_pieces,
         source,
     };
     let wait = Wait::of(|name| headers.contains_key(name));
@@ -317,12 +317,12 @@ async fn send_run(
         serving.tasks.wanted(&task);
     }
     let child = child(&headers);
-    let asked = serving
+    let queued = serving
         .upload_queue
         .ask((child, wait), holding, &want)
         .await;
-    let slot = asked.inspect_err(|turned| {
-        if matches!(turned, NotSent::Busy(_)) {
+    let slot = queued.inspect_err(|not_sent| {
+        if matches!(not_sent, NotSent::Busy(_)) {
             serving.metrics.busy.inc();
         }
     })?;
@@ -413,7 +413,7 @@ impl ServedContent {
     }
 
     /// The pieces held, and whether this node is a source, at which pieces enter the swarm.
-    fn here(&self, role: Role) -> (PieceSet, bool) {
+    fn held_pieces(&self, role: Role) -> (PieceSet, bool) {
         match self {
             Self::Stored(_) => (PieceSet::full(self.geometry().pieces()), role == Role::Seed),
             Self::Running(shared) => {

@@ -174,14 +174,14 @@ impl ProxyFront {
         self.check(&url)?;
         let reads = matches!(*request.method(), Method::GET | Method::HEAD);
         let registry = self.upstreams.registry_at(&url);
-        if let Some(registry) = registry.filter(|_| reads && target::is_of_image(&url)) {
+        if let Some(registry) = registry.filter(|_| reads && target::is_image_content(&url)) {
             let (mut parts, _) = request.into_parts();
-            parts.uri = target::at_front(&url, &registry)?;
+            parts.uri = target::registry_front_uri(&url, &registry)?;
             return Ok(self.images.answer(parts, outlet).await);
         }
         let (parts, body) = request.into_parts();
         let has_body = !http_body::Body::is_end_stream(&body);
-        let asked = FileRequest {
+        let file_request = FileRequest {
             method: &parts.method,
             url: &url,
             headers: &parts.headers,
@@ -192,7 +192,7 @@ impl ProxyFront {
         let body = has_body.then(|| Body::new(body));
         Ok(self
             .files
-            .answer(&asked, RouteTo::Refuse, body, outlet)
+            .answer(&file_request, RouteTo::Refuse, body, outlet)
             .await)
     }
 
@@ -210,8 +210,8 @@ impl ProxyFront {
                 .filter(|_| interceptor.is_some())
                 .unwrap_or(&url),
         )?;
-        let place = self.tunnels.clone().try_acquire_owned();
-        let place = place.map_err(|_| {
+        let permit = self.tunnels.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| {
             let message = "too many connections are open";
             FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, message)
         })?;
@@ -219,7 +219,7 @@ impl ProxyFront {
             let acceptor = interceptor.acceptor(host).await.map_err(|error| {
                 FileRefusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
             })?;
-            self.serve_intercepted(acceptor, url, (request, place));
+            self.serve_intercepted(acceptor, url, (request, permit));
             return Ok(Response::new(Body::empty()));
         }
         let deadline = Instant::now() + ANSWER_TIMEOUT;
@@ -233,7 +233,7 @@ impl ProxyFront {
         let upgrade = hyper::upgrade::on(request);
         let shutdown = self.shutdown.clone();
         self.shutdown.spawn(async move {
-            let _held = (place, kept_open);
+            let _held = (permit, kept_open);
             tunnel::run(upgrade, stream, shutdown).await;
         });
         Ok(Response::new(Body::empty()))
@@ -244,13 +244,13 @@ impl ProxyFront {
         self: &Arc<Self>,
         acceptor: TlsAcceptor,
         base: Url,
-        (mut request, place): (Request<Incoming>, OwnedSemaphorePermit),
+        (mut request, permit): (Request<Incoming>, OwnedSemaphorePermit),
     ) {
         let kept_open = request.extensions_mut().remove::<KeptOpen>();
         let upgrade = hyper::upgrade::on(request);
         let (front, shutdown) = (self.clone(), self.shutdown.clone());
         self.shutdown.spawn(async move {
-            let _held = (place, kept_open);
+            let _held = (permit, kept_open);
             let Ok(client) = upgrade.await else { return };
             let handshake = acceptor.accept(TokioIo::new(client));
             match timeout(ANSWER_TIMEOUT, handshake).await {

@@ -30,7 +30,7 @@ mod serve;
 mod tags;
 #[cfg(test)]
 mod tests;
-mod through;
+mod pass_through;
 
 use std::io;
 use std::net::SocketAddr;
@@ -65,9 +65,9 @@ use serve::RegistryFront;
 
 /// How long the front end remembers that a repository is private, for clients that send
 /// credentials.
-const NOT_PUBLIC_FOR: Duration = Duration::from_secs(60);
+const NOT_PUBLIC_TTL: Duration = Duration::from_secs(60);
 /// The number of such repositories.
-const NOT_PUBLIC: u64 = 10_000;
+const MAX_NOT_PUBLIC: u64 = 10_000;
 
 #[derive(Debug)]
 pub struct RegistryParts {
@@ -135,9 +135,9 @@ impl RegistryFrontHandle {
         F: Future<Output = Response<Body>>,
     {
         let deadline = Instant::now() + self.0.first_byte_timeout;
-        let place = self.0.admission.enter(deadline).await?;
+        let permit = self.0.admission.enter(deadline).await?;
         let mut response = answer.await;
-        outgoing::hold(&mut response, outlet, Some(place));
+        outgoing::hold(&mut response, outlet, Some(permit));
         Some(response)
     }
 }
@@ -192,15 +192,15 @@ impl RegistryListener {
             default_upstream: settings.default_upstream.clone(),
             first_byte_timeout: settings.first_byte_timeout,
             admission: Admission::new(settings.max_requests),
-            lists: Admission::new(tags::AT_ONCE),
+            lists: Admission::new(tags::MAX_CONCURRENT_LISTS),
             last_lists: lists::PublicListCache::default(),
             metrics: RegistryMetrics::new(metrics),
             private,
             blocked,
             files,
-            on_this_machine: address.ip().is_loopback(),
+            is_loopback_listener: address.ip().is_loopback(),
             tls,
-            not_public: LazyCache::expiring(NOT_PUBLIC, NOT_PUBLIC_FOR),
+            not_public: LazyCache::expiring(MAX_NOT_PUBLIC, NOT_PUBLIC_TTL),
             models: ModelsFront::default(),
         };
         Ok(Self {

@@ -32,7 +32,7 @@ impl BufferPool {
         self.0.lock()
     }
 
-    fn lend(&self) -> PooledBuffer {
+    fn acquire(&self) -> PooledBuffer {
         let free = self.free().pop();
         PooledBuffer {
             bytes: free.unwrap_or_else(|| vec![0; PART]),
@@ -61,11 +61,11 @@ impl BufferPool {
 
     /// Reads without waiting if the bytes are in the page cache, as they usually are.
     async fn read(&self, part: FileSpan) -> io::Result<Bytes> {
-        let mut lent = self.lend();
+        let mut pooled = self.acquire();
         // At most PART, which fits.
         let length = usize::try_from(part.len()).unwrap_or(PART).min(PART);
-        if read_resident(&part, &mut lent.bytes[..length])? {
-            return Ok(Bytes::from_owner(lent).slice(..length));
+        if read_resident(&part, &mut pooled.bytes[..length])? {
+            return Ok(Bytes::from_owner(pooled).slice(..length));
         }
         part.read().await.map_err(io::Error::other)
     }
@@ -145,8 +145,8 @@ mod tests {
     #[tokio::test]
     async fn buffers_are_kept_up_to_a_bound() {
         let pool = BufferPool::default();
-        let lent: Vec<_> = (0..MAX_FREE + 3).map(|_| pool.lend()).collect();
-        drop(lent);
+        let pooled: Vec<_> = (0..MAX_FREE + 3).map(|_| pool.acquire()).collect();
+        drop(pooled);
         assert_eq!(pool.free().len(), MAX_FREE);
     }
 }

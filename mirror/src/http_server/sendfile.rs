@@ -2,18 +2,18 @@
 //! process.
 //!
 //! The HTTP server takes a body as [`Bytes`] and passes slices of them to the connection. Here
-//! these slices are *blanks*: regions of one buffer whose contents are never read. A queue beside
-//! the HTTP server records which bytes of which file each blank stands for. An [`BodyOutlet`] fills it,
-//! and the [`PlainConnection`] connection takes from it.
+//! these slices are *placeholders*: regions of one buffer whose contents are never read. A queue beside
+//! the HTTP server records which bytes of which file each placeholder stands for. A [`BodyOutlet`] fills it,
+//! and the [`PlainConnection`] takes from it.
 //!
 //! These conditions must hold:
 //!
-//! - *A blank is never sent.* Only the outlet of a connection creates blanks, and only the outlet
-//!   of a [`PlainConnection`] connection does. The server must not copy bodies into its own buffers. It does
+//! - *A placeholder is never sent.* Only the outlet of a connection creates placeholders, and only the outlet
+//!   of a [`PlainConnection`] does. The server must not copy bodies into its own buffers. It does
 //!   not for a connection with vectored writes; if it did, it would use the plain write, which
-//!   fails while blanks are queued. A test sends through the real server.
-//! - *Each blank is sent from its own span.* A connection answers one request at a time and keeps
-//!   the order of bodies. Blanks that are queued at the same time are different regions of the
+//!   fails while placeholders are queued. A test sends through the real server.
+//! - *Each placeholder is sent from its own span.* A connection answers one request at a time and keeps
+//!   the order of bodies. Placeholders that are queued at the same time are different regions of the
 //!   buffer. If a slice is not at the position that the front of the queue expects, the connection
 //!   is closed instead of sending wrong bytes.
 //! - *The length is as announced.* If a file ends early, the connection is closed. If a body is
@@ -43,15 +43,15 @@ use tokio::net::TcpStream;
 use super::copied::BufferPool;
 use crate::content::store::{FileSpan, MAX_SPAN};
 
-/// The size of all blanks of one connection. The server takes a new frame only when most of the
+/// The size of all placeholders of one connection. The server takes a new frame only when most of the
 /// last one was sent, so there are at most two spans at a time.
-const BLANK: usize = 4 * MAX_SPAN as usize;
+const PLACEHOLDER_BYTES: usize = 4 * MAX_SPAN as usize;
 /// After this many bytes, a connection whose client reads fast yields to the others, so that
 /// clients that request the same content get it at about the same time.
-const TURN: usize = 512 << 10;
+const YIELD_AFTER_BYTES: usize = 512 << 10;
 
 /// Zeroes at known addresses. They are never read, so they take address space and no memory.
-static BLANKS: LazyLock<&'static [u8]> = LazyLock::new(|| Vec::leak(vec![0; BLANK]));
+static PLACEHOLDERS: LazyLock<&'static [u8]> = LazyLock::new(|| Vec::leak(vec![0; PLACEHOLDER_BYTES]));
 
 /// Where the body of a response goes. Clones are for the same response.
 #[derive(Debug, Clone)]
@@ -105,11 +105,11 @@ impl BodyOutlet {
     }
 }
 
-/// Spans whose blanks were handed out and that are not sent yet, in order.
+/// Spans whose placeholders were handed out and that are not sent yet, in order.
 #[derive(Debug, Default)]
 struct SpanQueue {
-    promised: VecDeque<QueuedSpan>,
-    /// The position of the next blank.
+    pending: VecDeque<QueuedSpan>,
+    /// The position of the next placeholder.
     next: usize,
     /// The total length of the queued spans.
     bytes: usize,
@@ -118,59 +118,59 @@ struct SpanQueue {
 #[derive(Debug)]
 struct QueuedSpan {
     span: FileSpan,
-    /// The position of its next byte in the blanks.
-    place: usize,
+    /// The position of its next byte in the placeholders.
+    offset: usize,
 }
 
 impl SpanQueue {
-    /// Queues a span and returns its blank.
+    /// Queues a span and returns its placeholder.
     fn push(&mut self, span: FileSpan) -> io::Result<Bytes> {
         let length = usize::try_from(span.len()).unwrap_or(usize::MAX);
-        // Less than one span is skipped at the end of the blanks.
-        if span.len() > MAX_SPAN || self.bytes + length > BLANK - 2 * MAX_SPAN as usize {
-            return Err(out_of_step("too many bytes are queued"));
+        // Less than one span is skipped at the end of the placeholders.
+        if span.len() > MAX_SPAN || self.bytes + length > PLACEHOLDER_BYTES - 2 * MAX_SPAN as usize {
+            return Err(out_of_sync("too many bytes are queued"));
         }
-        if self.next + length > BLANK {
+        if self.next + length > PLACEHOLDER_BYTES {
             self.next = 0;
         }
-        let place = self.next;
+        let offset = self.next;
         self.next += length;
         if length > 0 {
             self.bytes += length;
-            self.promised.push_back(QueuedSpan { span, place });
+            self.pending.push_back(QueuedSpan { span, offset });
         }
-        Ok(Bytes::from_static(&BLANKS[place..place + length]))
+        Ok(Bytes::from_static(&PLACEHOLDERS[offset..offset + length]))
     }
 
-    /// The span of the blank at `place`.
-    fn front(&mut self, place: usize, length: usize) -> io::Result<&mut QueuedSpan> {
-        let front = self.promised.front_mut();
+    /// The span of the placeholder at `offset`.
+    fn front(&mut self, offset: usize, length: usize) -> io::Result<&mut QueuedSpan> {
+        let front = self.pending.front_mut();
         front
-            .filter(|front| front.place == place && length as u64 <= front.span.len())
-            .ok_or_else(|| out_of_step("a blank is out of order"))
+            .filter(|front| front.offset == offset && length as u64 <= front.span.len())
+            .ok_or_else(|| out_of_sync("a placeholder is out of order"))
     }
 
     /// Removes `sent` bytes from the front.
     fn advance(&mut self, sent: usize) {
         self.bytes -= sent.min(self.bytes);
-        if let Some(front) = self.promised.front_mut() {
+        if let Some(front) = self.pending.front_mut() {
             front.span.advance(sent as u64);
-            front.place += sent;
+            front.offset += sent;
             if front.span.is_empty() {
-                self.promised.pop_front();
+                self.pending.pop_front();
             }
         }
     }
 }
 
-/// The position of a slice in the blanks; `None` if it is not a blank.
-fn place_of(slice: &[u8]) -> Option<usize> {
-    let place = slice.as_ptr().addr().checked_sub(BLANKS.as_ptr().addr())?;
-    (place < BLANK && !slice.is_empty()).then_some(place)
+/// The position of a slice in the placeholders; `None` if it is not a placeholder.
+fn placeholder_offset(slice: &[u8]) -> Option<usize> {
+    let offset = slice.as_ptr().addr().checked_sub(PLACEHOLDERS.as_ptr().addr())?;
+    (offset < PLACEHOLDER_BYTES && !slice.is_empty()).then_some(offset)
 }
 
-fn out_of_step(what: &'static str) -> io::Error {
-    io::Error::other(what)
+fn out_of_sync(message: &'static str) -> io::Error {
+    io::Error::other(message)
 }
 
 /// A connection without TLS, whose bodies the kernel sends.
@@ -179,7 +179,7 @@ pub(crate) struct PlainConnection {
     stream: TcpStream,
     queue: Arc<Mutex<SpanQueue>>,
     /// Bytes sent since the socket buffer was last full.
-    turn: usize,
+    sent_since_yield: usize,
 }
 
 impl PlainConnection {
@@ -187,7 +187,7 @@ impl PlainConnection {
         Self {
             stream,
             queue: Arc::default(),
-            turn: 0,
+            sent_since_yield: 0,
         }
     }
 
@@ -201,15 +201,15 @@ impl PlainConnection {
         context: &mut Context<'_>,
         mut send: impl FnMut(&TcpStream) -> Result<usize, Errno>,
     ) -> Poll<io::Result<usize>> {
-        if self.turn >= TURN {
-            self.turn = 0;
+        if self.sent_since_yield >= YIELD_AFTER_BYTES {
+            self.sent_since_yield = 0;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
         loop {
             let ready = self.stream.poll_write_ready(context)?;
             if ready.is_pending() {
-                self.turn = 0;
+                self.sent_since_yield = 0;
                 return Poll::Pending;
             }
             let stream = &self.stream;
@@ -218,7 +218,7 @@ impl PlainConnection {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(sent) => {
-                    self.turn += sent;
+                    self.sent_since_yield += sent;
                     return Poll::Ready(Ok(sent));
                 }
                 failed => return Poll::Ready(failed),
@@ -229,12 +229,12 @@ impl PlainConnection {
     fn poll_send_file(
         &mut self,
         context: &mut Context<'_>,
-        place: usize,
+        offset: usize,
         length: usize,
     ) -> Poll<io::Result<usize>> {
         let queue = self.queue.clone();
         let mut queue = queue.lock();
-        let span = &queue.front(place, length)?.span;
+        let span = &queue.front(offset, length)?.span;
         let (file, start) = (span.file(), span.start());
         let sent = self.poll_send(context, |stream| {
             let mut at = start;
@@ -256,11 +256,11 @@ impl AsyncWrite for PlainConnection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if let Some(place) = place_of(bytes) {
-            return self.poll_send_file(context, place, bytes.len());
+        if let Some(offset) = placeholder_offset(bytes) {
+            return self.poll_send_file(context, offset, bytes.len());
         }
-        if !self.queue.lock().promised.is_empty() {
-            return Poll::Ready(Err(out_of_step("blanks may have been copied")));
+        if !self.queue.lock().pending.is_empty() {
+            return Poll::Ready(Err(out_of_sync("placeholders may have been copied")));
         }
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
@@ -270,14 +270,14 @@ impl AsyncWrite for PlainConnection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let blank = slices.iter().position(|slice| place_of(slice).is_some());
-        match blank {
+        let placeholder = slices.iter().position(|slice| placeholder_offset(slice).is_some());
+        match placeholder {
             None => Pin::new(&mut self.stream).poll_write_vectored(context, slices),
             Some(first) if slices[..first].iter().all(|slice| slice.is_empty()) => {
-                let blank = &slices[first];
+                let placeholder = &slices[first];
                 // The search above found it.
-                let place = place_of(blank).unwrap_or_default();
-                self.poll_send_file(context, place, blank.len())
+                let offset = placeholder_offset(placeholder).unwrap_or_default();
+                self.poll_send_file(context, offset, placeholder.len())
             }
             // The head is sent together with the beginning of the body.
             Some(first) => self.poll_send(context, |stream| {
@@ -343,8 +343,8 @@ mod tests {
     #[tokio::test]
     async fn server_that_copies_bodies_is_detected() {
         let (mut plain, mut client, span, _directory) = connection().await;
-        let blank = plain.queue.lock().push(span).unwrap();
-        let copied = [b"HTTP/1.1 200 OK\r\n\r\n", &blank[..]].concat();
+        let placeholder = plain.queue.lock().push(span).unwrap();
+        let copied = [b"HTTP/1.1 200 OK\r\n\r\n", &placeholder[..]].concat();
         assert!(plain.write_all(&copied).await.is_err());
         drop(plain);
         let mut got = Vec::new();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blanks_out_of_order_are_refused() {
+    async fn placeholders_out_of_order_are_refused() {
         let (mut plain, _client, span, _directory) = connection().await;
         let first = plain.queue.lock().push(span.clone()).unwrap();
         let second = plain.queue.lock().push(span).unwrap();
@@ -363,7 +363,7 @@ mod tests {
         assert!(plain.write(&first).await.is_err());
         assert_eq!(plain.write(&second[..10]).await.unwrap(), 10);
         assert_eq!(plain.write(&second[10..]).await.unwrap(), 4990);
-        assert!(plain.queue.lock().promised.is_empty());
+        assert!(plain.queue.lock().pending.is_empty());
     }
 
     #[tokio::test]

@@ -25,7 +25,7 @@ struct Files {
     /// Held by every answer from the content until it is sent.
     until_sent: Arc<()>,
     /// Notified when a body from the content is dropped.
-    over: Arc<Notify>,
+    body_dropped: Arc<Notify>,
 }
 
 impl Front for Files {
@@ -35,7 +35,7 @@ impl Front for Files {
     const MAX_CONNECTIONS: usize = 8;
     const STALL_TIMEOUT: Duration = Duration::from_secs(60);
     /// A small buffer, so that unread data stays in the server.
-    const AHEAD: Option<u32> = Some(64 << 10);
+    const MAX_UNSENT_BYTES: Option<u32> = Some(64 << 10);
 
     async fn answer(&self, request: Request<Incoming>, outlet: BodyOutlet) -> Response<Self::Body> {
         if request.uri().path() == "/text" {
@@ -56,9 +56,9 @@ impl Front for Files {
             outlet
         };
         let frames = outlet.body(self.content.clone().spans(range));
-        let over = BodyDropSignal(self.over.clone());
+        let body_dropped = BodyDropSignal(self.body_dropped.clone());
         let body = StreamBody::new(frames.map(move |bytes| {
-            let _until = &over;
+            let _until = &body_dropped;
             Ok(Frame::data(bytes?))
         }));
         Response::builder()
@@ -90,7 +90,7 @@ struct HttpTestServer {
     whole: Vec<u8>,
     file: std::path::PathBuf,
     until_sent: Arc<()>,
-    over: Arc<Notify>,
+    body_dropped: Arc<Notify>,
     shutdown: ProcessShutdown,
     _directory: tempfile::TempDir,
 }
@@ -108,12 +108,12 @@ impl HttpTestServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let shutdown = ProcessShutdown::default();
-        let (until_sent, over) = (Arc::default(), Arc::default());
+        let (until_sent, body_dropped) = (Arc::default(), Arc::default());
         let front = Files {
             content,
             as_bytes,
             until_sent: Arc::clone(&until_sent),
-            over: Arc::clone(&over),
+            body_dropped: Arc::clone(&body_dropped),
         };
         shutdown.spawn(accept(
             listener,
@@ -127,7 +127,7 @@ impl HttpTestServer {
             whole,
             file: blobs.join(digest.hex()),
             until_sent,
-            over,
+            body_dropped,
             shutdown,
             _directory: directory,
         }
@@ -168,8 +168,8 @@ async fn answer(stream: &mut TcpStream) -> Vec<u8> {
 }
 
 /// Sends a request and reads until the server closes or resets the connection.
-async fn until_cut(rig: &HttpTestServer, path: &str) -> Vec<u8> {
-    let mut stream = rig.connect().await;
+async fn until_cut(server: &HttpTestServer, path: &str) -> Vec<u8> {
+    let mut stream = server.connect().await;
     stream.write_all(get(path).as_bytes()).await.unwrap();
     let mut got = Vec::new();
     let mut buffer = vec![0; 64 << 10];
@@ -186,8 +186,8 @@ async fn until_cut(rig: &HttpTestServer, path: &str) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_in_a_row_get_their_bytes() {
     for as_bytes in [false, true] {
-        let rig = HttpTestServer::start(as_bytes).await;
-        let mut stream = rig.connect().await;
+        let server = HttpTestServer::start(as_bytes).await;
+        let mut stream = server.connect().await;
         for range in [
             0..SIZE,
             5..5,
@@ -198,7 +198,7 @@ async fn requests_in_a_row_get_their_bytes() {
             let path = format!("/{}-{}", range.start, range.end);
             stream.write_all(get(&path).as_bytes()).await.unwrap();
             assert!(
-                answer(&mut stream).await == rig.bytes(range.clone()),
+                answer(&mut stream).await == server.bytes(range.clone()),
                 "{range:?}"
             );
             stream.write_all(get("/text").as_bytes()).await.unwrap();
@@ -211,8 +211,8 @@ async fn requests_in_a_row_get_their_bytes() {
 /// while the socket's buffer is full.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_sent_at_once_get_their_bytes_in_order() {
-    let rig = HttpTestServer::start(false).await;
-    let mut stream = rig.connect().await;
+    let server = HttpTestServer::start(false).await;
+    let mut stream = server.connect().await;
     let ranges: Vec<_> = (0..40)
         .map(|n| n * 150_001..n * 150_001 + n * 3000)
         .collect();
@@ -224,7 +224,7 @@ async fn requests_sent_at_once_get_their_bytes_in_order() {
     stream.write_all(requests.as_bytes()).await.unwrap();
     for range in ranges {
         assert!(
-            answer(&mut stream).await == rig.bytes(range.clone()),
+            answer(&mut stream).await == server.bytes(range.clone()),
             "{range:?}"
         );
         assert_eq!(answer(&mut stream).await, TEXT.as_bytes());
@@ -233,58 +233,58 @@ async fn requests_sent_at_once_get_their_bytes_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn response_resource_is_held_until_the_last_byte_is_sent() {
-    let rig = HttpTestServer::start(false).await;
-    let nobodys = Arc::strong_count(&rig.until_sent);
+    let server = HttpTestServer::start(false).await;
+    let idle_count = Arc::strong_count(&server.until_sent);
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(32 << 10).unwrap();
-    let mut stream = socket.connect(rig.address).await.unwrap();
+    let mut stream = socket.connect(server.address).await.unwrap();
     // The HTTP server accepts this much at once, but the kernel does not.
     let range = 0..384 << 10;
     let path = format!("/{}-{}", range.start, range.end);
     stream.write_all(get(&path).as_bytes()).await.unwrap();
-    rig.over.notified().await;
-    assert!(Arc::strong_count(&rig.until_sent) > nobodys);
-    assert!(answer(&mut stream).await == rig.bytes(range));
-    let let_go = async {
-        while Arc::strong_count(&rig.until_sent) > nobodys {
+    server.body_dropped.notified().await;
+    assert!(Arc::strong_count(&server.until_sent) > idle_count);
+    assert!(answer(&mut stream).await == server.bytes(range));
+    let released = async {
+        while Arc::strong_count(&server.until_sent) > idle_count {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    let let_go = timeout(Duration::from_secs(30), let_go).await;
-    let_go.expect("it is let go while the connection stays open");
+    let released = timeout(Duration::from_secs(30), released).await;
+    released.expect("it is let go while the connection stays open");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_ends_early_cuts_the_connection() {
-    let rig = HttpTestServer::start(false).await;
+    let server = HttpTestServer::start(false).await;
     let remaining = 3 << 20;
     // Files in the store are never truncated by the mirror itself.
-    let file = std::fs::OpenOptions::new().write(true).open(&rig.file);
+    let file = std::fs::OpenOptions::new().write(true).open(&server.file);
     file.unwrap().set_len(remaining).unwrap();
-    let got = until_cut(&rig, &format!("/0-{SIZE}")).await;
+    let got = until_cut(&server, &format!("/0-{SIZE}")).await;
     assert!(got.len() as u64 <= remaining);
-    assert!(got == rig.bytes(0..got.len() as u64));
+    assert!(got == server.bytes(0..got.len() as u64));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_body_that_is_longer_than_promised_ends_the_connection() {
-    let rig = HttpTestServer::start(false).await;
-    let mut stream = rig.connect().await;
+    let server = HttpTestServer::start(false).await;
+    let mut stream = server.connect().await;
     let requests = get("/0-3000?short") + &get("/5000-6000");
     stream.write_all(requests.as_bytes()).await.unwrap();
-    assert!(answer(&mut stream).await == rig.bytes(0..2999));
+    assert!(answer(&mut stream).await == server.bytes(0..2999));
     let mut rest = Vec::new();
     // The connection is closed or reset, without wrong bytes.
     let _ = stream.read_to_end(&mut rest).await;
     let body = rest.windows(4).position(|end| end == b"\r\n\r\n");
     let body = body.map_or(&[][..], |at| &rest[at + 4..]);
-    assert!(rig.bytes(5000..6000).starts_with(body));
+    assert!(server.bytes(5000..6000).starts_with(body));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_on_a_plain_port_gets_an_http_error() {
-    let rig = HttpTestServer::start(false).await;
-    let mut stream = rig.connect().await;
+    let server = HttpTestServer::start(false).await;
+    let mut stream = server.connect().await;
     stream
         .write_all(&[TLS_HANDSHAKE, 3, 1, 0, 4])
         .await
@@ -296,15 +296,15 @@ async fn tls_on_a_plain_port_gets_an_http_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn beyond_the_bound_connections_are_closed_at_once() {
-    let rig = HttpTestServer::start(false).await;
+    let server = HttpTestServer::start(false).await;
     let mut open = Vec::new();
     for _ in 0..Files::MAX_CONNECTIONS {
-        let mut stream = rig.connect().await;
+        let mut stream = server.connect().await;
         stream.write_all(get("/0-1").as_bytes()).await.unwrap();
         answer(&mut stream).await;
         open.push(stream);
     }
-    let mut refused = rig.connect().await;
+    let mut refused = server.connect().await;
     let mut got = Vec::new();
     let _ = refused.read_to_end(&mut got).await;
     assert!(got.is_empty());
@@ -318,13 +318,13 @@ proptest! {
     ) {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let rig = HttpTestServer::start(false).await;
+            let server = HttpTestServer::start(false).await;
             let asked = starts.iter().map(|(a, b)| async {
                 let range = *a.min(b)..*a.max(b);
-                let mut stream = rig.connect().await;
+                let mut stream = server.connect().await;
                 let path = format!("/{}-{}", range.start, range.end);
                 stream.write_all(get(&path).as_bytes()).await.unwrap();
-                answer(&mut stream).await == rig.bytes(range)
+                answer(&mut stream).await == server.bytes(range)
             });
             let right = futures_util::stream::iter(asked).buffer_unordered(4);
             assert!(right.all(|right| async move { right }).await);

@@ -26,7 +26,7 @@ pub(super) struct ConnectionActivity(Arc<ActivityState>);
 #[derive(Debug, Default)]
 struct ActivityState {
     answering: AtomicBool,
-    leaving: Mutex<Option<HeldResource>>,
+    held_until_sent: Mutex<Option<HeldResource>>,
 }
 
 pub(super) type HeldResource = Arc<dyn Any + Send + Sync>;
@@ -48,12 +48,12 @@ impl ConnectionActivity {
     }
 
     fn change(&self, next: Option<HeldResource>) {
-        let last = std::mem::replace(&mut *self.0.leaving.lock(), next);
+        let last = std::mem::replace(&mut *self.0.held_until_sent.lock(), next);
         // Outside the lock, since dropping it may run other code.
         drop(last);
     }
 
-    fn is(&self) -> bool {
+    fn is_responding(&self) -> bool {
         self.0.answering.load(Ordering::Acquire)
     }
 }
@@ -107,7 +107,7 @@ impl<S> TimedStream<S> {
 
     fn read_pending(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         // The end of a response may still be in transit, as long as the client keeps reading.
-        if self.activity.is() || self.writing.is_some() {
+        if self.activity.is_responding() || self.writing.is_some() {
             self.waiting = ExpectedInput::Nothing;
             return Poll::Pending;
         }
@@ -146,7 +146,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
         match Pin::new(&mut self.inner).poll_read(context, buffer) {
             Poll::Pending => self.read_pending(context),
             read => {
-                if !self.activity.is() {
+                if !self.activity.is_responding() {
                     self.wait_for(ExpectedInput::Head, HEAD_TIMEOUT);
                 }
                 read

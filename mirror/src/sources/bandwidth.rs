@@ -23,11 +23,11 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The burst allowance after a pause. A timer that fires late by less than this costs no bandwidth.
-const CREDIT: Duration = Duration::from_millis(20);
+const BURST_ALLOWANCE: Duration = Duration::from_millis(20);
 /// Slots are short, so that a transfer never waits long for others.
-const TURNS_PER_SECOND: u64 = 50;
+const SLOTS_PER_SECOND: u64 = 50;
 /// The smallest slot in bytes: a call per packet would cost more than the packet.
-const LEAST_TURN: u64 = 16 << 10;
+const MIN_SLOT_BYTES: u64 = 16 << 10;
 
 /// A limit counts as saturated for this long after an awaited transfer last had to wait.
 const SATURATED_FOR: Duration = Duration::from_secs(1);
@@ -91,7 +91,7 @@ struct BandwidthLimitState {
     rate: AtomicU64,
     /// Notified when the rate changes.
     changed: Notify,
-    began: Instant,
+    started_at: Instant,
     schedule: Mutex<BandwidthSchedule>,
     waited: ThrottledSeconds,
 }
@@ -101,7 +101,7 @@ impl Default for BandwidthLimitState {
         Self {
             rate: AtomicU64::new(0),
             changed: Notify::new(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             schedule: Mutex::default(),
             waited: ThrottledSeconds::default(),
         }
@@ -199,7 +199,7 @@ impl BandwidthLimit {
         }
         // Discard slots reserved at the old rate.
         *shared.schedule() = BandwidthSchedule {
-            free_at: shared.began.elapsed(),
+            free_at: shared.started_at.elapsed(),
             ..BandwidthSchedule::default()
         };
         shared.changed.notify_waiters();
@@ -224,11 +224,11 @@ impl BandwidthLimit {
         }
     }
 
-    /// How many bytes to transfer between two calls of [`BandwidthLimit::take`]; at most `most`.
-    pub fn turn(&self, most: u64) -> u64 {
+    /// How many bytes to transfer between two calls of [`BandwidthLimit::take`]; at most `max`.
+    pub fn turn(&self, max: u64) -> u64 {
         match self.shared.rate() {
-            0 => most,
-            rate => (rate / TURNS_PER_SECOND).max(LEAST_TURN).min(most),
+            0 => max,
+            rate => (rate / SLOTS_PER_SECOND).max(MIN_SLOT_BYTES).min(max),
         }
     }
 
@@ -271,14 +271,14 @@ impl BandwidthLimitState {
             if rate == 0 {
                 return;
             }
-            let now = self.began.elapsed();
+            let now = self.started_at.elapsed();
             let due = find(&mut self.schedule(), now, cost(bytes, rate));
             let wait = due.saturating_sub(now);
             if wait.is_zero() {
                 return;
             }
             let waiting = tokio::time::timeout(wait, changed).await;
-            let waited = self.began.elapsed().saturating_sub(now);
+            let waited = self.started_at.elapsed().saturating_sub(now);
             self.waited.inc_by(waited.as_secs_f64());
             // The timeout means that the slot is due.
             if waiting.is_err() {
@@ -296,7 +296,7 @@ fn cost(bytes: u64, rate: u64) -> Duration {
 impl BandwidthSchedule {
     /// Reserves a slot of length `cost` and returns its start. `awaited` is whether a client waits for the transfer.
     fn take(&mut self, now: Duration, cost: Duration, awaited: bool) -> Duration {
-        let due = self.free_at.max(now.saturating_sub(CREDIT));
+        let due = self.free_at.max(now.saturating_sub(BURST_ALLOWANCE));
         self.free_at = due.saturating_add(cost);
         if awaited && due > now {
             self.saturated_until = due + SATURATED_FOR;
@@ -323,13 +323,13 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[tokio::test(start_paused = true)]
-    async fn every_second_has_its_bytes_and_no_more() {
+    async fn throughput_matches_the_limit_in_every_second() {
         let limit = BandwidthLimit::of(10 * MIB);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let turn = limit.turn(MIB);
         let mut seconds = vec![0; 4];
-        while begun.elapsed() < Duration::from_secs(4) {
-            seconds[usize::try_from(begun.elapsed().as_secs()).unwrap()] += turn;
+        while started_at.elapsed() < Duration::from_secs(4) {
+            seconds[usize::try_from(started_at.elapsed().as_secs()).unwrap()] += turn;
             limit.take(turn).await;
         }
         for bytes in seconds {
@@ -342,9 +342,9 @@ mod tests {
     async fn transfers_get_equal_shares() {
         let limit = BandwidthLimit::of(8 * MIB);
         let transfer = |limit: BandwidthLimit| async move {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let mut moved = 0;
-            while begun.elapsed() < Duration::from_secs(3) {
+            while started_at.elapsed() < Duration::from_secs(3) {
                 let turn = limit.turn(MIB);
                 limit.take(turn).await;
                 moved += turn;
@@ -352,19 +352,19 @@ mod tests {
             moved
         };
         let moved = futures_util::future::join_all((0..7).map(|_| transfer(limit.clone()))).await;
-        let (least, most) = (moved.iter().min().unwrap(), moved.iter().max().unwrap());
+        let (min, max) = (moved.iter().min().unwrap(), moved.iter().max().unwrap());
         // The first transfer also got the burst allowance.
-        assert!(most - least <= 2 * limit.turn(MIB), "{moved:?}");
+        assert!(max - min <= 2 * limit.turn(MIB), "{moved:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn background_transfers_yield_when_saturated() {
         let limit = BandwidthLimit::of(8 * MIB);
         let ahead = Urgency::new(false);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let transfer = |limit: BandwidthLimit| async move {
             let mut moved = 0;
-            while begun.elapsed() < Duration::from_secs(4) {
+            while started_at.elapsed() < Duration::from_secs(4) {
                 let turn = limit.turn(MIB);
                 limit.take(turn).await;
                 moved += turn;
@@ -379,12 +379,12 @@ mod tests {
 
         // Once the limit is no longer saturated, the background transfer gets all of it.
         tokio::time::sleep(SATURATED_FOR).await;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let alone = limit.for_urgency(&ahead);
-        for _ in 0..2 * TURNS_PER_SECOND {
+        for _ in 0..2 * SLOTS_PER_SECOND {
             alone.take(limit.turn(MIB)).await;
         }
-        let took = begun.elapsed();
+        let took = started_at.elapsed();
         assert!((1900..2100).contains(&took.as_millis()), "{took:?}");
         // A client now waits for it.
         ahead.set(true);
@@ -395,10 +395,10 @@ mod tests {
     async fn a_rate_change_applies_to_waiting_transfers() {
         let limit = BandwidthLimit::of(MIB);
         limit.take(100 * MIB).await;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let waiting = async {
             limit.take(MIB).await;
-            begun.elapsed()
+            started_at.elapsed()
         };
         let changing = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -406,19 +406,19 @@ mod tests {
         };
         let (waited, ()) = tokio::join!(waiting, changing);
         assert_eq!(waited, Duration::from_secs(1));
-        assert_eq!(limit.turn(MIB), 10 * MIB / TURNS_PER_SECOND);
-        let begun = Instant::now();
+        assert_eq!(limit.turn(MIB), 10 * MIB / SLOTS_PER_SECOND);
+        let started_at = Instant::now();
         limit.take(MIB).await;
-        assert!(begun.elapsed().as_millis().abs_diff(100) < 5);
+        assert!(started_at.elapsed().as_millis().abs_diff(100) < 5);
 
         limit.take(1000 * MIB).await;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         tokio::join!(limit.take(MIB), async { limit.set(0) });
-        assert!(begun.elapsed().is_zero());
+        assert!(started_at.elapsed().is_zero());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn limits_that_are_gone_are_not_shown() {
+    async fn removed_limits_are_not_in_metrics() {
         let metrics = MetricsRegistry::default();
         let shown = || {
             let mut text = String::new();
@@ -443,9 +443,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn without_a_limit_nothing_waits() {
         let limit = BandwidthLimit::default();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         limit.take(u64::MAX).await;
-        assert!(begun.elapsed().is_zero());
+        assert!(started_at.elapsed().is_zero());
         assert_eq!(limit.turn(MIB), MIB);
     }
 
@@ -466,7 +466,7 @@ mod tests {
             for (at, (from, _)) in let_through.iter().enumerate() {
                 let mut sum = Duration::ZERO;
                 for (to, cost) in &let_through[at..] {
-                    prop_assert!(sum <= *to - *from + CREDIT, "{let_through:?}");
+                    prop_assert!(sum <= *to - *from + BURST_ALLOWANCE, "{let_through:?}");
                     sum += *cost;
                 }
             }

@@ -42,7 +42,7 @@ const TASK_EVENTS: usize = 256;
 /// The length of the queue of leases for tasks that this node does not have yet.
 const NEW_LEASES: usize = 1024;
 /// The tick of the state machines, which paces announcements.
-const TURN: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const FIND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Callbacks that tell the swarm what the node holds and sends.
@@ -79,7 +79,7 @@ pub struct SwarmHandle {
     next_find: Arc<AtomicU64>,
     stopped: CancellationToken,
     /// The schedulers' URLs if none is connected; otherwise empty.
-    silent: Arc<Mutex<Vec<String>>>,
+    unreachable_urls: Arc<Mutex<Vec<String>>>,
     /// When a scheduler last reported that another machine has this node's id, and its message.
     duplicate_id: DuplicateIdReport,
 }
@@ -108,7 +108,7 @@ impl SwarmHandle {
             finds: Arc::default(),
             next_find: Arc::default(),
             stopped: CancellationToken::new(),
-            silent: Arc::default(),
+            unreachable_urls: Arc::default(),
             duplicate_id: Arc::default(),
         };
         let driver = SwarmDriver {
@@ -135,14 +135,14 @@ impl SwarmHandle {
     /// Describes a current problem: another machine has this node's id, or no scheduler is reachable.
     pub fn trouble(&self) -> Option<String> {
         let duplicate_id = self.duplicate_id.lock().clone();
-        if let Some((_, words)) =
+        if let Some((_, warning)) =
             duplicate_id.filter(|(heard, _)| heard.elapsed() < DUPLICATE_ID_WARNING_FOR)
         {
-            return Some(words);
+            return Some(warning);
         }
-        let silent = self.silent.lock();
-        let all = silent.join(", ");
-        (!silent.is_empty()).then(|| format!("no scheduler can be reached: {all}"))
+        let unreachable_urls = self.unreachable_urls.lock();
+        let all = unreachable_urls.join(", ");
+        (!unreachable_urls.is_empty()).then(|| format!("no scheduler can be reached: {all}"))
     }
 
     /// This node.
@@ -222,8 +222,8 @@ impl SwarmDriver {
         // Without gossip the list stays empty.
         let mut keepers = keepers.unwrap_or_else(|| watch::channel(Vec::new()).1);
         self.table.keep(&keepers.borrow_and_update());
-        let mut turns = tokio::time::interval(TURN);
-        turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // A fixed list has no sender: its channel is closed, and its value stays valid.
         let (mut named_open, mut keepers_open) = (true, true);
         let mut waited = false;
@@ -233,7 +233,7 @@ impl SwarmDriver {
             // Tick only while something is pending, so that an idle node sleeps.
             let waits = self.table.waits() || self.sessions.waits();
             if waits && !waited {
-                turns.reset();
+                ticks.reset();
             }
             waited = waits;
             let input = tokio::select! {
@@ -252,7 +252,7 @@ impl SwarmDriver {
                 }
                 Some(event) = heard.recv() => self.link_event(event),
                 Some(input) = inputs.recv() => input,
-                _ = turns.tick(), if waits => SessionInput::Turn,
+                _ = ticks.tick(), if waits => SessionInput::Turn,
             };
             self.take(input, &events);
         }
@@ -265,16 +265,16 @@ impl SwarmDriver {
         for input in self.table.apply(input) {
             let input = self.with_keys(input);
             for output in self.sessions.apply(input) {
-                self.carry_out(output, events);
+                self.execute(output, events);
             }
         }
     }
 
     /// Updates the list of unreachable schedulers after a connection has changed.
     fn update_unreachable(&self) {
-        let is_heard = self.links.values().any(|link| link.session.is_some());
+        let any_connected = self.links.values().any(|link| link.session.is_some());
         let urls = self.links.values().map(|link| link.url.clone());
-        *self.swarm.silent.lock() = match is_heard {
+        *self.swarm.unreachable_urls.lock() = match any_connected {
             true => Vec::new(),
             false => urls.collect(),
         };
@@ -325,7 +325,7 @@ impl SwarmDriver {
         }
     }
 
-    fn carry_out(&mut self, output: SessionOutput, events: &mpsc::Sender<SchedulerLinkEvent>) {
+    fn execute(&mut self, output: SessionOutput, events: &mpsc::Sender<SchedulerLinkEvent>) {
         match output {
             SessionOutput::Connect(scheduler, url) => {
                 let stop = self.shutdown.cancellation().child_token();

@@ -12,16 +12,16 @@
 //! ```text
 //! Files ----> files (routes, versions, redirects) --------------------------------> dial
 //! Upstream --> health: failover between mirrors and the registry
-//!     '--> endpoint: requests and their fallbacks --> answer: response validation
-//!             '--> ask: slot, deadline, retries --> wire: redirects, limits --> clients --> dial
-//!                    |-- auth_steps: credential order  |-- origin: allowed hosts
-//!                    '-- token, challenge: tokens      '-- body: stalls, lengths
+//!     '--> endpoint: requests and their fallbacks --> validate: response validation
+//!             '--> requester: slot, deadline, retries --> transport: redirects, limits --> clients --> dial
+//!                    |-- auth_steps: credential order            |-- origin: allowed hosts
+//!                    '-- token, challenge: tokens                '-- body: stalls, lengths
 //! ```
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates.
 
-mod allowance;
-mod answer;
-mod ask;
+mod quota;
+mod validate;
+mod requester;
 mod auth_steps;
 mod body;
 mod challenge;
@@ -48,7 +48,7 @@ mod token;
 mod trust;
 mod version;
 mod wildcard;
-mod wire;
+mod transport;
 
 use std::fmt;
 use std::ops::Range;
@@ -69,7 +69,7 @@ use url::Url;
 
 use crate::cache::LazyCache;
 use crate::sources::bandwidth::Bandwidth;
-pub(crate) use answer::written_type;
+pub(crate) use validate::written_type;
 pub use body::ByteStream;
 use endpoint::Endpoint;
 pub(crate) use error::TOO_LARGE;
@@ -87,7 +87,7 @@ use timeouts::UpstreamRetryPolicy;
 /// The largest manifest or index. The specification lets registries refuse larger ones.
 pub const MAX_MANIFEST: usize = 4 << 20;
 /// How long a repository is cached as public.
-const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
+const PUBLIC_CACHE_TTL: Duration = Duration::from_secs(10 * 60);
 /// How many public repositories are cached.
 const MAX_PUBLIC: u64 = 10_000;
 
@@ -97,7 +97,7 @@ pub struct Upstreams {
     table: Arc<RwLock<Arc<UpstreamTable>>>,
     bandwidth: Bandwidth,
     files: Files,
-    maker: RegistryClientFactory,
+    factory: RegistryClientFactory,
 }
 
 /// One configured registry. Clones share its connections, tokens and limits.
@@ -111,7 +111,7 @@ pub struct Upstream {
 #[derive(Debug)]
 pub struct UpstreamAsClient {
     upstream: Upstream,
-    shown: HeaderValue,
+    credential: HeaderValue,
 }
 
 struct RegistryClient {
@@ -187,20 +187,20 @@ impl Upstreams {
         metrics: &MetricsRegistry,
         shutdown: &ProcessShutdown,
     ) -> Result<Self, UpstreamError> {
-        let maker = RegistryClientFactory {
+        let factory = RegistryClientFactory {
             metrics: UpstreamMetrics::new(metrics),
             shutdown: shutdown.clone(),
         };
         let setups = settings.iter().map(UpstreamSetup::from).collect();
-        let (table, faults) = UpstreamTable::default().with(setups, &maker);
+        let (table, faults) = UpstreamTable::default().with(setups, &factory);
         if let Some(fault) = faults.into_iter().next() {
             return Err(fault);
         }
         Ok(Self {
             table: Arc::new(RwLock::new(Arc::new(table))),
             bandwidth: Bandwidth::default(),
-            files: Files::new(&[], maker.metrics.of_files(), shutdown)?,
-            maker,
+            files: Files::new(&[], factory.metrics.of_files(), shutdown)?,
+            factory,
         })
     }
 
@@ -208,7 +208,7 @@ impl Upstreams {
     pub fn routed(self, routes: &[settings::RouteSettings]) -> Result<Self, UpstreamError> {
         let mut table = UpstreamTable::clone(&self.table());
         table.routes = routes.to_vec();
-        self.files.reroute(&table.ways())?;
+        self.files.reroute(&table.route_entries())?;
         self.put(table);
         Ok(self)
     }
@@ -216,8 +216,8 @@ impl Upstreams {
     /// Replaces the registries. Those that cannot be set up are left out, and their errors are returned. Requests in
     /// progress keep the old configuration.
     pub fn replace(&self, setups: Vec<UpstreamSetup>) -> Vec<UpstreamError> {
-        let (table, mut faults) = self.table().with(setups, &self.maker);
-        faults.extend(self.files.reroute(&table.ways()).err());
+        let (table, mut faults) = self.table().with(setups, &self.factory);
+        faults.extend(self.files.reroute(&table.route_entries()).err());
         self.put(table);
         faults
     }
@@ -238,18 +238,18 @@ impl Upstreams {
     /// Rewrites a URL whose host is a registry's name to the `http://` address configured for that registry.
     pub fn own_url(&self, url: &Url) -> Option<Url> {
         let table = self.table();
-        let inner = table.registries.get(&called(url)?)?;
-        inner.registry.asker.wire.origin.moved(url)
+        let inner = table.registries.get(&registry_name_in(url)?)?;
+        inner.registry.requester.transport.origin.moved(url)
     }
 
     /// The registry that serves a URL's host, unless it is configured with a path prefix.
     pub fn registry_at(&self, url: &Url) -> Option<RegistryName> {
         let table = self.table();
-        let is_at = |inner: &&Arc<RegistryClient>| inner.registry.asker.wire.origin.is_whole(url);
+        let is_at = |inner: &&Arc<RegistryClient>| inner.registry.requester.transport.origin.is_whole(url);
         if let Some(inner) = table.registries.values().find(is_at) {
             return Some(inner.name.clone());
         }
-        let name = called(url).filter(|_| url.scheme() == "https")?;
+        let name = registry_name_in(url).filter(|_| url.scheme() == "https")?;
         table.wildcard(&name).is_some().then_some(name)
     }
 
@@ -281,14 +281,14 @@ impl Upstreams {
 
     /// The registry that clients call `name`, if it is configured.
     pub fn get(&self, name: &RegistryName) -> Option<Upstream> {
-        let inner = self.table().registry(name, &self.maker)?;
+        let inner = self.table().registry(name, &self.factory)?;
         let bandwidth = self.bandwidth.clone();
         Some(Upstream { inner, bandwidth })
     }
 }
 
 /// The registry name in a URL: its host and port.
-fn called(url: &Url) -> Option<RegistryName> {
+fn registry_name_in(url: &Url) -> Option<RegistryName> {
     let host = url.host_str()?;
     let name = match url.port() {
         Some(port) => format!("{host}:{port}"),
@@ -310,13 +310,13 @@ impl Upstream {
         reference: &Reference,
         access: Access,
     ) -> Result<ManifestHead, UpstreamError> {
-        let mut turns = EndpointFailover::new(&self.inner);
+        let mut failover = EndpointFailover::new(&self.inner);
         loop {
-            let (endpoint, retry_policy) = turns.next();
-            let what = (repository, reference);
-            let head = endpoint.head_manifest(what, (access, retry_policy)).await;
-            if let Some(settled) = turns.settle(endpoint, head) {
-                return settled.map_err(|fault| self.inner.blame(fault));
+            let (endpoint, retry_policy) = failover.next();
+            let target = (repository, reference);
+            let head = endpoint.head_manifest(target, (access, retry_policy)).await;
+            if let Some(settled) = failover.settle(endpoint, head) {
+                return settled.map_err(|fault| self.inner.to_error(fault));
             }
         }
     }
@@ -328,13 +328,13 @@ impl Upstream {
         reference: &Reference,
         access: Access,
     ) -> Result<FetchedManifest, UpstreamError> {
-        let mut turns = EndpointFailover::new(&self.inner);
+        let mut failover = EndpointFailover::new(&self.inner);
         loop {
-            let (endpoint, retry_policy) = turns.next();
-            let what = (repository, reference);
+            let (endpoint, retry_policy) = failover.next();
+            let target = (repository, reference);
             // Retry a truncated body once: manifests are small.
             let again = ConstantBuilder::default().with_max_times(1);
-            let manifest = (|| endpoint.manifest(what, (access, retry_policy)))
+            let manifest = (|| endpoint.manifest(target, (access, retry_policy)))
                 .retry(again.with_delay(Duration::ZERO))
                 .when(|fault| {
                     matches!(
@@ -344,8 +344,8 @@ impl Upstream {
                 });
             let manifest = tokio::time::timeout(timeouts::MANIFEST, manifest).await;
             let manifest = manifest.unwrap_or(Err(UpstreamFault::TimedOut(timeouts::MANIFEST)));
-            if let Some(settled) = turns.settle(endpoint, manifest) {
-                return settled.map_err(|fault| self.inner.blame(fault));
+            if let Some(settled) = failover.settle(endpoint, manifest) {
+                return settled.map_err(|fault| self.inner.to_error(fault));
             }
         }
     }
@@ -362,13 +362,13 @@ impl Upstream {
         digest: &Digest,
         access: Access,
     ) -> Result<u64, UpstreamError> {
-        let mut turns = EndpointFailover::new(&self.inner);
+        let mut failover = EndpointFailover::new(&self.inner);
         loop {
-            let (endpoint, retry_policy) = turns.next();
-            let what = (repository, digest);
-            let size = endpoint.head_blob(what, (access, retry_policy)).await;
-            if let Some(settled) = turns.settle(endpoint, size) {
-                return settled.map_err(|fault| self.inner.blame(fault));
+            let (endpoint, retry_policy) = failover.next();
+            let target = (repository, digest);
+            let size = endpoint.head_blob(target, (access, retry_policy)).await;
+            if let Some(settled) = failover.settle(endpoint, size) {
+                return settled.map_err(|fault| self.inner.to_error(fault));
             }
         }
     }
@@ -384,20 +384,20 @@ impl Upstream {
         size: u64,
     ) -> Result<BlobBody, UpstreamError> {
         let public = self.inner.check_public(repository, digest).await;
-        public.map_err(|fault| self.inner.blame(fault))?;
-        let mut turns = EndpointFailover::new(&self.inner);
+        public.map_err(|fault| self.inner.to_error(fault))?;
+        let mut failover = EndpointFailover::new(&self.inner);
         let opened = loop {
-            let (endpoint, retry_policy) = turns.next();
+            let (endpoint, retry_policy) = failover.next();
             let part = (&range, size);
             let opened = match endpoint.ask_blob((repository, digest), part, retry_policy) {
                 Ok(ask) => endpoint.blob(ask, part).await,
                 Err(fault) => Err(fault),
             };
-            if let Some(settled) = turns.settle(endpoint, opened) {
+            if let Some(settled) = failover.settle(endpoint, opened) {
                 break settled.map(|opened| (opened, self.inner.mirror_index(endpoint)));
             }
         };
-        let (opened, mirror) = opened.map_err(|fault| self.inner.blame(fault))?;
+        let (opened, mirror) = opened.map_err(|fault| self.inner.to_error(fault))?;
         Ok(self.body(opened, mirror))
     }
 
@@ -406,19 +406,19 @@ impl Upstream {
         let mirrors = self.inner.mirrors.iter();
         mirrors
             .filter(|mirror| mirror.is_up())
-            .for_each(|mirror| mirror.note(true));
+            .for_each(|mirror| mirror.record_health(true));
     }
 
     /// The registry, accessed with a client's `Authorization` header.
-    pub fn as_caller(&self, shown: HeaderValue) -> UpstreamAsClient {
+    pub fn as_caller(&self, credential: HeaderValue) -> UpstreamAsClient {
         let upstream = self.clone();
-        UpstreamAsClient { upstream, shown }
+        UpstreamAsClient { upstream, credential }
     }
 
     /// `mirror` is the index of the mirror that sends the body. If it fails, the rest is read from another endpoint.
     fn body(
         &self,
-        (ranged, range, answer): (bool, Range<u64>, ask::UpstreamResponse),
+        (ranged, range, answer): (bool, Range<u64>, requester::UpstreamResponse),
         mirror: Option<usize>,
     ) -> BlobBody {
         let body = answer.body.with_length(range.end - range.start);
@@ -427,11 +427,11 @@ impl Upstream {
             ranged,
             range,
             stream: body.into_stream(&self.bandwidth, move |fault| {
-                let mirror = mirror.and_then(|place| inner.mirrors.get(place));
+                let mirror = mirror.and_then(|index| inner.mirrors.get(index));
                 if let Some(mirror) = mirror.filter(|_| !matches!(fault, UpstreamFault::Stopping)) {
-                    mirror.note(true);
+                    mirror.record_health(true);
                 }
-                inner.blame(fault)
+                inner.to_error(fault)
             }),
         }
     }
@@ -440,16 +440,16 @@ impl Upstream {
     /// become errors, so that clients do not retry against an overloaded registry.
     pub async fn relay(&self, request: Relay) -> Result<Relayed, UpstreamError> {
         let RegistryClient { registry, .. } = &*self.inner;
-        let passed = relay::relay(&registry.asker, request).await;
-        registry.heard(&passed);
-        let passed = passed.map_err(|fault| self.inner.blame(fault))?;
+        let passed = relay::relay(&registry.requester, request).await;
+        registry.record_result(&passed);
+        let passed = passed.map_err(|fault| self.inner.to_error(fault))?;
         let inner = self.inner.clone();
         Ok(Relayed {
             status: passed.status,
             headers: passed.headers,
             body: passed
                 .body
-                .into_stream(&self.bandwidth, move |fault| inner.blame(fault)),
+                .into_stream(&self.bandwidth, move |fault| inner.to_error(fault)),
         })
     }
 }
@@ -465,15 +465,15 @@ impl UpstreamAsClient {
         size: u64,
     ) -> Result<BlobBody, UpstreamError> {
         let RegistryClient { registry, .. } = &*self.upstream.inner;
-        let mut shown = self.shown.clone();
-        shown.set_sensitive(true);
+        let mut credential = self.credential.clone();
+        credential.set_sensitive(true);
         let part = (&range, size);
         let opened = match registry.ask_blob((repository, digest), part, UpstreamRetryPolicy::LAST)
         {
-            Ok(ask) => registry.blob(ask.with_client_auth(shown), part).await,
+            Ok(ask) => registry.blob(ask.with_client_auth(credential), part).await,
             Err(fault) => Err(fault),
         };
-        let opened = opened.map_err(|fault| self.upstream.inner.blame(fault))?;
+        let opened = opened.map_err(|fault| self.upstream.inner.to_error(fault))?;
         Ok(self.upstream.body(opened, None))
     }
 }
@@ -491,18 +491,18 @@ impl RegistryClient {
         repository: &RepositoryName,
         digest: &Digest,
     ) -> Result<(), UpstreamFault> {
-        if !self.registry.asker.has_credentials() || self.public.contains_key(repository) {
+        if !self.registry.requester.has_credentials() || self.public.contains_key(repository) {
             return Ok(());
         }
         let anonymously = (Access::Anonymous, UpstreamRetryPolicy::LAST);
-        let what = (repository, digest);
-        self.registry.head_blob(what, anonymously).await?;
+        let target = (repository, digest);
+        self.registry.head_blob(target, anonymously).await?;
         self.public.insert(repository.clone(), ()).await;
         Ok(())
     }
 
-    fn blame(&self, fault: UpstreamFault) -> UpstreamError {
-        let counts = &self.registry.asker.wire.counts;
+    fn to_error(&self, fault: UpstreamFault) -> UpstreamError {
+        let counts = &self.registry.requester.transport.counts;
         counts.failed_read(&self.name, fault)
     }
 }

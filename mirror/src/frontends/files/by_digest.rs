@@ -11,15 +11,15 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::metrics::FileOutcome;
 use super::writer::FileWriter;
-use super::{FileFront, FileRefusal, SOURCE, insert, open, outside, part_of};
+use super::{FileFront, FileRefusal, SOURCE, insert, open, range_not_satisfiable, content_response};
 use crate::content::store::{RetentionTerm, StoreError};
 use crate::frontends::registry::range::{WantedRange, wanted};
 use crate::http_server::BodyOutlet;
 
 /// Holders that are asked for the size of a file. The next is asked only if one does not answer.
-const HOLDERS_ASKED: usize = 3;
+const MAX_HOLDERS_QUERIED: usize = 3;
 /// Without any data for this long, the upload is aborted.
-const PUT_STALL: Duration = Duration::from_secs(30);
+const PUT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct ByDigest<'a> {
@@ -46,12 +46,12 @@ impl FileFront {
         outlet: &BodyOutlet,
     ) -> Result<Response<Body>, FileRefusal> {
         let digest = &request.digest;
-        let late = || {
+        let timed_out = || {
             let message = "no node that holds it answered in time";
             FileRefusal::new(StatusCode::GATEWAY_TIMEOUT, message)
         };
         let size = timeout_at(request.deadline, self.size_of(digest)).await;
-        let size = size.map_err(|_| late())?.ok_or_else(|| {
+        let size = size.map_err(|_| timed_out())?.ok_or_else(|| {
             let message = format!("no node in the cluster holds {digest}");
             FileRefusal::new(StatusCode::NOT_FOUND, message)
         })?;
@@ -61,7 +61,7 @@ impl FileFront {
             // the whole.
             WantedRange::Whole | WantedRange::Parts(_) => None,
             WantedRange::Part(part) => Some(part),
-            WantedRange::Outside => return Ok(outside(size)),
+            WantedRange::Outside => return Ok(range_not_satisfiable(size)),
         };
         let range = part.clone().unwrap_or(0..size);
         let mut from = None;
@@ -72,7 +72,7 @@ impl FileFront {
                 request.deadline,
                 open(&self.tasks, (digest, size), Vec::new(), range),
             );
-            let opened = opened.await.map_err(|_| late())?;
+            let opened = opened.await.map_err(|_| timed_out())?;
             let (source, spans) = opened.ok_or_else(|| {
                 let message = format!("the nodes that hold {digest} did not deliver it");
                 FileRefusal::new(StatusCode::BAD_GATEWAY, message)
@@ -81,7 +81,7 @@ impl FileFront {
             self.body(outlet, spans, source)
         };
         self.metrics.answered(FileOutcome::Shared);
-        let mut response = part_of(body, size, part, HeaderMap::new());
+        let mut response = content_response(body, size, part, HeaderMap::new());
         insert(response.headers_mut(), axum::http::header::ETAG, &tag);
         if let Some(from) = from {
             insert(response.headers_mut(), SOURCE, from.as_str());
@@ -100,7 +100,7 @@ impl FileFront {
         let me = &self.tasks.parts().swarm.me().id;
         let holders = self.tasks.parts().swarm.find(digest).await;
         let others = holders.iter().filter(|host| host.id != *me);
-        for host in others.take(HOLDERS_ASKED) {
+        for host in others.take(MAX_HOLDERS_QUERIED) {
             match self.tasks.parts().peers.size(host, digest).await {
                 Ok((size, ends_in)) => {
                     self.ends_in(digest, size, ends_in);
@@ -128,13 +128,13 @@ impl FileFront {
         &self,
         (digest, size): (Digest, u64),
         options: PutOptions,
-        (body, waits): (Body, bool),
+        (body, expects_continue): (Body, bool),
     ) -> Result<Response<Body>, FileRefusal> {
         let mut body = body.into_data_stream();
         let taken = self.take((digest, size), options, &mut body).await;
         // A client that is still sending would see a broken connection instead of the response.
-        // With `waits`, it has sent nothing yet and waits for permission.
-        while !waits && let Ok(Some(Ok(_))) = timeout(PUT_STALL, body.next()).await {}
+        // With `expects_continue`, it has sent nothing yet and waits for permission.
+        while !expects_continue && let Ok(Some(Ok(_))) = timeout(PUT_STALL_TIMEOUT, body.next()).await {}
         taken
     }
 
@@ -149,7 +149,7 @@ impl FileFront {
             return Err(FileRefusal::new(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
         if self.tasks.parts().store.size_of(&digest) != Some(size) {
-            self.take_in(digest, size, body).await?;
+            self.receive_body(digest, size, body).await?;
         }
         if let Some(time) = options.term {
             let term = RetentionTerm::lasting(time, true);
@@ -167,14 +167,14 @@ impl FileFront {
         Ok(response)
     }
 
-    async fn take_in(
+    async fn receive_body(
         &self,
         digest: Digest,
         size: u64,
         chunks: &mut BodyDataStream,
     ) -> Result<(), FileRefusal> {
         let store = &self.tasks.parts().store;
-        let kept = |error: StoreError| match error {
+        let to_refusal = |error: StoreError| match error {
             StoreError::Mismatch { .. } => {
                 let message = format!("what was sent does not have the digest {digest}");
                 FileRefusal::new(StatusCode::BAD_REQUEST, message)
@@ -185,13 +185,13 @@ impl FileFront {
             error => FileRefusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
         };
         if size == 0 {
-            return store.put(&digest, bytes::Bytes::new()).await.map_err(kept);
+            return store.put(&digest, bytes::Bytes::new()).await.map_err(to_refusal);
         }
         let writer = FileWriter::begin(self.tasks.parts(), digest, size).await;
-        let mut writer = writer.map_err(kept)?;
-        let mut came = 0u64;
+        let mut writer = writer.map_err(to_refusal)?;
+        let mut received = 0u64;
         loop {
-            let chunk = timeout(PUT_STALL, chunks.next()).await;
+            let chunk = timeout(PUT_STALL_TIMEOUT, chunks.next()).await;
             let Ok(chunk) = chunk else {
                 let message = "the rest of the file was not received in time";
                 return Err(FileRefusal::new(StatusCode::REQUEST_TIMEOUT, message));
@@ -203,16 +203,16 @@ impl FileFront {
                     "the file was not received completely",
                 )
             })?;
-            came += chunk.len() as u64;
-            if came > size {
+            received += chunk.len() as u64;
+            if received > size {
                 break;
             }
-            writer.push(chunk).await.map_err(kept)?;
+            writer.push(chunk).await.map_err(to_refusal)?;
         }
-        if came != size {
+        if received != size {
             let message = "the size of the file differs from Content-Length";
             return Err(FileRefusal::new(StatusCode::BAD_REQUEST, message));
         }
-        writer.finish().await.map_err(kept)
+        writer.finish().await.map_err(to_refusal)
     }
 }

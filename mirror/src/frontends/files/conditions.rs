@@ -4,33 +4,33 @@ use std::time::SystemTime;
 
 use axum::http::{HeaderMap, HeaderName, header};
 
-/// Whether the client already has the version that the headers in `told` describe (sections 13.1.2
+/// Whether the client already has the version that the headers in `file_headers` describe (sections 13.1.2
 /// and 13.1.3).
-pub(crate) fn is_known(request: &HeaderMap, told: &HeaderMap) -> bool {
+pub(crate) fn is_known(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
     if request.contains_key(header::IF_NONE_MATCH) {
         let bare = |tag: &str| tag.trim_start_matches("W/").to_owned();
-        let tag = told.get(header::ETAG).and_then(|tag| tag.to_str().ok());
+        let tag = file_headers.get(header::ETAG).and_then(|tag| tag.to_str().ok());
         return tag.is_some_and(|tag| {
             tags(request, header::IF_NONE_MATCH).any(|one| one == "*" || bare(one) == bare(tag))
         });
     }
     let since = date(request, header::IF_MODIFIED_SINCE);
-    let modified = date(told, header::LAST_MODIFIED);
+    let modified = date(file_headers, header::LAST_MODIFIED);
     since
         .zip(modified)
         .is_some_and(|(since, modified)| modified <= since)
 }
 
-/// Whether the client demands another version than the one that the headers in `told` describe
+/// Whether the client demands another version than the one that the headers in `file_headers` describe
 /// (sections 13.1.1 and 13.1.4). Clients that read a file in parts notice a change that way.
-pub(super) fn wants_another(request: &HeaderMap, told: &HeaderMap) -> bool {
+pub(super) fn wants_other_version(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
     if request.contains_key(header::IF_MATCH) {
-        let tag = told.get(header::ETAG).and_then(|tag| tag.to_str().ok());
+        let tag = file_headers.get(header::ETAG).and_then(|tag| tag.to_str().ok());
         let strong = tag.filter(|tag| !tag.starts_with("W/"));
         return !tags(request, header::IF_MATCH).any(|one| one == "*" || Some(one) == strong);
     }
     let since = date(request, header::IF_UNMODIFIED_SINCE);
-    let modified = date(told, header::LAST_MODIFIED);
+    let modified = date(file_headers, header::LAST_MODIFIED);
     since
         .zip(modified)
         .is_some_and(|(since, modified)| modified > since)
@@ -64,7 +64,7 @@ mod tests {
     fn detects_that_the_client_has_the_version() {
         const OLD: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
         const NEW: &str = "Mon, 07 Nov 1994 08:49:37 GMT";
-        let told = headers(&[("etag", "\"a\""), ("last-modified", OLD)]);
+        let file_headers = headers(&[("etag", "\"a\""), ("last-modified", OLD)]);
         for (request, known) in [
             (&[("if-none-match", "\"b\", W/\"a\"")][..], true),
             (&[("if-none-match", "*")], true),
@@ -85,7 +85,7 @@ mod tests {
             (&[("if-modified-since", "yesterday")], false),
             (&[], false),
         ] {
-            assert_eq!(is_known(&headers(request), &told), known, "{request:?}");
+            assert_eq!(is_known(&headers(request), &file_headers), known, "{request:?}");
         }
     }
 
@@ -95,8 +95,8 @@ mod tests {
         const NEW: &str = "Mon, 07 Nov 1994 08:49:37 GMT";
         let tagged = headers(&[("etag", "\"a,b\""), ("last-modified", NEW)]);
         let weak = headers(&[("etag", "W/\"a\""), ("last-modified", NEW)]);
-        let untold = headers(&[]);
-        for (request, told, another) in [
+        let no_validators = headers(&[]);
+        for (request, file_headers, another) in [
             (&[][..], &tagged, false),
             (&[("if-match", "\"c\", \"a,b\"")], &tagged, false),
             (
@@ -108,7 +108,7 @@ mod tests {
             (&[("if-match", "\"a\"")], &tagged, true),
             (&[("if-match", "W/\"a,b\"")], &tagged, true),
             (&[("if-match", "W/\"a\"")], &weak, true),
-            (&[("if-match", "\"a\"")], &untold, true),
+            (&[("if-match", "\"a\"")], &no_validators, true),
             // An entity tag takes precedence over a date.
             (
                 &[("if-match", "\"a,b\""), ("if-unmodified-since", OLD)],
@@ -118,10 +118,10 @@ mod tests {
             (&[("if-unmodified-since", OLD)], &tagged, true),
             (&[("if-unmodified-since", NEW)], &tagged, false),
             (&[("if-unmodified-since", "yesterday")], &tagged, false),
-            (&[("if-unmodified-since", OLD)], &untold, false),
+            (&[("if-unmodified-since", OLD)], &no_validators, false),
         ] {
             assert_eq!(
-                wants_another(&headers(request), told),
+                wants_other_version(&headers(request), file_headers),
                 another,
                 "{request:?}"
             );

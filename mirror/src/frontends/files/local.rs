@@ -50,18 +50,18 @@ impl FileFront {
         deadline: Instant,
         outlet: &BodyOutlet,
     ) -> Response<Body> {
-        let answered = self.answered_locally(request, deadline, outlet).await;
+        let answered = self.try_serve_local(request, deadline, outlet).await;
         answered.unwrap_or_else(FileRefusal::into_response)
     }
 
-    async fn answered_locally(
+    async fn try_serve_local(
         &self,
         request: Request<Incoming>,
         deadline: Instant,
         outlet: &BodyOutlet,
     ) -> Result<Response<Body>, FileRefusal> {
         let (parts, body) = request.into_parts();
-        if !is_to_this_machine(&parts.headers) {
+        if !has_local_host_header(&parts.headers) {
             let message = "files are served only under the names localhost and 127.0.0.1";
             return Err(FileRefusal::new(StatusCode::FORBIDDEN, message));
         }
@@ -92,8 +92,8 @@ impl FileFront {
             (Some(named), &Method::PUT) => {
                 let file = (digest(named)?, length(&parts.headers)?);
                 let options = options(&parts.headers)?;
-                let waits = parts.headers.contains_key(header::EXPECT);
-                self.put(file, options, (Body::new(body), waits)).await
+                let expects_continue = parts.headers.contains_key(header::EXPECT);
+                self.put(file, options, (Body::new(body), expects_continue)).await
             }
             _ => {
                 let message =
@@ -106,7 +106,7 @@ impl FileFront {
 
 /// Whether the client used a local host name. The listener is on a loopback address if files are
 /// served.
-fn is_to_this_machine(headers: &HeaderMap) -> bool {
+fn has_local_host_header(headers: &HeaderMap) -> bool {
     let host = headers.get(header::HOST).and_then(|host| {
         let host: Authority = host.to_str().ok()?.parse().ok()?;
         Host::parse(host.host()).ok()
@@ -144,12 +144,12 @@ fn digest_in(headers: &HeaderMap) -> Result<Option<Digest>, FileRefusal> {
 }
 
 fn options(headers: &HeaderMap) -> Result<PutOptions, FileRefusal> {
-    let number = |name: &str, most: u64| match headers.get(name) {
+    let number = |name: &str, max: u64| match headers.get(name) {
         None => Ok(None),
         Some(value) => {
             let number = value.to_str().ok().and_then(|text| text.parse().ok());
-            let number = number.filter(|number| (1..=most).contains(number));
-            let message = format!("the header {name} is not a number from 1 to {most}");
+            let number = number.filter(|number| (1..=max).contains(number));
+            let message = format!("the header {name} is not a number from 1 to {max}");
             number.map(Some).ok_or_else(|| bad(message))
         }
     };
@@ -183,7 +183,7 @@ mod tests {
     fn dns_rebinding_is_refused() {
         let request = |host: &str| {
             let host = (header::HOST, host.parse().unwrap());
-            is_to_this_machine(&HeaderMap::from_iter([host]))
+            has_local_host_header(&HeaderMap::from_iter([host]))
         };
         for ours in [
             "localhost:5000",
@@ -203,7 +203,7 @@ mod tests {
         ] {
             assert!(!request(other), "{other}");
         }
-        assert!(!is_to_this_machine(&HeaderMap::new()));
+        assert!(!has_local_host_header(&HeaderMap::new()));
     }
 
     #[test]

@@ -42,28 +42,28 @@ impl FileFront {
         let me = &self.tasks.parts().swarm.me().id;
         let owners = self.tasks.parts().swarm.owners();
         let others: Vec<_> = owners.iter().filter(|host| host.id != *me).collect();
-        let (there, are_seeds) = (
+        let (candidates, are_seeds) = (
             others.len(),
             owners.iter().all(|host| host.role == Role::Seed),
         );
         let mut next = rendezvous::order(digest, others, |host| &host.id).into_iter();
-        let hold = |host: &Host| self.on(host.clone(), *digest, size, term);
-        let mut coming: FuturesUnordered<_> = next.by_ref().take(count).map(hold).collect();
-        let (mut held, mut why) = (0, String::new());
+        let hold = |host: &Host| self.replicate_to(host.clone(), *digest, size, term);
+        let mut in_progress: FuturesUnordered<_> = next.by_ref().take(count).map(hold).collect();
+        let (mut held, mut last_error) = (0, String::new());
         while held < count {
-            match coming.next().await {
+            match in_progress.next().await {
                 Some(Ok(())) => held += 1,
                 Some(Err(lost)) => {
-                    why = format!("; {lost}");
-                    coming.extend(next.next().map(hold));
+                    last_error = format!("; {lost}");
+                    in_progress.extend(next.next().map(hold));
                 }
                 None => {
-                    let who = match are_seeds {
+                    let holder_kind = match are_seeds {
                         true => "seeds",
                         false => "mirrors that hold files for the cluster",
                     };
                     let message = format!(
-                        "{held} other nodes hold {digest}, not {count}: copies are for {who}, of which there are {there} besides this node{why}; this node holds it"
+                        "{held} other nodes hold {digest}, not {count}: copies are for {holder_kind}, of which there are {candidates} besides this node{last_error}; this node holds it"
                     );
                     return Err(FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, message));
                 }
@@ -72,21 +72,21 @@ impl FileFront {
         Ok(())
     }
 
-    async fn on(
+    async fn replicate_to(
         &self,
         host: Host,
         digest: Digest,
         size: u64,
         term: Option<Duration>,
     ) -> Result<(), String> {
-        let held = self.held_by(&host, &digest, size, term).await;
+        let held = self.wait_until_replicated(&host, &digest, size, term).await;
         held.map_err(|lost| {
             tracing::warn!(%digest, host = %host.id, %lost, "cannot replicate a file to another node");
             format!("{}: {lost}", host.id)
         })
     }
 
-    async fn held_by(
+    async fn wait_until_replicated(
         &self,
         host: &Host,
         digest: &Digest,
@@ -94,16 +94,16 @@ impl FileFront {
         term: Option<Duration>,
     ) -> Result<(), ReplicaError> {
         let peers = &self.tasks.parts().peers;
-        let (mut most, mut moved) = (0, Instant::now());
+        let (mut held_so_far, mut progressed_at) = (0, Instant::now());
         loop {
             match peers.hold(host, digest, size, term).await {
                 Ok(held) if held >= size => return Ok(()),
-                Ok(held) if held > most => (most, moved) = (held, Instant::now()),
+                Ok(held) if held > held_so_far => (held_so_far, progressed_at) = (held, Instant::now()),
                 // It may be busy, or have restarted the download.
                 Ok(_) | Err(PeerError::Busy { .. } | PeerError::Silent | PeerError::NotHeld) => {}
                 Err(error) => return Err(error.into()),
             }
-            if moved.elapsed() > STALL_TIMEOUT {
+            if progressed_at.elapsed() > STALL_TIMEOUT {
                 return Err(ReplicaError::Stalled);
             }
             sleep(POLL_INTERVAL).await;

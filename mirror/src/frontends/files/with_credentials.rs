@@ -14,7 +14,7 @@ use darner_proto::file::Validator;
 use tokio::time::timeout_at;
 use url::Url;
 
-use super::passing::end_to_end;
+use super::forward::end_to_end;
 use super::version::FileVersion;
 use super::{FileFront, FileRequest};
 use crate::content::downloads::Downloads;
@@ -36,42 +36,42 @@ const BYTE_SELECTION_HEADERS: [header::HeaderName; 8] = [
 impl FileFront {
     /// The version that the host has for this client, and the downloads to use; `None` if the
     /// request must be passed on.
-    pub(super) async fn own_version(
+    pub(super) async fn version_with_credentials(
         &self,
         request: &FileRequest<'_>,
     ) -> Option<(FileVersion, &Downloads)> {
-        let own = self.own.as_ref()?;
-        let credentials = own.parts().credentials.as_ref()?;
+        let credentialed_tasks = self.credentialed_tasks.as_ref()?;
+        let credentials = credentialed_tasks.parts().credentials.as_ref()?;
         // User names in a URL would be stored with the file.
-        if !is_plain(request.url) {
+        if !has_no_userinfo(request.url) {
             return None;
         }
-        let shown = shown(request.headers);
-        let head = timeout_at(request.deadline, self.hosts().head_as(request.url, &shown)).await;
+        let client_headers = client_headers(request.headers);
+        let head = timeout_at(request.deadline, self.hosts().head_as(request.url, &client_headers)).await;
         let head = head.ok()?.ok()?;
         if !matches!(head.validator, Some(Validator::Tag(_))) {
             return None;
         }
         let version = FileVersion::of(head, self.hosts(), (request.url, None))?;
-        credentials.put_file(version.key, shown, CREDENTIAL_LIFETIME);
-        Some((version, own))
+        credentials.put_file(version.key, client_headers, CREDENTIAL_LIFETIME);
+        Some((version, credentialed_tasks))
     }
 }
 
-fn is_plain(url: &Url) -> bool {
+fn has_no_userinfo(url: &Url) -> bool {
     url.username().is_empty() && url.password().is_none()
 }
 
 /// The headers that may identify the client.
-fn shown(headers: &HeaderMap) -> HeaderMap {
-    let mut shown = end_to_end(headers);
+fn client_headers(headers: &HeaderMap) -> HeaderMap {
+    let mut client_headers = end_to_end(headers);
     for name in BYTE_SELECTION_HEADERS {
-        shown.remove(name);
+        client_headers.remove(name);
     }
-    for value in shown.values_mut() {
+    for value in client_headers.values_mut() {
         value.set_sensitive(true);
     }
-    shown
+    client_headers
 }
 
 #[cfg(test)]
@@ -93,9 +93,9 @@ mod tests {
         ] {
             headers.insert(name, HeaderValue::from_static(value));
         }
-        let shown = shown(&headers);
-        let names: Vec<_> = shown.keys().map(header::HeaderName::as_str).collect();
+        let client_headers = client_headers(&headers);
+        let names: Vec<_> = client_headers.keys().map(header::HeaderName::as_str).collect();
         assert_eq!(names, ["authorization", "private-token"]);
-        assert!(shown.values().all(HeaderValue::is_sensitive));
+        assert!(client_headers.values().all(HeaderValue::is_sensitive));
     }
 }

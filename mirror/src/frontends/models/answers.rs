@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn links_to_the_hub_lead_here_and_those_to_its_storage_there() {
+    fn hub_links_are_rewritten_and_storage_links_are_not() {
         let hub = Url::parse("https://hub.example/").unwrap();
         let here = Some("http://127.0.0.1:7420/hf/");
         for (location, here, expected) in [

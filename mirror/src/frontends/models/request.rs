@@ -54,7 +54,7 @@ pub(super) fn parse(method: &Method, path: &str, query: &str) -> Option<ModelReq
 }
 
 fn api(kind: HubKind, parts: &[&str], (method, query): (&Method, &str)) -> Option<ModelRequest> {
-    let word = |place: usize| parts.get(place).is_some_and(|part| WORDS.contains(part));
+    let word = |index: usize| parts.get(index).is_some_and(|part| WORDS.contains(part));
     let end = match parts.len() {
         0 => return None,
         length if length <= 2 && !word(1) => length,
@@ -97,8 +97,8 @@ fn api(kind: HubKind, parts: &[&str], (method, query): (&Method, &str)) -> Optio
 }
 
 fn file(kind: HubKind, parts: &[&str]) -> Option<ModelRequest> {
-    let mut places = parts.iter().take(3);
-    let end = places.position(|part| *part == "resolve")?;
+    let mut segments = parts.iter().take(3);
+    let end = segments.position(|part| *part == "resolve")?;
     let (repository, rest) = parts.split_at(end);
     let (revision, path) = rest.get(1..)?.split_first()?;
     (!repository.is_empty() && !path.is_empty()).then(|| ModelRequest {
@@ -129,10 +129,10 @@ pub(super) fn paths(body: &[u8]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn asked(method: Method, text: &str) -> Option<String> {
+    fn describe_parsed(method: Method, text: &str) -> Option<String> {
         let (path, query) = text.split_once('?').unwrap_or((text, ""));
-        let question = parse(&method, path, query)?;
-        Some(format!("{} {:?}", question.revision, question.object))
+        let parsed_request = parse(&method, path, query)?;
+        Some(format!("{} {:?}", parsed_request.revision, parsed_request.object))
     }
 
     #[test]
@@ -166,14 +166,14 @@ mod tests {
                 "hf://datasets/team/data@main File(\"x\")",
             ),
         ] {
-            assert_eq!(asked(Method::GET, path).as_deref(), Some(expected));
+            assert_eq!(describe_parsed(Method::GET, path).as_deref(), Some(expected));
         }
-        let paths = asked(Method::POST, "/api/models/a/b/paths-info/main");
+        let paths = describe_parsed(Method::POST, "/api/models/a/b/paths-info/main");
         assert_eq!(paths.as_deref(), Some("hf://a/b@main Paths"));
     }
 
     #[test]
-    fn anything_else_is_for_the_hub() {
+    fn other_requests_are_left_to_the_hub() {
         for (method, path) in [
             (Method::GET, "/api/whoami-v2"),
             (Method::GET, "/api/models"),
@@ -194,7 +194,7 @@ mod tests {
             (Method::GET, "/team/%ff/resolve/main/x"),
             (Method::GET, ""),
         ] {
-            assert_eq!(asked(method, path), None, "{path}");
+            assert_eq!(describe_parsed(method, path), None, "{path}");
         }
     }
 

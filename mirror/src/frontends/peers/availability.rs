@@ -43,7 +43,7 @@ pub(super) async fn follow(
     let ends_in = serving.store.term(&task).map(|term| term.left());
     let Some(file) = located(&headers)?.map(Arc::new) else {
         let found = public(&serving, &task, &query);
-        let mut response = follow_or_begin(&serving, &task, child, found).await?;
+        let mut response = follow_or_start(&serving, &task, child, found).await?;
         if let Some(left) = ends_in {
             let left = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
             response.headers_mut().insert(ENDS_IN, left.into());
@@ -59,7 +59,7 @@ pub(super) async fn follow(
             .await;
     }
     let found = async { vetted(&serving, &task, &query, file) };
-    follow_or_begin(&serving, &task, child, found).await
+    follow_or_start(&serving, &task, child, found).await
 }
 
 /// Looks up a public blob, which a seed downloads on behalf of the child.
@@ -95,7 +95,7 @@ fn vetted(
 
 /// Streams what there is of `task`. A seed that has nothing starts a download with the size and
 /// source from `found`.
-pub(super) async fn follow_or_begin(
+pub(super) async fn follow_or_start(
     serving: &PeerServerState,
     task: &Digest,
     child: UploadChildId,
@@ -124,7 +124,7 @@ pub(super) async fn follow_or_begin(
         shared: running,
         ended: false,
     };
-    stream.tell_children(0);
+    stream.report_child_count(0);
     let frames = futures_util::stream::unfold(stream, |mut stream| async move {
         let frame = stream.next().await?;
         Some((Ok::<_, std::io::Error>(frame), stream))
@@ -217,14 +217,14 @@ enum StreamUpdate {
 
 impl Drop for AvailabilityStream {
     fn drop(&mut self) {
-        self.tell_children(1);
+        self.report_child_count(1);
     }
 }
 
 impl AvailabilityStream {
     /// A read follows its children more closely while it has some; `leaving` of them are about to
     /// disconnect.
-    fn tell_children(&self, leaving: u32) {
+    fn report_child_count(&self, leaving: u32) {
         let children = self.watch.children().saturating_sub(leaving);
         self.serving.tasks.followed(&self.shared.task, children);
     }
@@ -262,7 +262,7 @@ impl AvailabilityStream {
             return StreamUpdate::End;
         }
         let holding = holding(&self.serving, &self.shared, &held);
-        let (mut new, withheld) = self.watch.tellable(holding);
+        let (mut new, withheld) = self.watch.announceable(holding);
         new.subtract(&self.announced);
         if new.is_empty() {
             return StreamUpdate::Nothing { withheld };

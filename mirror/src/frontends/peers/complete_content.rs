@@ -26,31 +26,31 @@ use crate::sources::swarm::peers::encode_frame;
 #[derive(Debug, Clone, Default)]
 pub struct PieceMapRebuilds {
     /// The channel closes when the computation ends.
-    making: Arc<Mutex<HashMap<Digest, watch::Receiver<()>>>>,
+    in_progress: Arc<Mutex<HashMap<Digest, watch::Receiver<()>>>>,
     /// Limits the computations to one at a time, since each reads the whole content.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    rebuild_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl PieceMapRebuilds {
     /// Starts to compute the map of `content` unless that is in progress. The returned channel
     /// closes at the end.
-    fn make(&self, serving: &PeerServerState, content: &StoredContent) -> watch::Receiver<()> {
+    fn start_rebuild(&self, serving: &PeerServerState, content: &StoredContent) -> watch::Receiver<()> {
         let digest = content.digest();
-        let mut making = self.making.lock();
-        if let Some(other) = making.get(&digest) {
+        let mut in_progress = self.in_progress.lock();
+        if let Some(other) = in_progress.get(&digest) {
             return other.clone();
         }
         let (done, ending) = watch::channel(());
-        making.insert(digest, ending.clone());
+        in_progress.insert(digest, ending.clone());
         let (maps, serving, content) = (self.clone(), serving.clone(), content.clone());
         serving.shutdown.clone().spawn(async move {
-            let turn = maps.turn.lock().await;
-            if make_map(&serving, &content).await.is_err() {
+            let rebuild_lock = maps.rebuild_lock.lock().await;
+            if rebuild_map(&serving, &content).await.is_err() {
                 tracing::warn!(%digest, "cannot compute a piece map: the content is unreadable or corrupt");
                 serving.store.check(&digest).await;
             }
-            drop(turn);
-            maps.making.lock().remove(&digest);
+            drop(rebuild_lock);
+            maps.in_progress.lock().remove(&digest);
             drop(done);
         });
         ending
@@ -58,24 +58,24 @@ impl PieceMapRebuilds {
 }
 
 pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body {
-    if let Some(runs) = known(serving, &content) {
-        return Body::from(everything(&content, &runs));
+    if let Some(runs) = stored_map(serving, &content) {
+        return Body::from(complete_frames(&content, &runs));
     }
-    let making = serving.maps.make(serving, &content);
-    let state = Some((making, serving.clone(), content));
+    let in_progress = serving.maps.start_rebuild(serving, &content);
+    let state = Some((in_progress, serving.clone(), content));
     let frames = futures_util::stream::unfold(state, |state| async move {
-        let (mut making, serving, content) = state?;
-        if timeout(HEARTBEAT, making.changed()).await.is_err() {
-            let frame = not_yet(&content);
-            return Some((Ok(frame), Some((making, serving, content))));
+        let (mut in_progress, serving, content) = state?;
+        if timeout(HEARTBEAT, in_progress.changed()).await.is_err() {
+            let frame = heartbeat_frame(&content);
+            return Some((Ok(frame), Some((in_progress, serving, content))));
         }
-        let made = known(&serving, &content).map(|runs| everything(&content, &runs));
-        Some((made.ok_or_else(|| io::Error::other("no piece map")), None))
+        let rebuilt = stored_map(&serving, &content).map(|runs| complete_frames(&content, &runs));
+        Some((rebuilt.ok_or_else(|| io::Error::other("no piece map")), None))
     });
     Body::from_stream(frames)
 }
 
-fn known(serving: &PeerServerState, content: &StoredContent) -> Option<Vec<PieceRun>> {
+fn stored_map(serving: &PeerServerState, content: &StoredContent) -> Option<Vec<PieceRun>> {
     let runs = serving.store.piece_map(&content.digest());
     let runs = runs.unwrap_or_default();
     covers(&runs, &Geometry::of(content.size())).then_some(runs)
@@ -89,7 +89,7 @@ fn covers(runs: &[PieceRun], geometry: &Geometry) -> bool {
     covered.is_full()
 }
 
-fn not_yet(content: &StoredContent) -> Bytes {
+fn heartbeat_frame(content: &StoredContent) -> Bytes {
     encode_frame(&Availability {
         size: content.size(),
         available: Vec::new(),
@@ -101,7 +101,7 @@ fn not_yet(content: &StoredContent) -> Bytes {
     })
 }
 
-fn everything(content: &StoredContent, runs: &[PieceRun]) -> Bytes {
+fn complete_frames(content: &StoredContent, runs: &[PieceRun]) -> Bytes {
     let pieces = Geometry::of(content.size()).pieces();
     let mut frames = Vec::new();
     let parts = runs.chunks(RUNS_PER_FRAME).count().max(1);
@@ -126,7 +126,7 @@ fn everything(content: &StoredContent, runs: &[PieceRun]) -> Bytes {
 }
 
 /// The map is signed by this node, after checking the digest of the whole content.
-async fn make_map(serving: &PeerServerState, content: &StoredContent) -> Result<(), PieceRefusal> {
+async fn rebuild_map(serving: &PeerServerState, content: &StoredContent) -> Result<(), PieceRefusal> {
     let geometry = Geometry::of(content.size());
     let mut hashes = Vec::with_capacity(geometry.pieces() as usize);
     let mut whole = content.digest().hasher();
@@ -146,6 +146,6 @@ async fn make_map(serving: &PeerServerState, content: &StoredContent) -> Result<
     }
     let signer = &serving.signer;
     let run = signer.sign(&content.digest(), content.size(), 0, hashes);
-    let kept = serving.store.set_piece_map(&content.digest(), &[run]);
-    kept.map_err(|_| PieceRefusal::Unreadable)
+    let saved = serving.store.set_piece_map(&content.digest(), &[run]);
+    saved.map_err(|_| PieceRefusal::Unreadable)
 }

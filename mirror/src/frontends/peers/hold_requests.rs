@@ -48,7 +48,7 @@ pub(super) async fn hold(
             }
             size
         }
-        None => coming(&serving, &task, size).await?,
+        None => download_progress(&serving, &task, size).await?,
     };
     Ok(HeaderMap::from_iter([(
         HeaderName::from_static(HELD_BYTES),
@@ -64,13 +64,13 @@ fn seconds(text: &str) -> Result<u64, Invalid> {
 
 /// How many bytes have arrived; starts the download if there is none. Reports the full size only
 /// once the content is stored.
-async fn coming(serving: &PeerServerState, task: &Digest, size: u64) -> Result<u64, PieceRefusal> {
+async fn download_progress(serving: &PeerServerState, task: &Digest, size: u64) -> Result<u64, PieceRefusal> {
     let short = |held: u64| held.min(size.saturating_sub(1));
     if let Some(running) = serving.tasks.running(task) {
         return Ok(short(running.held_bytes()));
     }
-    let place = serving.holds.clone().try_acquire_owned();
-    let place = place.map_err(|_| PieceRefusal::Busy(RETRY_DELAY))?;
+    let permit = serving.holds.clone().try_acquire_owned();
+    let permit = permit.map_err(|_| PieceRefusal::Busy(RETRY_DELAY))?;
     // Without other sources, it is downloaded from nodes only.
     let opened = serving.tasks.open_from(task, size, Vec::new()).await;
     match opened.map_err(|_| PieceRefusal::NotHeld)? {
@@ -79,7 +79,7 @@ async fn coming(serving: &PeerServerState, task: &Digest, size: u64) -> Result<u
         OpenedContent::Arriving(arriving) => {
             let task = *task;
             serving.shutdown.spawn(async move {
-                let _place = place;
+                let _permit = permit;
                 if let Err(error) = arriving.stored().await {
                     tracing::warn!(%task, %error, "cannot download content that another node asked this one to hold");
                 }

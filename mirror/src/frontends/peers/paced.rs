@@ -40,7 +40,7 @@ mod tests {
     use darner_service::metrics::MetricsRegistry;
 
     #[tokio::test]
-    async fn a_limit_cuts_and_delays_and_loses_nothing() {
+    async fn limit_splits_and_delays_spans_without_losing_bytes() {
         let directory = tempfile::tempdir().unwrap();
         let options = StoreOptions::new(directory.path().join("store"), Some(1 << 30));
         let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
@@ -52,7 +52,7 @@ mod tests {
         let whole: Vec<_> = paced(spans(), BandwidthLimit::default()).collect().await;
         assert_eq!(whole.len(), 1);
         let limit = BandwidthLimit::of(1_000_000);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut next = 0;
         let mut parts = std::pin::pin!(paced(spans(), limit.clone()));
         while let Some(part) = parts.next().await {
@@ -63,6 +63,6 @@ mod tests {
         }
         assert_eq!(next, 300_001);
         // The last part is sent after the delay for the earlier ones, minus the credit of a pause.
-        assert!(begun.elapsed() >= Duration::from_millis(250));
+        assert!(started_at.elapsed() >= Duration::from_millis(250));
     }
 }

@@ -73,11 +73,11 @@ impl PrivatePieces {
             PeerCaller::Unproved | PeerCaller::Stranger => None,
         };
         if admitted.is_none() {
-            self.serving.metrics.no_right.inc();
+            self.serving.metrics.forbidden.inc();
         }
-        let (source, node) = admitted.ok_or(PieceRefusal::NoRight)?;
-        let opening = self.checker.access().links().open(&source, task);
-        Ok((source, node, opening.ok_or(PieceRefusal::NotHeld)?))
+        let (source, node) = admitted.ok_or(PieceRefusal::Forbidden)?;
+        let read_permit = self.checker.access().links().open(&source, task);
+        Ok((source, node, read_permit.ok_or(PieceRefusal::NotHeld)?))
     }
 
     /// Looks up content with the credentials that the node sent.
@@ -87,24 +87,24 @@ impl PrivatePieces {
             authorization,
         } = request;
         let mut headers = HeaderMap::new();
-        let Ok(mut shown) = HeaderValue::try_from(authorization.as_str()) else {
+        let Ok(mut credential) = HeaderValue::try_from(authorization.as_str()) else {
             return refusal(ResolveReply::NotPublic);
         };
-        shown.set_sensitive(true);
-        headers.insert(header::AUTHORIZATION, shown);
+        credential.set_sensitive(true);
+        headers.insert(header::AUTHORIZATION, credential);
         headers.insert(header::ACCEPT, HeaderValue::from_static(MANIFESTS));
-        let asked = AccessRequest {
+        let access_request = AccessRequest {
             source: &request.source,
             target: &request.target,
             headers: &headers,
             passwords: self.checker.seeds_see_passwords(&request.source.registry),
             deadline: Instant::now() + ANSWERS_WITHIN,
         };
-        let decision = self.checker.decide(&asked).await;
+        let decision = self.checker.decide(&access_request).await;
         match decision.step {
-            AccessStep::Serve { .. } => self.granted(node, &asked, decision).await,
+            AccessStep::Serve { .. } => self.granted(node, &access_request, decision).await,
             AccessStep::Relay | AccessStep::Prove => {
-                self.serving.metrics.no_right.inc();
+                self.serving.metrics.forbidden.inc();
                 refusal(ResolveReply::NotPublic)
             }
             AccessStep::StepAside => refusal(unavailable("this seed cannot check access to it")),
@@ -114,7 +114,7 @@ impl PrivatePieces {
     async fn granted(
         &self,
         node: &HostId,
-        asked: &AccessRequest<'_>,
+        access_request: &AccessRequest<'_>,
         AccessDecision { known, left, .. }: AccessDecision,
     ) -> PrivateReply {
         let Some(known) = known else {
@@ -129,16 +129,16 @@ impl PrivatePieces {
             stale: false,
             content: Vec::new(),
         };
-        if let ResolveTarget::Blob(digest) = asked.target {
+        if let ResolveTarget::Blob(digest) = access_request.target {
             let life = left.min(TICKET_FOR);
-            let ticket = self.tickets.issue(node, digest, asked.source, life);
+            let ticket = self.tickets.issue(node, digest, access_request.source, life);
             self.serving.metrics.tickets.inc();
             return PrivateReply {
                 reply: ResolveReply::Found(found),
                 ticket: Some((ticket, life)),
             };
         }
-        match self.checker.manifest(asked, &known).await {
+        match self.checker.manifest(access_request, &known).await {
             Ok(manifest) => {
                 found.media_type = manifest.media_type;
                 found.size = manifest.bytes.len() as u64;
@@ -174,7 +174,7 @@ pub(super) fn routes(private: PrivatePieces) -> Router {
         .route(&format!("{PRIVATE_PREFIX}/tasks/{{task}}/pieces"), get(run))
         .route(
             &format!("{PRIVATE_PREFIX}/tasks/{{task}}/doubt"),
-            post(doubted),
+            post(report_corrupt),
         )
         .route(&format!("{PRIVATE_PREFIX}/resolve"), post(resolve))
         .with_state(private)
@@ -186,7 +186,7 @@ async fn resolve(
     body: Body,
 ) -> Result<Response, PieceRefusal> {
     let PeerCaller::Known(peer) = caller else {
-        return Err(PieceRefusal::NoRight);
+        return Err(PieceRefusal::Forbidden);
     };
     let request: wire::PrivateRequest = message(body, MAX_REQUEST).await?;
     let reply = private.answer(&peer.id, &request.try_into()?).await;
@@ -201,7 +201,7 @@ async fn follow(
     headers: HeaderMap,
 ) -> Result<Response, PieceRefusal> {
     let task: Digest = task.parse()?;
-    let (source, node, _opening) = private.admit(&caller, &task, &headers)?;
+    let (source, node, _read_permit) = private.admit(&caller, &task, &headers)?;
     let found = async {
         let link = private.checker.access().links().get(&source, &task);
         let link = link.filter(|link| !link.manifest);
@@ -209,7 +209,7 @@ async fn follow(
         Ok((size, source.into()))
     };
     let child = UploadChildId::named(node.as_str().as_bytes());
-    availability::follow_or_begin(&private.serving, &task, child, found).await
+    availability::follow_or_start(&private.serving, &task, child, found).await
 }
 
 async fn run(
@@ -224,7 +224,7 @@ async fn run(
     send_run(serving, Path(task), query, headers, Extension(outlet)).await
 }
 
-async fn doubted(
+async fn report_corrupt(
     State(private): State<PrivatePieces>,
     Path(task): Path<String>,
     Extension(caller): Extension<PeerCaller>,

@@ -27,7 +27,7 @@ pub struct UploadQueue {
 
 #[derive(Debug)]
 struct UploadQueueInner {
-    began: Instant,
+    started_at: Instant,
     state: Mutex<QueueState>,
     /// Signals that the timer is due sooner than it was set to.
     changed: Arc<Notify>,
@@ -46,7 +46,7 @@ struct QueueState {
     decisions: HashMap<u64, oneshot::Sender<QueueDecision>>,
     last_request: u64,
     /// When the timer is set to run.
-    looked_at: Duration,
+    timer_due_at: Duration,
 }
 
 #[derive(Debug)]
@@ -100,12 +100,12 @@ impl UploadQueue {
     pub fn open(slots: u32, shutdown: &ProcessShutdown) -> Self {
         let upload_queue = Self {
             inner: Arc::new(UploadQueueInner {
-                began: Instant::now(),
+                started_at: Instant::now(),
                 state: Mutex::new(QueueState {
                     uploads: Uploads::new(slots),
                     decisions: HashMap::new(),
                     last_request: 0,
-                    looked_at: Duration::ZERO,
+                    timer_due_at: Duration::ZERO,
                 }),
                 changed: Arc::default(),
             }),
@@ -179,13 +179,13 @@ impl UploadQueue {
         state.apply(self.now(), event);
         // Most requests are decided immediately, and need no timer.
         let next = state.uploads.next();
-        if next.is_some_and(|next| next < state.looked_at) {
+        if next.is_some_and(|next| next < state.timer_due_at) {
             self.inner.changed.notify_one();
         }
     }
 
     fn now(&self) -> Duration {
-        self.inner.began.elapsed()
+        self.inner.started_at.elapsed()
     }
 
     fn state(&self) -> MutexGuard<'_, QueueState> {
@@ -217,8 +217,8 @@ impl QueueState {
     fn sleep(&mut self, now: Duration) -> Duration {
         let longest = now + LONGEST_SLEEP;
         let next = self.uploads.next().unwrap_or(longest);
-        self.looked_at = next.min(longest);
-        self.looked_at.saturating_sub(now)
+        self.timer_due_at = next.min(longest);
+        self.timer_due_at.saturating_sub(now)
     }
 
     fn apply(&mut self, now: Duration, event: UploadEvent<'_>) {
@@ -271,7 +271,7 @@ impl ContentFollower {
 
     /// The held pieces that the child may be told of now, and when there will be more without a new
     /// piece arriving.
-    pub(super) fn tellable(&self, holding: Holding<'_>) -> (PieceSet, Option<Duration>) {
+    pub(super) fn announceable(&self, holding: Holding<'_>) -> (PieceSet, Option<Duration>) {
         let now = self.upload_queue.now();
         let mut state = self.upload_queue.state();
         state.apply(now, UploadEvent::Has(holding));

@@ -43,23 +43,23 @@ use spread::{ChosenRun, PieceSpread, RoundRobin};
 /// Requests that may wait in addition to one for each slot. Slots and these together are as many as a child has in
 /// progress in all. With less room, chance decides which child is served; with more, the queue holds requests that other
 /// parents could serve.
-const WAITING_BESIDE_SLOTS: usize = 28;
+const EXTRA_QUEUE_LENGTH: usize = 28;
 /// Queued requests of one child for one content: the second is ready when the first is served.
 const WAITING_PER_CHILD: usize = 2;
 /// A request that has waited this long is answered "busy", well before the child's own timeout.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A background request that has waited this long is treated like the others, and a source serves a request
-/// after this time even if it has sent the piece before, see [`WAITED_TURNS`].
-const WAITED: Duration = Duration::from_secs(1);
+/// after this time even if it has sent the piece before, see [`MAX_DEFERRAL_TURNS`].
+const MAX_DEFERRAL: Duration = Duration::from_secs(1);
 /// On slow links, a source sends a piece again only to a request that has waited for this many turns: twice
 /// the length of the queue. All requests wait long there, and serving them in turn would send everything
 /// twice before each piece was sent once.
-const WAITED_TURNS: u32 = 24;
+const MAX_DEFERRAL_TURNS: u32 = 24;
 /// With fewer uploads than this in progress, the uplink may be idle. Then a source also sends
 /// pieces that it has sent before, and pieces reserved for another child: an idle uplink costs the
 /// swarm more than a second copy. With three seeds and one node, a source that sends nothing twice
 /// while new pieces arrive takes a seventh longer; with one seed it gains nothing.
-const KEEP_SENDING: usize = 2;
+const MIN_ACTIVE_UPLOADS: usize = 2;
 /// Pieces of one request that are considered.
 const MAX_WANTED: usize = 64;
 /// Contents whose [`PieceSpread`] is kept; the least recently used is dropped first.
@@ -82,7 +82,7 @@ struct QueuedRequest {
     awaited: bool,
     task: TaskId,
     want: Vec<u32>,
-    asked_at: Duration,
+    requested_at: Duration,
 }
 
 #[derive(Debug)]
@@ -123,7 +123,7 @@ impl Uploads {
                 wait,
                 holding,
                 want,
-            } => self.asked(now, request, child, wait, &holding, want, &mut out),
+            } => self.on_request(now, request, child, wait, &holding, want, &mut out),
             UploadEvent::Sent { request } => self.upload_ended(now, request, true),
             UploadEvent::Gone { request } => self.upload_ended(now, request, false),
             UploadEvent::Tick => self.tick(now, &mut out),
@@ -135,8 +135,8 @@ impl Uploads {
     /// When [`UploadEvent::Tick`] is due if nothing else happens.
     pub fn next(&self) -> Option<Duration> {
         // The first request times out first; a reservation may end before that.
-        let first = self.waiting.front()?.asked_at + QUEUE_TIMEOUT;
-        if self.tasks.values().all(PieceSpread::is_open_to_all) {
+        let first = self.waiting.front()?.requested_at + QUEUE_TIMEOUT;
+        if self.tasks.values().all(PieceSpread::has_no_reservations) {
             return Some(first);
         }
         let due = self.waiting.iter().map(|one| self.due(one));
@@ -167,7 +167,7 @@ impl Uploads {
         self.pace.slots()
     }
 
-    fn asked(
+    fn on_request(
         &mut self,
         now: Duration,
         request: u64,
@@ -187,13 +187,13 @@ impl Uploads {
         let awaited = wait != Wait::Background;
         let same = |one: &&QueuedRequest| one.child == child && one.task == holding.task;
         let of_child = self.waiting.iter().filter(same).count();
-        let places = self.places();
+        let queue_capacity = self.queue_capacity();
         // An immediate request can use a free slot however long the queue is, but no other request
         // is dropped for it.
-        let stays = wait == Wait::Queued;
-        let full = self.waiting.len() >= places && !(stays && self.drop_background_request(out));
+        let may_queue = wait == Wait::Queued;
+        let full = self.waiting.len() >= queue_capacity && !(may_queue && self.drop_background_request(out));
         if of_child >= WAITING_PER_CHILD || full {
-            let again = self.pace.turn();
+            let again = self.pace.expected_wait();
             out.push(UploadAction::Busy { request, again });
             return;
         }
@@ -203,7 +203,7 @@ impl Uploads {
             awaited,
             task: holding.task,
             want,
-            asked_at: now,
+            requested_at: now,
         });
         // Children of older versions send such requests.
         if wait == Wait::Immediate {
@@ -217,7 +217,7 @@ impl Uploads {
         let before = self.waiting.len();
         self.waiting.retain(|one| one.request != request);
         if self.waiting.len() < before {
-            let again = self.pace.turn();
+            let again = self.pace.expected_wait();
             out.push(UploadAction::Busy { request, again });
         }
     }
@@ -225,17 +225,17 @@ impl Uploads {
     /// Drops the latest background request.
     fn drop_background_request(&mut self, out: &mut Vec<UploadAction>) -> bool {
         let last = self.waiting.iter().rposition(|one| !one.awaited);
-        let Some(gone) = last.and_then(|at| self.waiting.remove(at)) else {
+        let Some(dropped) = last.and_then(|at| self.waiting.remove(at)) else {
             return false;
         };
-        let (request, again) = (gone.request, self.pace.turn());
+        let (request, again) = (dropped.request, self.pace.expected_wait());
         out.push(UploadAction::Busy { request, again });
         true
     }
 
     /// The length of the queue.
-    fn places(&self) -> usize {
-        self.pace.slots() as usize + WAITING_BESIDE_SLOTS
+    fn queue_capacity(&self) -> usize {
+        self.pace.slots() as usize + EXTRA_QUEUE_LENGTH
     }
 
     /// The spread of a content, updated to what is held now.
@@ -275,12 +275,12 @@ impl Uploads {
             .waiting
             .iter()
             .filter(|one| now >= self.due(one))
-            .map(|one| (one.request, now >= one.asked_at + QUEUE_TIMEOUT))
+            .map(|one| (one.request, now >= one.requested_at + QUEUE_TIMEOUT))
             .collect();
         for (request, long) in due {
             self.waiting.retain(|one| one.request != request);
             let again = if long {
-                self.pace.turn()
+                self.pace.expected_wait()
             } else {
                 Duration::ZERO
             };
@@ -290,13 +290,13 @@ impl Uploads {
 
     /// When a waiting request gets an answer in any case.
     fn due(&self, one: &QueuedRequest) -> Duration {
-        let timeout = one.asked_at + QUEUE_TIMEOUT;
+        let timeout = one.requested_at + QUEUE_TIMEOUT;
         match self.tasks.get(&one.task) {
             Some(spread) => spread
-                .frees_at(one.child, &one.want, one.asked_at)
+                .frees_at(one.child, &one.want, one.requested_at)
                 .map_or(timeout, |frees| frees.min(timeout)),
             // Contents with queued requests are never dropped.
-            None => one.asked_at,
+            None => one.requested_at,
         }
     }
 
@@ -331,7 +331,7 @@ impl Uploads {
 
     /// How long a child waits at a source for a piece that was sent before.
     fn longest_deferral(&self) -> Duration {
-        WAITED.max(self.pace.turn() * WAITED_TURNS)
+        MAX_DEFERRAL.max(self.pace.expected_wait() * MAX_DEFERRAL_TURNS)
     }
 
     /// The queue position of the request to serve next, and what to send.
@@ -344,7 +344,7 @@ impl Uploads {
     }
 
     fn is_idle(&self) -> bool {
-        self.sending.len() < KEEP_SENDING
+        self.sending.len() < MIN_ACTIVE_UPLOADS
     }
 
     /// First come, first served; but background requests come last, and a source sends a second copy only while its
@@ -362,21 +362,21 @@ impl Uploads {
                 continue;
             }
             let run = self.pace.run(spread.piece_length());
-            let asked_at = if ignore_reservations {
+            let requested_at = if ignore_reservations {
                 Duration::MAX
             } else {
-                one.asked_at
+                one.requested_at
             };
-            let Some(choice) = spread.choose(one.child, &one.want, asked_at, run) else {
+            let Some(choice) = spread.choose(one.child, &one.want, requested_at, run) else {
                 continue;
             };
-            let waited = now.saturating_sub(one.asked_at);
-            let defers_copies = spread.is_entering() && waited < self.longest_deferral();
+            let waited = now.saturating_sub(one.requested_at);
+            let defers_copies = spread.has_unsent_pieces() && waited < self.longest_deferral();
             let copies = if defers_copies { choice.sent } else { 0 };
             if copies > 0 && !self.is_idle() {
                 continue;
             }
-            let rank = (!one.awaited && waited < WAITED, copies);
+            let rank = (!one.awaited && waited < MAX_DEFERRAL, copies);
             if best.as_ref().is_none_or(|(least, ..)| rank < *least) {
                 best = Some((rank, at, choice));
             }

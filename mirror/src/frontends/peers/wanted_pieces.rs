@@ -34,7 +34,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn lists_are_read_and_nonsense_refused() {
+    fn valid_lists_are_parsed_and_invalid_ones_refused() {
         assert_eq!(parse("0-3,7-7"), Ok(vec![0..4, 7..8]));
         for bad in [
             "",

@@ -20,9 +20,9 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use crate::cache::LazyCache;
 
 /// Host names with cached certificates; issuing one takes a millisecond.
-const KEPT: u64 = 1024;
+const MAX_CACHED_CERTIFICATES: u64 = 1024;
 /// Certificates are renewed early enough for clients whose clocks differ.
-const KEPT_FOR: Duration = Duration::from_secs(12 * 3600);
+const CERTIFICATE_CACHE_TTL: Duration = Duration::from_secs(12 * 3600);
 /// The time before and after issuing for which a certificate is valid.
 const VALIDITY: Duration = Duration::from_secs(24 * 3600);
 
@@ -36,7 +36,7 @@ struct InterceptorInner {
     key: KeyPair,
     authority: CertificateDer<'static>,
     permitted: Vec<String>,
-    made: LazyCache<String, Arc<ServerConfig>>,
+    cached: LazyCache<String, Arc<ServerConfig>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +80,7 @@ impl Interceptor {
             key: KeyPair::generate()?,
             authority,
             permitted,
-            made: LazyCache::expiring(KEPT, KEPT_FOR),
+            cached: LazyCache::expiring(MAX_CACHED_CERTIFICATES, CERTIFICATE_CACHE_TTL),
         }));
         // Detects a key that does not belong to the certificate.
         interceptor.config("probe.invalid")?;
@@ -94,12 +94,12 @@ impl Interceptor {
 
     /// Accepts TLS connections as `host`.
     pub(super) async fn acceptor(&self, host: &str) -> Result<TlsAcceptor, InterceptError> {
-        if let Some(made) = self.0.made.get(&host.to_owned()).await {
-            return Ok(made.into());
+        if let Some(cached) = self.0.cached.get(&host.to_owned()).await {
+            return Ok(cached.into());
         }
         let config = self.config(host)?;
-        let made = self.0.made.insert(host.to_owned(), config.clone());
-        made.await;
+        let cached = self.0.cached.insert(host.to_owned(), config.clone());
+        cached.await;
         Ok(config.into())
     }
 

@@ -55,13 +55,13 @@ pub(super) fn within(base: &Url, uri: &Uri) -> Result<Url, FileRefusal> {
 
 /// Whether a registry's URL is for the content of an image. Pings go to the registry itself, since
 /// clients learn from the response how to log in.
-pub(super) fn is_of_image(url: &Url) -> bool {
+pub(super) fn is_image_content(url: &Url) -> bool {
     let rest = url.path().strip_prefix("/v2/");
     rest.is_some_and(|rest| rest.contains("/manifests/") || rest.contains("/blobs/"))
 }
 
 /// Converts the URL to one for the registry front end.
-pub(super) fn at_front(url: &Url, registry: &RegistryName) -> Result<Uri, FileRefusal> {
+pub(super) fn registry_front_uri(url: &Url, registry: &RegistryName) -> Result<Uri, FileRefusal> {
     let mut query = url::form_urlencoded::Serializer::new(String::new());
     query.extend_pairs(url.query_pairs());
     query.append_pair("ns", registry.as_str());
@@ -111,8 +111,8 @@ mod tests {
     #[test]
     fn image_requests_go_to_the_registry_front_end() {
         let url = Url::parse("http://r.example:5000/v2/a/b/manifests/latest?x=1").unwrap();
-        assert!(is_of_image(&url));
-        let uri = at_front(&url, &"r.example:5000".parse().unwrap()).unwrap();
+        assert!(is_image_content(&url));
+        let uri = registry_front_uri(&url, &"r.example:5000".parse().unwrap()).unwrap();
         assert_eq!(
             uri.to_string(),
             "/v2/a/b/manifests/latest?x=1&ns=r.example%3A5000"
@@ -125,7 +125,7 @@ mod tests {
             "/",
         ] {
             let url = Url::parse("http://r.example").unwrap().join(path).unwrap();
-            assert!(!is_of_image(&url), "{path}");
+            assert!(!is_image_content(&url), "{path}");
         }
     }
 
@@ -148,7 +148,7 @@ mod tests {
             }
             if let Ok(url) = absolute(&uri) {
                 assert!(url.scheme() == "http" && url.has_host(), "{text}");
-                let front = at_front(&url, &"r.example".parse().unwrap());
+                let front = registry_front_uri(&url, &"r.example".parse().unwrap());
                 assert!(front.is_err() || front.is_ok_and(|uri| uri.host().is_none()));
             }
             if let Ok(url) = authority(&uri) {

@@ -42,32 +42,32 @@ pub(super) async fn run(upgrade: OnUpgrade, stream: TcpStream, shutdown: Process
         Ok(client) => TokioIo::new(client),
         Err(error) => return tracing::debug!(%error, "the client of a tunnel disconnected"),
     };
-    let moved = AtomicU64::new(0);
+    let copied_bytes = AtomicU64::new(0);
     let (from_client, to_client) = tokio::io::split(client);
     let (from_host, to_host) = stream.into_split();
-    let passing = async {
+    let copying = async {
         tokio::try_join!(
-            copy(from_client, to_host, &moved),
-            copy(from_host, to_client, &moved)
+            copy(from_client, to_host, &copied_bytes),
+            copy(from_host, to_client, &copied_bytes)
         )
     };
     tokio::select! {
-        passed = passing => {
+        passed = copying => {
             if let Err(error) = passed {
                 tracing::debug!(%error, "a tunnel failed");
             }
         }
-        () = still(&moved, &shutdown) => {}
+        () = until_idle(&copied_bytes, &shutdown) => {}
         () = shutdown.cancelled() => {}
     }
 }
 
 /// Completes when no bytes were copied for too long.
-async fn still(moved: &AtomicU64, shutdown: &ProcessShutdown) {
+async fn until_idle(copied_bytes: &AtomicU64, shutdown: &ProcessShutdown) {
     let (mut seen, mut since) = (0, Instant::now());
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let now = moved.load(Ordering::Relaxed);
+        let now = copied_bytes.load(Ordering::Relaxed);
         if now != seen {
             (seen, since) = (now, Instant::now());
         }
@@ -84,7 +84,7 @@ async fn still(moved: &AtomicU64, shutdown: &ProcessShutdown) {
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    moved: &AtomicU64,
+    copied_bytes: &AtomicU64,
 ) -> io::Result<()> {
     let mut buffer = vec![0; 32 << 10];
     loop {
@@ -93,6 +93,6 @@ async fn copy(
             return to.shutdown().await;
         }
         to.write_all(&buffer[..read]).await?;
-        moved.fetch_add(read as u64, Ordering::Relaxed);
+        copied_bytes.fetch_add(read as u64, Ordering::Relaxed);
     }
 }

@@ -23,10 +23,10 @@ pub(super) struct AccessLogEntry {
     agent: Option<String>,
     method: Method,
     /// The object, or the path if it is invalid.
-    asked: String,
+    requested: String,
     status: StatusCode,
     from: Option<ServedFrom>,
-    began: Instant,
+    started_at: Instant,
     /// Bytes sent.
     pub(super) bytes: u64,
 }
@@ -35,8 +35,8 @@ impl AccessLogEntry {
     /// `None` if the log filter does not include it.
     pub(super) fn new(
         parts: &Parts,
-        asked: &Result<RegistryRequest, RegistryRefusal>,
-        began: Instant,
+        requested: &Result<RegistryRequest, RegistryRefusal>,
+        started_at: Instant,
         (status, from): (StatusCode, Option<ServedFrom>),
     ) -> Option<Box<Self>> {
         if !tracing::enabled!(target: TARGET, tracing::Level::DEBUG) {
@@ -48,7 +48,7 @@ impl AccessLogEntry {
             client: address.and_then(|ClientAddress(client)| *client),
             agent: agent.map(|agent| String::from_utf8_lossy(agent.as_bytes()).into_owned()),
             method: parts.method.clone(),
-            asked: match asked {
+            requested: match requested {
                 Ok(RegistryRequest::Of(ContentRequest { source, object, .. })) => {
                     format!("{source}/{object}")
                 }
@@ -56,7 +56,7 @@ impl AccessLogEntry {
             },
             status,
             from,
-            began,
+            started_at,
             bytes: 0,
         }))
     }
@@ -68,11 +68,11 @@ impl Drop for AccessLogEntry {
             target: TARGET,
             client = self.client.map(tracing::field::display),
             method = %self.method,
-            asked = self.asked,
+            asked = self.requested,
             status = self.status.as_u16(),
             from = self.from.as_ref().map(ServedFrom::as_str),
             bytes = self.bytes,
-            seconds = self.began.elapsed().as_secs_f64(),
+            seconds = self.started_at.elapsed().as_secs_f64(),
             agent = self.agent,
             "answered"
         );

@@ -6,7 +6,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 /// Requests that may wait. Beyond this number, clients are served sooner by the registry itself.
-const QUEUE: usize = 4096;
+const MAX_QUEUED: usize = 4096;
 
 /// First come, first served.
 #[derive(Debug)]
@@ -16,22 +16,22 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    pub(super) fn new(at_once: usize) -> Self {
+    pub(super) fn new(max_concurrent: usize) -> Self {
         Self {
-            running: Arc::new(Semaphore::new(at_once)),
-            waiting: Semaphore::new(QUEUE),
+            running: Arc::new(Semaphore::new(max_concurrent)),
+            waiting: Semaphore::new(MAX_QUEUED),
         }
     }
 
     /// A permit to hold until the response was sent, or can be sent from a file. `None` if too many
     /// requests wait, or none is available before `deadline`.
     pub(super) async fn enter(&self, deadline: Instant) -> Option<OwnedSemaphorePermit> {
-        if let Ok(place) = self.running.clone().try_acquire_owned() {
-            return Some(place);
+        if let Ok(permit) = self.running.clone().try_acquire_owned() {
+            return Some(permit);
         }
-        let _turn = self.waiting.try_acquire().ok()?;
-        let place = timeout_at(deadline, self.running.clone().acquire_owned()).await;
-        place.ok()?.ok()
+        let _queue_slot = self.waiting.try_acquire().ok()?;
+        let permit = timeout_at(deadline, self.running.clone().acquire_owned()).await;
+        permit.ok()?.ok()
     }
 }
 
@@ -61,7 +61,7 @@ mod tests {
     async fn full_queue_rejects_at_once() {
         let admission = Admission::new(1);
         let _first = admission.enter(later()).await;
-        let waiting = futures_util::future::join_all((0..QUEUE).map(|_| admission.enter(later())));
+        let waiting = futures_util::future::join_all((0..MAX_QUEUED).map(|_| admission.enter(later())));
         tokio::pin!(waiting);
         assert!(futures_util::poll!(&mut waiting).is_pending());
         let started = Instant::now();

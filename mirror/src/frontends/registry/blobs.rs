@@ -16,7 +16,7 @@ use super::multipart::Multipart;
 use super::range::{WantedRange, wanted};
 use super::refusal::RegistryRefusal;
 use super::serve::{CONTENT_DIGEST, RegistryCall, RegistryFront, RegistryReply, insert};
-use super::through::{self, PassThroughStream};
+use super::pass_through::{self, PassThroughStream};
 use crate::content::downloads::{
     DownloadDependencies, DownloadFailure, DownloadFollower, OpenedContent, ServedFrom, TaskError,
 };
@@ -49,7 +49,7 @@ impl RegistryFront {
             store, shutdown, ..
         } = self.tasks.parts();
         if call.is_head() {
-            return Ok(described_only(store, digest, size));
+            return Ok(blob_head_reply(store, digest, size));
         }
         let refusal = match self.blob_of(call, digest, size).await {
             Err(refusal) if store.size_of(digest).is_none() => refusal,
@@ -85,7 +85,7 @@ impl RegistryFront {
             }
         };
         Ok(RegistryReply {
-            response: described(opened.body, digest, size, wanted),
+            response: blob_response(opened.body, digest, size, wanted),
             source: Some(opened.from),
         })
     }
@@ -168,14 +168,14 @@ impl RegistryFront {
             .get(&source.registry)
             .ok_or_else(|| call.unavailable("its registry is not configured"))?;
         let is_whole = ranges == [0..size];
-        let mut through = PassThroughStream::new(upstream, (source, *digest), size, ranges);
+        let mut pass_through = PassThroughStream::new(upstream, (source, *digest), size, ranges);
         let first = async {
             // Leaves half of the time for upstream.
             let left = call.deadline.saturating_duration_since(Instant::now());
-            let (first, from) = through.first(&self.tasks, left / 2).await?;
-            let bytes = stream::iter([Ok(first)]).chain(through.bytes());
+            let (first, from) = pass_through.first(&self.tasks, left / 2).await?;
+            let bytes = stream::iter([Ok(first)]).chain(pass_through.bytes());
             let mut bytes = match is_whole {
-                true => through::checked(bytes, *digest).boxed(),
+                true => pass_through::checked(bytes, *digest).boxed(),
                 false => bytes.boxed(),
             };
             let first = bytes.next().await.transpose()?;
@@ -217,16 +217,16 @@ pub(super) fn etag(digest: &Digest) -> String {
 }
 
 /// The response to HEAD. It names a source only if the blob is held.
-pub(super) fn described_only(store: &ContentStore, digest: &Digest, size: u64) -> RegistryReply {
+pub(super) fn blob_head_reply(store: &ContentStore, digest: &Digest, size: u64) -> RegistryReply {
     let held = store.size_of(digest) == Some(size);
     RegistryReply {
-        response: described(Body::empty(), digest, size, WantedRange::Whole),
+        response: blob_response(Body::empty(), digest, size, WantedRange::Whole),
         source: held.then_some(ServedFrom::Store),
     }
 }
 
 /// A response with `wanted` of a blob; `body` contains only those bytes.
-pub(super) fn described(
+pub(super) fn blob_response(
     body: Body,
     digest: &Digest,
     size: u64,

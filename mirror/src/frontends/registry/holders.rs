@@ -13,11 +13,11 @@ use darner_proto::digest::Digest;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::refusal::{OciErrorCode, RegistryRefusal, refusal_of};
+use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
 use super::serve::RegistryFront;
 
 /// The part of the path after the prefix, if it has this prefix.
-pub(super) fn asked(path: &str) -> Option<&str> {
+pub(super) fn digest_in_path(path: &str) -> Option<&str> {
     path.strip_prefix("/holders/")
 }
 
@@ -28,7 +28,7 @@ impl RegistryFront {
         digest: &str,
         deadline: Instant,
     ) -> Response<Body> {
-        if !self.on_this_machine {
+        if !self.is_loopback_listener {
             let message = "this path is only for programs on the mirror's own machine";
             let status = StatusCode::FORBIDDEN;
             return RegistryRefusal::new(status, OciErrorCode::Denied, message).into_response();
@@ -54,6 +54,6 @@ impl RegistryFront {
         let nodes = found.unwrap_or_default();
         let nodes: Vec<_> = nodes.iter().map(|host| host.id.as_str()).collect();
         let body = json!({"here": here, "nodes": nodes}).to_string();
-        refusal_of(StatusCode::OK, body.into())
+        json_response(StatusCode::OK, body.into())
     }
 }

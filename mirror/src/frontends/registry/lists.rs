@@ -14,7 +14,7 @@ use super::serve::{RegistryCall, RegistryFront, RegistryReply, STALE};
 use crate::cache::LazyCache;
 
 /// Memory for all lists together.
-const MAX_HELD: u64 = 32 << 20;
+const MAX_CACHED_BYTES: u64 = 32 << 20;
 /// Longer lists are not cached.
 const MAX_LIST: usize = 2 << 20;
 
@@ -44,7 +44,7 @@ impl Default for PublicListCache {
             // The headers and the cache entry take about 1 KiB.
             1024 + names + cached.list.len()
         };
-        Self(LazyCache::sized(MAX_HELD, size, None))
+        Self(LazyCache::sized(MAX_CACHED_BYTES, size, None))
     }
 }
 
@@ -69,8 +69,8 @@ impl RegistryFront {
             query: call.request.query.clone(),
         };
         let upstream = self.upstreams.get(&key.source.registry);
-        let is_away = upstream.is_some_and(|upstream| upstream.is_away());
-        if is_away && let Some(held) = self.held_list(call, &key).await {
+        let is_unreachable = upstream.is_some_and(|upstream| upstream.is_away());
+        if is_unreachable && let Some(held) = self.cached_list(call, &key).await {
             return Ok(held);
         }
         let listed = match &call.request.object {
@@ -79,15 +79,15 @@ impl RegistryFront {
         };
         match listed {
             Ok(reply) if call.headers.contains_key(header::AUTHORIZATION) => Ok(reply),
-            Ok(reply) => self.keep_list(call, key, reply).await,
-            Err(refusal) => self.held_list(call, &key).await.ok_or(refusal),
+            Ok(reply) => self.cache_list(call, key, reply).await,
+            Err(refusal) => self.cached_list(call, &key).await.ok_or(refusal),
         }
     }
 
-    async fn held_list(&self, call: &RegistryCall<'_>, key: &ListKey) -> Option<RegistryReply> {
-        let lasts = self.upstreams.get(&key.source.registry)?.tag_stale();
+    async fn cached_list(&self, call: &RegistryCall<'_>, key: &ListKey) -> Option<RegistryReply> {
+        let max_age = self.upstreams.get(&key.source.registry)?.tag_stale();
         let cached = self.last_lists.0.get(key).await?;
-        if cached.at.elapsed() >= lasts {
+        if cached.at.elapsed() >= max_age {
             return None;
         }
         let list = if call.is_head() {
@@ -106,7 +106,7 @@ impl RegistryFront {
     }
 
     /// Caches the response to an anonymous request.
-    async fn keep_list(
+    async fn cache_list(
         &self,
         call: &RegistryCall<'_>,
         key: ListKey,

@@ -26,7 +26,7 @@ use darner_service::telemetry::with_causes;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::refusal::{OciErrorCode, RegistryRefusal, refusal_of};
+use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
 use super::request;
 use crate::cache::LazyCache;
 use crate::content::access::{RandomKeyError, is_basic};
@@ -35,12 +35,12 @@ use crate::sources::upstream::{RegistryAccount, UpstreamErrorKind, Upstreams};
 const PATH: &str = "/token";
 const SERVICE: &str = "darner";
 /// Distinguishes this process's tokens from those of registries.
-const MARK: &str = "darner-";
+const TOKEN_PREFIX: &str = "darner-";
 /// The same as the lifetime of a grant.
 const TOKEN_LIFE: Duration = Duration::from_secs(300);
 /// Credentials that a registry accepted are used again after a short time. They are kept for longer
 /// in case the token service is unreachable, like grants.
-const KEPT_FOR: Duration = Duration::from_secs(3600);
+const GRANT_CACHE_TTL: Duration = Duration::from_secs(3600);
 
 /// `Debug` shows neither keys nor credentials.
 pub(super) struct Logins {
@@ -49,7 +49,7 @@ pub(super) struct Logins {
     upstreams: Upstreams,
     seal: RandomizedNonceKey,
     key: hmac::Key,
-    began: Instant,
+    started_at: Instant,
     opened: LazyCache<[u8; 32], RegistryGrant>,
 }
 
@@ -93,24 +93,24 @@ impl Logins {
             upstreams: upstreams.clone(),
             seal: seal.map_err(|Unspecified| RandomKeyError)?,
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
-            began: Instant::now(),
-            opened: LazyCache::expiring(10_000, KEPT_FOR),
+            started_at: Instant::now(),
+            opened: LazyCache::expiring(10_000, GRANT_CACHE_TTL),
         }))
     }
 
     /// Answers requests for a token, and requests that need one and have none. For other requests
     /// it returns `None`, after replacing the token by the account that it contains.
-    pub(super) async fn meet(
+    pub(super) async fn intercept(
         &self,
         parts: &mut Parts,
         deadline: Instant,
     ) -> Option<Response<Body>> {
         if parts.uri.path() == PATH {
-            return Some(self.give(parts, deadline).await);
+            return Some(self.issue_token(parts, deadline).await);
         }
         let authorization = parts.headers.get(header::AUTHORIZATION);
-        let token = authorization.and_then(of_ours);
-        let holder = token.map(|token| self.open(token, self.began.elapsed()));
+        let token = authorization.and_then(own_token);
+        let holder = token.map(|token| self.open(token, self.started_at.elapsed()));
         let is_ping = request::is_ping(parts.uri.path());
         match holder {
             // A registry's own token, or a password that a registry demanded.
@@ -141,7 +141,7 @@ impl Logins {
         if !is_basic(authorization) || !self.registries.contains(&source.registry) {
             return;
         }
-        let opened = timeout_at(deadline, self.opens(source, authorization)).await;
+        let opened = timeout_at(deadline, self.authorization_for(source, authorization)).await;
         match opened.ok().flatten() {
             Some(mut header) => {
                 header.set_sensitive(true);
@@ -153,7 +153,7 @@ impl Logins {
         }
     }
 
-    async fn opens(&self, source: &Source, authorization: &HeaderValue) -> Option<HeaderValue> {
+    async fn authorization_for(&self, source: &Source, authorization: &HeaderValue) -> Option<HeaderValue> {
         let key = self.key_of(source, authorization);
         let known = self.opened.get(&key).await;
         if let Some(known) = known.as_ref().filter(|known| known.until > Instant::now()) {
@@ -197,7 +197,7 @@ impl Logins {
     }
 
     /// Issues a token.
-    async fn give(&self, parts: &Parts, deadline: Instant) -> Response<Body> {
+    async fn issue_token(&self, parts: &Parts, deadline: Instant) -> Response<Body> {
         if parts.method != Method::GET {
             let message = "tokens are issued for GET only";
             let status = StatusCode::METHOD_NOT_ALLOWED;
@@ -207,8 +207,8 @@ impl Logins {
         let authorization = parts.headers.get(header::AUTHORIZATION);
         let account = authorization
             .filter(|authorization| RegistryAccount::of_basic(authorization).is_some());
-        let about = self.about(parts.uri.query().unwrap_or_default());
-        let holder = match (account, about) {
+        let token_scope = self.token_scope(parts.uri.query().unwrap_or_default());
+        let holder = match (account, token_scope) {
             (Some(account), TokenScope::Registry(registry)) => {
                 TokenHolder::Account(registry, account.clone())
             }
@@ -216,13 +216,13 @@ impl Logins {
                 Ok(holder) => holder,
                 Err(refusal) => return refusal.into_response(),
             },
-            (None, _) | (_, TokenScope::Elsewhere) => TokenHolder::Anonymous,
+            (None, _) | (_, TokenScope::OtherRegistry) => TokenHolder::Anonymous,
         };
-        match self.seal(&holder, self.began.elapsed()) {
+        match self.seal(&holder, self.started_at.elapsed()) {
             Some(token) => {
                 let seconds = TOKEN_LIFE.as_secs();
                 let body = json!({"token": token, "access_token": token, "expires_in": seconds});
-                let mut response = refusal_of(StatusCode::OK, body.to_string().into());
+                let mut response = json_response(StatusCode::OK, body.to_string().into());
                 let no_store = HeaderValue::from_static("no-store");
                 response
                     .headers_mut()
@@ -271,11 +271,11 @@ impl Logins {
         }
     }
 
-    fn about(&self, query: &str) -> TokenScope {
+    fn token_scope(&self, query: &str) -> TokenScope {
         let scopes = url::form_urlencoded::parse(query.as_bytes())
             .filter(|(name, _)| name == "scope")
             .map(|(_, scope)| scope.into_owned());
-        let mut about = TokenScope::Nothing;
+        let mut token_scope = TokenScope::Nothing;
         for scope in scopes.filter(|scope| !scope.is_empty()) {
             let repository = scope.strip_prefix("repository:");
             let first = repository.and_then(|name| name.split_once('/'));
@@ -284,10 +284,10 @@ impl Logins {
             let registry = named.unwrap_or_else(|| self.default.clone());
             match repository.is_some() && self.registries.contains(&registry) {
                 true => return TokenScope::Registry(registry),
-                false => about = TokenScope::Elsewhere,
+                false => token_scope = TokenScope::OtherRegistry,
             }
         }
-        about
+        token_scope
     }
 
     fn seal(&self, holder: &TokenHolder, now: Duration) -> Option<String> {
@@ -303,7 +303,7 @@ impl Logins {
             .seal_in_place_append_tag(Aad::empty(), &mut text)
             .ok()?;
         let sealed = [nonce.as_ref().as_slice(), &text].concat();
-        Some(format!("{MARK}{}", URL_SAFE_NO_PAD.encode(sealed)))
+        Some(format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(sealed)))
     }
 
     /// `None` if the token is expired or of another process.
@@ -331,7 +331,7 @@ impl Logins {
 struct AccountRegistry(RegistryName);
 
 /// Removes an account that was sent for another registry.
-pub(super) fn confine(parts: &mut Parts, registry: &RegistryName) {
+pub(super) fn drop_foreign_account(parts: &mut Parts, registry: &RegistryName) {
     let of = parts.extensions.get::<AccountRegistry>();
     if of.is_some_and(|AccountRegistry(of)| of != registry) {
         parts.headers.remove(header::AUTHORIZATION);
@@ -343,14 +343,14 @@ enum TokenScope {
     /// To a repository of a configured registry.
     Registry(RegistryName),
     /// To a repository of any other registry.
-    Elsewhere,
+    OtherRegistry,
     Nothing,
 }
 
 /// This process's token in a header, without its prefix.
-fn of_ours(authorization: &HeaderValue) -> Option<&str> {
+fn own_token(authorization: &HeaderValue) -> Option<&str> {
     let token = authorization.to_str().ok()?.strip_prefix("Bearer ")?;
-    token.strip_prefix(MARK)
+    token.strip_prefix(TOKEN_PREFIX)
 }
 
 /// Demands a token from the host name by which the client reached this mirror.

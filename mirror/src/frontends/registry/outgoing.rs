@@ -90,12 +90,12 @@ impl http_body::Body for OutgoingBody {
 pub(super) fn hold(
     response: &mut Response<Body>,
     outlet: &BodyOutlet,
-    place: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 ) {
     let size = response.body().size_hint().exact();
     let is_small = size.is_some_and(|size| size <= SMALL);
-    if let Some(place) = place.filter(|_| !is_small && !outlet.is_used()) {
-        let until_sent = UntilSent::new(Arc::new(place));
+    if let Some(permit) = permit.filter(|_| !is_small && !outlet.is_used()) {
+        let until_sent = UntilSent::new(Arc::new(permit));
         response.extensions_mut().insert(until_sent);
     }
 }

@@ -15,7 +15,7 @@ use darner_proto::peer::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::blobs::{FollowOutcome, described, described_only, etag};
+use super::blobs::{FollowOutcome, blob_response, blob_head_reply, etag};
 use super::metrics::RequestFailure;
 use super::range::wanted;
 use super::refusal::{OciErrorCode, RegistryRefusal};
@@ -61,28 +61,28 @@ impl RegistryFront {
             return Ok(challenge);
         }
         let headers = self.upstream_headers(call).await;
-        let asked = AccessRequest {
+        let access_request = AccessRequest {
             source: &call.request.source,
             target: &target,
             headers: &headers,
-            passwords: self.confined(),
+            passwords: self.is_confidential(),
             deadline: call.deadline,
         };
-        let mut decision = private.checker.decide(&asked).await;
-        if decision.step == AccessStep::StepAside && private.learn(&asked).await {
-            decision = private.checker.decide(&asked).await;
+        let mut decision = private.checker.decide(&access_request).await;
+        if decision.step == AccessStep::StepAside && private.learn_from_seed(&access_request).await {
+            decision = private.checker.decide(&access_request).await;
         }
         let AccessDecision { step, known, .. } = decision;
         self.metrics.decided(step);
         if matches!(step, AccessStep::Serve { .. }) {
             // The repository was known to be private, and upstream confirmed it or is unreachable.
-            self.not_public.insert(asked.source.clone(), ()).await;
+            self.not_public.insert(access_request.source.clone(), ()).await;
         }
         match (step, known) {
             (AccessStep::Serve { stale }, Some(known)) => match &target {
                 ResolveTarget::Manifest(_) => {
                     self.check(call, &known.digest)?;
-                    let manifest = private.manifest(&asked, &known).await;
+                    let manifest = private.manifest(&access_request, &known).await;
                     self.reply_with(call, manifest, (known.digest, stale)).await
                 }
                 ResolveTarget::Blob(_) => self.private_blob(private, call, &known).await,
@@ -102,7 +102,7 @@ impl RegistryFront {
     /// grant can continue.
     pub(super) fn challenge(&self, call: &RegistryCall<'_>) -> Option<RegistryReply> {
         let registry = &call.request.source.registry;
-        let may_ask = self.confined() && !call.headers.contains_key(header::AUTHORIZATION);
+        let may_ask = self.is_confidential() && !call.headers.contains_key(header::AUTHORIZATION);
         if !may_ask || !self.upstreams.get(registry)?.is_away() {
             return None;
         }
@@ -163,20 +163,20 @@ impl RegistryFront {
         let (digest, size) = (&known.digest, known.link.size);
         let source = &call.request.source;
         // The held content is from another registry; this one sends its own.
-        let Some(opening) = private.checker.access().links().open(source, digest) else {
+        let Some(read_permit) = private.checker.access().links().open(source, digest) else {
             return self.relay(call).await;
         };
         if call.is_head() {
             let store = private.checker.access().store();
-            return Ok(described_only(store, digest, size));
+            return Ok(blob_head_reply(store, digest, size));
         }
         let wanted = wanted(call.headers, size, &etag(digest));
         let ranges = wanted
             .ranges(size)
             .ok_or_else(|| RegistryRefusal::outside(size))?;
         let reading = timeout_at(call.deadline, private.tasks.open(digest, size, source)).await;
-        drop(opening);
-        let behind = match reading {
+        drop(read_permit);
+        let outcome = match reading {
             Ok(Ok(OpenedContent::Stored(content))) if content.size() == size => {
                 FollowOutcome::Opened(call.stored(content, ranges), ServedFrom::Store)
             }
@@ -186,9 +186,9 @@ impl RegistryFront {
             // The store is full, or the sizes differ.
             _ => FollowOutcome::NoRoom,
         };
-        match behind {
+        match outcome {
             FollowOutcome::Opened(body, from) => Ok(RegistryReply {
-                response: described(body, digest, size, wanted),
+                response: blob_response(body, digest, size, wanted),
                 source: Some(from),
             }),
             FollowOutcome::NoRoom => self.relay(call).await,
@@ -208,16 +208,16 @@ impl PrivateImages {
     /// Reads a manifest from the store, a seed or upstream.
     pub(crate) async fn manifest(
         &self,
-        asked: &AccessRequest<'_>,
+        access_request: &AccessRequest<'_>,
         known: &KnownContent,
     ) -> Result<manifests::PrivateManifest, ManifestError> {
         let checker = &self.checker;
-        let held = checker.held_manifest(asked.source, &known.digest).await;
+        let held = checker.held_manifest(access_request.source, &known.digest).await;
         if held.is_none()
-            && let Some((media_type, bytes)) = self.of_seed(asked, &known.digest).await
+            && let Some((media_type, bytes)) = self.manifest_from_seed(access_request, &known.digest).await
         {
             checker
-                .keep_manifest(asked, (&known.digest, &media_type), &bytes)
+                .keep_manifest(access_request, (&known.digest, &media_type), &bytes)
                 .await;
             return Ok(manifests::PrivateManifest {
                 media_type,
@@ -225,7 +225,7 @@ impl PrivateImages {
                 from: ServedFrom::Seed,
             });
         }
-        checker.manifest(asked, known).await
+        checker.manifest(access_request, known).await
     }
 
     /// Remembers how a registry demands credentials.
@@ -238,25 +238,25 @@ impl PrivateImages {
 
     /// Upstream is unreachable and was never asked about this content. For a client with a grant, a
     /// seed may know that the content belongs to the repository.
-    async fn learn(&self, asked: &AccessRequest<'_>) -> bool {
-        if !self.checker.goes_on(asked) {
+    async fn learn_from_seed(&self, access_request: &AccessRequest<'_>) -> bool {
+        if !self.checker.goes_on(access_request) {
             return false;
         }
-        match asked.target {
+        match access_request.target {
             ResolveTarget::Blob(digest) => {
-                let reply = self.ask_seed(asked, asked.target.clone()).await;
+                let reply = self.ask_seed(access_request, access_request.target.clone()).await;
                 let reply = reply.filter(|found| found.digest == *digest);
                 if let Some(found) = &reply {
                     let known = KnownContent::blob(found.digest, found.size);
-                    self.checker.link(asked, &known);
+                    self.checker.link(access_request, &known);
                 }
                 reply.is_some()
             }
             ResolveTarget::Manifest(Reference::Digest(digest)) => {
-                let reply = self.of_seed(asked, digest).await;
+                let reply = self.manifest_from_seed(access_request, digest).await;
                 if let Some((media_type, bytes)) = &reply {
                     let manifest = (digest, media_type.as_str());
-                    self.checker.keep_manifest(asked, manifest, bytes).await;
+                    self.checker.keep_manifest(access_request, manifest, bytes).await;
                 }
                 reply.is_some()
             }
@@ -265,36 +265,36 @@ impl PrivateImages {
     }
 
     /// The manifest from the first seed for the repository.
-    async fn of_seed(&self, asked: &AccessRequest<'_>, digest: &Digest) -> Option<(String, Bytes)> {
+    async fn manifest_from_seed(&self, access_request: &AccessRequest<'_>, digest: &Digest) -> Option<(String, Bytes)> {
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
-        let found = self.ask_seed(asked, target).await?;
+        let found = self.ask_seed(access_request, target).await?;
         // The client has already checked that the bytes have their digest.
-        let is_it = found.digest == *digest && !found.content.is_empty();
-        is_it.then(|| (found.media_type, found.content.into()))
+        let is_requested = found.digest == *digest && !found.content.is_empty();
+        is_requested.then(|| (found.media_type, found.content.into()))
     }
 
     /// Asks the first seed for the repository about `target`, with the client's credentials.
-    async fn ask_seed(&self, asked: &AccessRequest<'_>, target: ResolveTarget) -> Option<Resolved> {
-        let seed = self.seeds.before_me(asked.source).into_iter().next()?;
-        let credential = asked.headers.get(header::AUTHORIZATION)?;
-        if !self.checker.travels(asked.source, credential) {
+    async fn ask_seed(&self, access_request: &AccessRequest<'_>, target: ResolveTarget) -> Option<Resolved> {
+        let seed = self.seeds.before_me(access_request.source).into_iter().next()?;
+        let credential = access_request.headers.get(header::AUTHORIZATION)?;
+        if !self.checker.travels(access_request.source, credential) {
             return None;
         }
         let request = PrivateRequest {
             request: ResolveRequest {
-                source: asked.source.clone(),
+                source: access_request.source.clone(),
                 target,
                 ask: ResolveMode::Owner,
                 quiet: Duration::ZERO,
             },
             authorization: credential.to_str().ok()?.to_owned(),
         };
-        let deadline = asked.deadline.min(Instant::now() + SEED_TIMEOUT);
+        let deadline = access_request.deadline.min(Instant::now() + SEED_TIMEOUT);
         let answer = timeout_at(deadline, self.peers.resolve_private(&seed, &request)).await;
         let reply = match answer {
             Ok(Ok(answer)) => answer.reply,
             Ok(Err(error)) => {
-                tracing::debug!(seed = %seed.id, source = %asked.source, %error, "a seed cannot describe content of a private repository");
+                tracing::debug!(seed = %seed.id, source = %access_request.source, %error, "a seed cannot describe content of a private repository");
                 return None;
             }
             Err(_) => return None,

@@ -74,19 +74,19 @@ impl WantedRange {
 fn parts(ranges: &str, size: u64) -> Option<Vec<Range<u64>>> {
     let ranges = ranges.split(',').map(str::trim);
     let ranges = ranges.filter(|range| !range.is_empty()).enumerate();
-    let parts = ranges.map(|(place, range)| Some((part(range, size)?, place)));
+    let parts = ranges.map(|(index, range)| Some((part(range, size)?, index)));
     let mut parts = parts.collect::<Option<Vec<_>>>()?;
     parts.retain(|(part, _)| !part.is_empty());
     parts.sort_by_key(|(part, _)| part.start);
-    parts.dedup_by(|(next, later), (part, place)| {
-        let meet = next.start <= part.end.saturating_add(MAX_GAP);
-        if meet {
+    parts.dedup_by(|(next, later), (part, index)| {
+        let touching = next.start <= part.end.saturating_add(MAX_GAP);
+        if touching {
             part.end = part.end.max(next.end);
-            *place = (*place).min(*later);
+            *index = (*index).min(*later);
         }
-        meet
+        touching
     });
-    parts.sort_by_key(|(_, place)| *place);
+    parts.sort_by_key(|(_, index)| *index);
     Some(parts.into_iter().map(|(part, _)| part).collect())
 }
 
@@ -169,8 +169,8 @@ mod tests {
         assert_eq!(parts("bytes=-10, 0-9,,"), [9990..10_000, 0..10]);
         assert_eq!(parts("bytes=0-9,5000-,20000-"), [0..10, 5000..10_000]);
         // Overlapping and nearly adjacent ranges are merged, at the position of the first one.
-        let meet = "bytes=5000-5009,0-9,9000-9009,100-109,5-200,4990-6000";
-        assert_eq!(parts(meet), [4990..6001, 0..201, 9000..9010]);
+        let touching = "bytes=5000-5009,0-9,9000-9009,100-109,5-200,4990-6000";
+        assert_eq!(parts(touching), [4990..6001, 0..201, 9000..9010]);
         assert_eq!(of("bytes=0-1,5-6", 10_000), WantedRange::Part(0..7));
         assert_eq!(of("bytes=0-1,10000-", 10_000), WantedRange::Part(0..2));
         for outside in ["bytes=10000-,-0", "bytes=0-1,x", "bytes=,", "bytes=0-1,9-5"] {

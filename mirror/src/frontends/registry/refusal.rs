@@ -116,7 +116,7 @@ impl RegistryRefusal {
     pub(super) fn into_response(self) -> Response<Body> {
         let error = json!({"code": self.code.as_str(), "message": self.message, "detail": null});
         let body = json!({"errors": [error]}).to_string();
-        let mut response = refusal_of(self.status, body.into());
+        let mut response = json_response(self.status, body.into());
         let headers = response.headers_mut();
         if self.status == StatusCode::METHOD_NOT_ALLOWED {
             headers.insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
@@ -134,7 +134,7 @@ impl RegistryRefusal {
 }
 
 /// A refusal with `body`, which is JSON in the form of the specification.
-pub(super) fn refusal_of(status: StatusCode, body: Bytes) -> Response<Body> {
+pub(super) fn json_response(status: StatusCode, body: Bytes) -> Response<Body> {
     let length = body.len();
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
@@ -146,7 +146,7 @@ pub(super) fn refusal_of(status: StatusCode, body: Bytes) -> Response<Body> {
 }
 
 /// Whether a body has the form and the codes of the specification.
-pub(super) fn is_of_specification(body: &[u8]) -> bool {
+pub(super) fn is_oci_error_body(body: &[u8]) -> bool {
     let Ok(parsed) = serde_json::from_slice::<ErrorBody>(body) else {
         return false;
     };

@@ -16,10 +16,10 @@ use tokio::time::timeout_at;
 
 use super::metrics::RequestFailure;
 use super::range::{WantedRange, wanted};
-use super::refusal::{OciErrorCode, RegistryRefusal, is_of_specification, refusal_of};
+use super::refusal::{OciErrorCode, RegistryRefusal, is_oci_error_body, json_response};
 use super::request::RequestedObject;
 use super::serve::{CONTENT_DIGEST, RegistryCall, RegistryFront, RegistryReply};
-use super::{link, through};
+use super::{link, pass_through};
 use crate::content::access::is_basic;
 use crate::content::access::proof::collected;
 use crate::content::downloads::ServedFrom;
@@ -87,7 +87,7 @@ impl RegistryFront {
         if let Some(private) = &self.private {
             private.record_challenge(&call.request.source.registry, &relayed);
         }
-        Ok(call.refusal(status, relayed, self.confined()).await)
+        Ok(call.refusal(status, relayed, self.is_confidential()).await)
     }
 
     /// Adds the registry's warning to users of this repository, if it has one.
@@ -103,7 +103,7 @@ impl RegistryFront {
 
     /// The client's headers that are sent to upstream.
     pub(super) async fn upstream_headers(&self, call: &RegistryCall<'_>) -> HeaderMap {
-        let mut headers = carried(call.headers);
+        let mut headers = forwarded_headers(call.headers);
         if let Some(logins) = &self.logins {
             let source = &call.request.source;
             logins.exchange(source, &mut headers, call.deadline).await;
@@ -151,7 +151,7 @@ impl RegistryFront {
 
 /// Selects the client's headers for upstream. All `Accept` lines are joined into one, since
 /// registries that read only the first would return the wrong type of manifest.
-fn carried(client: &HeaderMap) -> HeaderMap {
+fn forwarded_headers(client: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let accepted: Vec<_> = client
         .get_all(header::ACCEPT)
@@ -220,14 +220,14 @@ impl RegistryCall<'_> {
 
     /// Upstream's refusal with its challenge, and with its body if that has the form of the
     /// specification.
-    async fn refusal(&self, status: StatusCode, relayed: Relayed, confined: bool) -> RegistryReply {
+    async fn refusal(&self, status: StatusCode, relayed: Relayed, is_confidential: bool) -> RegistryReply {
         let passed_on: Vec<_> = [header::WWW_AUTHENTICATE, header::CONTENT_RANGE]
             .into_iter()
             .flat_map(|name| {
                 let values = relayed.headers.get_all(&name).iter().cloned();
                 // Clients are asked for passwords only on connections that cannot be read by
                 // others.
-                let values = values.filter(move |value| confined || !is_basic(value));
+                let values = values.filter(move |value| is_confidential || !is_basic(value));
                 values
                     .map(move |value| (name.clone(), value))
                     .collect::<Vec<_>>()
@@ -237,8 +237,8 @@ impl RegistryCall<'_> {
             true => None,
             false => collected(relayed, MAX_REFUSAL, self.deadline).await,
         };
-        let mut reply = match error_body.filter(|body| is_of_specification(body)) {
-            Some(body) => refusal_of(status, body),
+        let mut reply = match error_body.filter(|body| is_oci_error_body(body)) {
+            Some(body) => json_response(status, body),
             None => self.plain_refusal(status).into_response(),
         };
         reply.headers_mut().extend(passed_on);
@@ -301,7 +301,7 @@ impl RegistryCall<'_> {
                     headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length));
                     let range = format!("bytes {}-{}/{size}", part.start, part.end - 1);
                     super::serve::insert(headers, header::CONTENT_RANGE, range);
-                    *response.body_mut() = Body::from_stream(through::cut(chunks, 0, part));
+                    *response.body_mut() = Body::from_stream(pass_through::cut(chunks, 0, part));
                 }
                 None => *response.body_mut() = Body::from_stream(chunks),
             }
@@ -339,18 +339,18 @@ mod tests {
         client.append(header::AUTHORIZATION, HeaderValue::from_static("Bearer t"));
         client.append(header::COOKIE, HeaderValue::from_static("a=b"));
         client.append(header::HOST, HeaderValue::from_static("127.0.0.1"));
-        let carried = carried(&client);
-        assert_eq!(carried[header::ACCEPT], "a/b, c/d, */*");
-        assert_eq!(carried[header::AUTHORIZATION], "Bearer t");
-        assert!(carried[header::AUTHORIZATION].is_sensitive());
-        assert_eq!(carried.len(), 2);
+        let forwarded_headers = forwarded_headers(&client);
+        assert_eq!(forwarded_headers[header::ACCEPT], "a/b, c/d, */*");
+        assert_eq!(forwarded_headers[header::AUTHORIZATION], "Bearer t");
+        assert!(forwarded_headers[header::AUTHORIZATION].is_sensitive());
+        assert_eq!(forwarded_headers.len(), 2);
     }
 
     #[test]
     fn only_specified_error_codes_are_passed_on() {
         let error = |code: &str| format!(r#"{{"errors":[{{"code":"{code}","message":"m"}}]}}"#);
         for code in ["MANIFEST_UNKNOWN", "DENIED", "UNAUTHORIZED"] {
-            assert!(is_of_specification(error(code).as_bytes()), "{code}");
+            assert!(is_oci_error_body(error(code).as_bytes()), "{code}");
         }
         for body in [
             "",
@@ -361,7 +361,7 @@ mod tests {
             &error("TOOMANYREQUESTS"),
             &error("PAYMENT_REQUIRED"),
         ] {
-            assert!(!is_of_specification(body.as_bytes()), "{body}");
+            assert!(!is_oci_error_body(body.as_bytes()), "{body}");
         }
     }
 }

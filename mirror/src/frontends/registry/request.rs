@@ -162,10 +162,10 @@ fn split(path: &str) -> Result<(&str, UncheckedObject<'_>), RegistryRefusal> {
     if let Some(name) = path.strip_suffix("/tags/list") {
         return Ok((name, UncheckedObject::Tags));
     }
-    let at = |word: &str| path.rfind(word).map(|place| (place, word.len()));
+    let at = |word: &str| path.rfind(word).map(|index| (index, word.len()));
     let words = ["/manifests/", "/blobs/", "/referrers/"];
     let last = words.iter().filter_map(|word| at(word)).max();
-    let Some((place, length)) = last else {
+    let Some((index, length)) = last else {
         let message = "the path is neither a manifest's, a blob's, tags/list nor referrers";
         return Err(RegistryRefusal::new(
             StatusCode::NOT_FOUND,
@@ -174,9 +174,9 @@ fn split(path: &str) -> Result<(&str, UncheckedObject<'_>), RegistryRefusal> {
         ));
     };
     let (name, word, rest) = (
-        &path[..place],
-        &path[place..place + length],
-        &path[place + length..],
+        &path[..index],
+        &path[index..index + length],
+        &path[index + length..],
     );
     Ok((
         name,

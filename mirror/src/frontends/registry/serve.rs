@@ -64,7 +64,7 @@ pub(super) struct RegistryFront {
     pub(super) blocked: Blocklist,
     pub(super) files: FileFront,
     /// Whether the listener is on the loopback interface.
-    pub(super) on_this_machine: bool,
+    pub(super) is_loopback_listener: bool,
     pub(super) tls: Option<LocalTlsServer>,
     /// Accepts credentials that clients store for this mirror's address.
     pub(super) logins: Option<Logins>,
@@ -126,8 +126,8 @@ impl http_server::Front for Arc<RegistryFront> {
         self.tls.as_ref()
     }
 
-    fn takes_plain(&self) -> bool {
-        self.tls.is_none() || self.on_this_machine
+    fn accepts_plain_http(&self) -> bool {
+        self.tls.is_none() || self.is_loopback_listener
     }
 
     fn operation(&self, request: &Request<Incoming>) -> Option<&'static str> {
@@ -164,13 +164,13 @@ impl http_server::Front for Arc<RegistryFront> {
         // No other request served here has a body.
         let (mut parts, _body) = request.into_parts();
         let deadline = Instant::now() + self.first_byte_timeout;
-        if let Some(digest) = holders::asked(parts.uri.path()) {
-            return self.met(self.holders(&parts.method, digest, deadline).await);
+        if let Some(digest) = holders::digest_in_path(parts.uri.path()) {
+            return self.finish_other_response(self.holders(&parts.method, digest, deadline).await);
         }
         if let Some(logins) = &self.logins
-            && let Some(response) = logins.meet(&mut parts, deadline).await
+            && let Some(response) = logins.intercept(&mut parts, deadline).await
         {
-            return self.met(response);
+            return self.finish_other_response(response);
         }
         self.respond(parts, &outlet).await
     }
@@ -178,8 +178,8 @@ impl http_server::Front for Arc<RegistryFront> {
 
 impl RegistryFront {
     /// Whether the connection cannot be read by other machines.
-    pub(super) fn confined(&self) -> bool {
-        self.on_this_machine || self.tls.is_some()
+    pub(super) fn is_confidential(&self) -> bool {
+        self.is_loopback_listener || self.tls.is_some()
     }
 
     /// Serves files, which are only for programs on this machine.
@@ -189,9 +189,9 @@ impl RegistryFront {
         outlet: &BodyOutlet,
     ) -> Response<OutgoingBody> {
         let deadline = Instant::now() + self.first_byte_timeout;
-        let place = self.admission.enter(deadline).await;
-        let mut response = match &place {
-            _ if !self.on_this_machine => {
+        let permit = self.admission.enter(deadline).await;
+        let mut response = match &permit {
+            _ if !self.is_loopback_listener => {
                 let message = "files are served only if [registry] listen is a loopback address";
                 FileRefusal::new(StatusCode::FORBIDDEN, message).into_response()
             }
@@ -204,14 +204,14 @@ impl RegistryFront {
                 FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, message).into_response()
             }
         };
-        hold(&mut response, outlet, place);
+        hold(&mut response, outlet, permit);
         let metrics = self.metrics.clone();
         response.map(|body| OutgoingBody::new(body, None, metrics))
     }
 
     /// Completes a response that is not part of the distribution API.
-    fn met(&self, mut response: Response<Body>) -> Response<OutgoingBody> {
-        dress(response.headers_mut(), None, None, Duration::ZERO);
+    fn finish_other_response(&self, mut response: Response<Body>) -> Response<OutgoingBody> {
+        add_common_headers(response.headers_mut(), None, None, Duration::ZERO);
         self.metrics
             .answered(RequestKind::Other, response.status(), None);
         let metrics = self.metrics.clone();
@@ -225,12 +225,12 @@ impl RegistryFront {
     ) -> Response<OutgoingBody> {
         let started = Instant::now();
         let deadline = started + self.first_byte_timeout;
-        let asked = request::check_method(&parts.method, &parts.headers)
+        let parsed = request::check_method(&parts.method, &parts.headers)
             .and_then(|()| request::parse(&parts.uri, self.registries()));
-        let (mut kind, mut place, mut namespace) = (RequestKind::Other, None, None);
+        let (mut kind, mut permit, mut namespace) = (RequestKind::Other, None, None);
         let mut client_has_it = false;
         let span = TraceParent::current();
-        let reply = match &asked {
+        let reply = match &parsed {
             Err(refusal) => {
                 self.metrics.failed(RequestFailure::Malformed);
                 Err(refusal.clone())
@@ -244,7 +244,7 @@ impl RegistryFront {
                 span.text("darner.repository", &request.source);
                 span.text("darner.object", &request.object);
                 namespace = request.namespace.as_deref();
-                logins::confine(&mut parts, &request.source.registry);
+                logins::drop_foreign_account(&mut parts, &request.source.registry);
                 client_has_it = conditional::has(&parts.headers, request);
                 let call = RegistryCall {
                     request,
@@ -259,8 +259,8 @@ impl RegistryFront {
                     deadline,
                     outlet,
                 };
-                place = self.admission.enter(deadline).await;
-                match place {
+                permit = self.admission.enter(deadline).await;
+                match permit {
                     Some(_) => self.serve(&call).await,
                     None => {
                         self.metrics.failed(RequestFailure::Queue);
@@ -276,14 +276,14 @@ impl RegistryFront {
         if client_has_it || is_known(&parts.headers, response.headers()) {
             response = conditional::not_modified(response);
         }
-        dress(response.headers_mut(), namespace, source, started.elapsed());
+        add_common_headers(response.headers_mut(), namespace, source, started.elapsed());
         self.metrics.answered(kind, response.status(), source);
         if let Some(source) = source {
             self.metrics.first_byte(source, started.elapsed());
             span.text("darner.source", source.as_str());
         }
-        hold(&mut response, outlet, place);
-        let line = AccessLogEntry::new(&parts, &asked, started, (response.status(), source));
+        hold(&mut response, outlet, permit);
+        let line = AccessLogEntry::new(&parts, &parsed, started, (response.status(), source));
         let sent = source.map(|source| self.metrics.bytes(source));
         let metrics = self.metrics.clone();
         response.map(|body| OutgoingBody::new(body, sent, metrics).with_access_log(line))
@@ -400,13 +400,13 @@ impl RegistryFront {
         target: ResolveTarget,
     ) -> Result<ResolveVerdict, RegistryRefusal> {
         let source = &call.request.source;
-        let shows = call.headers.contains_key(header::AUTHORIZATION);
+        let has_credentials = call.headers.contains_key(header::AUTHORIZATION);
         // Known to be private: skip the anonymous look-up.
-        if shows && self.not_public.contains_key(source) {
+        if has_credentials && self.not_public.contains_key(source) {
             return Ok(ResolveVerdict::Relay);
         }
         let looked_up = self.resolver.look_up(source, target);
-        let looked_up = timeout_at(call.look_up_until(shows), looked_up).await;
+        let looked_up = timeout_at(call.lookup_deadline(has_credentials), looked_up).await;
         let detail = match looked_up {
             Ok(LookupAnswer::Found(found)) => return Ok(ResolveVerdict::Serve(found)),
             Ok(LookupAnswer::Removed(found)) => return Ok(ResolveVerdict::Removed(found)),
@@ -421,10 +421,10 @@ impl RegistryFront {
             // reached, the client may have an earlier grant.
             Ok(
                 LookupAnswer::NotFound | LookupAnswer::Unavailable { .. } | LookupAnswer::Pending,
-            ) if shows => {
+            ) if has_credentials => {
                 return Ok(ResolveVerdict::Relay);
             }
-            Err(_) if shows => return Ok(ResolveVerdict::Relay),
+            Err(_) if has_credentials => return Ok(ResolveVerdict::Relay),
             Ok(LookupAnswer::NotFound) => return Err(call.not_found()),
             Ok(LookupAnswer::Unavailable { detail }) => detail,
             Ok(LookupAnswer::Pending) | Err(_) => "the registry has not answered yet".to_owned(),
@@ -454,9 +454,9 @@ impl RegistryCall<'_> {
 
     /// The deadline for the anonymous look-up. If the client sent credentials, this leaves time to
     /// check them or an earlier grant.
-    fn look_up_until(&self, shows: bool) -> Instant {
+    fn lookup_deadline(&self, has_credentials: bool) -> Instant {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        match shows {
+        match has_credentials {
             true => self.deadline - left / 4,
             false => self.deadline,
         }
@@ -527,7 +527,7 @@ fn ping() -> RegistryReply {
 }
 
 /// Adds the headers that all responses have, and those for content.
-fn dress(
+fn add_common_headers(
     headers: &mut HeaderMap,
     namespace: Option<&str>,
     source: Option<ServedFrom>,

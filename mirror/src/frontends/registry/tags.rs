@@ -23,7 +23,7 @@ const MAX_LIST: usize = 16 << 20;
 /// Limits the memory for lists of very short tags.
 const MAX_TAGS: usize = 500_000;
 /// Lists in memory at the same time. The longest takes up to 50 MB.
-pub(super) const AT_ONCE: usize = 16;
+pub(super) const MAX_CONCURRENT_LISTS: usize = 16;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct TagPage {
@@ -76,7 +76,7 @@ impl<'de> Visitor<'de> for BoundedTagsVisitor {
 /// A list that is being sent, with its permit.
 struct SentList {
     list: Vec<u8>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl AsRef<[u8]> for SentList {
@@ -117,7 +117,7 @@ impl RegistryFront {
         if !call.is_head() {
             let sent = SentList {
                 list,
-                _place: place,
+                _permit: place,
             };
             *response.body_mut() = Body::from(Bytes::from_owner(sent));
         }

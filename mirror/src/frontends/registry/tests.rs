@@ -88,7 +88,7 @@ impl RegistryFront {
     }
 
     /// Waits until the content that was just served is stored too.
-    async fn until_kept(&self, path: &str, headers: &[(&str, &str)]) {
+    async fn until_stored(&self, path: &str, headers: &[(&str, &str)]) {
         let stored = async {
             loop {
                 let served = self.send(reqwest::Method::GET, path, headers).await;

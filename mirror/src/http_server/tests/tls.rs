@@ -11,7 +11,7 @@ use super::*;
 /// A server with TLS that answers with the recognised caller.
 struct Secured {
     local: LocalTlsServer,
-    takes_plain: bool,
+    accepts_plain_http: bool,
 }
 
 impl Front for Secured {
@@ -25,8 +25,8 @@ impl Front for Secured {
         Some(&self.local)
     }
 
-    fn takes_plain(&self) -> bool {
-        self.takes_plain
+    fn accepts_plain_http(&self) -> bool {
+        self.accepts_plain_http
     }
 
     async fn answer(&self, request: Request<Incoming>, _: BodyOutlet) -> Response<Self::Body> {
@@ -36,7 +36,7 @@ impl Front for Secured {
 }
 
 async fn start(
-    takes_plain: bool,
+    accepts_plain_http: bool,
 ) -> (
     SocketAddr,
     reqwest::Client,
@@ -48,7 +48,7 @@ async fn start(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shutdown = ProcessShutdown::default();
-    let front = Secured { local, takes_plain };
+    let front = Secured { local, accepts_plain_http };
     let (metrics, ending) = (ListenMetrics::default(), shutdown.clone());
     shutdown.spawn(accept(listener, front, metrics, ending));
     let pem = std::fs::read(directory.path().join(AUTHORITY)).unwrap();

@@ -25,16 +25,16 @@ use darner_service::gossip::members::{KEEPERS, rank};
 
 use super::sessions::SessionInput;
 
-/// Turns (tenths of a second) without any scheduler before failing over to the keepers. Shorter than the time for which
+/// Ticks (tenths of a second) without any scheduler before failing over to the keepers. Shorter than the time for which
 /// a download waits for a scheduler.
-const FAILOVER_TURNS: u32 = 3;
+const FAILOVER_TICKS: u32 = 3;
 /// The same at startup, when the named schedulers get longer to connect.
-const STARTUP_FAILOVER_TURNS: u32 = 20;
-/// Turns to wait for all keepers to connect when they take over.
-const CONNECT_TURNS: u32 = 8;
-/// Turns for which a keeper with an open session stays one after gossip has dropped it. A member that was wrongly
+const STARTUP_FAILOVER_TICKS: u32 = 20;
+/// Ticks to wait for all keepers to connect when they take over.
+const CONNECT_TICKS: u32 = 8;
+/// Ticks for which a keeper with an open session stays one after gossip has dropped it. A member that was wrongly
 /// declared dead rejoins sooner.
-const GRACE_TURNS: u32 = 150;
+const GRACE_TICKS: u32 = 150;
 /// Appended to a keeper's id, so that it differs from that of a scheduler on the same node.
 const SUFFIX: &str = ".mirror";
 
@@ -48,26 +48,26 @@ pub struct SchedulerSelector {
     /// The chosen keepers, including some that gossip has just dropped.
     keepers: BTreeMap<HostId, Keeper>,
     /// Keepers with which a session is open.
-    attended: BTreeSet<HostId>,
+    with_session: BTreeSet<HostId>,
     /// The named schedulers that are connected.
     connected: BTreeSet<HostId>,
-    /// Turns left before failing over to the keepers.
+    /// Ticks left before failing over to the keepers.
     failover_in: u32,
     /// Whether the keepers are in use.
-    kept: bool,
+    uses_keepers: bool,
     /// The set of schedulers has changed, and the sessions have not been told yet.
     stale: bool,
     /// Connected keepers that are not reported to the sessions yet; `None` once they are.
-    gathered: Option<BTreeSet<HostId>>,
-    /// Turns left to wait for more of them.
-    gathering: u32,
+    unreported: Option<BTreeSet<HostId>>,
+    /// Ticks left to wait for more of them.
+    connect_ticks_left: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Keeper {
     member: HostId,
     url: String,
-    /// Turns of the grace period that are left once gossip has dropped it.
+    /// Ticks of the grace period that are left once gossip has dropped it.
     grace_left: u32,
 }
 
@@ -79,13 +79,13 @@ impl SchedulerSelector {
             named: BTreeMap::new(),
             members: BTreeMap::new(),
             keepers: BTreeMap::new(),
-            attended: BTreeSet::new(),
+            with_session: BTreeSet::new(),
             connected: BTreeSet::new(),
-            failover_in: STARTUP_FAILOVER_TURNS,
-            kept: false,
+            failover_in: STARTUP_FAILOVER_TICKS,
+            uses_keepers: false,
             stale: true,
-            gathered: Some(BTreeSet::new()),
-            gathering: CONNECT_TURNS,
+            unreported: Some(BTreeSet::new()),
+            connect_ticks_left: CONNECT_TICKS,
         }
     }
 
@@ -104,7 +104,7 @@ impl SchedulerSelector {
             let keeper = Keeper {
                 member: member.id.clone(),
                 url: format!("{}://{scheduler}", self.scheme),
-                grace_left: GRACE_TURNS,
+                grace_left: GRACE_TICKS,
             };
             let id = format!("{}{SUFFIX}", member.id).parse();
             Some((id.unwrap_or_else(|_| member.id.clone()), keeper))
@@ -116,10 +116,10 @@ impl SchedulerSelector {
     /// Chooses the highest ranked of the members and of the dropped keepers that are in their grace period.
     fn choose(&mut self) {
         let Self {
-            members, attended, ..
+            members, with_session, ..
         } = self;
         let dropped = self.keepers.iter().filter(|(id, keeper)| {
-            !members.contains_key(*id) && attended.contains(*id) && keeper.grace_left > 0
+            !members.contains_key(*id) && with_session.contains(*id) && keeper.grace_left > 0
         });
         let mut chosen: Vec<_> = members.iter().chain(dropped).collect();
         chosen.sort_by_key(|(_, keeper)| Reverse(rank(&keeper.member)));
@@ -129,7 +129,7 @@ impl SchedulerSelector {
             .collect();
         let url = |(id, keeper): (&HostId, &Keeper)| (id.clone(), keeper.url.clone());
         let is_new = !chosen.iter().map(url).eq(self.keepers.iter().map(url));
-        self.stale |= self.kept && is_new;
+        self.stale |= self.uses_keepers && is_new;
         self.keepers = chosen;
     }
 
@@ -148,24 +148,24 @@ impl SchedulerSelector {
                 self.connected.insert(scheduler.clone());
             }
             SessionInput::Up { scheduler, .. } => {
-                self.attended.insert(scheduler.clone());
-                if let Some(gathered) = &mut self.gathered {
-                    gathered.insert(scheduler.clone());
+                self.with_session.insert(scheduler.clone());
+                if let Some(unreported) = &mut self.unreported {
+                    unreported.insert(scheduler.clone());
                     return self.report_connected();
                 }
             }
             SessionInput::Down(scheduler) => {
                 if self.connected.remove(scheduler) {
-                    self.failover_in = FAILOVER_TURNS;
+                    self.failover_in = FAILOVER_TICKS;
                 }
-                if let Some(gathered) = &mut self.gathered {
-                    gathered.remove(scheduler);
+                if let Some(unreported) = &mut self.unreported {
+                    unreported.remove(scheduler);
                 }
-                if self.attended.remove(scheduler) {
+                if self.with_session.remove(scheduler) {
                     self.choose();
                 }
             }
-            SessionInput::Turn => self.turn(),
+            SessionInput::Turn => self.tick(),
             _ => {}
         }
         let mut out = vec![input];
@@ -174,22 +174,22 @@ impl SchedulerSelector {
         out
     }
 
-    /// Whether anything waits for a turn; if not, turns can be skipped.
+    /// Whether anything waits for a tick; if not, ticks can be skipped.
     pub fn waits(&self) -> bool {
         let mut dropped = self.keepers.iter();
         self.stale
-            || self.are_gathered()
+            || self.is_ready_to_report()
             || (self.connected.is_empty() && self.failover_in > 0)
-            || (self.kept && self.gathering > 0)
+            || (self.uses_keepers && self.connect_ticks_left > 0)
             || dropped.any(|(id, keeper)| !self.members.contains_key(id) && keeper.grace_left > 0)
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         if self.connected.is_empty() {
             self.failover_in = self.failover_in.saturating_sub(1);
         }
-        if self.kept {
-            self.gathering = self.gathering.saturating_sub(1);
+        if self.uses_keepers {
+            self.connect_ticks_left = self.connect_ticks_left.saturating_sub(1);
         }
         let mut is_over = false;
         for (id, keeper) in &mut self.keepers {
@@ -205,39 +205,39 @@ impl SchedulerSelector {
 
     fn decide(&mut self) -> Option<SessionInput> {
         let alone = self.connected.is_empty();
-        let kept = alone && (self.named.is_empty() || self.kept || self.failover_in == 0);
-        if kept != self.kept {
+        let uses_keepers = alone && (self.named.is_empty() || self.uses_keepers || self.failover_in == 0);
+        if uses_keepers != self.uses_keepers {
             self.stale = true;
-            self.gathered = Some(BTreeSet::new());
-            self.gathering = CONNECT_TURNS;
+            self.unreported = Some(BTreeSet::new());
+            self.connect_ticks_left = CONNECT_TICKS;
         }
-        self.kept = kept;
+        self.uses_keepers = uses_keepers;
         std::mem::take(&mut self.stale).then(|| SessionInput::Schedulers(self.schedulers()))
     }
 
     /// Reports the connected keepers once the wait for them is over. The caller fills in the keys.
     fn report_connected(&mut self) -> Vec<SessionInput> {
-        if !self.are_gathered() {
+        if !self.is_ready_to_report() {
             return Vec::new();
         }
         let up = |scheduler| SessionInput::Up {
             scheduler,
             keys: Vec::new(),
         };
-        let gathered = self.gathered.take().unwrap_or_default();
-        gathered.into_iter().map(up).collect()
+        let unreported = self.unreported.take().unwrap_or_default();
+        unreported.into_iter().map(up).collect()
     }
 
-    fn are_gathered(&self) -> bool {
-        self.gathered.as_ref().is_some_and(|gathered| {
-            let all = self.keepers.keys().all(|keeper| gathered.contains(keeper));
-            !gathered.is_empty() && (all || self.gathering == 0)
+    fn is_ready_to_report(&self) -> bool {
+        self.unreported.as_ref().is_some_and(|unreported| {
+            let all = self.keepers.keys().all(|keeper| unreported.contains(keeper));
+            !unreported.is_empty() && (all || self.connect_ticks_left == 0)
         })
     }
 
     fn schedulers(&self) -> Vec<(HostId, String)> {
         let named = self.named.iter().map(|(id, url)| (id.clone(), url.clone()));
-        let keepers = self.keepers.iter().filter(|_| self.kept);
+        let keepers = self.keepers.iter().filter(|_| self.uses_keepers);
         let keepers = keepers.map(|(id, keeper)| (id.clone(), keeper.url.clone()));
         named.chain(keepers).collect()
     }
@@ -279,7 +279,7 @@ mod tests {
     }
 
     /// The schedulers that the sessions are told of, if any.
-    fn told(inputs: Vec<SessionInput>) -> Option<Vec<String>> {
+    fn announced_schedulers(inputs: Vec<SessionInput>) -> Option<Vec<String>> {
         inputs.into_iter().find_map(|input| match input {
             SessionInput::Schedulers(schedulers) => {
                 Some(schedulers.iter().map(|(id, _)| id.to_string()).collect())
@@ -289,7 +289,7 @@ mod tests {
     }
 
     /// The schedulers that are reported as connected.
-    fn counted(inputs: Vec<SessionInput>) -> Vec<String> {
+    fn reported_up(inputs: Vec<SessionInput>) -> Vec<String> {
         let up = |input| match input {
             SessionInput::Up { scheduler, .. } => Some(scheduler.to_string()),
             _ => None,
@@ -302,69 +302,69 @@ mod tests {
     }
 
     #[test]
-    fn without_schedulers_the_members_keep_the_table_from_the_beginning() {
+    fn keepers_are_used_from_the_start_without_named_schedulers() {
         let mut table = SchedulerSelector::new("https");
         table.name(Vec::new());
         table.keep(&keepers(&["a", "b"]));
         assert_eq!(
-            told(table.apply(SessionInput::Turn)),
+            announced_schedulers(table.apply(SessionInput::Turn)),
             strings(&["a.mirror", "b.mirror"])
         );
         assert_eq!(table.member(&id("a.mirror")), Some(&id("a")));
-        assert_eq!(told(table.apply(SessionInput::Turn)), None);
+        assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None);
         table.keep(&keepers(&["b", "c"]));
         assert_eq!(
-            told(table.apply(SessionInput::Turn)),
+            announced_schedulers(table.apply(SessionInput::Turn)),
             strings(&["b.mirror", "c.mirror"])
         );
     }
 
     #[test]
-    fn members_take_over_when_the_last_scheduler_is_gone_and_hand_back_to_the_first_that_is_there()
+    fn fails_over_to_keepers_and_back_when_a_scheduler_returns()
     {
         let mut table = SchedulerSelector::new("https");
         table.name(vec![(id("s"), "u".to_owned()), (id("t"), "u".to_owned())]);
         table.keep(&keepers(&["s", "b"]));
-        assert_eq!(told(table.apply(SessionInput::Turn)), strings(&["s", "t"]));
-        assert_eq!(counted(table.apply(up("s"))), ["s"]);
-        assert_eq!(counted(table.apply(up("t"))), ["t"]);
-        assert_eq!(told(table.apply(SessionInput::Down(id("s")))), None);
+        assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), strings(&["s", "t"]));
+        assert_eq!(reported_up(table.apply(up("s"))), ["s"]);
+        assert_eq!(reported_up(table.apply(up("t"))), ["t"]);
+        assert_eq!(announced_schedulers(table.apply(SessionInput::Down(id("s")))), None);
         for _ in 0..100 {
-            assert_eq!(told(table.apply(SessionInput::Turn)), None, "one is left");
+            assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None, "one is left");
         }
-        assert_eq!(told(table.apply(SessionInput::Down(id("t")))), None);
-        assert_eq!(told(table.apply(SessionInput::Turn)), None);
-        assert_eq!(told(table.apply(SessionInput::Turn)), None);
-        let all = told(table.apply(SessionInput::Turn));
+        assert_eq!(announced_schedulers(table.apply(SessionInput::Down(id("t")))), None);
+        assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None);
+        assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None);
+        let all = announced_schedulers(table.apply(SessionInput::Turn));
         assert_eq!(all, strings(&["s", "t", "b.mirror", "s.mirror"]));
         assert_eq!(table.member(&id("s")), None);
         assert_eq!(table.member(&id("s.mirror")), Some(&id("s")));
         assert_eq!(
-            told(table.apply(up("s.mirror"))),
+            announced_schedulers(table.apply(up("s.mirror"))),
             None,
             "a keeper is no scheduler"
         );
-        assert_eq!(told(table.apply(up("t"))), strings(&["s", "t"]));
+        assert_eq!(announced_schedulers(table.apply(up("t"))), strings(&["s", "t"]));
     }
 
     #[test]
-    fn keepers_count_together_when_all_are_there_or_have_had_their_time() {
+    fn keepers_are_reported_together_when_all_connect_or_time_out() {
         for all in [true, false] {
             let mut table = SchedulerSelector::new("https");
             table.keep(&keepers(&["a", "b", "c"]));
-            assert!(told(table.apply(SessionInput::Turn)).is_some());
+            assert!(announced_schedulers(table.apply(SessionInput::Turn)).is_some());
             assert!(table.apply(up("a.mirror")).is_empty());
             assert!(table.apply(up("c.mirror")).is_empty());
             if all {
-                let counted = counted(table.apply(up("b.mirror")));
-                assert_eq!(counted, ["a.mirror", "b.mirror", "c.mirror"]);
+                let reported_up = reported_up(table.apply(up("b.mirror")));
+                assert_eq!(reported_up, ["a.mirror", "b.mirror", "c.mirror"]);
             } else {
                 table.apply(SessionInput::Down(id("a.mirror")));
-                let late = (0..CONNECT_TURNS).map(|_| counted(table.apply(SessionInput::Turn)));
+                let late = (0..CONNECT_TICKS).map(|_| reported_up(table.apply(SessionInput::Turn)));
                 let late: Vec<_> = late.flatten().collect();
                 assert_eq!(late, ["c.mirror"]);
             }
-            assert_eq!(counted(table.apply(up("a.mirror"))), ["a.mirror"]);
+            assert_eq!(reported_up(table.apply(up("a.mirror"))), ["a.mirror"]);
         }
     }
 
@@ -384,24 +384,24 @@ mod tests {
         for ends in [true, false] {
             let mut table = SchedulerSelector::new("https");
             table.keep(&keepers(&first));
-            assert_eq!(told(table.apply(SessionInput::Turn)), with_suffix(&first));
+            assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), with_suffix(&first));
             for name in &first {
                 table.apply(up(&format!("{name}.mirror")));
             }
             table.keep(&keepers(&without));
             assert_eq!(
-                told(table.apply(SessionInput::Turn)),
+                announced_schedulers(table.apply(SessionInput::Turn)),
                 None,
                 "it is only slow"
             );
             table.keep(&keepers(&first));
-            assert_eq!(told(table.apply(SessionInput::Turn)), None);
+            assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None);
             // It is really dead, or its grace period ends.
             table.keep(&keepers(&without));
             let after = if ends {
-                told(table.apply(SessionInput::Down(id(&format!("{slow}.mirror")))))
+                announced_schedulers(table.apply(SessionInput::Down(id(&format!("{slow}.mirror")))))
             } else {
-                (0..GRACE_TURNS).find_map(|_| told(table.apply(SessionInput::Turn)))
+                (0..GRACE_TICKS).find_map(|_| announced_schedulers(table.apply(SessionInput::Turn)))
             };
             assert_eq!(after, with_suffix(&without));
         }
@@ -413,33 +413,33 @@ mod tests {
             table.apply(up(&format!("{name}.mirror")));
         }
         table.keep(&keepers(&first));
-        assert_eq!(told(table.apply(SessionInput::Turn)), with_suffix(&first));
+        assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), with_suffix(&first));
     }
 
     #[test]
-    fn schedulers_that_were_never_there_are_waited_for_a_little() {
+    fn failover_waits_longer_at_startup() {
         let mut table = SchedulerSelector::new("https");
         table.name(vec![(id("s"), "u".to_owned())]);
         table.keep(&keepers(&["a"]));
-        assert_eq!(told(table.apply(SessionInput::Turn)), strings(&["s"]));
-        for _ in 2..STARTUP_FAILOVER_TURNS {
-            assert_eq!(told(table.apply(SessionInput::Turn)), None);
+        assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), strings(&["s"]));
+        for _ in 2..STARTUP_FAILOVER_TICKS {
+            assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None);
         }
         assert_eq!(
-            told(table.apply(SessionInput::Turn)),
+            announced_schedulers(table.apply(SessionInput::Turn)),
             strings(&["s", "a.mirror"])
         );
     }
 
     proptest! {
-        /// The driver skips turns while nothing waits, so such a turn must change nothing.
+        /// The driver skips ticks while nothing waits, so such a tick must change nothing.
         #[test]
-        fn where_nothing_waits_a_turn_changes_nothing(steps in prop::collection::vec((0u8..10, 0usize..4), 0..100)) {
+        fn a_tick_changes_nothing_while_nothing_is_pending(steps in prop::collection::vec((0u8..10, 0usize..4), 0..100)) {
             const NAMES: [&str; 4] = ["a", "b", "c", "d"];
             let mut table = SchedulerSelector::new("http");
-            for (what, which) in steps {
+            for (action, which) in steps {
                 let scheduler = |suffix: &str| id(&format!("{}{suffix}", NAMES[which]));
-                match what {
+                match action {
                     0 => table.keep(&keepers(&NAMES[..which])),
                     1 => table.name(vec![(scheduler(""), "http://named".to_owned())]),
                     2 => table.name(Vec::new()),

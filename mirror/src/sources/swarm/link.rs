@@ -74,15 +74,15 @@ pub(super) struct LinkLocalNode {
 /// Creates heartbeats, which report the node's load once it has uploaded anything.
 struct HeartbeatSource<'a> {
     node: &'a LinkLocalNode,
-    told: u64,
+    reported_bytes: u64,
 }
 
 impl HeartbeatSource<'_> {
     /// The heartbeat to send now, and the interval until the next.
     fn beat(&mut self) -> (NodeMessage, Duration) {
         let (busy, sent) = (self.node.sending)();
-        let sent_bytes = sent.saturating_sub(self.told);
-        self.told = sent;
+        let sent_bytes = sent.saturating_sub(self.reported_bytes);
+        self.reported_bytes = sent;
         let next = match (busy, sent_bytes) {
             (0, 0) => HEARTBEAT,
             _ => BUSY_HEARTBEAT,
@@ -113,8 +113,8 @@ pub(super) async fn run(
     let mut pause = BACKOFF.0;
     let mut duplicate_id_pause = DUPLICATE_ID_BACKOFF.0;
     loop {
-        let began = Instant::now();
-        let session = attend(&scheduler, &url, &me, &events);
+        let started_at = Instant::now();
+        let session = run_session(&scheduler, &url, &me, &events);
         let ended = tokio::select! {
             () = stop.cancelled() => return,
             ended = session => ended,
@@ -124,8 +124,8 @@ pub(super) async fn run(
                 tracing::info!(%scheduler, "the scheduler ended the session");
                 pause = BACKOFF.0;
             }
-            Err(AttendError::Broken(status)) if status.code() == Code::Aborted => {
-                if began.elapsed() >= STABLE_SESSION {
+            Err(SchedulerSessionError::Broken(status)) if status.code() == Code::Aborted => {
+                if started_at.elapsed() >= STABLE_SESSION {
                     duplicate_id_pause = DUPLICATE_ID_BACKOFF.0;
                 }
                 tracing::warn!(%scheduler, error = %status.message(), again_in = ?duplicate_id_pause, "another machine has this node's id");
@@ -133,7 +133,7 @@ pub(super) async fn run(
                 pause = duplicate_id_pause;
                 duplicate_id_pause = (duplicate_id_pause * 2).min(DUPLICATE_ID_BACKOFF.1);
             }
-            Err(AttendError::Broken(status)) => {
+            Err(SchedulerSessionError::Broken(status)) => {
                 tracing::warn!(%scheduler, error = %status.message(), "the session with the scheduler broke");
                 pause = BACKOFF.0;
             }
@@ -157,7 +157,7 @@ pub(super) async fn run(
 }
 
 #[derive(Debug, thiserror::Error)]
-enum AttendError {
+enum SchedulerSessionError {
     #[error("its address is not a URL")]
     Address(#[source] tonic::transport::Error),
     #[error("it cannot be connected to")]
@@ -170,21 +170,21 @@ enum AttendError {
     Overrun,
 }
 
-async fn attend(
+async fn run_session(
     scheduler: &HostId,
     url: &str,
     me: &LinkLocalNode,
     events: &mpsc::Sender<SchedulerLinkEvent>,
-) -> Result<(), AttendError> {
+) -> Result<(), SchedulerSessionError> {
     let channel = Endpoint::from_shared(url.to_owned())
-        .map_err(AttendError::Address)?
+        .map_err(SchedulerSessionError::Address)?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(PROBE_INTERVAL)
         .keep_alive_timeout(PROBE_TIMEOUT)
         .tcp_nodelay(true)
         .connect_with_connector(me.connector.clone())
         .await
-        .map_err(AttendError::Connect)?;
+        .map_err(SchedulerSessionError::Connect)?;
     let mut client = SchedulerClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
     let (outgoing, queue) = mpsc::channel(OUTGOING);
     // The queue is new and empty: the first message always fits.
@@ -194,27 +194,27 @@ async fn attend(
     let reply = client
         .attend(messages)
         .await
-        .map_err(AttendError::Refused)?;
+        .map_err(SchedulerSessionError::Refused)?;
     let mut incoming = reply.into_inner();
     let overrun = CancellationToken::new();
-    let mut told = false;
-    let mut pulse = HeartbeatSource {
+    let mut is_up = false;
+    let mut heartbeats = HeartbeatSource {
         node: me,
-        told: (me.sending)().1,
+        reported_bytes: (me.sending)().1,
     };
-    let mut heartbeat = std::pin::pin!(sleep_until(pulse.next(HEARTBEAT)));
+    let mut heartbeat = std::pin::pin!(sleep_until(heartbeats.next(HEARTBEAT)));
     loop {
         let message = tokio::select! {
-            message = incoming.message() => message.map_err(AttendError::Broken)?,
+            message = incoming.message() => message.map_err(SchedulerSessionError::Broken)?,
             () = &mut heartbeat => {
-                let (beat, next) = pulse.beat();
-                heartbeat.as_mut().reset(pulse.next(next));
+                let (beat, next) = heartbeats.beat();
+                heartbeat.as_mut().reset(heartbeats.next(next));
                 if outgoing.try_send(beat).is_err() {
-                    return Err(AttendError::Overrun);
+                    return Err(SchedulerSessionError::Overrun);
                 }
                 continue;
             }
-            () = overrun.cancelled() => return Err(AttendError::Overrun),
+            () = overrun.cancelled() => return Err(SchedulerSessionError::Overrun),
         };
         let Some(message) = message else {
             return Ok(());
@@ -227,8 +227,8 @@ async fn attend(
             }
         };
         // Welcome comes first: a scheduler is up only once it has accepted the Hello.
-        if matches!(message, SchedulerMessage::Welcome { .. }) && !told {
-            told = true;
+        if matches!(message, SchedulerMessage::Welcome { .. }) && !is_up {
+            is_up = true;
             let session = SchedulerSession {
                 outgoing: outgoing.clone(),
                 overrun: overrun.clone(),

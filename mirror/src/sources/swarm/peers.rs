@@ -43,7 +43,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Kept-alive connections to one peer.
 const IDLE_PER_PEER: usize = 8;
 /// Shorter than the server's idle timeout, so that no request is sent on a connection that is being closed.
-const IDLE_FOR: Duration = Duration::from_secs(50);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// A reply to a look-up carries a manifest of up to 4 MiB and little else.
 const MAX_REPLY: usize = (4 << 20) + (64 << 10);
 
@@ -150,7 +150,7 @@ impl Peers {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_max_idle_per_host(IDLE_PER_PEER)
-            .pool_idle_timeout(IDLE_FOR)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .build(connector);
         Ok(Self {
             client,
@@ -168,11 +168,11 @@ impl Peers {
         request: &ResolveRequest,
     ) -> Result<ResolveReply, PeerError> {
         let body = wire::ResolveRequest::from(request).encode_to_vec();
-        let asked = PeerRequest {
+        let peer_request = PeerRequest {
             body: body.into(),
             ..PeerRequest::new(Method::POST, "/resolve".to_owned())
         };
-        let bytes = read_bounded(self.send(host, asked).await?).await?;
+        let bytes = read_bounded(self.send(host, peer_request).await?).await?;
         let reply = wire::ResolveReply::decode(bytes)
             .map_err(|error| Invalid::new("resolve reply", error.to_string()))?;
         Ok(reply.try_into()?)
@@ -194,11 +194,11 @@ impl Peers {
         let query = url::form_urlencoded::Serializer::new(String::new())
             .extend_pairs(query)
             .finish();
-        let mut asked =
+        let mut peer_request =
             PeerRequest::new(Method::GET, format!("/tasks/{task}/availability?{query}"));
-        locate(&mut asked.headers, sources)?;
+        locate(&mut peer_request.headers, sources)?;
         let source = sources.iter().find_map(ContentOrigin::repository);
-        let response = self.about(host, task, source, asked).await?;
+        let response = self.send_for_task(host, task, source, peer_request).await?;
         Ok(futures_util::stream::try_unfold(
             (response, BytesMut::new()),
             |(mut response, mut buffer)| async move {
@@ -215,8 +215,8 @@ impl Peers {
         task: &TaskId,
     ) -> Result<(u64, Option<Duration>), PeerError> {
         let path = format!("/tasks/{task}/availability?size=0");
-        let asked = PeerRequest::new(Method::GET, path);
-        let mut response = self.about(host, task, None, asked).await?;
+        let peer_request = PeerRequest::new(Method::GET, path);
+        let mut response = self.send_for_task(host, task, None, peer_request).await?;
         let ends_in = header(&response, ENDS_IN).ok();
         let frame = next_frame(&mut response, &mut BytesMut::new()).await?;
         let size = frame.ok_or(PeerError::NotHeld)?.size;
@@ -225,17 +225,17 @@ impl Peers {
 
     /// Tells a peer that bytes it sent do not match their hash, so that it verifies its own copy.
     pub async fn doubt(&self, host: &Host, task: &TaskId) {
-        let asked = PeerRequest::new(Method::POST, format!("/tasks/{task}/doubt"));
+        let peer_request = PeerRequest::new(Method::POST, format!("/tasks/{task}/doubt"));
         // Best effort: the peer is free to ignore the report anyway.
-        let _ = self.about(host, task, None, asked).await;
+        let _ = self.send_for_task(host, task, None, peer_request).await;
     }
 
-    async fn answered(
+    async fn send_with_timeout(
         &self,
         host: &Host,
-        asked: PeerRequest,
+        peer_request: PeerRequest,
     ) -> Result<Response<Incoming>, PeerError> {
-        tokio::time::timeout(ANSWER_TIMEOUT, self.send(host, asked))
+        tokio::time::timeout(ANSWER_TIMEOUT, self.send(host, peer_request))
             .await
             .map_err(|_| PeerError::Silent)?
     }
@@ -249,16 +249,16 @@ impl Peers {
         format!("{prefix}{path}")
     }
 
-    async fn send(&self, host: &Host, asked: PeerRequest) -> Result<Response<Incoming>, PeerError> {
-        let path = self.path(&asked.path);
+    async fn send(&self, host: &Host, peer_request: PeerRequest) -> Result<Response<Incoming>, PeerError> {
+        let path = self.path(&peer_request.path);
         let uri = format!("{}://{}{path}", self.scheme, host.address);
         let mut request = http::Request::builder()
-            .method(asked.method)
+            .method(peer_request.method)
             .uri(uri)
             .header(CHILD, self.me.clone())
-            .body(Full::new(asked.body))
+            .body(Full::new(peer_request.body))
             .map_err(|error| Invalid::new("peer's address", error.to_string()))?;
-        request.headers_mut().extend(asked.headers);
+        request.headers_mut().extend(peer_request.headers);
         let method = request.method().clone();
         let span = TraceSpan::client(&method, operation(&path), request.headers_mut());
         span.text("darner.peer", &host.id);

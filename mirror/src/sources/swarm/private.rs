@@ -19,7 +19,7 @@ use super::sessions::{SessionInput, TaskEvent};
 use super::{INPUTS, SwarmHandle};
 
 /// Leases here last as long as their task does.
-const FOR_EVER: u32 = u32::MAX;
+const NEVER_EXPIRES: u32 = u32::MAX;
 
 /// Selects the seeds from which private content is fetched. Clones share it.
 #[derive(Clone)]
@@ -74,7 +74,7 @@ impl Seeds {
                 size: join.size,
                 lease: 1,
                 ranges: std::iter::once(0..pieces).collect(),
-                expires_ms: FOR_EVER,
+                expires_ms: NEVER_EXPIRES,
                 sources: join.sources.clone(),
             })];
         }
@@ -140,9 +140,9 @@ async fn run(
 
 fn notify(swarm: &SwarmHandle, task: &TaskId, events: Vec<TaskEvent>) {
     let tasks = swarm.tasks.lock();
-    let Some(told) = tasks.get(task) else { return };
+    let Some(notified) = tasks.get(task) else { return };
     for event in events {
-        if told.try_send(event).is_err() {
+        if notified.try_send(event).is_err() {
             tracing::warn!(%task, "dropping an event: the private download's queue is full");
         }
     }
@@ -164,11 +164,11 @@ mod tests {
         }
     }
 
-    fn seeds(me: &str, owners: Vec<Host>, travels: bool) -> Seeds {
+    fn seeds(me: &str, owners: Vec<Host>, may_forward_credential: bool) -> Seeds {
         Seeds {
             me: me.parse().unwrap(),
             owners: watch::channel(owners).1,
-            credential: Arc::new(move |_| travels.then(|| HeaderValue::from_static("Bearer t"))),
+            credential: Arc::new(move |_| may_forward_credential.then(|| HeaderValue::from_static("Bearer t"))),
         }
     }
 
@@ -194,18 +194,18 @@ mod tests {
             .collect();
         let order = seeds("mirror", all.clone(), true).before_me(&source());
         assert_eq!(order.len(), 4);
-        for (place, seed) in order.iter().enumerate() {
+        for (index, seed) in order.iter().enumerate() {
             let its = seeds(seed.id.as_str(), all.clone(), true);
-            assert_eq!(its.before_me(&source()), order[..place]);
-            assert_eq!(reads(&its.begin(&join())), place == 0);
+            assert_eq!(its.before_me(&source()), order[..index]);
+            assert_eq!(reads(&its.begin(&join())), index == 0);
         }
-        let told = seeds("mirror", all, true).begin(&join());
+        let notified = seeds("mirror", all, true).begin(&join());
         let [
             TaskEvent::Parents { parents, signers },
             TaskEvent::Alone { owners, expected },
-        ] = &told[..]
+        ] = &notified[..]
         else {
-            panic!("{told:?}")
+            panic!("{notified:?}")
         };
         assert_eq!((&parents[0].host, parents.len()), (&order[0], 1));
         assert_eq!((owners, *expected), (&order[1..].to_vec(), true));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn without_seeds_or_where_it_may_not_travel_each_node_reads_for_itself() {
+    fn nodes_read_upstream_without_seeds_or_a_forwardable_credential() {
         let mirrors = vec![host("a", Role::Mirror), host("b", Role::Mirror)];
         assert!(reads(&seeds("c", mirrors, true).begin(&join())));
         let seed = vec![host("seed", Role::Seed)];

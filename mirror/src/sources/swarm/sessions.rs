@@ -14,7 +14,7 @@
 //!
 //! Nodes may see different schedulers for a while, so two schedulers may manage the same task. This node obeys only the
 //! one that it registered the task with. A lease from another causes no second upstream read: the node just reports its
-//! progress there too (*also*), so that the nodes of that scheduler can fetch the pieces.
+//! progress there too (as a *secondary*), so that the nodes of that scheduler can fetch the pieces.
 
 mod finds;
 mod holdings;
@@ -34,16 +34,16 @@ use darner_proto::scheduler::{
 use finds::Finds;
 use holdings::{KEEPERS, KeyAnnouncer};
 
-/// Nodes spread their announcements to a returning scheduler over this many turns: two seconds, as long as it waits
+/// Nodes spread their announcements to a returning scheduler over this many ticks: two seconds, as long as it waits
 /// before it grants a lease. It asks for keys that it needs earlier.
-const JITTER_TURNS: u32 = 20;
-/// After this many turns without any scheduler, new downloads no longer wait for one. Longer than the failover to the
+const JITTER_TICKS: u32 = 20;
+/// After this many ticks without any scheduler, new downloads no longer wait for one. Longer than the failover to the
 /// keepers, see [`super::keepers`].
-const EXPECT_TURNS: u32 = 30;
+const EXPECT_TICKS: u32 = 30;
 
-/// The limit on tasks that move to another scheduler in one turn. A scheduler ends a session that sends a thousand
+/// The limit on tasks that move to another scheduler in one tick. A scheduler ends a session that sends a thousand
 /// messages at once, and so does this node when as many are queued.
-const JOINS: usize = 256;
+const MAX_JOINS_PER_TICK: usize = 256;
 
 /// What happens to the sessions.
 #[derive(Debug, Clone, PartialEq)]
@@ -143,12 +143,12 @@ pub struct Sessions {
     schedulers: BTreeMap<HostId, String>,
     connected: BTreeSet<HostId>,
     tasks: BTreeMap<TaskId, Registration>,
-    /// Some tasks must move to another scheduler in the next turn.
-    misplaced: bool,
+    /// Some tasks must move to another scheduler in the next tick.
+    needs_reassignment: bool,
     holdings: KeyAnnouncer,
     finds: Finds,
     owners: Vec<Host>,
-    /// Turns without a connected scheduler, up to [`EXPECT_TURNS`].
+    /// Ticks without a connected scheduler, up to [`EXPECT_TICKS`].
     alone: u32,
 }
 
@@ -157,18 +157,18 @@ struct Registration {
     join: Join,
     scheduler: Option<HostId>,
     /// Further schedulers that wait for this node's pieces, and the leases they gave.
-    also: BTreeMap<HostId, LeaseClaim>,
+    secondary: BTreeMap<HostId, LeaseClaim>,
 }
 
 impl Sessions {
     /// Sessions of the node `me`. Each node delays its announcements to a returning scheduler by a different number of
-    /// turns, so that they do not all arrive at once.
+    /// ticks, so that they do not all arrive at once.
     pub fn of(me: &HostId) -> Self {
         // Any fixed key will do.
         let rank = rendezvous::rank(&Digest::Sha256([0; 32]), me);
-        let turns = u32::try_from(rank % u64::from(JITTER_TURNS)).unwrap_or(0);
+        let ticks = u32::try_from(rank % u64::from(JITTER_TICKS)).unwrap_or(0);
         Self {
-            holdings: KeyAnnouncer::with_delay(turns),
+            holdings: KeyAnnouncer::with_delay(ticks),
             ..Self::default()
         }
     }
@@ -220,11 +220,11 @@ impl Sessions {
                 if self.expects() {
                     self.alone += 1;
                 }
-                if self.misplaced {
-                    self.place_tasks(&mut out);
+                if self.needs_reassignment {
+                    self.assign_tasks(&mut out);
                 }
-                self.holdings.turn(&self.connected, &mut out);
-                self.finds.turn(&self.connected, &mut out);
+                self.holdings.tick(&self.connected, &mut out);
+                self.finds.tick(&self.connected, &mut out);
             }
             SessionInput::Find { request, key } => {
                 self.finds.begin(&self.connected, request, key, &mut out);
@@ -233,14 +233,14 @@ impl Sessions {
         out
     }
 
-    /// Whether anything waits for a turn; if not, turns can be skipped.
+    /// Whether anything waits for a tick; if not, ticks can be skipped.
     pub fn waits(&self) -> bool {
-        self.misplaced || self.holdings.waits() || self.finds.waits() || self.expects()
+        self.needs_reassignment || self.holdings.waits() || self.finds.waits() || self.expects()
     }
 
     /// Whether no scheduler is connected, but one is expected soon.
     fn expects(&self) -> bool {
-        !self.schedulers.is_empty() && self.connected.is_empty() && self.alone < EXPECT_TURNS
+        !self.schedulers.is_empty() && self.connected.is_empty() && self.alone < EXPECT_TICKS
     }
 
     fn set_schedulers(&mut self, schedulers: Vec<(HostId, String)>, out: &mut Vec<SessionOutput>) {
@@ -256,9 +256,9 @@ impl Sessions {
             self.schedulers.remove(id);
         }
         for (id, url) in new {
-            if let Entry::Vacant(place) = self.schedulers.entry(id) {
-                out.push(SessionOutput::Connect(place.key().clone(), url.clone()));
-                place.insert(url);
+            if let Entry::Vacant(vacant) = self.schedulers.entry(id) {
+                out.push(SessionOutput::Connect(vacant.key().clone(), url.clone()));
+                vacant.insert(url);
                 self.alone = 0;
             }
         }
@@ -275,7 +275,7 @@ impl Sessions {
         self.holdings.up(&self.connected, &scheduler, keys, out);
         self.connected.insert(scheduler);
         self.alone = 0;
-        self.place_tasks(out);
+        self.assign_tasks(out);
     }
 
     fn down(&mut self, scheduler: &HostId, out: &mut Vec<SessionOutput>) {
@@ -285,16 +285,16 @@ impl Sessions {
         self.finds.down(&self.connected, scheduler, out);
         self.holdings.down(&self.connected, scheduler);
         for registration in self.tasks.values_mut() {
-            registration.also.remove(scheduler);
+            registration.secondary.remove(scheduler);
             if registration.scheduler.as_ref() == Some(scheduler) {
                 registration.scheduler = None;
             }
         }
-        self.place_tasks(out);
+        self.assign_tasks(out);
     }
 
     /// Moves every task to the scheduler it belongs to now, some at a time.
-    fn place_tasks(&mut self, out: &mut Vec<SessionOutput>) {
+    fn assign_tasks(&mut self, out: &mut Vec<SessionOutput>) {
         let mut joins = 0;
         let connected: Vec<_> = self.connected.iter().cloned().collect();
         let expected = self.expects();
@@ -305,10 +305,10 @@ impl Sessions {
             match first {
                 Some(first) if registration.scheduler.as_ref() != Some(&first) => {
                     joins += 1;
-                    if joins > JOINS {
+                    if joins > MAX_JOINS_PER_TICK {
                         break;
                     }
-                    registration.also.remove(&first);
+                    registration.secondary.remove(&first);
                     if let Some(old) = registration.scheduler.replace(first.clone()) {
                         let leave = NodeMessage::Leave {
                             task: *task,
@@ -329,7 +329,7 @@ impl Sessions {
                 Some(_) => {}
             }
         }
-        self.misplaced = joins > JOINS;
+        self.needs_reassignment = joins > MAX_JOINS_PER_TICK;
     }
 
     fn received(
@@ -349,7 +349,7 @@ impl Sessions {
                 parents,
                 signers,
             } => {
-                if self.keeps(&scheduler, &task) {
+                if self.is_registered_with(&scheduler, &task) {
                     let event = TaskEvent::Parents { parents, signers };
                     out.push(SessionOutput::Notify(task, event));
                 }
@@ -362,7 +362,7 @@ impl Sessions {
                 Some(registration) => {
                     let mut join = registration.join.clone();
                     if registration.scheduler.as_ref() != Some(&scheduler) {
-                        join.lease = registration.also.get(&scheduler).cloned();
+                        join.lease = registration.secondary.get(&scheduler).cloned();
                     }
                     out.push(SessionOutput::Send(scheduler, NodeMessage::Join(join)));
                 }
@@ -374,7 +374,7 @@ impl Sessions {
                     .answered(connected, &scheduler, request, holders, out);
             }
             SchedulerMessage::NoSource { task, reason } => {
-                if self.keeps(&scheduler, &task) {
+                if self.is_registered_with(&scheduler, &task) {
                     out.push(SessionOutput::Notify(task, TaskEvent::NoSource(reason)));
                 }
             }
@@ -382,7 +382,7 @@ impl Sessions {
     }
 
     /// Whether the task is registered with this scheduler.
-    fn keeps(&self, scheduler: &HostId, task: &TaskId) -> bool {
+    fn is_registered_with(&self, scheduler: &HostId, task: &TaskId) -> bool {
         let registration = self.tasks.get(task);
         registration.is_some_and(|one| one.scheduler.as_ref() == Some(scheduler))
     }
@@ -411,7 +411,7 @@ impl Sessions {
         let registration = Registration {
             join,
             scheduler: first,
-            also: BTreeMap::new(),
+            secondary: BTreeMap::new(),
         };
         self.tasks.insert(task, registration);
     }
@@ -423,7 +423,7 @@ impl Sessions {
         for range in &progress.gained {
             registration.join.held.insert_range(range.clone());
         }
-        for scheduler in registration.also.keys() {
+        for scheduler in registration.secondary.keys() {
             let message = NodeMessage::Progress(progress.clone());
             out.push(SessionOutput::Send(scheduler.clone(), message));
         }
@@ -439,8 +439,8 @@ impl Sessions {
         let Some(registration) = self.tasks.remove(&task) else {
             return;
         };
-        let also = registration.also.into_keys();
-        for scheduler in registration.scheduler.into_iter().chain(also) {
+        let secondary = registration.secondary.into_keys();
+        for scheduler in registration.scheduler.into_iter().chain(secondary) {
             let message = NodeMessage::Leave { task, outcome };
             out.push(SessionOutput::Send(scheduler, message));
         }
@@ -455,7 +455,7 @@ impl Sessions {
 
 impl Registration {
     /// Joins the task at a further scheduler, so that its nodes find the pieces here.
-    fn attend_also(&mut self, scheduler: HostId, claim: LeaseClaim, out: &mut Vec<SessionOutput>) {
+    fn join_secondary(&mut self, scheduler: HostId, claim: LeaseClaim, out: &mut Vec<SessionOutput>) {
         let join = Join {
             lease: Some(claim.clone()),
             ..self.join.clone()
@@ -464,7 +464,7 @@ impl Registration {
             scheduler.clone(),
             NodeMessage::Join(join),
         ));
-        self.also.insert(scheduler, claim);
+        self.secondary.insert(scheduler, claim);
     }
 }
 

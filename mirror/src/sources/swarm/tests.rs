@@ -22,7 +22,7 @@ struct Slow {
 }
 
 struct Session {
-    said: Streaming<wire::NodeMessage>,
+    messages: Streaming<wire::NodeMessage>,
     _answers: mpsc::Sender<Result<wire::SchedulerMessage, Status>>,
 }
 
@@ -39,7 +39,7 @@ impl Scheduler for Slow {
         let welcome = SchedulerMessage::Welcome { scheduler };
         answers.send(Ok((&welcome).into())).await.unwrap();
         let session = Session {
-            said: request.into_inner(),
+            messages: request.into_inner(),
             _answers: answers,
         };
         self.sessions.send(session).await.unwrap();
@@ -90,8 +90,8 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
         held: PieceSet::empty(pieces),
         lease: None,
     };
-    let mut heard = swarm.join(join).await;
-    while heard.recv().await != Some(TaskEvent::Attended) {}
+    let mut task_events = swarm.join(join).await;
+    while task_events.recv().await != Some(TaskEvent::Attended) {}
     // The scheduler reads nothing during this loop, and everything afterwards.
     for piece in 0..pieces {
         let progress = Progress {
@@ -107,7 +107,7 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
     let all = async {
         let mut known = PieceSet::empty(pieces);
         while !known.is_full() {
-            let Ok(Some(message)) = session.said.message().await else {
+            let Ok(Some(message)) = session.messages.message().await else {
                 session = sessions.recv().await.unwrap();
                 continue;
             };
@@ -119,6 +119,6 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
             runs.into_iter().for_each(|run| known.insert_range(run));
         }
     };
-    let told = tokio::time::timeout(TEST_TIMEOUT, all).await;
-    told.expect("it is never told what was dropped");
+    let completed = tokio::time::timeout(TEST_TIMEOUT, all).await;
+    completed.expect("it is never told what was dropped");
 }

@@ -13,7 +13,7 @@ use super::Access;
 pub(super) enum SentCredential {
     Nothing,
     /// A cached header from an earlier challenge.
-    Kept,
+    Cached,
     /// A header fetched for this request.
     Fresh(Access),
 }
@@ -29,39 +29,39 @@ pub(super) struct AuthResponseSummary {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RegistryAuthStep {
     /// Accept the response.
-    Take,
+    Accept,
     /// Retry without credentials.
-    ShowNothing,
+    RetryWithoutCredentials,
     /// Get the challenge from `/v2/`.
     Ping,
     /// Retry with credentials that answer the challenge.
-    Show(Access),
+    RetryWith(Access),
 }
 
 /// The next step for a request that may use `access`.
 pub(super) fn next(
     access: Access,
-    shown: SentCredential,
-    said: AuthResponseSummary,
+    credential: SentCredential,
+    response: AuthResponseSummary,
 ) -> RegistryAuthStep {
     let is_denied = matches!(
-        said.status,
+        response.status,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
     );
-    match shown {
-        SentCredential::Kept if is_denied || said.status == StatusCode::BAD_REQUEST => {
-            RegistryAuthStep::ShowNothing
+    match credential {
+        SentCredential::Cached if is_denied || response.status == StatusCode::BAD_REQUEST => {
+            RegistryAuthStep::RetryWithoutCredentials
         }
-        SentCredential::Nothing if is_denied && said.has_challenge => {
-            RegistryAuthStep::Show(access)
+        SentCredential::Nothing if is_denied && response.has_challenge => {
+            RegistryAuthStep::RetryWith(access)
         }
-        SentCredential::Nothing if said.status == StatusCode::UNAUTHORIZED => {
+        SentCredential::Nothing if response.status == StatusCode::UNAUTHORIZED => {
             RegistryAuthStep::Ping
         }
         SentCredential::Fresh(Access::Configured) if is_denied => {
-            RegistryAuthStep::Show(Access::Anonymous)
+            RegistryAuthStep::RetryWith(Access::Anonymous)
         }
-        _ => RegistryAuthStep::Take,
+        _ => RegistryAuthStep::Accept,
     }
 }
 
@@ -72,72 +72,72 @@ mod tests {
 
     #[test]
     fn credentials_are_renewed_then_left_out() {
-        let (nothing, kept) = (SentCredential::Nothing, SentCredential::Kept);
+        let (nothing, cached) = (SentCredential::Nothing, SentCredential::Cached);
         let (own, anonymous) = (
             SentCredential::Fresh(Configured),
             SentCredential::Fresh(Anonymous),
         );
-        for (access, shown, status, has_challenge, step) in [
-            (Anonymous, nothing, 200, false, RegistryAuthStep::Take),
+        for (access, credential, status, has_challenge, step) in [
+            (Anonymous, nothing, 200, false, RegistryAuthStep::Accept),
             (
                 Anonymous,
                 nothing,
                 401,
                 true,
-                RegistryAuthStep::Show(Anonymous),
+                RegistryAuthStep::RetryWith(Anonymous),
             ),
             (
                 Configured,
                 nothing,
                 401,
                 true,
-                RegistryAuthStep::Show(Configured),
+                RegistryAuthStep::RetryWith(Configured),
             ),
             (
                 Configured,
                 nothing,
                 403,
                 true,
-                RegistryAuthStep::Show(Configured),
+                RegistryAuthStep::RetryWith(Configured),
             ),
             (Anonymous, nothing, 401, false, RegistryAuthStep::Ping),
-            (Anonymous, nothing, 403, false, RegistryAuthStep::Take),
-            (Anonymous, nothing, 404, false, RegistryAuthStep::Take),
+            (Anonymous, nothing, 403, false, RegistryAuthStep::Accept),
+            (Anonymous, nothing, 404, false, RegistryAuthStep::Accept),
             // Expired: ECR Public says 400, others 401 or 403, with or without a challenge.
-            (Anonymous, kept, 400, false, RegistryAuthStep::ShowNothing),
-            (Anonymous, kept, 401, false, RegistryAuthStep::ShowNothing),
-            (Configured, kept, 401, true, RegistryAuthStep::ShowNothing),
-            (Configured, kept, 403, false, RegistryAuthStep::ShowNothing),
-            (Anonymous, kept, 404, false, RegistryAuthStep::Take),
+            (Anonymous, cached, 400, false, RegistryAuthStep::RetryWithoutCredentials),
+            (Anonymous, cached, 401, false, RegistryAuthStep::RetryWithoutCredentials),
+            (Configured, cached, 401, true, RegistryAuthStep::RetryWithoutCredentials),
+            (Configured, cached, 403, false, RegistryAuthStep::RetryWithoutCredentials),
+            (Anonymous, cached, 404, false, RegistryAuthStep::Accept),
             (
                 Configured,
                 own,
                 401,
                 true,
-                RegistryAuthStep::Show(Anonymous),
+                RegistryAuthStep::RetryWith(Anonymous),
             ),
             (
                 Configured,
                 own,
                 403,
                 false,
-                RegistryAuthStep::Show(Anonymous),
+                RegistryAuthStep::RetryWith(Anonymous),
             ),
             // The request itself is refused.
-            (Configured, own, 400, false, RegistryAuthStep::Take),
-            (Configured, anonymous, 401, true, RegistryAuthStep::Take),
-            (Anonymous, anonymous, 403, false, RegistryAuthStep::Take),
-            (Anonymous, kept, 500, false, RegistryAuthStep::Take),
+            (Configured, own, 400, false, RegistryAuthStep::Accept),
+            (Configured, anonymous, 401, true, RegistryAuthStep::Accept),
+            (Anonymous, anonymous, 403, false, RegistryAuthStep::Accept),
+            (Anonymous, cached, 500, false, RegistryAuthStep::Accept),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let said = AuthResponseSummary {
+            let response = AuthResponseSummary {
                 status,
                 has_challenge,
             };
             assert_eq!(
-                next(access, shown, said),
+                next(access, credential, response),
                 step,
-                "{access:?} {shown:?} {said:?}"
+                "{access:?} {credential:?} {response:?}"
             );
         }
     }
@@ -146,18 +146,18 @@ mod tests {
     fn authentication_terminates() {
         for access in [Anonymous, Configured] {
             for status in [400, 401, 403] {
-                let said = AuthResponseSummary {
+                let response = AuthResponseSummary {
                     status: StatusCode::from_u16(status).unwrap(),
                     has_challenge: true,
                 };
-                let mut shown = SentCredential::Kept;
+                let mut credential = SentCredential::Cached;
                 let steps = std::iter::from_fn(|| {
-                    shown = match next(access, shown, said) {
-                        RegistryAuthStep::Take | RegistryAuthStep::Ping => return None,
-                        RegistryAuthStep::ShowNothing => SentCredential::Nothing,
-                        RegistryAuthStep::Show(access) => SentCredential::Fresh(access),
+                    credential = match next(access, credential, response) {
+                        RegistryAuthStep::Accept | RegistryAuthStep::Ping => return None,
+                        RegistryAuthStep::RetryWithoutCredentials => SentCredential::Nothing,
+                        RegistryAuthStep::RetryWith(access) => SentCredential::Fresh(access),
                     };
-                    Some(shown)
+                    Some(credential)
                 });
                 assert!(steps.take(10).count() <= 3);
             }

@@ -21,12 +21,12 @@ pub type ByteStream = BoxStream<'static, Result<Bytes, UpstreamError>>;
 /// Stall detection measures the time spent waiting for bytes in windows of this length. It is also the idle timeout.
 const WINDOW: Duration = Duration::from_secs(20);
 /// Fewer bytes in a window (16 KiB/s) are a stall: the rest is fetched better elsewhere.
-const FLOOR: u64 = 20 * (16 << 10);
+const MIN_BYTES_PER_WINDOW: u64 = 20 * (16 << 10);
 /// The idle timeout of a body without a minimum rate.
-const SILENCE: Duration = Duration::from_secs(300);
-const LONG: &str = "a body over the size limit";
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+const BODY_TOO_LARGE: &str = "a body over the size limit";
 /// How long to wait for the end of the body after all expected bytes have arrived.
-const END: Duration = Duration::from_secs(1);
+const END_OF_BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Detects stalls. Only time spent waiting for upstream counts, so a slow reader on our side is never mistaken for a
 /// slow upstream.
@@ -35,15 +35,15 @@ struct BodyStallDetector {
     waited: Duration,
     received: u64,
     /// No minimum rate: only the idle timeout applies.
-    any: bool,
+    no_min_rate: bool,
 }
 
 impl BodyStallDetector {
     /// How long the next bytes may take.
-    fn allowance(&self) -> Duration {
-        if self.any {
-            SILENCE
-        } else if self.received < FLOOR {
+    fn time_allowed(&self) -> Duration {
+        if self.no_min_rate {
+            IDLE_TIMEOUT
+        } else if self.received < MIN_BYTES_PER_WINDOW {
             WINDOW.saturating_sub(self.waited)
         } else {
             WINDOW
@@ -53,9 +53,9 @@ impl BodyStallDetector {
     fn took(&mut self, waited: Duration, received: usize) {
         self.waited += waited;
         self.received += received as u64;
-        if self.received >= FLOOR && self.waited >= WINDOW {
+        if self.received >= MIN_BYTES_PER_WINDOW && self.waited >= WINDOW {
             *self = Self {
-                any: self.any,
+                no_min_rate: self.no_min_rate,
                 ..Self::default()
             };
         }
@@ -101,8 +101,8 @@ impl UpstreamBody {
     }
 
     /// Disables the minimum rate, for content that may have no other source.
-    pub(super) fn at_any_rate(mut self) -> Self {
-        self.pace.any = true;
+    pub(super) fn without_min_rate(mut self) -> Self {
+        self.pace.no_min_rate = true;
         self
     }
 
@@ -133,59 +133,59 @@ impl UpstreamBody {
     async fn chunk(&mut self) -> Result<Option<Bytes>, UpstreamFault> {
         if self.due == Some(self.got) {
             // All expected bytes have arrived, so an unclean end does not matter.
-            let end = timeout(END, self.response.chunk()).await;
+            let end = timeout(END_OF_BODY_TIMEOUT, self.response.chunk()).await;
             return Ok(end.ok().and_then(Result::ok).flatten());
         }
-        let began = Instant::now();
-        let next = timeout(self.pace.allowance(), self.response.chunk());
+        let started_at = Instant::now();
+        let next = timeout(self.pace.time_allowed(), self.response.chunk());
         let next = self.stop.run_until_cancelled(next).await;
         let chunk = next
             .ok_or(UpstreamFault::Stopping)?
             .map_err(|_| UpstreamFault::Stalled {
-                floor: FLOOR,
+                floor: MIN_BYTES_PER_WINDOW,
                 window: WINDOW,
             })?
             .map_err(UpstreamFault::broken)?;
         let length = chunk.as_ref().map_or(0, Bytes::len);
-        self.pace.took(began.elapsed(), length);
+        self.pace.took(started_at.elapsed(), length);
         Ok(chunk)
     }
 
     /// The whole of a JSON document, when it is not longer than `limit`.
     pub(super) async fn document(self, limit: usize) -> Result<Bytes, UpstreamFault> {
         gzip::unpacked(self.collect(limit).await?, limit)
-            .ok_or(UpstreamFault::InvalidResponse(LONG))
+            .ok_or(UpstreamFault::InvalidResponse(BODY_TOO_LARGE))
     }
 
     async fn collect(mut self, limit: usize) -> Result<Bytes, UpstreamFault> {
         let mut whole = BytesMut::new();
         while let Some(chunk) = self.next().await? {
             if whole.len() + chunk.len() > limit {
-                return Err(UpstreamFault::InvalidResponse(LONG));
+                return Err(UpstreamFault::InvalidResponse(BODY_TOO_LARGE));
             }
             whole.extend_from_slice(&chunk);
         }
         Ok(whole.freeze())
     }
 
-    /// Converts to a stream that is throttled by `bandwidth`; `blame` converts its errors. The connection slot is
+    /// Converts to a stream that is throttled by `bandwidth`; `to_error` converts its errors. The connection slot is
     /// released when the stream ends or fails.
     pub(super) fn into_stream(
         self,
         bandwidth: &Bandwidth,
-        blame: impl Fn(UpstreamFault) -> UpstreamError + Send + 'static,
+        to_error: impl Fn(UpstreamFault) -> UpstreamError + Send + 'static,
     ) -> ByteStream {
         let limits = [bandwidth.upstream.clone(), bandwidth.download.clone()];
         stream::try_unfold(
-            (self, blame, limits),
-            |(mut body, blame, limits)| async move {
-                let Some(chunk) = body.next().await.map_err(&blame)? else {
+            (self, to_error, limits),
+            |(mut body, to_error, limits)| async move {
+                let Some(chunk) = body.next().await.map_err(&to_error)? else {
                     return Ok(None);
                 };
                 for limit in &limits {
                     limit.take(chunk.len() as u64).await;
                 }
-                Ok(Some((chunk, (body, blame, limits))))
+                Ok(Some((chunk, (body, to_error, limits))))
             },
         )
         .boxed()
@@ -227,39 +227,39 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn at_any_rate_only_silence_is_the_end() {
+    async fn without_a_minimum_rate_only_the_idle_timeout_applies() {
         let slow = || (0..100).map(|_| (19_000, 10)).collect();
         assert!(matches!(drain(body(slow())).await, (_, Some(_))));
         assert!(matches!(
-            drain(body(slow()).at_any_rate()).await,
+            drain(body(slow()).without_min_rate()).await,
             (1000, None)
         ));
-        let silent = body(vec![(0, 10), (301_000, 10)]).at_any_rate();
+        let silent = body(vec![(0, 10), (301_000, 10)]).without_min_rate();
         assert!(matches!(drain(silent).await, (10, Some(_))));
     }
 
     #[tokio::test(start_paused = true)]
     async fn silence_is_a_stall_after_twenty_seconds() {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let (got, fault) = drain(body(vec![(0, 1 << 20), (60_000, 1)])).await;
         assert_eq!(got, 1 << 20);
         assert!(
             matches!(fault, Some(UpstreamFault::Stalled { .. })),
             "{fault:?}"
         );
-        assert_eq!(began.elapsed().as_secs(), 20);
+        assert_eq!(started_at.elapsed().as_secs(), 20);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_trickle_is_a_stall_after_twenty_seconds() {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let (got, fault) = drain(body(vec![(1000, 15 << 10); 100])).await;
         assert!(
             matches!(fault, Some(UpstreamFault::Stalled { .. })),
             "{fault:?}"
         );
         assert!((19..=20).contains(&(got / (15 << 10))), "{got}");
-        assert_eq!(began.elapsed().as_secs(), 20);
+        assert_eq!(started_at.elapsed().as_secs(), 20);
     }
 
     #[tokio::test(start_paused = true)]
@@ -295,11 +295,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_whole_body_does_not_wait_for_its_end() {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let endless = stream::iter([Ok(Bytes::from_static(b"all"))]).chain(stream::pending());
         let (got, fault) = drain(of(endless).with_length(3)).await;
         assert!(fault.is_none() && got == 3, "{fault:?}");
-        assert_eq!(began.elapsed(), END);
+        assert_eq!(started_at.elapsed(), END_OF_BODY_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
@@ -314,12 +314,12 @@ mod tests {
     async fn a_limited_body_takes_its_time_and_is_no_stall() {
         let mut bandwidth = Bandwidth::default();
         bandwidth.upstream = BandwidthLimit::of(1 << 10);
-        let began = Instant::now();
-        let blame = |fault| UpstreamError::new(&"registry.test", fault);
-        let chunks = body(vec![(0, 1 << 10); 60]).into_stream(&bandwidth, blame);
+        let started_at = Instant::now();
+        let to_error = |fault| UpstreamError::new(&"registry.test", fault);
+        let chunks = body(vec![(0, 1 << 10); 60]).into_stream(&bandwidth, to_error);
         let chunks: Vec<_> = chunks.collect().await;
         assert!(chunks.len() == 60 && chunks.iter().all(Result::is_ok));
-        assert!((58..=59).contains(&began.elapsed().as_secs()));
+        assert!((58..=59).contains(&started_at.elapsed().as_secs()));
     }
 
     #[tokio::test(start_paused = true)]

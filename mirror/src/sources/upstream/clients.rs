@@ -27,7 +27,7 @@ pub(super) struct Clients {
     home: Client,
     /// For other hosts. It sends no client certificate, and trusts the system's authorities besides the configured
     /// ones. Same as `home` if neither is configured.
-    away: Client,
+    other_hosts: Client,
 }
 
 /// An address guard with its HTTP clients. Clones share the connections.
@@ -48,7 +48,7 @@ impl GuardedConnectionPool {
         guard: DialGuard,
         is_loopback: bool,
     ) -> Result<Self, UpstreamFault> {
-        let line = Self(Arc::new(ConnectionPoolState {
+        let pool = Self(Arc::new(ConnectionPoolState {
             setup: setup.clone(),
             guard,
             is_loopback,
@@ -57,9 +57,9 @@ impl GuardedConnectionPool {
         // Validate configured certificates at startup.
         let has_authorities = setup.authorities() != Authorities::System;
         if has_authorities || setup.settings.client_cert_file.is_some() {
-            line.clients()?;
+            pool.clients()?;
         }
-        Ok(line)
+        Ok(pool)
     }
 
     pub(super) fn guard(&self) -> &DialGuard {
@@ -79,29 +79,29 @@ impl GuardedConnectionPool {
 }
 
 impl Clients {
-    fn new(kept: &ConnectionPoolState) -> Result<Self, UpstreamFault> {
-        let identity = identity(&kept.setup.settings)?;
-        let home = client(kept, ExtraTrustRoots::ListedOnly, identity.as_deref())?;
-        let is_plain = identity.is_none() && kept.setup.authorities() == Authorities::System;
-        let away = match is_plain {
+    fn new(state: &ConnectionPoolState) -> Result<Self, UpstreamFault> {
+        let identity = identity(&state.setup.settings)?;
+        let home = client(state, ExtraTrustRoots::ListedOnly, identity.as_deref())?;
+        let is_plain = identity.is_none() && state.setup.authorities() == Authorities::System;
+        let other_hosts = match is_plain {
             true => home.clone(),
-            false => client(kept, ExtraTrustRoots::System, None)?,
+            false => client(state, ExtraTrustRoots::System, None)?,
         };
-        Ok(Self { home, away })
+        Ok(Self { home, other_hosts })
     }
 
     /// The client for the registry itself (`home`), or for a redirect target.
     pub(super) fn at(&self, home: bool) -> &Client {
-        if home { &self.home } else { &self.away }
+        if home { &self.home } else { &self.other_hosts }
     }
 }
 
 fn client(
-    kept: &ConnectionPoolState,
-    beside: ExtraTrustRoots,
+    state: &ConnectionPoolState,
+    extra_roots: ExtraTrustRoots,
     identity: Option<&str>,
 ) -> Result<Client, UpstreamFault> {
-    let ConnectionPoolState { setup, guard, .. } = kept;
+    let ConnectionPoolState { setup, guard, .. } = state;
     let settings = &setup.settings;
     let builder = || {
         let mut builder = Client::builder()
@@ -114,14 +114,14 @@ fn client(
             .tcp_nodelay(true)
             .dns_resolver(guard.clone());
         builder = tolerant(builder);
-        if kept.is_loopback {
+        if state.is_loopback {
             // Bypass the proxy for loopback addresses, as other container tools do.
             builder = builder.no_proxy();
         }
         builder
     };
     if let Some(listed) = setup.authorities().pem()? {
-        let trust = trust::config(&listed, beside, identity)?;
+        let trust = trust::config(&listed, extra_roots, identity)?;
         let client = builder().tls_backend_preconfigured(trust).build();
         return client.map_err(UpstreamFault::Client);
     }

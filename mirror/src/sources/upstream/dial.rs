@@ -32,7 +32,7 @@ pub(super) enum Zone {
 
 /// A redirect led to an address that this upstream may not send us to.
 #[derive(Debug, thiserror::Error)]
-#[error("no address of the host is one that this upstream may send us to")]
+#[error("the host has no address that this upstream may redirect to")]
 pub(super) struct AddressRefused;
 
 /// The address policy of one upstream. Clones share what it has learnt from DNS.
@@ -130,7 +130,7 @@ impl DialGuard {
             Some(Host::Domain(own)) if own == name => {
                 // Names for inside and outside may have addresses of both kinds.
                 let mut reach = self.reach();
-                *reach = learnt(*reach, &found);
+                *reach = updated_reach(*reach, &found);
                 reach.unwrap_or(Zone::Public).max(Zone::Private)
             }
             _ => self.reach().unwrap_or(Zone::Public),
@@ -148,7 +148,7 @@ impl DialGuard {
 
 /// The allowed zone after the upstream's name resolved to `found`. The name's DNS server can return loopback at any
 /// time, so loopback is allowed only if the name has never resolved to a public or private address.
-fn learnt(before: Option<Zone>, found: &[SocketAddr]) -> Option<Zone> {
+fn updated_reach(before: Option<Zone>, found: &[SocketAddr]) -> Option<Zone> {
     let zones = || found.iter().map(|address| zone(address.ip()));
     let elsewhere = zones().filter(|zone| *zone <= Zone::Private).max();
     let here = zones().find(|zone| *zone == Zone::Loopback);

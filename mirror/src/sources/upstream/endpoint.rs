@@ -11,8 +11,8 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::answer::{self, blob_range, content_length, content_range};
-use super::ask::{OutgoingRegistryRequest, RegistryRequester, UpstreamResponse};
+use super::validate::{self, blob_range, content_length, content_range};
+use super::requester::{OutgoingRegistryRequest, RegistryRequester, UpstreamResponse};
 use super::error::UpstreamFault;
 use super::health::EndpointHealth;
 use super::metrics::UpstreamRequestKind;
@@ -28,19 +28,19 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
      */*";
 
 /// Memory limit for manifests fetched in place of a `HEAD`, which are kept for the `GET` that follows.
-const MAX_READ: u64 = 16 << 20;
-const READ_FOR: Duration = Duration::from_secs(60);
+const MAX_CACHED_BYTES: u64 = 16 << 20;
+const MANIFEST_CACHE_TTL: Duration = Duration::from_secs(60);
 /// How many media types are cached for manifests that the registry sends without one.
 const MAX_TYPES: u64 = 10_000;
-const TYPES_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+const MEDIA_TYPE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 const MAX_WARNINGS: u64 = 1000;
-const WARNED_FOR: Duration = Duration::from_secs(60 * 60);
+const WARNING_TTL: Duration = Duration::from_secs(60 * 60);
 
 /// The registry itself, or a mirror of it.
 #[derive(Debug)]
 pub(super) struct Endpoint {
-    pub(super) asker: RegistryRequester,
+    pub(super) requester: RegistryRequester,
     health: Mutex<EndpointHealth>,
     /// Manifests fetched in place of a `HEAD`.
     known: LazyCache<(RepositoryName, Access, Digest), FetchedManifest>,
@@ -50,17 +50,17 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(super) fn new(asker: RegistryRequester) -> Self {
+    pub(super) fn new(requester: RegistryRequester) -> Self {
         Self {
-            asker,
+            requester,
             health: Mutex::default(),
             known: LazyCache::sized(
-                MAX_READ,
+                MAX_CACHED_BYTES,
                 |_, manifest: &FetchedManifest| manifest.bytes.len(),
-                Some(READ_FOR),
+                Some(MANIFEST_CACHE_TTL),
             ),
-            types: LazyCache::expiring(MAX_TYPES, TYPES_FOR),
-            warnings: LazyCache::expiring(MAX_WARNINGS, WARNED_FOR),
+            types: LazyCache::expiring(MAX_TYPES, MEDIA_TYPE_TTL),
+            warnings: LazyCache::expiring(MAX_WARNINGS, WARNING_TTL),
         }
     }
 
@@ -71,25 +71,25 @@ impl Endpoint {
     }
 
     /// Records whether a request failed.
-    pub(super) fn note(&self, failed: bool) {
+    pub(super) fn record_health(&self, failed: bool) {
         let mut health = self.health.lock();
-        health.note(Instant::now(), failed);
+        health.record_health(Instant::now(), failed);
     }
 
-    /// Records a failure for a request that was sent at `then` and abandoned, unless a response has arrived since.
-    pub(super) fn given_up(&self, then: Instant) {
+    /// Records a failure for a request that was sent at `sent_at` and abandoned, unless a response has arrived since.
+    pub(super) fn given_up(&self, sent_at: Instant) {
         let mut health = self.health.lock();
-        if !health.has_answered_since(then) {
-            health.note(Instant::now(), true);
+        if !health.has_answered_since(sent_at) {
+            health.record_health(Instant::now(), true);
         }
     }
 
     /// Records a result. Any response but a server error shows that the endpoint is up.
-    pub(super) fn heard<T>(&self, result: &Result<T, UpstreamFault>) {
+    pub(super) fn record_result<T>(&self, result: &Result<T, UpstreamFault>) {
         match result {
-            Ok(_) => self.note(false),
-            Err(UpstreamFault::Status(status)) if !status.is_server_error() => self.note(false),
-            Err(fault) if fault.is_away() => self.note(true),
+            Ok(_) => self.record_health(false),
+            Err(UpstreamFault::Status(status)) if !status.is_server_error() => self.record_health(false),
+            Err(fault) if fault.is_unreachable() => self.record_health(true),
             Err(_) => {}
         }
     }
@@ -101,22 +101,22 @@ impl Endpoint {
         (access, retry_policy): (Access, UpstreamRetryPolicy),
     ) -> Result<ManifestHead, UpstreamFault> {
         let ask = self.ask_manifest((repository, reference), (access, retry_policy));
-        let told = match self.asker.ask(&ask.head()).await {
+        let from_headers = match self.requester.ask(&ask.head()).await {
             Ok(answer) => {
                 self.record_warning(repository, &answer.headers).await;
-                answer::head(reference, &answer.headers)
+                validate::head(reference, &answer.headers)
             }
             Err(fault) if fault.should_try_get() => None,
             Err(fault) => return Err(fault),
         };
-        if let Some(told) = told {
-            if !told.media_type.is_empty() {
-                return Ok(told);
+        if let Some(from_headers) = from_headers {
+            if !from_headers.media_type.is_empty() {
+                return Ok(from_headers);
             }
-            if let Some(digest) = &told.digest
+            if let Some(digest) = &from_headers.digest
                 && let Some(media_type) = self.types.get(digest).await
             {
-                return Ok(ManifestHead { media_type, ..told });
+                return Ok(ManifestHead { media_type, ..from_headers });
             }
         }
         let read = self.read((repository, reference), (access, retry_policy));
@@ -145,13 +145,13 @@ impl Endpoint {
         }
         let read = Box::pin(self.read((repository, reference), (access, retry_policy))).await;
         // The operator's account may be allowed more requests for public content.
-        let on_account = access == Access::Anonymous && self.asker.has_credentials();
+        let on_account = access == Access::Anonymous && self.requester.has_credentials();
         match read {
             Err(fault) if on_account && fault.is_limit() => {
-                let what = (repository, reference);
-                let head = Box::pin(self.head_manifest(what, (access, retry_policy))).await;
+                let target = (repository, reference);
+                let head = Box::pin(self.head_manifest(target, (access, retry_policy))).await;
                 head.map_err(|_| fault)?;
-                Box::pin(self.read(what, (Access::Configured, retry_policy))).await
+                Box::pin(self.read(target, (Access::Configured, retry_policy))).await
             }
             read => read,
         }
@@ -163,10 +163,10 @@ impl Endpoint {
         (access, retry_policy): (Access, UpstreamRetryPolicy),
     ) -> Result<FetchedManifest, UpstreamFault> {
         let ask = self.ask_manifest((repository, reference), (access, retry_policy));
-        let UpstreamResponse { headers, body, .. } = self.asker.ask(&ask).await?;
+        let UpstreamResponse { headers, body, .. } = self.requester.ask(&ask).await?;
         self.record_warning(repository, &headers).await;
-        let manifest = answer::manifest(reference, &headers, body).await?;
-        if answer::header_manifest_type(&headers).is_none() {
+        let manifest = validate::manifest(reference, &headers, body).await?;
+        if validate::header_manifest_type(&headers).is_none() {
             let media_type = manifest.media_type.clone();
             self.types.insert(manifest.digest, media_type).await;
         }
@@ -174,7 +174,7 @@ impl Endpoint {
     }
 
     async fn record_warning(&self, repository: &RepositoryName, headers: &HeaderMap) {
-        match answer::warning(headers) {
+        match validate::warning(headers) {
             Some(warning) => self.warnings.insert(repository.clone(), warning).await,
             None => self.warnings.invalidate(repository).await,
         }
@@ -188,10 +188,10 @@ impl Endpoint {
     fn ask_manifest(
         &self,
         (repository, reference): (&RepositoryName, &Reference),
-        whose: (Access, UpstreamRetryPolicy),
+        options: (Access, UpstreamRetryPolicy),
     ) -> OutgoingRegistryRequest {
         let rest = format!("manifests/{reference}");
-        let ask = self.ask(UpstreamRequestKind::Manifest, (repository, &rest), whose);
+        let ask = self.ask(UpstreamRequestKind::Manifest, (repository, &rest), options);
         ask.with_header(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES))
     }
 
@@ -199,13 +199,13 @@ impl Endpoint {
     pub(super) async fn head_blob(
         &self,
         (repository, digest): (&RepositoryName, &Digest),
-        whose: (Access, UpstreamRetryPolicy),
+        options: (Access, UpstreamRetryPolicy),
     ) -> Result<u64, UpstreamFault> {
         let rest = format!("blobs/{digest}");
-        let ask = || self.ask(UpstreamRequestKind::Blob, (repository, &rest), whose);
+        let ask = || self.ask(UpstreamRequestKind::Blob, (repository, &rest), options);
         let first_byte = ask().with_header(RANGE, HeaderValue::from_static("bytes=0-0"));
         for ask in [ask().head(), first_byte] {
-            match self.asker.ask(&ask).await {
+            match self.requester.ask(&ask).await {
                 Ok(answer) => {
                     if let Some(size) = total(&answer) {
                         return Ok(size);
@@ -216,7 +216,7 @@ impl Endpoint {
                 Err(fault) => return Err(fault),
             }
         }
-        let answer = self.asker.ask(&ask()).await?;
+        let answer = self.requester.ask(&ask()).await?;
         total(&answer).ok_or(UpstreamFault::InvalidResponse("a blob without a size"))
     }
 
@@ -228,10 +228,10 @@ impl Endpoint {
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<OutgoingRegistryRequest, UpstreamFault> {
         let rest = format!("blobs/{digest}");
-        let whose = (Access::Configured, retry_policy);
+        let options = (Access::Configured, retry_policy);
         let ask = OutgoingRegistryRequest {
             may_queue: true,
-            ..self.ask(UpstreamRequestKind::Blob, (repository, &rest), whose)
+            ..self.ask(UpstreamRequestKind::Blob, (repository, &rest), options)
         };
         match *range == (0..size) {
             true => Ok(ask),
@@ -249,7 +249,7 @@ impl Endpoint {
         let part = self.opened(&ask, (range, size)).await;
         match part {
             Err(fault) if ask.headers.contains_key(RANGE) && fault.should_try_whole_blob(range) => {
-                let registry = self.asker.wire.registry();
+                let registry = self.requester.transport.registry();
                 tracing::debug!(%registry, fault = %with_causes(&fault), "range request refused; requesting the whole blob");
                 ask.headers.remove(RANGE);
                 // If that fails too, the first error is the more useful one.
@@ -264,7 +264,7 @@ impl Endpoint {
         ask: &OutgoingRegistryRequest,
         (range, size): (&Range<u64>, u64),
     ) -> Result<(bool, Range<u64>, UpstreamResponse), UpstreamFault> {
-        let answer = self.asker.ask(ask).await?;
+        let answer = self.requester.ask(ask).await?;
         // With a client's credentials, a denial arrives as a response and not as an error.
         if !answer.status.is_success() {
             return Err(UpstreamFault::Status(answer.status));
@@ -279,14 +279,14 @@ impl Endpoint {
         (repository, rest): (&RepositoryName, &str),
         (access, retry_policy): (Access, UpstreamRetryPolicy),
     ) -> OutgoingRegistryRequest {
-        let origin = &self.asker.wire.origin;
+        let origin = &self.requester.transport.origin;
         let repository = origin.repository(repository);
         OutgoingRegistryRequest {
             method: Method::GET,
             url: origin.url(&repository, rest, None),
             headers: HeaderMap::new(),
             kind,
-            identity: self.asker.own(&repository, access),
+            identity: self.requester.own(&repository, access),
             may_queue: false,
             retry_policy,
         }

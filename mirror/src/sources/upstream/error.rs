@@ -26,7 +26,7 @@ const MAX_SHORT_RETRY_AFTER: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct UpstreamError {
     /// Such as `registry docker.io`.
-    whose: String,
+    subject: String,
     fault: UpstreamFault,
 }
 
@@ -54,25 +54,25 @@ pub(super) enum UpstreamFault {
     File(&'static str, #[source] TextFileError),
     #[error("cannot be set up: its {0} {1}")]
     Pem(&'static str, #[source] PemError),
-    #[error("cannot be shown credentials: its {0} {1}")]
+    #[error("cannot be sent credentials: its {0} {1}")]
     CredentialsFile(&'static str, #[source] TextFileError),
-    #[error("cannot be shown credentials: the credential helper cannot be run")]
+    #[error("cannot be sent credentials: the credential helper cannot be run")]
     CredentialHelper(#[source] std::io::Error),
-    #[error("cannot be shown credentials: {0}")]
+    #[error("cannot be sent credentials: {0}")]
     Credentials(&'static str),
     #[error("cannot be set up: the HTTP client refuses its settings")]
     Client(#[source] reqwest::Error),
     #[error("answered {0}")]
     Status(StatusCode),
-    #[error("sent us to a storage host that answered {0}")]
+    #[error("redirected to a storage host that answered {0}")]
     Storage(StatusCode),
-    #[error("limits our requests; the next may be sent in {} s", .0.as_secs_f32().ceil())]
+    #[error("is rate limiting this node; the next may be sent in {} s", .0.as_secs_f32().ceil())]
     Limited(Duration),
     #[error("cannot be reached, or broke off")]
     Network(#[source] reqwest::Error),
     #[error("ended the connection before it answered; perhaps it {0}")]
     Ended(&'static str, #[source] reqwest::Error),
-    #[error("broke off in the middle of a body")]
+    #[error("closed the connection in the middle of a response body")]
     Broken(#[source] reqwest::Error),
     #[error("did not answer within {} s", .0.as_secs())]
     TimedOut(Duration),
@@ -82,16 +82,16 @@ pub(super) enum UpstreamFault {
     Stalled { floor: u64, window: Duration },
     #[error("ended the body after {got} of {due} bytes")]
     Short { got: u64, due: u64 },
-    #[error("is not asked any more: this process stops")]
+    #[error("is not contacted: this process is shutting down")]
     Stopping,
     #[error("redirects more than {0} times")]
     Redirects(usize),
     #[error("redirects {0}")]
     Redirect(&'static str),
     #[error(
-        "is not asked: its name leads to no address that it may have. If it is to be in a private network, give it an [[upstream]] of its own, or set private = true in that of the pattern"
+        "is not contacted: its name resolves to no allowed address. If it is in a private network, give it an [[upstream]] of its own, or set private = true in that of the pattern"
     )]
-    Inside,
+    ForbiddenAddress,
     #[error("asks for credentials, and there are none for it")]
     NoCredentials,
     #[error("refuses the credentials that are configured for it: they are wrong, or have expired")]
@@ -102,17 +102,17 @@ pub(super) enum UpstreamFault {
     Realm(String),
     #[error("has a token service whose answer is not a token: {0}")]
     NoToken(&'static str),
-    #[error("gave no token")]
+    #[error("did not issue a token")]
     Token(#[source] Arc<UpstreamFault>),
-    #[error("sent nonsense: {0}")]
+    #[error("sent an invalid response: {0}")]
     InvalidResponse(&'static str),
     #[error("has {}", TOO_LARGE)]
     Large,
-    #[error("has another version of the file by now")]
+    #[error("now has a different version of the file")]
     Changed,
-    #[error("is not asked: {0}")]
+    #[error("is not contacted: {0}")]
     NotAllowed(&'static str),
-    #[error("was to be asked for something that is no request of the protocol")]
+    #[error("is not contacted: the request is not valid in the distribution API")]
     Request(#[from] Invalid),
 }
 
@@ -120,7 +120,7 @@ impl UpstreamFault {
     /// A failure before the answer, without the URL, which may carry a signature.
     pub(super) fn network(error: reqwest::Error) -> Self {
         if was_refused(&error) {
-            return Self::Redirect("to a host none of whose addresses it may send us to");
+            return Self::Redirect("to a host that has no allowed address");
         }
         Self::Network(error.without_url())
     }
@@ -159,7 +159,7 @@ impl UpstreamFault {
             Self::Token(fault) => fault.kind(),
             Self::Redirects(_)
             | Self::Redirect(_)
-            | Self::Inside
+            | Self::ForbiddenAddress
             | Self::Realm(_)
             | Self::NoCredentials
             | Self::NoToken(_)
@@ -185,8 +185,8 @@ impl UpstreamFault {
         match self {
             Self::Status(StatusCode::NOT_IMPLEMENTED) => true,
             Self::Status(status) | Self::Storage(status) => {
-                let passing = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS];
-                status.is_client_error() && !passing.contains(status)
+                let transient = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS];
+                status.is_client_error() && !transient.contains(status)
             }
             Self::Token(fault) => fault.is_refusal(),
             _ => false,
@@ -232,7 +232,7 @@ impl UpstreamFault {
     }
 
     /// Whether the registry itself is unreachable or failing.
-    pub(super) fn is_away(&self) -> bool {
+    pub(super) fn is_unreachable(&self) -> bool {
         match self {
             Self::Network(_) | Self::Ended(..) | Self::TimedOut(_) => true,
             Self::Status(status) => is_failure(*status),
@@ -293,7 +293,7 @@ fn kind_of_status(status: StatusCode) -> UpstreamErrorKind {
 impl UpstreamError {
     pub(super) fn new(registry: &impl fmt::Display, fault: UpstreamFault) -> Self {
         Self {
-            whose: format!("registry {registry}"),
+            subject: format!("registry {registry}"),
             fault,
         }
     }
@@ -301,7 +301,7 @@ impl UpstreamError {
     /// An error from a host that is not a registry.
     pub(super) fn of_host(host: &str, fault: UpstreamFault) -> Self {
         Self {
-            whose: format!("host {host}"),
+            subject: format!("host {host}"),
             fault,
         }
     }
@@ -335,7 +335,7 @@ impl UpstreamError {
 
 impl fmt::Display for UpstreamError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.whose, self.fault)
+        write!(f, "{} {}", self.subject, self.fault)
     }
 }
 

@@ -29,7 +29,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use url::Url;
 
-use super::answer::blob_range;
+use super::validate::blob_range;
 use super::body::{ByteStream, UpstreamBody};
 use super::dial::{Zone, zone};
 use super::error::{UpstreamError, UpstreamFault, was_hung_up};
@@ -106,7 +106,7 @@ impl std::fmt::Debug for PassedAnswer {
 impl Files {
     /// Creates the client for these routes, and validates their certificates.
     pub(super) fn new(
-        ways: &[(RouteSettings, Authorities)],
+        route_entries: &[(RouteSettings, Authorities)],
         counts: PerRegistryMetrics,
         shutdown: &ProcessShutdown,
     ) -> Result<Self, UpstreamError> {
@@ -117,7 +117,7 @@ impl Files {
             counts,
             stop: shutdown.cancellation(),
         };
-        let inner = inner.rerouted(ways)?;
+        let inner = inner.rerouted(route_entries)?;
         Ok(Self {
             current: Arc::new(RwLock::new(Arc::new(inner))),
             bandwidth: Bandwidth::default(),
@@ -130,9 +130,9 @@ impl Files {
     /// A route cannot be used, and nothing is changed.
     pub(super) fn reroute(
         &self,
-        ways: &[(RouteSettings, Authorities)],
+        route_entries: &[(RouteSettings, Authorities)],
     ) -> Result<(), UpstreamError> {
-        let inner = self.inner().rerouted(ways)?;
+        let inner = self.inner().rerouted(route_entries)?;
         *self.current.write() = Arc::new(inner);
         Ok(())
     }
@@ -148,7 +148,7 @@ impl Files {
 
     /// Where the routes send a URL; `None` if no route matches.
     pub fn route(&self, url: &Url) -> Option<RouteTo> {
-        self.inner().routes.way(url).to()
+        self.inner().routes.match_url(url).to()
     }
 
     /// Checks that a URL may be requested, without resolving its host.
@@ -156,7 +156,7 @@ impl Files {
     /// # Errors
     /// The reason.
     pub fn check(&self, url: &Url) -> Result<(), UpstreamError> {
-        self.inner().check(url).map_err(|fault| blame(url, fault))
+        self.inner().check(url).map_err(|fault| to_error(url, fault))
     }
 
     /// Whether a read could begin at once.
@@ -187,7 +187,7 @@ impl Files {
     /// Gets the metadata of the file at `url`. Follows redirects if `follows`.
     pub async fn head(&self, url: &Url, follows: bool) -> Result<FileHead, UpstreamError> {
         let head = self.inner().head(url, follows).await;
-        head.map_err(|fault| self.blamed(url, fault))
+        head.map_err(|fault| self.count_error(url, fault))
     }
 
     /// Reads `range` of the version of `size` bytes that `located` means.
@@ -207,14 +207,14 @@ impl Files {
         &self,
         located: &FileLocation,
         part: (Range<u64>, u64),
-        shown: Option<&HeaderMap>,
+        credential: Option<&HeaderMap>,
     ) -> Result<BlobBody, UpstreamError> {
         let url = Url::parse(&located.url);
         let url =
             url.map_err(|_| UpstreamError::of_host("?", UpstreamFault::NotAllowed("its URL")))?;
         let validator = located.validator.as_ref();
-        let opened = self.inner().read(&url, validator, &part, shown).await;
-        let (ranged, range, body) = opened.map_err(|fault| self.blamed(&url, fault))?;
+        let opened = self.inner().read(&url, validator, &part, credential).await;
+        let (ranged, range, body) = opened.map_err(|fault| self.count_error(&url, fault))?;
         let body = body.with_length(range.end - range.start);
         Ok(BlobBody {
             ranged,
@@ -234,7 +234,7 @@ impl Files {
     ) -> Result<PassedAnswer, UpstreamError> {
         let body = body.map(reqwest::Body::wrap_stream);
         let passed = self.inner().pass(method, url, headers, body).await;
-        let mut response = passed.map_err(|fault| self.blamed(url, fault))?;
+        let mut response = passed.map_err(|fault| self.count_error(url, fault))?;
         let status = response.status();
         let headers = std::mem::take(response.headers_mut());
         let body = self.inner().body(response, None);
@@ -248,30 +248,30 @@ impl Files {
     /// The allowed addresses of a host, for tunnelling a client's connection.
     pub async fn addresses(&self, url: &Url) -> Result<Vec<std::net::SocketAddr>, UpstreamError> {
         let found = self.inner().addresses(url).await;
-        found.map_err(|fault| blame(url, fault))
+        found.map_err(|fault| to_error(url, fault))
     }
 
     fn stream(&self, url: &Url, body: UpstreamBody) -> ByteStream {
         let (inner, url) = (self.inner(), url.clone());
         body.into_stream(&self.bandwidth, move |fault| {
             inner.counts.error(fault.kind());
-            blame(&url, fault)
+            to_error(&url, fault)
         })
     }
 
-    fn blamed(&self, url: &Url, fault: UpstreamFault) -> UpstreamError {
+    fn count_error(&self, url: &Url, fault: UpstreamFault) -> UpstreamError {
         self.inner().counts.error(fault.kind());
-        blame(url, fault)
+        to_error(url, fault)
     }
 }
 
-fn blame(url: &Url, fault: UpstreamFault) -> UpstreamError {
+fn to_error(url: &Url, fault: UpstreamFault) -> UpstreamError {
     UpstreamError::of_host(url.host_str().unwrap_or_default(), fault)
 }
 
 impl RoutedFileClients {
     /// A copy with these routes. Unchanged routes keep their connections.
-    fn rerouted(&self, ways: &[(RouteSettings, Authorities)]) -> Result<Self, UpstreamError> {
+    fn rerouted(&self, route_entries: &[(RouteSettings, Authorities)]) -> Result<Self, UpstreamError> {
         let to = |route: Option<&RouteSettings>, authorities: &Authorities| {
             let same = |client: &&Arc<RouteClient>| {
                 client.route.as_ref() == route && client.authorities == *authorities
@@ -279,18 +279,18 @@ impl RoutedFileClients {
             let kept = self.clients.iter().find(same).cloned();
             kept.unwrap_or_else(|| Arc::new(RouteClient::new(route, authorities.clone())))
         };
-        let clients: Vec<_> = ways
+        let clients: Vec<_> = route_entries
             .iter()
             .map(|(route, authorities)| to(Some(route), authorities))
             .chain([to(None, &Authorities::System)])
             .collect();
-        for (client, (route, authorities)) in clients.iter().zip(ways) {
+        for (client, (route, authorities)) in clients.iter().zip(route_entries) {
             if *authorities != Authorities::System {
-                let made = client.get();
-                made.map_err(|fault| UpstreamError::of_host(&route.host.name, fault))?;
+                let built = client.get();
+                built.map_err(|fault| UpstreamError::of_host(&route.host.name, fault))?;
             }
         }
-        let routes: Vec<_> = ways.iter().map(|(route, _)| route.clone()).collect();
+        let routes: Vec<_> = route_entries.iter().map(|(route, _)| route.clone()).collect();
         Ok(Self {
             routes: FileRoutes::new(&routes),
             clients,
@@ -302,8 +302,8 @@ impl RoutedFileClients {
 
     fn client(&self, url: &Url) -> &RouteClient {
         let last = self.routes.len();
-        let place = self.routes.way(url).route.map_or(last, |(place, _)| place);
-        &self.clients[place]
+        let index = self.routes.match_url(url).route.map_or(last, |(index, _)| index);
+        &self.clients[index]
     }
 
     fn check(&self, url: &Url) -> Result<(), UpstreamFault> {
@@ -352,9 +352,9 @@ impl RoutedFileClients {
         url: &Url,
         validator: Option<&Validator>,
         (range, size): &(Range<u64>, u64),
-        shown: Option<&HeaderMap>,
+        credential: Option<&HeaderMap>,
     ) -> Result<(bool, Range<u64>, UpstreamBody), UpstreamFault> {
-        let mut headers = shown.cloned().unwrap_or_default();
+        let mut headers = credential.cloned().unwrap_or_default();
         let value = |text: &str| HeaderValue::from_str(text).map_err(|_| UpstreamFault::Changed);
         match validator {
             Some(Validator::Tag(tag)) => drop(headers.insert(IF_MATCH, value(tag)?)),
@@ -369,17 +369,17 @@ impl RoutedFileClients {
         }
         let permit = timeout(timeouts::DOWNLOAD_SLOT_WAIT, self.slots.take(true)).await;
         let permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
-        let follows = shown.is_none();
+        let follows = credential.is_none();
         let mut answer =
             with_headers_timeout(self.reach(&Method::GET, url, &headers, follows)).await?;
         let (status, headers) = (answer.status(), std::mem::take(answer.headers_mut()));
         // An unsatisfiable range means that the file has changed.
-        let gone = [
+        let changed_statuses = [
             StatusCode::PRECONDITION_FAILED,
             StatusCode::RANGE_NOT_SATISFIABLE,
         ];
         let other = validator.is_some_and(|expected| !version::is_of(&headers, expected));
-        if gone.contains(&status) || (status.is_success() && other) {
+        if changed_statuses.contains(&status) || (status.is_success() && other) {
             return Err(UpstreamFault::Changed);
         }
         if !version::may_be_shared(&headers) && status.is_success() {
@@ -397,7 +397,7 @@ impl RoutedFileClients {
         permit: Option<super::limit::UpstreamSlotPermit>,
     ) -> UpstreamBody {
         let received = self.counts.bytes(UpstreamRequestKind::File);
-        UpstreamBody::new(answer, received, self.stop.clone(), permit).at_any_rate()
+        UpstreamBody::new(answer, received, self.stop.clone(), permit).without_min_rate()
     }
 
     async fn pass(

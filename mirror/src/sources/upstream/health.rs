@@ -18,21 +18,21 @@ use super::{RegistryClient, Upstream};
 
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 /// An abandoned request counts as a failure if the registry was silent for this long.
-const SILENCE: Duration = Duration::from_secs(2);
+const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
 /// The backoff state of one endpoint. Pure.
 #[derive(Debug, Default)]
 pub(super) struct EndpointHealth {
-    rest: Backoff,
+    backoff: Backoff,
     answered: Option<Instant>,
 }
 
 impl EndpointHealth {
     pub(super) fn is_up(&self, now: Instant) -> bool {
-        self.rest.is_over(now)
+        self.backoff.is_over(now)
     }
 
-    pub(super) fn note(&mut self, now: Instant, failed: bool) {
+    pub(super) fn record_health(&mut self, now: Instant, failed: bool) {
         if !failed {
             *self = Self {
                 answered: Some(now),
@@ -40,7 +40,7 @@ impl EndpointHealth {
             };
             return;
         }
-        self.rest.failed(now, BACKOFF_RANGE);
+        self.backoff.failed(now, BACKOFF_RANGE);
     }
 
     pub(super) fn has_answered_since(&self, when: Instant) -> bool {
@@ -56,7 +56,7 @@ pub(super) struct EndpointFailover<'a> {
     /// Mirrors that timed out or are in backoff. They get the long timeout if the registry is unreachable.
     last: VecDeque<&'a Endpoint>,
     /// The registry's error, if it was unreachable.
-    away: Option<UpstreamFault>,
+    registry_fault: Option<UpstreamFault>,
 }
 
 impl<'a> EndpointFailover<'a> {
@@ -66,7 +66,7 @@ impl<'a> EndpointFailover<'a> {
             inner,
             mirrors,
             last,
-            away: None,
+            registry_fault: None,
         }
     }
 
@@ -75,7 +75,7 @@ impl<'a> EndpointFailover<'a> {
         if let Some(mirror) = self.mirrors.pop_front() {
             return (mirror, UpstreamRetryPolicy::FIRST);
         }
-        let last = self.away.as_ref().and_then(|_| self.last.pop_front());
+        let last = self.registry_fault.as_ref().and_then(|_| self.last.pop_front());
         (
             last.unwrap_or(&self.inner.registry),
             UpstreamRetryPolicy::LAST,
@@ -85,14 +85,14 @@ impl<'a> EndpointFailover<'a> {
     /// Records an endpoint's result. Returns the final result, or `None` to try the next endpoint.
     pub(super) fn settle<T>(
         &mut self,
-        asked: &'a Endpoint,
+        endpoint: &'a Endpoint,
         result: Result<T, UpstreamFault>,
     ) -> Option<Result<T, UpstreamFault>> {
-        if std::ptr::eq(asked, &self.inner.registry) {
-            asked.heard(&result);
+        if std::ptr::eq(endpoint, &self.inner.registry) {
+            endpoint.record_result(&result);
             return match result {
-                Err(fault) if fault.is_away() && !self.last.is_empty() => {
-                    self.away = Some(fault);
+                Err(fault) if fault.is_unreachable() && !self.last.is_empty() => {
+                    self.registry_fault = Some(fault);
                     None
                 }
                 result => Some(result),
@@ -100,31 +100,31 @@ impl<'a> EndpointFailover<'a> {
         }
         let fault = match result {
             Ok(found) => {
-                asked.note(false);
+                endpoint.record_health(false);
                 return Some(Ok(found));
             }
             Err(UpstreamFault::Stopping) => return Some(Err(UpstreamFault::Stopping)),
             Err(fault) => fault,
         };
-        self.note(asked, &fault);
-        if fault.is_timed_out() && self.away.is_none() {
-            self.last.push_back(asked);
+        self.record_health(endpoint, &fault);
+        if fault.is_timed_out() && self.registry_fault.is_none() {
+            self.last.push_back(endpoint);
         }
         // No endpoint is left.
-        let is_over = self.away.is_some() && self.last.is_empty();
-        is_over.then(|| self.away.take().map(Err)).flatten()
+        let is_over = self.registry_fault.is_some() && self.last.is_empty();
+        is_over.then(|| self.registry_fault.take().map(Err)).flatten()
     }
 
-    fn note(&self, asked: &Endpoint, fault: &UpstreamFault) {
+    fn record_health(&self, endpoint: &Endpoint, fault: &UpstreamFault) {
         // A mirror may lack content or deny access: that does not count as a failure.
         let failed = matches!(
             fault.kind(),
             UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid
         );
-        let (registry, mirror) = (&self.inner.name, asked.asker.wire.origin.host_and_port());
+        let (registry, mirror) = (&self.inner.name, endpoint.requester.transport.origin.host_and_port());
         let fault = with_causes(fault);
         if failed {
-            asked.note(true);
+            endpoint.record_health(true);
             tracing::warn!(%registry, mirror, fault, "a mirror of the registry does not answer; trying the next endpoint");
         } else {
             tracing::debug!(%registry, mirror, fault, "a mirror of the registry does not have it; trying the next endpoint");
@@ -148,10 +148,10 @@ impl Upstream {
     /// Whether the registry itself, not a mirror, allows anonymous reads of a repository.
     pub async fn lets_in(&self, repository: &RepositoryName) -> bool {
         let registry = &self.inner.registry;
-        let repository = registry.asker.wire.origin.repository(repository);
-        let said = registry.asker.greet(&repository).await;
-        registry.heard(&said);
-        match said.map_err(|fault| self.inner.blame(fault)) {
+        let repository = registry.requester.transport.origin.repository(repository);
+        let probed = registry.requester.probe(&repository).await;
+        registry.record_result(&probed);
+        match probed.map_err(|fault| self.inner.to_error(fault)) {
             Ok(status) => !matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN),
             // A 429 means that access was granted.
             Err(error) => error.status() == Some(StatusCode::TOO_MANY_REQUESTS.as_u16()),
@@ -160,12 +160,12 @@ impl Upstream {
 
     /// Whether the first endpoint has a free slot for a download.
     pub(super) fn has_room(&self) -> bool {
-        EndpointFailover::new(&self.inner).next().0.asker.has_room()
+        EndpointFailover::new(&self.inner).next().0.requester.has_room()
     }
 
     /// Records that the request sent at `then` was abandoned.
     pub fn given_up(&self, then: Instant) {
-        if then.elapsed() >= SILENCE {
+        if then.elapsed() >= ABANDONED_AFTER {
             self.inner.registry.given_up(then);
         }
     }
@@ -182,15 +182,15 @@ mod tests {
         assert!(health.is_up(now));
         for seconds in [5, 10, 20, 40, 60, 60].map(Duration::from_secs) {
             for _ in 0..3 {
-                health.note(now, true);
+                health.record_health(now, true);
             }
             assert!(!health.is_up(now + seconds - Duration::from_secs(1)));
             now += seconds;
             assert!(health.is_up(now));
         }
         assert!(!health.has_answered_since(now));
-        health.note(now, true);
-        health.note(now, false);
+        health.record_health(now, true);
+        health.record_health(now, false);
         assert!(health.is_up(now) && health.has_answered_since(now));
         assert!(!health.has_answered_since(now + Duration::from_secs(1)));
     }

@@ -32,7 +32,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use url::Url;
 
-use super::answer::CONTENT_DIGEST;
+use super::validate::CONTENT_DIGEST;
 use super::sign_in::RegistryAccount;
 use super::{MAX_MANIFEST, Upstream};
 use crate::cache::LazyCache;
@@ -45,11 +45,11 @@ const MAX_REDIRECTS: usize = 3;
 const MAX_PAGES: usize = 50;
 
 /// A client sends `HEAD` and then `GET` for a manifest: one lookup at the hub serves both.
-const FRESH: Duration = Duration::from_secs(10);
+const MANIFEST_FRESH_FOR: Duration = Duration::from_secs(10);
 /// How long the file paths of a commit are cached. They never change.
-const KEPT_FOR: Duration = Duration::from_secs(60 * 60);
+const PATHS_CACHE_TTL: Duration = Duration::from_secs(60 * 60);
 /// How many manifests are cached. Each is at most 4 MiB, and usually a few KiB.
-const MAX_KEPT: u64 = 32;
+const MAX_CACHED_MANIFESTS: u64 = 32;
 
 /// The hub's client.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ struct HubCaller<'a> {
 impl Upstream {
     /// The hub's URL for this path and query; `None` if this upstream is not the hub.
     pub(crate) fn at_hub(&self, rest: &str) -> Option<Url> {
-        let hub = self.inner.registry.asker.wire.hub.as_ref()?;
+        let hub = self.inner.registry.requester.transport.hub.as_ref()?;
         Url::parse(&format!("{}{rest}", hub.base)).ok()
     }
 }
@@ -112,7 +112,7 @@ impl Hub {
         base.set_path(&format!("{place}/"));
         Some(Self {
             base,
-            known: LazyCache::expiring(MAX_KEPT, KEPT_FOR),
+            known: LazyCache::expiring(MAX_CACHED_MANIFESTS, PATHS_CACHE_TTL),
         })
     }
 
@@ -133,16 +133,16 @@ impl Hub {
             authorization: request.headers().get(AUTHORIZATION).cloned(),
         };
         let path = request.url().path().strip_prefix(self.base.path());
-        let Some(asked) = path.and_then(|path| path.strip_prefix("v2/")) else {
+        let Some(requested) = path.and_then(|path| path.strip_prefix("v2/")) else {
             return client.execute(request).await.map(with_basic_challenge);
         };
-        let answered = match split_path(asked) {
+        let answered = match split_path(requested) {
             Some((name, "manifests", reference)) => {
                 let manifest = self.manifest(&caller, name, reference).await;
                 manifest.map(|known| manifest_response(&known, request.method()))
             }
             Some((name, "blobs", digest)) => self.blob(&caller, (name, digest), &request).await,
-            _ => self.greet(&caller, asked.is_empty()).await,
+            _ => self.probe(&caller, requested.is_empty()).await,
         };
         match answered {
             Ok(answer) => Ok(with_basic_challenge(answer)),
@@ -152,7 +152,7 @@ impl Hub {
     }
 
     /// Checks that the hub is up and accepts the caller's credentials.
-    async fn greet(&self, caller: &HubCaller<'_>, is_ping: bool) -> Result<Response, HubFailure> {
+    async fn probe(&self, caller: &HubCaller<'_>, is_ping: bool) -> Result<Response, HubFailure> {
         let answer = caller.get(self.at("api/whoami-v2")).await?;
         let status = answer.status();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
@@ -173,9 +173,9 @@ impl Hub {
         name: &str,
         reference: &str,
     ) -> Result<HubManifest, HubFailure> {
-        let known = self.known(caller, name, FRESH).await?;
-        let asked: Option<Digest> = reference.parse().ok();
-        match asked.is_some_and(|asked| !asked.matches(&known.bytes)) {
+        let known = self.known(caller, name, MANIFEST_FRESH_FOR).await?;
+        let requested: Option<Digest> = reference.parse().ok();
+        match requested.is_some_and(|requested| !requested.matches(&known.bytes)) {
             true => Err(missing()),
             false => Ok(known),
         }
@@ -191,17 +191,17 @@ impl Hub {
         let revision = Revision::of_name(name).ok_or_else(missing)?;
         // A successful `HEAD` grants access to the whole repository, but some files of a gated one are public.
         let limit = match *request.method() {
-            Method::HEAD => FRESH,
-            _ => KEPT_FOR,
+            Method::HEAD => MANIFEST_FRESH_FOR,
+            _ => PATHS_CACHE_TTL,
         };
         let known = self.known(caller, name, limit).await?;
         let digest: Digest = digest.parse().map_err(|_| missing())?;
         let path = known.paths.get(&digest).ok_or_else(missing)?;
-        let mut asked = caller.request(request.method(), self.file(&revision, path));
+        let mut requested = caller.request(request.method(), self.file(&revision, path));
         if let Some(range) = request.headers().get(RANGE) {
-            asked.headers_mut().insert(RANGE, range.clone());
+            requested.headers_mut().insert(RANGE, range.clone());
         }
-        let answer = caller.client.execute(asked).await?;
+        let answer = caller.client.execute(requested).await?;
         let size = answer.headers().get(LINKED_SIZE).cloned();
         let is_there = answer.status().is_success() || answer.status().is_redirection();
         match size.filter(|_| is_there && request.method() == Method::HEAD) {
@@ -361,10 +361,10 @@ impl HubCaller<'_> {
 }
 
 /// Splits a path into repository, resource kind and reference.
-fn split_path(asked: &str) -> Option<(&str, &str, &str)> {
-    let (rest, reference) = asked.rsplit_once('/')?;
-    let (name, what) = rest.rsplit_once('/')?;
-    Some((name, what, reference))
+fn split_path(requested: &str) -> Option<(&str, &str, &str)> {
+    let (rest, reference) = requested.rsplit_once('/')?;
+    let (name, kind) = rest.rsplit_once('/')?;
+    Some((name, kind, reference))
 }
 
 /// Replaces a 401's challenge with Basic, which [`token`] converts. The hub's own challenge names no token service.

@@ -26,12 +26,12 @@ impl Upstream {
     /// The remaining time of a rate limit that the registry sent to this node. Excludes reports from other nodes, so
     /// that they are not passed on.
     pub fn quiet(&self) -> Duration {
-        self.inner.registry.asker.wire.quiet()
+        self.inner.registry.requester.transport.quiet()
     }
 
     /// Backs off briefly, because another node reports a rate limit.
     pub fn hear_quiet(&self, wait: Duration) {
-        self.inner.registry.asker.wire.hear(wait);
+        self.inner.registry.requester.transport.record_reported_limit(wait);
     }
 }
 
@@ -103,8 +103,8 @@ pub(super) struct UpstreamRateLimits(Mutex<HashMap<RateLimitClass, Instant>>);
 
 impl UpstreamRateLimits {
     /// Fails while this class is rate limited.
-    pub(super) fn check(&self, counted: RateLimitClass) -> Result<(), UpstreamFault> {
-        let until = self.0.lock().get(&counted).copied();
+    pub(super) fn check(&self, class: RateLimitClass) -> Result<(), UpstreamFault> {
+        let until = self.0.lock().get(&class).copied();
         let left = until.map_or(Duration::ZERO, |until| {
             until.saturating_duration_since(Instant::now())
         });
@@ -115,10 +115,10 @@ impl UpstreamRateLimits {
     }
 
     /// Backs off from this class for at least `wait`, capped at [`MAX_WAIT`]. Returns the remaining backoff.
-    pub(super) fn keep(&self, counted: RateLimitClass, wait: Duration) -> Duration {
+    pub(super) fn back_off(&self, class: RateLimitClass, wait: Duration) -> Duration {
         let now = Instant::now();
         let mut limits = self.0.lock();
-        let until = limits.entry(counted).or_insert(now);
+        let until = limits.entry(class).or_insert(now);
         *until = (now + wait.min(MAX_WAIT)).max(*until);
         *until - now
     }
@@ -129,7 +129,7 @@ impl UpstreamRateLimits {
         let limits = self.0.lock();
         let shared = limits
             .iter()
-            .filter(|(counted, _)| counted.is_shared() && !counted.is_head);
+            .filter(|(class, _)| class.is_shared() && !class.is_head);
         let left = shared.map(|(_, until)| until.saturating_duration_since(now));
         left.max().unwrap_or_default()
     }
@@ -203,7 +203,7 @@ mod tests {
                 headers.insert(RETRY_AFTER, text.parse().unwrap());
             }
             let limits = UpstreamRateLimits::default();
-            limits.keep(MANIFESTS, wait(&headers));
+            limits.back_off(MANIFESTS, wait(&headers));
             tokio::time::advance(Duration::from_millis(seconds * 1000 - 1)).await;
             assert!(limits.check(MANIFESTS).is_err(), "{header:?}");
             assert!(!limits.left().is_zero());
@@ -221,7 +221,7 @@ mod tests {
     #[tokio::test]
     async fn a_limit_is_for_what_it_counts() {
         let limits = UpstreamRateLimits::default();
-        limits.keep(MANIFESTS, DEFAULT_WAIT);
+        limits.back_off(MANIFESTS, DEFAULT_WAIT);
         for other in [
             RateLimitClass {
                 is_head: true,

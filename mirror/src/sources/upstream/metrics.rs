@@ -17,7 +17,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-use super::allowance::RateLimitQuota;
+use super::quota::RateLimitQuota;
 use super::error::{UpstreamError, UpstreamErrorKind, UpstreamFault};
 
 /// What a request is about.
@@ -252,10 +252,10 @@ impl PerRegistryMetrics {
     }
 
     /// Records the quota from the registry's rate limit headers.
-    pub(super) fn allowance(&self, allowance: &RateLimitQuota) {
+    pub(super) fn quota(&self, quota: &RateLimitQuota) {
         for (gauge, value) in [
-            (&self.metrics.allowed, allowance.limit),
-            (&self.metrics.remaining, allowance.remaining),
+            (&self.metrics.allowed, quota.limit),
+            (&self.metrics.remaining, quota.remaining),
         ] {
             if let Some(value) = value {
                 let value = i64::try_from(value).unwrap_or(i64::MAX);
@@ -263,14 +263,14 @@ impl PerRegistryMetrics {
             }
         }
         let now = unix_time();
-        let resets_at = allowance.resets_at(now);
-        let window_ends = allowance.window.map(|window| now.saturating_add(window));
+        let resets_at = quota.resets_at(now);
+        let window_ends = quota.window.map(|window| now.saturating_add(window));
         self.report(|report| {
             let figures = &mut report.figures;
-            figures.limit = allowance.limit.or(figures.limit);
-            figures.remaining = allowance.remaining.or(figures.remaining);
+            figures.limit = quota.limit.or(figures.limit);
+            figures.remaining = quota.remaining.or(figures.remaining);
             figures.resets_at = resets_at.map(|at| at.as_secs());
-            figures.window_seconds = allowance.window.map(|window| window.as_secs());
+            figures.window_seconds = quota.window.map(|window| window.as_secs());
             report.quota_expires = resets_at.or(window_ends);
         });
     }
@@ -411,7 +411,7 @@ mod tests {
             (past, hour, false),
             (None, past, false),
         ] {
-            counts.allowance(&RateLimitQuota {
+            counts.quota(&RateLimitQuota {
                 limit: Some(100),
                 remaining: Some(0),
                 reset,

@@ -26,7 +26,7 @@ const DOCKER_HUB: &str = "docker.io";
 pub(super) struct RegistryOrigin {
     base: Url,
     /// The path before `/v2/`.
-    place: String,
+    path_prefix: String,
     /// The prefix of repository names, with a trailing slash. Caches that serve several registries on one host use it.
     project: String,
     is_hub: bool,
@@ -48,10 +48,10 @@ impl RegistryOrigin {
                 "its url carries more than host, port and prefix; credentials go into username and password_file",
             ));
         }
-        let (place, project) = split_at_v2(base.path());
+        let (path_prefix, project) = split_at_v2(base.path());
         Ok(Self {
             base,
-            place,
+            path_prefix,
             project,
             is_hub: name.as_str() == DOCKER_HUB,
             token_service: None,
@@ -80,19 +80,19 @@ impl RegistryOrigin {
         }
     }
 
-    /// `<place>/v2/<repository>/<rest>`, of the repository's whole name; both parts are by the
+    /// `<path_prefix>/v2/<repository>/<rest>`, of the repository's whole name; both parts are by the
     /// specification's grammar.
     pub(super) fn url(&self, repository: &str, rest: &str, query: Option<&str>) -> Url {
         let mut url = self.base.clone();
-        url.set_path(&format!("{}/v2/{repository}/{rest}", self.place));
+        url.set_path(&format!("{}/v2/{repository}/{rest}", self.path_prefix));
         url.set_query(query);
         url
     }
 
-    /// `<place>/v2/`, which returns the registry's authentication challenge.
+    /// `<path_prefix>/v2/`, which returns the registry's authentication challenge.
     pub(super) fn ping(&self) -> Url {
         let mut url = self.base.clone();
-        url.set_path(&format!("{}/v2/", self.place));
+        url.set_path(&format!("{}/v2/", self.path_prefix));
         url
     }
 
@@ -128,7 +128,7 @@ impl RegistryOrigin {
     }
 
     fn has_host(&self) -> bool {
-        self.place.is_empty() && self.project.is_empty()
+        self.path_prefix.is_empty() && self.project.is_empty()
     }
 
     /// Rewrites `url` to the registry's host and port; `None` unless the registry has an `http://` host to itself.
@@ -268,7 +268,7 @@ pub(super) fn redirected(from: &Url, location: &HeaderValue) -> Option<Url> {
 fn split_at_v2(path: &str) -> (String, String) {
     let path = format!("{}/", path.trim_end_matches('/'));
     match path.rsplit_once("/v2/") {
-        Some((place, project)) => (place.to_owned(), project.to_owned()),
+        Some((path_prefix, project)) => (path_prefix.to_owned(), project.to_owned()),
         None => (path.trim_end_matches('/').to_owned(), String::new()),
     }
 }
@@ -402,10 +402,10 @@ mod tests {
             assert_eq!(origin.token_service(realm).is_ok(), vetted, "{realm}");
         }
         let fault = origin.token_service("https://other.example/x?a=b");
-        let said = fault.unwrap_err().to_string();
+        let message = fault.unwrap_err().to_string();
         assert!(
-            said.contains(r#"token_service = "https://other.example""#),
-            "{said}"
+            message.contains(r#"token_service = "https://other.example""#),
+            "{message}"
         );
     }
 

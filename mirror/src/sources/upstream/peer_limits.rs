@@ -20,7 +20,7 @@ pub(super) struct PeerReportedLimit(Mutex<Option<Instant>>);
 
 impl PeerReportedLimit {
     /// Records another node's report that the registry is rate limiting for `wait`.
-    pub(super) fn hear(&self, wait: Duration) {
+    pub(super) fn record_reported_limit(&self, wait: Duration) {
         let now = Instant::now();
         let mut until = self.0.lock();
         let is_ignoring = until.is_some_and(|until| now < until + IGNORE_REPORTS_FOR);
@@ -47,7 +47,7 @@ mod tests {
         let reported_limits = PeerReportedLimit::default();
         let mut quiet = 0;
         for _ in 0..650 {
-            reported_limits.hear(Duration::from_secs(60));
+            reported_limits.record_reported_limit(Duration::from_secs(60));
             quiet += u32::from(reported_limits.left() > Duration::ZERO);
             tokio::time::advance(Duration::from_secs(1)).await;
         }
@@ -57,11 +57,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn short_and_repeated_reports_are_ignored() {
         let reported_limits = PeerReportedLimit::default();
-        reported_limits.hear(Duration::from_millis(1900));
+        reported_limits.record_reported_limit(Duration::from_millis(1900));
         assert_eq!(reported_limits.left(), Duration::ZERO);
-        reported_limits.hear(Duration::from_secs(3));
+        reported_limits.record_reported_limit(Duration::from_secs(3));
         assert_eq!(reported_limits.left(), Duration::from_secs(3));
-        reported_limits.hear(Duration::from_secs(60));
+        reported_limits.record_reported_limit(Duration::from_secs(60));
         assert_eq!(reported_limits.left(), Duration::from_secs(3));
     }
 }

@@ -11,8 +11,8 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 
 use super::Access;
-use super::answer::{self, CONTENT_DIGEST};
-use super::ask::{
+use super::validate::{self, CONTENT_DIGEST};
+use super::requester::{
     OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
 };
 use super::body::{ByteStream, UpstreamBody};
@@ -79,33 +79,33 @@ pub(super) struct RelayedParts {
 
 /// Passes `request` on.
 pub(super) async fn relay(
-    asker: &RegistryRequester,
+    requester: &RegistryRequester,
     request: Relay,
 ) -> Result<RelayedParts, UpstreamFault> {
-    let (ask, reference) = ask(asker, request)?;
+    let (ask, reference) = ask(requester, request)?;
     match reference {
-        Some(reference) => manifest(asker, ask, &reference).await,
-        None => passed(asker, asker.ask(&ask).await?),
+        Some(reference) => manifest(requester, ask, &reference).await,
+        None => passed(requester, requester.ask(&ask).await?),
     }
 }
 
 /// Relays a manifest request and validates it like a public one. Falls back to `GET` if `HEAD` lacks headers.
 async fn manifest(
-    asker: &RegistryRequester,
+    requester: &RegistryRequester,
     mut ask: OutgoingRegistryRequest,
     reference: &Reference,
 ) -> Result<RelayedParts, UpstreamFault> {
     let is_head = ask.method == Method::HEAD;
     if is_head {
-        match asker.ask(&ask).await {
+        match requester.ask(&ask).await {
             Ok(answer) if answer.status.is_success() => {
-                let told = answer::head(reference, &answer.headers);
-                if told.is_some_and(|told| !told.media_type.is_empty()) {
-                    return passed(asker, answer);
+                let from_headers = validate::head(reference, &answer.headers);
+                if from_headers.is_some_and(|from_headers| !from_headers.media_type.is_empty()) {
+                    return passed(requester, answer);
                 }
             }
             Ok(answer) if answer.status == StatusCode::UNAUTHORIZED => {
-                return passed(asker, answer);
+                return passed(requester, answer);
             }
             Ok(_) => {}
             Err(fault) if fault.should_try_get() => {}
@@ -113,12 +113,12 @@ async fn manifest(
         }
         (ask.method, ask.retry_policy) = (Method::GET, UpstreamRetryPolicy::LAST);
     }
-    let mut answer = asker.ask(&ask).await?;
+    let mut answer = requester.ask(&ask).await?;
     if !answer.status.is_success() {
-        return passed(asker, answer);
+        return passed(requester, answer);
     }
     let body = std::mem::replace(&mut answer.body, UpstreamBody::here(Bytes::new()));
-    let manifest = answer::manifest(reference, &answer.headers, body).await?;
+    let manifest = validate::manifest(reference, &answer.headers, body).await?;
     let headers = &mut answer.headers;
     headers.insert(CONTENT_LENGTH, HeaderValue::from(manifest.bytes.len()));
     for (name, value) in [
@@ -134,21 +134,21 @@ async fn manifest(
     if !is_head {
         answer.body = UpstreamBody::here(manifest.bytes);
     }
-    passed(asker, answer)
+    passed(requester, answer)
 }
 
 fn passed(
-    asker: &RegistryRequester,
+    requester: &RegistryRequester,
     answer: UpstreamResponse,
 ) -> Result<RelayedParts, UpstreamFault> {
     let mut headers = picked(&answer.headers, &TO_CLIENT);
     for challenge in answer.headers.get_all(WWW_AUTHENTICATE) {
-        match Challenge::vet(&asker.wire.origin, challenge) {
+        match Challenge::vet(&requester.transport.origin, challenge) {
             Ok(()) => {
                 headers.append(WWW_AUTHENTICATE, challenge.clone());
             }
             Err(error) => {
-                let registry = asker.wire.registry();
+                let registry = requester.transport.registry();
                 tracing::warn!(%registry, %error, "not forwarding an unvetted authentication challenge to the client");
             }
         }
@@ -162,7 +162,7 @@ fn passed(
 
 /// Builds the upstream request. Also returns the reference if it is for a manifest.
 fn ask(
-    asker: &RegistryRequester,
+    requester: &RegistryRequester,
     request: Relay,
 ) -> Result<(OutgoingRegistryRequest, Option<Reference>), UpstreamFault> {
     if !matches!(request.method, Method::GET | Method::HEAD) {
@@ -173,19 +173,19 @@ fn ask(
         UpstreamRequestKind::Manifest => rest.rsplit('/').next().map(str::parse).transpose()?,
         _ => None,
     };
-    let repository = asker.wire.origin.repository(&repository);
-    let mut shown = request.headers.get(AUTHORIZATION).cloned();
-    if let Some(shown) = &mut shown {
-        shown.set_sensitive(true);
+    let repository = requester.transport.origin.repository(&repository);
+    let mut credential = request.headers.get(AUTHORIZATION).cloned();
+    if let Some(credential) = &mut credential {
+        credential.set_sensitive(true);
     }
-    let identity = match shown {
+    let identity = match credential {
         None if kind == UpstreamRequestKind::List => {
-            RequestCredentials::AnonymousClient(asker.tokens.key(&repository, Access::Anonymous))
+            RequestCredentials::AnonymousClient(requester.tokens.key(&repository, Access::Anonymous))
         }
-        shown => RequestCredentials::Client(shown),
+        credential => RequestCredentials::Client(credential),
     };
-    let url = asker
-        .wire
+    let url = requester
+        .transport
         .origin
         .url(&repository, rest, request.query.as_deref());
     let retry_policy = match request.method {
@@ -208,8 +208,8 @@ fn ask(
 fn parsed(path: &str) -> Result<(RepositoryName, UpstreamRequestKind, &str), Invalid> {
     let bad = || Invalid::new("path", "is no request of the distribution specification");
     let (rest, last) = path.rsplit_once('/').ok_or_else(bad)?;
-    let (repository, what) = rest.rsplit_once('/').ok_or_else(bad)?;
-    let kind = match what {
+    let (repository, resource) = rest.rsplit_once('/').ok_or_else(bad)?;
+    let kind = match resource {
         "manifests" => {
             last.parse::<Reference>()?;
             UpstreamRequestKind::Manifest

@@ -74,7 +74,7 @@ impl FileRoutes {
     }
 
     /// The first route that fits.
-    pub(super) fn way(&self, url: &Url) -> FileRouteMatch<'_> {
+    pub(super) fn match_url(&self, url: &Url) -> FileRouteMatch<'_> {
         let mut routes = self.routes.iter().enumerate();
         FileRouteMatch {
             route: routes.find(|(_, route)| fits(route, url)),
@@ -85,7 +85,7 @@ impl FileRoutes {
     /// at when it is dialled.
     pub(super) fn may_ask(&self, url: &Url) -> Result<(), &'static str> {
         let port = url.port_or_known_default().unwrap_or(0);
-        match self.way(url).route {
+        match self.match_url(url).route {
             Some((_, route)) if route.to == RouteTo::Refuse => Err("a [[route]] refuses it"),
             Some(_) => Ok(()),
             None if !WEB_PORTS.contains(&port) => {
@@ -102,7 +102,7 @@ impl FileRoutes {
         let Some(query) = url.query() else {
             return canonical;
         };
-        let route = self.way(url).route.map(|(_, route)| route);
+        let route = self.match_url(url).route.map(|(_, route)| route);
         let listed = route.map(|route| route.ignore_query.iter().map(String::as_str).collect());
         let listed: Option<Vec<_>> = listed.filter(|listed: &Vec<_>| !listed.is_empty());
         let ignored = listed.unwrap_or_else(|| signature(url).to_vec());
@@ -207,7 +207,7 @@ mod tests {
     }
 
     fn to(url: &str) -> Option<RouteTo> {
-        routes().way(&Url::parse(url).unwrap()).to()
+        routes().match_url(&Url::parse(url).unwrap()).to()
     }
 
     #[test]

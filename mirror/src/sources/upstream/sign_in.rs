@@ -11,7 +11,7 @@ use darner_service::secret::Secret;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use url::Url;
 
-use super::ask::{
+use super::requester::{
     OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
 };
 use super::challenge::Challenge;
@@ -75,13 +75,13 @@ impl Upstream {
         repository: Option<&RepositoryName>,
         account: &RegistryAccount,
     ) -> Result<Option<SignedIn>, UpstreamError> {
-        let asker = &self.inner.registry.asker;
-        let repository = repository.map(|name| asker.wire.origin.repository(name));
-        let opens = repository
+        let requester = &self.inner.registry.requester;
+        let repository = repository.map(|name| requester.transport.origin.repository(name));
+        let scope = repository
             .as_deref()
             .map_or(SignInScope::Nothing, SignInScope::Repository);
-        let signed_in = asker.sign_in(opens, account).await;
-        signed_in.map_err(|fault| self.inner.blame(fault))
+        let signed_in = requester.sign_in(scope, account).await;
+        signed_in.map_err(|fault| self.inner.to_error(fault))
     }
 
     /// The `Authorization` header for `repository` from the operator's credentials; `None` if this node has none.
@@ -89,21 +89,21 @@ impl Upstream {
         &self,
         repository: &RepositoryName,
     ) -> Result<Option<HeaderValue>, UpstreamError> {
-        let asker = &self.inner.registry.asker;
-        let repository = asker.wire.origin.repository(repository);
-        let credential = asker.own_credential(&repository).await;
-        credential.map_err(|fault| self.inner.blame(fault))
+        let requester = &self.inner.registry.requester;
+        let repository = requester.transport.origin.repository(repository);
+        let credential = requester.own_credential(&repository).await;
+        credential.map_err(|fault| self.inner.to_error(fault))
     }
 
     /// The registry's `/v2/` URL.
     pub fn api(&self) -> Url {
-        self.inner.registry.asker.wire.origin.ping()
+        self.inner.registry.requester.transport.origin.ping()
     }
 
     /// The status of an anonymous request to `/v2/`.
     pub async fn ping(&self) -> Result<StatusCode, UpstreamError> {
-        let said = self.inner.registry.asker.ping().await;
-        said.map_err(|fault| self.inner.blame(fault))
+        let result_status = self.inner.registry.requester.ping().await;
+        result_status.map_err(|fault| self.inner.to_error(fault))
     }
 }
 
@@ -111,16 +111,16 @@ impl RegistryRequester {
     /// Signs in with `account`; `None` if the registry requires no authentication.
     pub(super) async fn sign_in(
         &self,
-        opens: SignInScope<'_>,
+        scope: SignInScope<'_>,
         account: &RegistryAccount,
     ) -> Result<Option<SignedIn>, UpstreamFault> {
-        let mut answer = self.ask(&self.asking(opens, None)).await?;
+        let mut answer = self.ask(&self.sign_in_request(scope, None)).await?;
         // A registry that hides repositories from anonymous clients sends its challenge only at `/v2/`.
-        if answer.status == StatusCode::NOT_FOUND && matches!(opens, SignInScope::Repository(_)) {
+        if answer.status == StatusCode::NOT_FOUND && matches!(scope, SignInScope::Repository(_)) {
             drop(answer);
-            answer = self.ask(&self.asking(SignInScope::Nothing, None)).await?;
+            answer = self.ask(&self.sign_in_request(SignInScope::Nothing, None)).await?;
         }
-        let challenge = Challenge::of(&self.wire.origin, &answer.headers)?;
+        let challenge = Challenge::of(&self.transport.origin, &answer.headers)?;
         let refused = answer.status == StatusCode::UNAUTHORIZED;
         let Some(challenge) = challenge.filter(|_| refused) else {
             return match refused || answer.status == StatusCode::FORBIDDEN {
@@ -135,17 +135,17 @@ impl RegistryRequester {
             password: account.password.clone(),
         };
         if let Challenge::Bearer(service) = &challenge {
-            let repository = match opens {
+            let repository = match scope {
                 SignInScope::Nothing => None,
                 SignInScope::Repository(name) => Some(name),
             };
             let token = self.token(repository, service, Some(login())).await?;
             return Ok(Some(token));
         }
-        let header = self.wire.basic(&account.username, &account.password)?;
-        if let SignInScope::Nothing = opens {
-            let asked = self.asking(opens, Some(header.clone()));
-            let answer = self.ask(&asked).await?;
+        let header = self.transport.basic(&account.username, &account.password)?;
+        if let SignInScope::Nothing = scope {
+            let request = self.sign_in_request(scope, Some(header.clone()));
+            let answer = self.ask(&request).await?;
             if !answer.status.is_success() {
                 return Err(UpstreamFault::Status(answer.status));
             }
@@ -168,47 +168,47 @@ impl RegistryRequester {
         if let Some(known) = self.tokens.current(&key).await? {
             return Ok(Some(known));
         }
-        let asked = self.asking(SignInScope::Repository(repository), None);
-        let Some(challenge) = Challenge::of(&self.wire.origin, &self.ask(&asked).await?.headers)?
+        let request = self.sign_in_request(SignInScope::Repository(repository), None);
+        let Some(challenge) = Challenge::of(&self.transport.origin, &self.ask(&request).await?.headers)?
         else {
             return Ok(None);
         };
-        self.tokens.meet(&self.wire, &key, &challenge).await
+        self.tokens.answer_challenge(&self.transport, &key, &challenge).await
     }
 
     /// The status of an anonymous request to `/v2/`.
     pub(super) async fn ping(&self) -> Result<StatusCode, UpstreamFault> {
-        let answer = self.ask(&self.asking(SignInScope::Nothing, None)).await?;
+        let answer = self.ask(&self.sign_in_request(SignInScope::Nothing, None)).await?;
         Ok(answer.status)
     }
 
     /// The status of an anonymous request for a repository. It uses a new token, because a cached one may still work
     /// after the registry has stopped issuing them.
-    pub(super) async fn greet(&self, repository: &str) -> Result<StatusCode, UpstreamFault> {
-        let opens = SignInScope::Repository(repository);
+    pub(super) async fn probe(&self, repository: &str) -> Result<StatusCode, UpstreamFault> {
+        let scope = SignInScope::Repository(repository);
         let UpstreamResponse {
             status, headers, ..
-        } = self.ask(&self.asking(opens, None)).await?;
+        } = self.ask(&self.sign_in_request(scope, None)).await?;
         let challenge = match status {
-            StatusCode::UNAUTHORIZED => Challenge::of(&self.wire.origin, &headers)?,
+            StatusCode::UNAUTHORIZED => Challenge::of(&self.transport.origin, &headers)?,
             _ => None,
         };
         let Some(Challenge::Bearer(service)) = challenge else {
             return Ok(status);
         };
         let token = self.token(Some(repository), &service, None).await?;
-        let asked = self.asking(opens, Some(token.header));
-        Ok(self.ask(&asked).await?.status)
+        let request = self.sign_in_request(scope, Some(token.header));
+        Ok(self.ask(&request).await?.status)
     }
 
-    fn asking(
+    fn sign_in_request(
         &self,
-        opens: SignInScope<'_>,
-        shown: Option<HeaderValue>,
+        scope: SignInScope<'_>,
+        credential: Option<HeaderValue>,
     ) -> OutgoingRegistryRequest {
-        let origin = &self.wire.origin;
+        let origin = &self.transport.origin;
         // The tag need not exist: the registry checks authentication first.
-        let (method, url) = match opens {
+        let (method, url) = match scope {
             SignInScope::Nothing => (Method::GET, origin.ping()),
             SignInScope::Repository(name) => {
                 (Method::HEAD, origin.url(name, "manifests/latest", None))
@@ -219,7 +219,7 @@ impl RegistryRequester {
             url,
             headers: HeaderMap::new(),
             kind: UpstreamRequestKind::Manifest,
-            identity: RequestCredentials::Client(shown),
+            identity: RequestCredentials::Client(credential),
             may_queue: false,
             retry_policy: UpstreamRetryPolicy::LAST,
         }

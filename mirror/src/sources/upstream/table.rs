@@ -9,14 +9,14 @@ use darner_proto::name::RegistryName;
 use darner_service::settings::RouteSettings;
 use darner_service::shutdown::ProcessShutdown;
 
-use super::ask::RegistryRequester;
+use super::requester::RegistryRequester;
 use super::clients::GuardedConnectionPool;
 use super::endpoint::Endpoint;
 use super::error::UpstreamError;
 use super::metrics::{PerRegistryMetrics, UpstreamMetrics};
 use super::setup::{Authorities, UpstreamSetup};
 use super::wildcard::Wildcard;
-use super::{MAX_PUBLIC, PUBLIC_FOR, RegistryClient};
+use super::{MAX_PUBLIC, PUBLIC_CACHE_TTL, RegistryClient};
 use crate::cache::LazyCache;
 
 /// The registries, and the operator's routes to other hosts.
@@ -41,7 +41,7 @@ impl UpstreamTable {
     pub(super) fn with(
         &self,
         setups: Vec<UpstreamSetup>,
-        maker: &RegistryClientFactory,
+        factory: &RegistryClientFactory,
     ) -> (Self, Vec<UpstreamError>) {
         let mut new = Self {
             routes: self.routes.clone(),
@@ -50,7 +50,7 @@ impl UpstreamTable {
         let mut faults = Vec::new();
         for setup in setups {
             let added = match setup.settings.name.one() {
-                Some(name) => new.add(name, setup, (self, maker)),
+                Some(name) => new.add(name, setup, (self, factory)),
                 None => new.cover(setup, self),
             };
             faults.extend(added.err());
@@ -65,7 +65,7 @@ impl UpstreamTable {
         &mut self,
         name: RegistryName,
         setup: UpstreamSetup,
-        (before, maker): (&Self, &RegistryClientFactory),
+        (before, factory): (&Self, &RegistryClientFactory),
     ) -> Result<(), UpstreamError> {
         if self.registries.contains_key(&name) {
             return Ok(());
@@ -74,8 +74,8 @@ impl UpstreamTable {
         let inner = match kept.filter(|inner| inner.setup == setup) {
             Some(inner) => inner.clone(),
             None => {
-                let counts = maker.metrics.of(&setup.settings.name);
-                Arc::new(maker.inner(&name, setup, (None, counts))?)
+                let counts = factory.metrics.of(&setup.settings.name);
+                Arc::new(factory.inner(&name, setup, (None, counts))?)
             }
         };
         self.registries.insert(name, inner);
@@ -100,11 +100,11 @@ impl UpstreamTable {
     pub(super) fn registry(
         &self,
         name: &RegistryName,
-        maker: &RegistryClientFactory,
+        factory: &RegistryClientFactory,
     ) -> Option<Arc<RegistryClient>> {
         match self.registries.get(name) {
             Some(inner) => Some(inner.clone()),
-            None => self.wildcard(name)?.registry(name, maker),
+            None => self.wildcard(name)?.registry(name, factory),
         }
     }
 
@@ -117,7 +117,7 @@ impl UpstreamTable {
 
     /// The routes for the file client: first the operator's, then those to the hosts of registries and their token
     /// services, which pass requests straight through.
-    pub(super) fn ways(&self) -> Vec<(RouteSettings, Authorities)> {
+    pub(super) fn route_entries(&self) -> Vec<(RouteSettings, Authorities)> {
         let given = self.routes.iter();
         let given = given.map(|route| {
             let authorities = Authorities::of_file(route.ca_file.as_ref());
@@ -126,7 +126,7 @@ impl UpstreamTable {
         let mut registries: Vec<_> = self.registries.values().collect();
         registries.sort_by(|one, other| one.name.as_str().cmp(other.name.as_str()));
         let own = registries.into_iter();
-        let own = own.flat_map(|inner| inner.registry.asker.wire.routes());
+        let own = own.flat_map(|inner| inner.registry.requester.transport.routes());
         let alike = self
             .wildcards
             .iter()
@@ -136,18 +136,18 @@ impl UpstreamTable {
 }
 
 impl RegistryClientFactory {
-    /// Creates one registry's client. `line` shares connections with other registries.
+    /// Creates one registry's client. `pool` shares connections with other registries.
     pub(super) fn inner(
         &self,
         name: &RegistryName,
         setup: UpstreamSetup,
-        (line, counts): (Option<&GuardedConnectionPool>, PerRegistryMetrics),
+        (pool, counts): (Option<&GuardedConnectionPool>, PerRegistryMetrics),
     ) -> Result<RegistryClient, UpstreamError> {
         let endpoint = |setup: &UpstreamSetup| {
-            let (line, counts) = (line.cloned(), counts.clone());
-            let asker = RegistryRequester::new(setup, line, counts, self.shutdown.cancellation());
-            let asker = asker.map_err(|fault| UpstreamError::new(name, fault));
-            asker.map(Endpoint::new)
+            let (pool, counts) = (pool.cloned(), counts.clone());
+            let requester = RegistryRequester::new(setup, pool, counts, self.shutdown.cancellation());
+            let requester = requester.map_err(|fault| UpstreamError::new(name, fault));
+            requester.map(Endpoint::new)
         };
         let mirrors = setup.settings.mirrors.iter();
         let mirrors = mirrors.map(|url| endpoint(&setup.of_mirror(url)));
@@ -155,7 +155,7 @@ impl RegistryClientFactory {
             name: name.clone(),
             registry: endpoint(&setup)?,
             mirrors: mirrors.collect::<Result<_, _>>()?,
-            public: LazyCache::expiring(MAX_PUBLIC, PUBLIC_FOR),
+            public: LazyCache::expiring(MAX_PUBLIC, PUBLIC_CACHE_TTL),
             setup,
         })
     }

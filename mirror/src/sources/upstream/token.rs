@@ -19,14 +19,14 @@ use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use super::Access;
-use super::ask::RegistryRequester;
+use super::requester::RegistryRequester;
 use super::body::UpstreamBody;
 use super::challenge::{Challenge, TokenService};
 use super::credentials::{Keyring, RegistryCredential};
 use super::error::UpstreamFault;
 use super::metrics::UpstreamRequestKind;
 use super::sign_in::SignedIn;
-use super::wire::{RedirectTargetToken, RegistryTransport};
+use super::transport::{RedirectTargetToken, RegistryTransport};
 use crate::cache::LazyCache;
 
 /// Repositories of one registry whose tokens are kept.
@@ -40,7 +40,7 @@ const MAX_MARGIN: Duration = Duration::from_secs(30);
 /// A user name and password stay good until refused.
 pub(super) const BASIC_LIFE: Duration = MAX_LIFE;
 /// Rejected credentials are retried after this time, or when they change.
-const REFUSED_FOR: Duration = Duration::from_secs(10 * 60);
+const REJECTED_RETRY_AFTER: Duration = Duration::from_secs(10 * 60);
 /// The same limit as in the containers library. Tokens can be large: they list all groups of their user.
 const MAX_REPLY: usize = 1 << 20;
 
@@ -56,7 +56,7 @@ pub(super) struct TokenCacheKey {
 struct CachedAuthHeader {
     header: HeaderValue,
     life: Duration,
-    /// Hash of the credentials that it was issued for; see [`Tokens::mark`].
+    /// Hash of the credentials that it was issued for; see [`Tokens::fingerprint`].
     login: u64,
 }
 
@@ -69,7 +69,7 @@ pub(super) struct Tokens {
     guests: LazyCache<String, RedirectTargetToken>,
     /// Hashes of rejected credentials, by repository.
     refused: LazyCache<String, u64>,
-    marks: RandomState,
+    fingerprint_hasher: RandomState,
     stop: CancellationToken,
 }
 
@@ -79,8 +79,8 @@ impl Tokens {
             keyring,
             cache: LazyCache::expiring_by(MAX_TOKENS, |grant: &CachedAuthHeader| grant.life),
             guests: LazyCache::expiring(MAX_TOKENS, DEFAULT_LIFE),
-            refused: LazyCache::expiring(MAX_TOKENS, REFUSED_FOR),
-            marks: RandomState::new(),
+            refused: LazyCache::expiring(MAX_TOKENS, REJECTED_RETRY_AFTER),
+            fingerprint_hasher: RandomState::new(),
             stop,
         }
     }
@@ -103,7 +103,7 @@ impl Tokens {
     }
 
     /// The cached header and its access. Falls back to the anonymous token if the credentials were rejected.
-    pub(super) async fn kept(&self, key: &TokenCacheKey) -> Option<(HeaderValue, Access)> {
+    pub(super) async fn cached(&self, key: &TokenCacheKey) -> Option<(HeaderValue, Access)> {
         if let Some(grant) = self.cache.get(key).await {
             return Some((grant.header, key.access));
         }
@@ -124,7 +124,7 @@ impl Tokens {
             return Ok(None);
         };
         let login = self.keyring.login(&key.repository).await?;
-        if self.mark(login.as_ref()) == grant.login {
+        if self.fingerprint(login.as_ref()) == grant.login {
             return Ok(Some(grant.header));
         }
         self.cache.invalidate(key).await;
@@ -132,11 +132,11 @@ impl Tokens {
     }
 
     /// Evicts a header that the registry has rejected.
-    pub(super) async fn forget(&self, key: &TokenCacheKey, shown: &HeaderValue) {
+    pub(super) async fn forget(&self, key: &TokenCacheKey, credential: &HeaderValue) {
         for access in [Access::Anonymous, Access::Configured] {
             let key = key.of(access);
             let grant = self.cache.get(&key).await;
-            if grant.is_some_and(|grant| grant.header == shown) {
+            if grant.is_some_and(|grant| grant.header == credential) {
                 self.cache.invalidate(&key).await;
             }
         }
@@ -145,30 +145,30 @@ impl Tokens {
     /// Records that the registry has rejected the operator's credentials.
     pub(super) async fn refuse(
         &self,
-        wire: &RegistryTransport,
+        transport: &RegistryTransport,
         key: &TokenCacheKey,
         fault: &UpstreamFault,
     ) {
         if let Some(grant) = self.cache.remove(key).await {
-            self.note_refused(wire, key, (grant.login, fault)).await;
+            self.note_refused(transport, key, (grant.login, fault)).await;
         }
     }
 
     async fn note_refused(
         &self,
-        wire: &RegistryTransport,
+        transport: &RegistryTransport,
         key: &TokenCacheKey,
         (login, fault): (u64, &UpstreamFault),
     ) {
         let before = self.refused.get(&key.repository).await;
         self.refused.insert(key.repository.clone(), login).await;
         if before != Some(login) {
-            tracing::warn!(registry = %wire.registry(), repository = key.repository, error = %with_causes(fault), "the credentials that are configured for a registry are of no use; reading public content anonymously");
+            tracing::warn!(registry = %transport.registry(), repository = key.repository, error = %with_causes(fault), "a registry rejected its configured credentials; reading public content anonymously");
         }
     }
 
     /// Hashes a login, to detect changes without keeping the secret.
-    fn mark(&self, login: Option<&RegistryCredential>) -> u64 {
+    fn fingerprint(&self, login: Option<&RegistryCredential>) -> u64 {
         let text = match login {
             Some(RegistryCredential::Password { username, password }) => {
                 (username.as_str(), password.reveal())
@@ -178,17 +178,17 @@ impl Tokens {
             }
             None => ("", ""),
         };
-        self.marks.hash_one(text)
+        self.fingerprint_hasher.hash_one(text)
     }
 
     /// Answers a challenge; `None` if it needs credentials that are not configured.
-    pub(super) async fn meet(
+    pub(super) async fn answer_challenge(
         &self,
-        wire: &RegistryTransport,
+        transport: &RegistryTransport,
         key: &TokenCacheKey,
         challenge: &Challenge,
     ) -> Result<Option<HeaderValue>, UpstreamFault> {
-        let grant = self.grant(wire, key, challenge);
+        let grant = self.grant(transport, key, challenge);
         let granted = self.cache.try_get_with(key.clone(), grant).await;
         match granted {
             Ok(grant) => Ok(Some(grant.header)),
@@ -199,7 +199,7 @@ impl Tokens {
 
     async fn grant(
         &self,
-        wire: &RegistryTransport,
+        transport: &RegistryTransport,
         key: &TokenCacheKey,
         challenge: &Challenge,
     ) -> Result<CachedAuthHeader, UpstreamFault> {
@@ -207,25 +207,25 @@ impl Tokens {
             Access::Configured => self.keyring.login(&key.repository).await?,
             Access::Anonymous => None,
         };
-        let mark = self.mark(login.as_ref());
-        if login.is_some() && self.refused.get(&key.repository).await == Some(mark) {
+        let fingerprint = self.fingerprint(login.as_ref());
+        if login.is_some() && self.refused.get(&key.repository).await == Some(fingerprint) {
             return Err(UpstreamFault::Refused);
         }
         let is_own = login.is_some();
         let (header, life) = match (challenge, login) {
             (_, Some(RegistryCredential::Bearer(token))) => (bearer(token.reveal())?, MAX_LIFE),
             (Challenge::Basic, Some(RegistryCredential::Password { username, password })) => {
-                (wire.basic(&username, &password)?, BASIC_LIFE)
+                (transport.basic(&username, &password)?, BASIC_LIFE)
             }
             (Challenge::Basic, _) => return Err(UpstreamFault::NoCredentials),
             (Challenge::Bearer(service), login) => {
                 let asked = (Some(&*key.repository), Some(key.access));
-                let fetched = self.fetch(wire, asked, (service, login)).await;
+                let fetched = self.fetch(transport, asked, (service, login)).await;
                 if let Err(fault) = &fetched
                     && is_own
                     && fault.is_refusal()
                 {
-                    self.note_refused(wire, key, (mark, fault)).await;
+                    self.note_refused(transport, key, (fingerprint, fault)).await;
                 }
                 fetched?
             }
@@ -233,7 +233,7 @@ impl Tokens {
         Ok(CachedAuthHeader {
             header,
             life,
-            login: mark,
+            login: fingerprint,
         })
     }
 
@@ -245,12 +245,12 @@ impl Tokens {
     /// Fetches and caches an anonymous token for a host that the registry redirected to.
     pub(super) async fn fetch_guest_token(
         &self,
-        wire: &RegistryTransport,
+        transport: &RegistryTransport,
         key: &TokenCacheKey,
         (url, service): (&Url, TokenService),
     ) -> Result<RedirectTargetToken, UpstreamFault> {
         let (there, asked) = (repository_at(url), Some(Access::Anonymous));
-        let fetched = self.fetch(wire, (there, asked), (&service, None)).await;
+        let fetched = self.fetch(transport, (there, asked), (&service, None)).await;
         let (header, _) = fetched.map_err(|fault| UpstreamFault::Token(Arc::new(fault)))?;
         let guest = RedirectTargetToken {
             at: url.origin(),
@@ -264,7 +264,7 @@ impl Tokens {
     /// Fetches a token, for a repository if one is given. `account` selects the rate limit that applies.
     async fn fetch(
         &self,
-        wire: &RegistryTransport,
+        transport: &RegistryTransport,
         (repository, account): (Option<&str>, Option<Access>),
         (service, login): (&TokenService, Option<RegistryCredential>),
     ) -> Result<(HeaderValue, Duration), UpstreamFault> {
@@ -283,19 +283,19 @@ impl Tokens {
             Some(RegistryCredential::Identity(token)) => refresh(&service.url, &asked, &token),
             Some(RegistryCredential::Password { username, password }) => {
                 let mut request = query(&service.url, &asked);
-                let header = wire.basic(&username, &password)?;
+                let header = transport.basic(&username, &password)?;
                 request.headers_mut().insert(AUTHORIZATION, header);
                 request
             }
             Some(RegistryCredential::Bearer(_)) | None => query(&service.url, &asked),
         };
-        let response = wire
+        let response = transport
             .exchange(request, (UpstreamRequestKind::Token, account))
             .await?;
         if !response.status().is_success() {
             return Err(UpstreamFault::Status(response.status()));
         }
-        let received = wire.counts.bytes(UpstreamRequestKind::Token);
+        let received = transport.counts.bytes(UpstreamRequestKind::Token);
         let body = UpstreamBody::new(response, received, self.stop.clone(), None);
         read(&body.document(MAX_REPLY).await?)
     }
@@ -330,7 +330,7 @@ impl RegistryRequester {
         let account = login.is_none().then_some(Access::Anonymous);
         let fetched = self
             .tokens
-            .fetch(&self.wire, (repository, account), (service, login));
+            .fetch(&self.transport, (repository, account), (service, login));
         let (header, life) = fetched.await?;
         Ok(SignedIn { header, life })
     }

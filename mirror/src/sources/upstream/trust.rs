@@ -32,23 +32,23 @@ pub(super) enum ExtraTrustRoots {
 /// `identity` is the client certificate and its key, PEM.
 pub(super) fn config(
     listed: &str,
-    beside: ExtraTrustRoots,
+    extra_roots: ExtraTrustRoots,
     identity: Option<&str>,
 ) -> Result<ClientConfig, UpstreamFault> {
     let in_ca = |error| UpstreamFault::Pem("ca_file", error);
     let listed = pem::certificates(listed).map_err(in_ca)?;
     let roots = pem::authorities(&listed).map_err(in_ca)?;
     let provider = Arc::new(default_provider());
-    let nobody = UpstreamFault::Setup("its ca_file holds no authority");
-    let chains: Arc<dyn ServerCertVerifier> = match beside {
+    let no_authority = UpstreamFault::Setup("its ca_file holds no authority");
+    let chains: Arc<dyn ServerCertVerifier> = match extra_roots {
         ExtraTrustRoots::ListedOnly => {
             let roots = Arc::new(roots);
             let chains = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
-            chains.build().map_err(|_| nobody)?
+            chains.build().map_err(|_| no_authority)?
         }
         ExtraTrustRoots::System => {
             let chains = Verifier::new_with_extra_roots(listed.clone(), provider.clone());
-            Arc::new(chains.map_err(|_| nobody)?)
+            Arc::new(chains.map_err(|_| no_authority)?)
         }
     };
     let unusable =
@@ -65,8 +65,8 @@ pub(super) fn config(
             let key = key.map_err(|error| UpstreamFault::Pem("client_key_file", error))?;
             let chain = pem::certificates(pem);
             let chain = chain.map_err(|error| UpstreamFault::Pem("client_cert_file", error))?;
-            let shown = config.with_client_auth_cert(chain, key);
-            shown.map_err(unusable)?
+            let credential = config.with_client_auth_cert(chain, key);
+            credential.map_err(unusable)?
         }
     };
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

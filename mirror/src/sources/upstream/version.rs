@@ -8,7 +8,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, StatusCode};
 
-use super::answer::{content_length, content_range};
+use super::validate::{content_length, content_range};
 
 /// A file that was changed less than this before the answer may change again without its date
 /// changing (RFC 9110, section 8.8.2.2).
@@ -69,7 +69,7 @@ pub(super) fn may_be_shared(headers: &HeaderMap) -> bool {
             .map(|part| part.trim().to_ascii_lowercase())
             .collect::<Vec<_>>()
     };
-    let kept_back = parts(CACHE_CONTROL)
+    let is_private = parts(CACHE_CONTROL)
         .iter()
         .any(|part| part == "no-store" || part == "private" || part.starts_with("private="));
     let varies = parts(VARY).iter().any(|part| {
@@ -79,7 +79,7 @@ pub(super) fn may_be_shared(headers: &HeaderMap) -> bool {
     let encoded = parts(CONTENT_ENCODING)
         .iter()
         .any(|part| part != "identity");
-    !kept_back && !varies && !encoded && !headers.contains_key(SET_COOKIE)
+    !is_private && !varies && !encoded && !headers.contains_key(SET_COOKIE)
 }
 
 #[cfg(test)]

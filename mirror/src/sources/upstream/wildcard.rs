@@ -18,15 +18,15 @@ use super::setup::{Authorities, UpstreamSetup};
 use super::table::RegistryClientFactory;
 
 /// An evicted registry loses its tokens and rate limits.
-const MAX_KEPT: usize = 100;
+const MAX_CACHED_CLIENTS: usize = 100;
 const HTTPS: u16 = 443;
 
 #[derive(Debug)]
 pub(super) struct Wildcard {
     pub(super) setup: UpstreamSetup,
-    line: GuardedConnectionPool,
+    pool: GuardedConnectionPool,
     /// The most recently used comes last.
-    kept: Mutex<VecDeque<Arc<RegistryClient>>>,
+    cached: Mutex<VecDeque<Arc<RegistryClient>>>,
 }
 
 impl Wildcard {
@@ -36,11 +36,11 @@ impl Wildcard {
             true => Zone::Private,
             false => Zone::Public,
         });
-        let line = GuardedConnectionPool::new(&setup, guard, false);
+        let pool = GuardedConnectionPool::new(&setup, guard, false);
         Ok(Self {
-            line: line.map_err(|fault| UpstreamError::new(&setup.settings.name, fault))?,
+            pool: pool.map_err(|fault| UpstreamError::new(&setup.settings.name, fault))?,
             setup,
-            kept: Mutex::default(),
+            cached: Mutex::default(),
         })
     }
 
@@ -52,29 +52,29 @@ impl Wildcard {
     pub(super) fn registry(
         &self,
         name: &RegistryName,
-        maker: &RegistryClientFactory,
+        factory: &RegistryClientFactory,
     ) -> Option<Arc<RegistryClient>> {
-        let mut kept = self.kept.lock();
-        let at = kept.iter().position(|inner| inner.name == *name);
-        let inner = match at.and_then(|at| kept.remove(at)) {
+        let mut cached = self.cached.lock();
+        let at = cached.iter().position(|inner| inner.name == *name);
+        let inner = match at.and_then(|at| cached.remove(at)) {
             Some(inner) => inner,
-            None => self.made(name, maker)?,
+            None => self.create_client(name, factory)?,
         };
-        if kept.len() == MAX_KEPT {
-            kept.pop_front();
+        if cached.len() == MAX_CACHED_CLIENTS {
+            cached.pop_front();
         }
-        kept.push_back(inner.clone());
+        cached.push_back(inner.clone());
         Some(inner)
     }
 
-    fn made(
+    fn create_client(
         &self,
         name: &RegistryName,
-        maker: &RegistryClientFactory,
+        factory: &RegistryClientFactory,
     ) -> Option<Arc<RegistryClient>> {
-        let counts = maker.metrics.of(&self.setup.settings.name);
-        let made = maker.inner(name, self.setup.of(name), (Some(&self.line), counts));
-        made.map(Arc::new)
+        let counts = factory.metrics.of(&self.setup.settings.name);
+        let create_client = factory.inner(name, self.setup.of(name), (Some(&self.pool), counts));
+        create_client.map(Arc::new)
             .inspect_err(
                 |error| tracing::error!(error = %with_causes(error), "cannot set up a client for a registry"),
             )
@@ -122,7 +122,7 @@ mod tests {
                 "most hosts are no registries"
             );
             let leads = |url: &str| {
-                let guard = wildcard.line.guard();
+                let guard = wildcard.pool.guard();
                 guard.check(&Url::parse(url).unwrap()).is_ok()
             };
             assert!(leads("https://1.1.1.1"));

@@ -8,38 +8,38 @@ use crate::sources::swarm::peers::MAX_RUN;
 /// The initial number of slots, unless fewer are configured. With few slots, each piece is complete
 /// soon and can be passed on. Four slots with one piece each keep a link busy; three do not (8
 /// nodes on slow links take 1.15 times the limit).
-const FIRST_SLOTS: u32 = 4;
+const INITIAL_SLOTS: u32 = 4;
 /// The minimum length of a measurement, in time and runs.
 const WINDOW: Duration = Duration::from_millis(500);
 const WINDOW_RUNS: u32 = 32;
 /// An additional slot is kept only if it increases throughput by this many percent.
-const WORTHWHILE: u64 = 10;
+const MIN_GAIN_PERCENT: u64 = 10;
 /// After an unsuccessful trial, this many windows pass before the next.
-const PAUSE: u32 = 16;
+const PAUSE_WINDOWS: u32 = 16;
 /// The intended duration of a run: longer runs save requests, shorter ones make pieces available
 /// sooner.
 const RUN_TIME: Duration = Duration::from_millis(8);
 /// The maximum length of a run, so that slots become free soon and a lost run costs little.
 const RUN_BYTES: u128 = 4 << 20;
 /// The assumed duration of a run before the first measurement.
-const FIRST_TYPICAL: Duration = Duration::from_millis(10);
+const INITIAL_RUN_TIME: Duration = Duration::from_millis(10);
 /// Bounds on the time for which a piece is reserved for one child.
-const SHORTEST: Duration = Duration::from_millis(50);
-const LONGEST: Duration = Duration::from_secs(1);
+const MIN_RESERVATION: Duration = Duration::from_millis(50);
+const MAX_RESERVATION: Duration = Duration::from_secs(1);
 /// On a slow link, a piece takes a second to arrive and another to be passed on.
-const LONGEST_RELAY: Duration = Duration::from_secs(4);
+const MAX_RELAY_TIME: Duration = Duration::from_secs(4);
 /// Bounds on the expected time until a queued request is served.
-const TURN: std::ops::RangeInclusive<Duration> =
+const EXPECTED_WAIT_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(1)..=Duration::from_millis(250);
 /// Weight of a new measurement in the moving averages: one part in this many.
 const SMOOTHING: u32 = 8;
 
 #[derive(Debug)]
 pub(super) struct UploadPace {
-    most: u32,
+    max_slots: u32,
     slots: u32,
     /// The average duration of a run.
-    typical: Duration,
+    average_run_time: Duration,
     /// The average time from when a child may be told of a piece until it is sent.
     reaction: Duration,
     /// The average throughput of one run in bytes per second.
@@ -52,18 +52,18 @@ pub(super) struct UploadPace {
 
 #[derive(Debug, Default)]
 struct Window {
-    began_at: Option<Duration>,
+    started_at: Option<Duration>,
     bytes: u64,
     runs: u32,
 }
 
 impl UploadPace {
-    pub(super) fn new(most: u32) -> Self {
+    pub(super) fn new(max_slots: u32) -> Self {
         Self {
-            most,
-            slots: most.min(FIRST_SLOTS),
-            typical: FIRST_TYPICAL,
-            reaction: FIRST_TYPICAL,
+            max_slots,
+            slots: max_slots.min(INITIAL_SLOTS),
+            average_run_time: INITIAL_RUN_TIME,
+            reaction: INITIAL_RUN_TIME,
             rate: 0,
             window: Window::default(),
             before: None,
@@ -84,13 +84,13 @@ impl UploadPace {
 
     /// How long a new piece is reserved for the child that it was assigned to.
     pub(super) fn exclusive(&self) -> Duration {
-        (self.reaction * 4).clamp(SHORTEST, LONGEST)
+        (self.reaction * 4).clamp(MIN_RESERVATION, MAX_RESERVATION)
     }
 
     /// How long it takes a child to get a piece and pass it on. Both steps need a request and an
     /// upload, and both nodes may have others to serve.
     pub(super) fn relay(&self) -> Duration {
-        ((self.typical + self.reaction) * 4).clamp(SHORTEST, LONGEST_RELAY)
+        ((self.average_run_time + self.reaction) * 4).clamp(MIN_RESERVATION, MAX_RELAY_TIME)
     }
 
     /// Records the time from when a piece was assigned to a child until it was sent.
@@ -99,31 +99,31 @@ impl UploadPace {
     }
 
     /// The expected time until the next queued request is served.
-    pub(super) fn turn(&self) -> Duration {
-        (self.typical / self.slots.max(1)).clamp(*TURN.start(), *TURN.end())
+    pub(super) fn expected_wait(&self) -> Duration {
+        (self.average_run_time / self.slots.max(1)).clamp(*EXPECTED_WAIT_RANGE.start(), *EXPECTED_WAIT_RANGE.end())
     }
 
-    /// Records a finished run of `bytes`; `waits` says whether other requests were queued.
-    pub(super) fn sent(&mut self, now: Duration, bytes: u64, took: Duration, waits: bool) {
-        self.typical = (self.typical * (SMOOTHING - 1) + took) / SMOOTHING;
+    /// Records a finished run of `bytes`; `has_queue` says whether other requests were queued.
+    pub(super) fn sent(&mut self, now: Duration, bytes: u64, took: Duration, has_queue: bool) {
+        self.average_run_time = (self.average_run_time * (SMOOTHING - 1) + took) / SMOOTHING;
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
         let rate = bytes.saturating_mul(1_000_000) / micros;
         let smoothing = u64::from(SMOOTHING);
         self.rate = (self.rate / smoothing) * (smoothing - 1) + rate / smoothing;
-        self.measure(now, bytes, waits);
+        self.measure(now, bytes, has_queue);
     }
 
     /// Hill climbing: tries one more slot, and keeps it if throughput increases. Measures only
     /// while requests are queued, since otherwise the number of slots makes no difference.
-    fn measure(&mut self, now: Duration, bytes: u64, waits: bool) {
-        if !waits {
+    fn measure(&mut self, now: Duration, bytes: u64, has_queue: bool) {
+        if !has_queue {
             self.window = Window::default();
             return;
         }
-        let began_at = *self.window.began_at.get_or_insert(now);
+        let started_at = *self.window.started_at.get_or_insert(now);
         self.window.bytes += bytes;
         self.window.runs += 1;
-        let lasted = now.saturating_sub(began_at);
+        let lasted = now.saturating_sub(started_at);
         if lasted < WINDOW || self.window.runs < WINDOW_RUNS {
             return;
         }
@@ -135,9 +135,9 @@ impl UploadPace {
 
     fn decide(&mut self, rate: u64) {
         match self.before.take() {
-            Some(before) if rate < before.saturating_add(before / 100 * WORTHWHILE) => {
+            Some(before) if rate < before.saturating_add(before / 100 * MIN_GAIN_PERCENT) => {
                 self.slots -= 1;
-                self.pause = PAUSE;
+                self.pause = PAUSE_WINDOWS;
             }
             // It increased throughput: try another one immediately.
             Some(_) => self.try_more(rate),
@@ -147,7 +147,7 @@ impl UploadPace {
     }
 
     fn try_more(&mut self, rate: u64) {
-        if self.slots < self.most {
+        if self.slots < self.max_slots {
             self.slots += 1;
             self.before = Some(rate);
         }

@@ -97,8 +97,8 @@ impl UploadModel {
         assert!(self.sending.len() <= SLOTS as usize, "beyond its slots");
         assert_eq!(self.sending.len(), self.uploads.sending());
         assert_eq!(self.open.len(), self.uploads.waiting());
-        let places = SLOTS as usize + WAITING_BESIDE_SLOTS;
-        assert!(self.open.len() <= places, "the queue is too long");
+        let queue_capacity = SLOTS as usize + EXTRA_QUEUE_LENGTH;
+        assert!(self.open.len() <= queue_capacity, "the queue is too long");
     }
 
     fn take(&mut self, step: UploadScheduleStep) {

@@ -28,7 +28,7 @@ pub(super) struct PieceSpread {
     /// Reservations by piece; empty unless this node has been a source.
     turns: Vec<Reservation>,
     /// Pieces that may still be reserved.
-    closed: BTreeSet<u32>,
+    reserved: BTreeSet<u32>,
     /// The number of open availability streams, by child.
     watchers: BTreeMap<UploadChildId, u32>,
     used_at: Duration,
@@ -41,7 +41,7 @@ struct Reservation {
     owner: Option<UploadChildId>,
     open_at: Duration,
     /// When it was assigned to the owner.
-    given_at: Duration,
+    assigned_at: Duration,
 }
 
 /// The number of children whose last turn is kept.
@@ -87,7 +87,7 @@ impl PieceSpread {
             held,
             sent: vec![0; geometry.pieces() as usize],
             turns: Vec::new(),
-            closed: BTreeSet::new(),
+            reserved: BTreeSet::new(),
             watchers: BTreeMap::new(),
             used_at: Duration::ZERO,
         }
@@ -130,13 +130,13 @@ impl PieceSpread {
     }
 
     /// Whether this source has or expects pieces that it has not sent yet.
-    pub(super) fn is_entering(&self) -> bool {
+    pub(super) fn has_unsent_pieces(&self) -> bool {
         self.source && !(self.held.is_full() && self.fresh.is_empty())
     }
 
     /// Whether no piece is reserved.
-    pub(super) fn is_open_to_all(&self) -> bool {
-        self.closed.is_empty()
+    pub(super) fn has_no_reservations(&self) -> bool {
+        self.reserved.is_empty()
     }
 
     pub(super) fn holds(&self, index: u32) -> bool {
@@ -181,23 +181,23 @@ impl PieceSpread {
         if self.sent.get(index as usize) == Some(&0) {
             self.fresh.insert(index);
         }
-        self.open_what_is_due(now);
+        self.expire_reservations(now);
         let Some(owner) = order.next(self.watchers.keys().copied()) else {
             return;
         };
-        self.close(index, |turn| {
+        self.reserve(index, |turn| {
             turn.owner = Some(owner);
             turn.open_at = now + exclusive;
-            turn.given_at = now;
+            turn.assigned_at = now;
         });
     }
 
     /// Reserves the piece.
-    fn close(&mut self, index: u32, whose: impl FnOnce(&mut Reservation)) {
+    fn reserve(&mut self, index: u32, assign: impl FnOnce(&mut Reservation)) {
         self.turns.resize(self.sent.len(), Reservation::default());
         if let Some(turn) = self.turns.get_mut(index as usize) {
-            whose(turn);
-            self.closed.insert(index);
+            assign(turn);
+            self.reserved.insert(index);
         }
     }
 
@@ -205,27 +205,27 @@ impl PieceSpread {
         self.turns.get(index as usize)
     }
 
-    fn open_what_is_due(&mut self, now: Duration) {
+    fn expire_reservations(&mut self, now: Duration) {
         let turns = &self.turns;
-        let is_closed = |index: &u32| {
+        let is_reserved = |index: &u32| {
             turns
                 .get(*index as usize)
                 .is_some_and(|turn| now < turn.open_at)
         };
-        self.closed.retain(is_closed);
+        self.reserved.retain(is_reserved);
     }
 
     pub(super) fn withheld(&self, now: Duration, child: UploadChildId) -> Option<Withheld> {
-        if self.closed.is_empty() {
+        if self.reserved.is_empty() {
             return None;
         }
-        let closed = self.closed.iter().filter_map(|index| {
+        let reserved = self.reserved.iter().filter_map(|index| {
             let turn = self.turn(*index)?;
             let withheld = turn.open_at > now && turn.owner != Some(child);
             withheld.then_some((*index, turn.open_at))
         });
         let mut withheld: Option<Withheld> = None;
-        for (index, open_at) in closed {
+        for (index, open_at) in reserved {
             let withheld = withheld.get_or_insert_with(|| Withheld {
                 pieces: PieceSet::empty(self.held.pieces()),
                 until: open_at,
@@ -236,11 +236,11 @@ impl PieceSpread {
         withheld
     }
 
-    /// Whether a child that sent its request at `asked_at` may get the piece. If it was reserved
+    /// Whether a child that sent its request at `requested_at` may get the piece. If it was reserved
     /// for another child then, that child may have passed it on since, so a new request is needed.
-    fn is_open(&self, child: UploadChildId, index: u32, asked_at: Duration) -> bool {
+    fn is_open(&self, child: UploadChildId, index: u32, requested_at: Duration) -> bool {
         self.turn(index)
-            .is_none_or(|turn| turn.owner == Some(child) || asked_at >= turn.open_at)
+            .is_none_or(|turn| turn.owner == Some(child) || requested_at >= turn.open_at)
     }
 
     /// When the first of the wanted pieces becomes available, for which the child should send a new
@@ -249,11 +249,11 @@ impl PieceSpread {
         &self,
         child: UploadChildId,
         want: &[u32],
-        asked_at: Duration,
+        requested_at: Duration,
     ) -> Option<Duration> {
         let mut frees = None;
         for index in want {
-            if self.is_open(child, *index, asked_at) {
+            if self.is_open(child, *index, requested_at) {
                 return None;
             }
             let open_at = self.turn(*index)?.open_at;
@@ -267,10 +267,10 @@ impl PieceSpread {
         &self,
         child: UploadChildId,
         want: &[u32],
-        asked_at: Duration,
-        most: u32,
+        requested_at: Duration,
+        max_pieces: u32,
     ) -> Option<ChosenRun> {
-        let may = |index: u32| self.holds(index) && self.is_open(child, index, asked_at);
+        let may = |index: u32| self.holds(index) && self.is_open(child, index, requested_at);
         let sent = |index: u32| self.sent.get(index as usize).copied();
         let mut first: Option<(u32, u32)> = None;
         for index in want.iter().copied().filter(|index| may(*index)) {
@@ -284,7 +284,7 @@ impl PieceSpread {
         }
         let (times, start) = first?;
         let mut end = start + 1;
-        while end - start < most && want.contains(&end) && may(end) && sent(end) == Some(times) {
+        while end - start < max_pieces && want.contains(&end) && may(end) && sent(end) == Some(times) {
             end += 1;
         }
         Some(ChosenRun {
@@ -305,7 +305,7 @@ impl PieceSpread {
         let is_first = self.sent.get(run.start as usize) == Some(&0);
         let given = self.turn(run.start).filter(|_| is_first);
         let given = given.filter(|turn| turn.owner == Some(child));
-        let reaction = given.map(|turn| now.saturating_sub(turn.given_at));
+        let reaction = given.map(|turn| now.saturating_sub(turn.assigned_at));
         for index in run {
             let Some(sent) = self.sent.get_mut(index as usize) else {
                 continue;
@@ -313,13 +313,13 @@ impl PieceSpread {
             *sent = sent.saturating_add(1);
             self.fresh.remove(index);
             if self.source {
-                self.close(index, |turn| {
+                self.reserve(index, |turn| {
                     turn.owner = Some(child);
                     turn.open_at = now + relay;
                 });
             }
         }
-        self.open_what_is_due(now);
+        self.expire_reservations(now);
         reaction
     }
 }

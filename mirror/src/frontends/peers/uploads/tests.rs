@@ -138,7 +138,7 @@ fn a_second_copy_waits_while_the_first_is_passed_on() {
 }
 
 #[test]
-fn one_child_has_two_places_in_the_queue() {
+fn a_child_may_queue_two_requests() {
     let mut uploads = Uploads::new(1);
     assert_eq!(ask(&mut uploads, 0, (1, 1), 0..1).len(), 1);
     assert_eq!(ask(&mut uploads, 0, (2, 2), 1..4), []);
@@ -152,11 +152,11 @@ fn served(uploads: &mut Uploads, ms: u64, first: u64) -> Vec<u64> {
     let (mut order, mut request) = (vec![first], first);
     loop {
         let actions = uploads.apply(at(ms), UploadEvent::Sent { request });
-        let begun = actions.iter().find_map(|action| match action {
+        let started = actions.iter().find_map(|action| match action {
             UploadAction::Send { request, .. } => Some(*request),
             _ => None,
         });
-        let Some(next) = begun else { return order };
+        let Some(next) = started else { return order };
         request = next;
         order.push(next);
     }
@@ -215,7 +215,7 @@ fn background_requests_do_not_starve() {
     let mut uploads = Uploads::new(1);
     assert_eq!(ask(&mut uploads, 0, (1, 1), 0..1).len(), 1);
     assert_eq!(ask_for(&mut uploads, 1, (2, 2), (0..4, false)), []);
-    let waited = 2 + WAITED.as_millis() as u64;
+    let waited = 2 + MAX_DEFERRAL.as_millis() as u64;
     assert_eq!(ask(&mut uploads, waited, (3, 3), 0..4), []);
     assert_eq!(served(&mut uploads, waited, 1), [1, 2, 3]);
 }
@@ -258,11 +258,11 @@ fn on_a_slow_link_too_a_source_sends_everything_once_before_anything_twice() {
     for _ in 0..8 {
         now += 333;
         let actions = uploads.apply(at(now), UploadEvent::Sent { request });
-        let begun = actions.iter().find_map(|action| match action {
+        let started = actions.iter().find_map(|action| match action {
             UploadAction::Send { request, .. } => Some(*request),
             _ => None,
         });
-        request = begun.expect("a request is queued");
+        request = started.expect("a request is queued");
         order.push(request);
     }
     assert_eq!(order, [1, 3, 4, 5, 6, 7, 8, 9, 2]);
@@ -272,21 +272,21 @@ fn on_a_slow_link_too_a_source_sends_everything_once_before_anything_twice() {
 fn a_full_queue_drops_background_requests() {
     let mut uploads = Uploads::new(1);
     ask(&mut uploads, 0, (1, 1), 0..1);
-    let places = uploads.places() as u64;
-    for request in 2..2 + places {
+    let queue_capacity = uploads.queue_capacity() as u64;
+    for request in 2..2 + queue_capacity {
         let awaited = request % 2 == 0;
         let asked = ask_for(&mut uploads, 0, (request, request), (0..4, awaited));
         assert_eq!(asked, []);
     }
-    let (last, next) = (1 + places, 2 + places);
+    let (last, next) = (1 + queue_capacity, 2 + queue_capacity);
     let last = if last % 2 == 1 { last } else { last - 1 };
     let busy = |actions: &[UploadAction]| match actions {
         [UploadAction::Busy { request, .. }] => *request,
         other => panic!("{other:?}"),
     };
-    let patient = ask_for(&mut uploads, 0, (next, next), (0..4, false));
-    assert_eq!(busy(&patient), next);
+    let background = ask_for(&mut uploads, 0, (next, next), (0..4, false));
+    assert_eq!(busy(&background), next);
     let awaited = ask(&mut uploads, 0, (next + 1, next + 1), 0..4);
     assert_eq!(busy(&awaited), last);
-    assert_eq!(uploads.waiting() as u64, places);
+    assert_eq!(uploads.waiting() as u64, queue_capacity);
 }

@@ -46,9 +46,9 @@ fn parts(path: &str, authorization: Option<&str>) -> Parts {
     request.body(()).unwrap().into_parts().0
 }
 
-async fn met(logins: &Logins, parts: &mut Parts) -> Option<Response<Body>> {
+async fn intercepted(logins: &Logins, parts: &mut Parts) -> Option<Response<Body>> {
     let deadline = Instant::now() + Duration::from_secs(5);
-    logins.meet(parts, deadline).await
+    logins.intercept(parts, deadline).await
 }
 
 #[tokio::test]
@@ -58,7 +58,7 @@ async fn token_identifies_its_holder_until_expiry_and_only_to_its_issuer() {
     for holder in [TokenHolder::Anonymous, account()] {
         let token = logins.seal(&holder, now).unwrap();
         assert!(!token.contains("YWxpY2U"), "{token}");
-        let token = token.strip_prefix(MARK).unwrap();
+        let token = token.strip_prefix(TOKEN_PREFIX).unwrap();
         assert_eq!(logins.open(token, now), Some(holder));
         assert_eq!(logins.open(token, now + TOKEN_LIFE), None, "it is over");
         let other = super::tests::logins();
@@ -75,7 +75,7 @@ proptest! {
         let logins = logins();
         prop_assert_eq!(logins.open(&text, Duration::ZERO), None);
         let token = logins.seal(&account(), Duration::ZERO).unwrap();
-        let mut sealed = URL_SAFE_NO_PAD.decode(&token[MARK.len()..]).unwrap();
+        let mut sealed = URL_SAFE_NO_PAD.decode(&token[TOKEN_PREFIX.len()..]).unwrap();
         sealed[at] ^= 1 << bit;
         prop_assert_eq!(logins.open(&URL_SAFE_NO_PAD.encode(sealed), Duration::ZERO), None);
     }
@@ -84,7 +84,7 @@ proptest! {
 #[tokio::test]
 async fn ping_without_a_token_gets_a_challenge() {
     let logins = logins();
-    let response = met(&logins, &mut parts("/v2/", None)).await.unwrap();
+    let response = intercepted(&logins, &mut parts("/v2/", None)).await.unwrap();
     assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
     let asked = response.headers()[header::WWW_AUTHENTICATE]
         .to_str()
@@ -95,7 +95,7 @@ async fn ping_without_a_token_gets_a_challenge() {
     );
     let mut secured = parts("/v2/", None);
     secured.extensions.insert(PeerCaller::Stranger);
-    let response = met(&logins, &mut secured).await.unwrap();
+    let response = intercepted(&logins, &mut secured).await.unwrap();
     let asked = response.headers()[header::WWW_AUTHENTICATE]
         .to_str()
         .unwrap();
@@ -104,10 +104,10 @@ async fn ping_without_a_token_gets_a_challenge() {
         "{asked}"
     );
     for host in ["a\"b", "evil.test/x", "a b"] {
-        let mut odd = parts("/v2/", None);
-        odd.headers
+        let mut bad_host = parts("/v2/", None);
+        bad_host.headers
             .insert(header::HOST, HeaderValue::from_str(host).unwrap());
-        let response = met(&logins, &mut odd).await.unwrap();
+        let response = intercepted(&logins, &mut bad_host).await.unwrap();
         assert!(
             !response.headers().contains_key(header::WWW_AUTHENTICATE),
             "{host}"
@@ -118,44 +118,44 @@ async fn ping_without_a_token_gets_a_challenge() {
 #[tokio::test]
 async fn own_token_is_replaced_by_its_account_and_foreign_tokens_are_kept() {
     let logins = logins();
-    let now = logins.began.elapsed();
+    let now = logins.started_at.elapsed();
     let path = "/v2/one.test/a/manifests/b";
     let bearer = |token: &str| format!("Bearer {token}");
-    let nobody = bearer(&logins.seal(&TokenHolder::Anonymous, now).unwrap());
-    let mut asked = parts(path, Some(&nobody));
-    assert!(met(&logins, &mut asked).await.is_none());
+    let anonymous = bearer(&logins.seal(&TokenHolder::Anonymous, now).unwrap());
+    let mut asked = parts(path, Some(&anonymous));
+    assert!(intercepted(&logins, &mut asked).await.is_none());
     assert!(!asked.headers.contains_key(header::AUTHORIZATION));
 
     let token = bearer(&logins.seal(&account(), now).unwrap());
     let mut asked = parts(path, Some(&token));
-    assert!(met(&logins, &mut asked).await.is_none());
+    assert!(intercepted(&logins, &mut asked).await.is_none());
     assert_eq!(asked.headers[header::AUTHORIZATION], BASIC);
     assert!(asked.headers[header::AUTHORIZATION].is_sensitive());
-    confine(&mut asked, &name("one.test"));
+    drop_foreign_account(&mut asked, &name("one.test"));
     assert_eq!(asked.headers[header::AUTHORIZATION], BASIC);
-    confine(&mut asked, &name("other.test"));
+    drop_foreign_account(&mut asked, &name("other.test"));
     assert!(!asked.headers.contains_key(header::AUTHORIZATION));
     assert!(
-        met(&logins, &mut parts("/v2/", Some(&token)))
+        intercepted(&logins, &mut parts("/v2/", Some(&token)))
             .await
             .is_none()
     );
 
     let forged = bearer("darner-AAAA");
-    let refused = met(&logins, &mut parts(path, Some(&forged))).await.unwrap();
+    let refused = intercepted(&logins, &mut parts(path, Some(&forged))).await.unwrap();
     assert_eq!(refused.status(), StatusCode::UNAUTHORIZED);
     for theirs in ["Bearer eyJ.e30.x", BASIC] {
         let mut asked = parts(path, Some(theirs));
-        assert!(met(&logins, &mut asked).await.is_none());
+        assert!(intercepted(&logins, &mut asked).await.is_none());
         assert_eq!(asked.headers[header::AUTHORIZATION], theirs);
-        confine(&mut asked, &name("other.test"));
+        drop_foreign_account(&mut asked, &name("other.test"));
         assert_eq!(asked.headers[header::AUTHORIZATION], theirs);
     }
-    assert!(met(&logins, &mut parts(path, None)).await.is_none());
+    assert!(intercepted(&logins, &mut parts(path, None)).await.is_none());
 }
 
 #[tokio::test]
-async fn an_account_is_put_into_tokens_for_the_registries_named_alone() {
+async fn tokens_contain_an_account_only_for_configured_registries() {
     let logins = logins();
     for (query, expected) in [
         (
@@ -175,7 +175,7 @@ async fn an_account_is_put_into_tokens_for_the_registries_named_alone() {
         ("scope=registry:catalog:*", TokenHolder::Anonymous),
     ] {
         let asked = parts(&format!("/token?{query}"), Some(BASIC));
-        let response = logins.give(&asked, Instant::now()).await;
+        let response = logins.issue_token(&asked, Instant::now()).await;
         assert_eq!(response.status(), StatusCode::OK, "{query}");
         assert_eq!(response.headers()[header::CACHE_CONTROL], "no-store");
         let body = axum::body::to_bytes(response.into_body(), 1 << 16)
@@ -183,7 +183,7 @@ async fn an_account_is_put_into_tokens_for_the_registries_named_alone() {
             .unwrap();
         let reply: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(reply["expires_in"], 300);
-        let token = reply["token"].as_str().unwrap().strip_prefix(MARK).unwrap();
+        let token = reply["token"].as_str().unwrap().strip_prefix(TOKEN_PREFIX).unwrap();
         assert_eq!(
             logins.open(token, Duration::ZERO),
             Some(expected),
@@ -195,6 +195,6 @@ async fn an_account_is_put_into_tokens_for_the_registries_named_alone() {
         "/token?scope=repository:one.test/a:pull",
         Some("Basic Og=="),
     );
-    let response = logins.give(&empty, Instant::now()).await;
+    let response = logins.issue_token(&empty, Instant::now()).await;
     assert_eq!(response.status(), StatusCode::OK);
 }

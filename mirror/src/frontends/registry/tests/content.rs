@@ -131,7 +131,7 @@ async fn several_ranges_come_in_one_answer() {
     };
     // From a running download, from the store, and without storing because the store is full.
     check(&front, &["upstream", "store"]).await;
-    front.until_kept(&path, &[]).await;
+    front.until_stored(&path, &[]).await;
     check(&front, &["store"]).await;
     check(&small, &["upstream"]).await;
     // Only GET supports ranges.

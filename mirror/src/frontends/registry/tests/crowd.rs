@@ -8,7 +8,7 @@ const LARGE: usize = 16 << 20;
 const LONG: usize = (4 << 20) - 1000;
 
 /// A client that sends a request and reads only the status.
-async fn asks(front: &RegistryFront, path: &str) -> (String, TcpStream) {
+async fn request_status(front: &RegistryFront, path: &str) -> (String, TcpStream) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(16 << 10).unwrap();
     let mut client = socket.connect(front.address).await.unwrap();
@@ -22,7 +22,7 @@ async fn asks(front: &RegistryFront, path: &str) -> (String, TcpStream) {
 async fn all_are_answered(front: &RegistryFront, path: &str) {
     let mut clients = Vec::new();
     for _ in 0..8 {
-        let (status, client) = asks(front, path).await;
+        let (status, client) = request_status(front, path).await;
         assert_eq!(status, "200");
         clients.push(client);
     }
@@ -43,7 +43,7 @@ async fn slow_clients_do_not_block_other_clients() {
     let path = format!("/v2/a/blobs/{}", image.layer);
     // During the download, and when the content is stored.
     all_are_answered(&front, &path).await;
-    front.until_kept(&path, &[]).await;
+    front.until_stored(&path, &[]).await;
     all_are_answered(&front, &path).await;
 }
 
@@ -52,7 +52,7 @@ async fn long_manifests_are_sent_from_their_files() {
     let fake = Fake::start().await;
     let path = long_manifest(&fake);
     let front = RegistryFront::with(&fake, |settings| settings.registry.max_requests = 1).await;
-    front.until_kept(&path, &[]).await;
+    front.until_stored(&path, &[]).await;
     all_are_answered(&front, &path).await;
 }
 
@@ -66,9 +66,9 @@ async fn long_manifests_in_memory_count_until_they_were_sent() {
         settings.store.capacity = Some(1 << 20);
     };
     let front = RegistryFront::with(&fake, change).await;
-    let (first, held) = asks(&front, &path).await;
+    let (first, held) = request_status(&front, &path).await;
     assert_eq!(first, "200");
-    assert_eq!(asks(&front, &path).await.0, "503");
+    assert_eq!(request_status(&front, &path).await.0, "503");
     drop(held);
-    assert_eq!(asks(&front, &path).await.0, "200");
+    assert_eq!(request_status(&front, &path).await.0, "200");
 }

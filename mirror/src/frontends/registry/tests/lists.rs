@@ -40,14 +40,14 @@ async fn public_lists_are_served_while_the_registry_is_down() {
         assert_eq!(listed.status(), 200, "{path}");
     }
     fake.fail(Some(StatusCode::BAD_GATEWAY));
-    for who in [&good[..], &[]] {
-        let held = front.send(reqwest::Method::GET, tags, who).await;
+    for credential in [&good[..], &[]] {
+        let held = front.send(reqwest::Method::GET, tags, credential).await;
         assert_eq!(held.status(), 200);
         assert!(text(&held, "warning").starts_with("299 "));
         assert_eq!(text(&held, "link"), link);
         assert_eq!(held.text().await.unwrap(), list);
         for path in ["/v2/b/tags/list", &referrers, "/v2/a/tags/list?n=2"] {
-            let unknown = front.send(reqwest::Method::GET, path, who).await;
+            let unknown = front.send(reqwest::Method::GET, path, credential).await;
             assert_eq!(unknown.status(), 503, "{path}");
         }
     }

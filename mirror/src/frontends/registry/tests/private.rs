@@ -45,13 +45,13 @@ pub(super) async fn pull(
     front: &RegistryFront,
     repository: &str,
     layer: &impl std::fmt::Display,
-    who: (&str, &str),
+    credential: (&str, &str),
 ) {
     for path in [
         format!("/v2/{repository}/manifests/v1"),
         format!("/v2/{repository}/blobs/{layer}"),
     ] {
-        let answer = front.send(Method::GET, &path, &[who]).await;
+        let answer = front.send(Method::GET, &path, &[credential]).await;
         assert_eq!(answer.status(), 200, "{path}");
         answer.bytes().await.unwrap();
     }
@@ -96,7 +96,7 @@ async fn authorised_content_is_served_from_the_store_the_second_time() {
     pull(&front, "alice/app", &image.layer, ALICE).await;
     let bodies = fake.asked("GET /v2/alice/app/blobs/");
     let path = format!("/v2/alice/app/blobs/{}", image.layer);
-    front.until_kept(&path, &[ALICE]).await;
+    front.until_stored(&path, &[ALICE]).await;
     let part = [ALICE, ("range", "bytes=10-19")];
     let part = front.send(Method::GET, &path, &part).await;
     assert_eq!(part.status(), 206);
@@ -180,7 +180,7 @@ async fn password_challenge_is_repeated_while_the_registry_is_down() {
             );
         }
         pull(&front, "alice/app", &image.layer, alice).await;
-        front.until_kept(&blob, &[alice]).await;
+        front.until_stored(&blob, &[alice]).await;
         let wrong = [("authorization", "Basic d3Jvbmc6d3Jvbmc=")];
         let refused = front.send(Method::GET, &blob, &wrong).await;
         assert_eq!(refused.status(), if outage.is_some() { 404 } else { 401 });
@@ -354,7 +354,7 @@ async fn private_content_is_served_on_the_callers_own_credentials() {
         assert_eq!(served.status(), 200);
         assert_eq!(text(&served, "x-darner-source"), "upstream");
         assert!(!served.bytes().await.unwrap().is_empty());
-        front.until_kept(path, &good).await;
+        front.until_stored(path, &good).await;
         // The next client cannot read what was downloaded for this one.
         assert_eq!(front.get(path).await.status(), 401);
     }
@@ -367,7 +367,7 @@ async fn private_content_is_served_on_the_callers_own_credentials() {
 pub(super) const MALLORY: (&str, &str) = ("authorization", "Bearer mallory");
 
 /// Alice's image, which the mirror has stored, and Mallory's registry with the repository `x`.
-pub(super) async fn thief() -> (
+pub(super) async fn with_hostile_registry() -> (
     RegistryFront,
     crate::content::names::tests::fake::Image,
     Fake,
@@ -384,13 +384,13 @@ pub(super) async fn thief() -> (
     .await;
     pull(&front, "alice/app", &image.layer, ALICE).await;
     let path = format!("/v2/alice/app/blobs/{}", image.layer);
-    front.until_kept(&path, &[ALICE]).await;
+    front.until_stored(&path, &[ALICE]).await;
     (front, image, others)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn listing_a_digest_in_a_manifest_gives_no_access() {
-    let (front, image, others) = thief().await;
+    let (front, image, others) = with_hostile_registry().await;
     let (layer, manifest) = (image.layer, image.manifest);
     let text = format!(
         r#"{{"schemaVersion":2,"blobs":[{{"digest":"{layer}","size":5000}}],"manifests":[{{"digest":"{manifest}","size":9}}]}}"#
@@ -410,7 +410,7 @@ async fn listing_a_digest_in_a_manifest_gives_no_access() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_that_confirms_everything_gives_access_only_to_its_own_content() {
-    let (front, image, others) = thief().await;
+    let (front, image, others) = with_hostile_registry().await;
     others.put("x", "application/octet-stream", &image.layer_bytes);
     others.corrupt("x", &image.layer);
     let path = format!("/v2/x/blobs/{}?ns=c.test", image.layer);
@@ -421,5 +421,5 @@ async fn registry_that_confirms_everything_gives_access_only_to_its_own_content(
     }
     // After the registry has sent the content itself, the stored copy can be used.
     others.corrupt("x", &image.layer);
-    front.until_kept(&path, &[MALLORY]).await;
+    front.until_stored(&path, &[MALLORY]).await;
 }

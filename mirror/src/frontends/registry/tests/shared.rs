@@ -2,7 +2,7 @@
 
 use reqwest::Method;
 
-use super::private::{ALICE, BOB, MALLORY, pull, thief};
+use super::private::{ALICE, BOB, MALLORY, pull, with_hostile_registry};
 use super::*;
 use crate::content::names::tests::fake::Image;
 
@@ -41,12 +41,12 @@ async fn base() -> (Fake, RegistryFront, Image) {
     let front = RegistryFront::start(&fake).await;
     pull(&front, "alice/base", &base.layer, ALICE).await;
     let layer = format!("/v2/alice/base/blobs/{}", base.layer);
-    front.until_kept(&layer, &[ALICE]).await;
+    front.until_stored(&layer, &[ALICE]).await;
     (fake, front, base)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_layer_that_came_with_another_image_is_served_while_the_registry_is_away() {
+async fn layer_cached_with_another_image_is_served_during_an_outage() {
     let (fake, front, base) = base().await;
     fake.image("alice/app", 5000);
     image_of(&fake, "alice/app", &[&base.layer]);
@@ -63,7 +63,7 @@ async fn a_layer_that_came_with_another_image_is_served_while_the_registry_is_aw
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_under_a_second_name_is_served_while_the_registry_is_away() {
+async fn image_under_a_second_name_is_served_during_an_outage() {
     let (fake, front, base) = base().await;
     let same = fake.image("alice/app", 5000);
     assert_eq!(same.manifest, base.manifest);
@@ -91,7 +91,7 @@ async fn denied_layer_is_not_linked_and_stops_the_checks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_is_not_asked_about_content_cached_from_another() {
-    let (front, alices, others) = thief().await;
+    let (front, alices, others) = with_hostile_registry().await;
     others.allow("y", &[MALLORY.1]);
     let own = others.put("y", "a/b", b"own");
     others.put("x", "a/b", b"own");

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
 
 use super::head::{self, Head, MAX_HEAD};
-use super::{IDLE_FOR, IDLE_PER_PEER, PeerError};
+use super::{POOL_IDLE_TIMEOUT, IDLE_PER_PEER, PeerError};
 
 /// The limit on idle connections to all peers together.
 const MAX_IDLE: usize = 512;
@@ -128,7 +128,7 @@ impl PieceConnectionPool {
                 () = tokio::time::sleep(CLEANUP_INTERVAL) => {}
             }
             let mut idle = self.idle();
-            idle.tidy();
+            idle.drop_unusable();
             if idle.count == 0 {
                 idle.watched = false;
                 return;
@@ -143,7 +143,7 @@ impl IdlePieceConnections {
         let channels = self.channels.get_mut(address)?;
         while let Some((since, mut stream)) = channels.pop() {
             self.count -= 1;
-            if is_unexpired(since) && is_quiet(&mut stream) {
+            if is_unexpired(since) && is_open_and_idle(&mut stream) {
                 return Some(stream);
             }
         }
@@ -151,9 +151,9 @@ impl IdlePieceConnections {
         None
     }
 
-    fn tidy(&mut self) {
+    fn drop_unusable(&mut self) {
         for channels in self.channels.values_mut() {
-            channels.retain_mut(|(since, stream)| is_unexpired(*since) && is_quiet(stream));
+            channels.retain_mut(|(since, stream)| is_unexpired(*since) && is_open_and_idle(stream));
         }
         self.channels.retain(|_, channels| !channels.is_empty());
         self.count = self.channels.values().map(Vec::len).sum();
@@ -161,11 +161,11 @@ impl IdlePieceConnections {
 }
 
 fn is_unexpired(since: Instant) -> bool {
-    since.elapsed() < IDLE_FOR
+    since.elapsed() < POOL_IDLE_TIMEOUT
 }
 
 /// Whether the peer has neither sent data nor closed the connection.
-fn is_quiet(stream: &mut PeerStream) -> bool {
+fn is_open_and_idle(stream: &mut PeerStream) -> bool {
     stream.read(&mut [0]).now_or_never().is_none()
 }
 

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_says_what_it_has_to() {
+    fn request_head_has_path_host_and_headers() {
         let mut headers = HeaderMap::new();
         headers.insert("darner-child", HeaderValue::from_static("node-7"));
         let head = request("10.0.0.1:5001", "/v1/tasks/x/pieces?want=0-3", &headers);
@@ -154,11 +154,11 @@ mod tests {
             ("content-length: 99999999999999999999\r\n", one_length),
             ("transfer-encoding: chunked\r\n", "does not say"),
         ] {
-            let said = refused(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n"));
-            assert!(said.contains(why), "{fields:?}: {said}");
+            let message = refused(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n"));
+            assert!(message.contains(why), "{fields:?}: {message}");
         }
-        let said = refused("HTTP/1.1 100 Continue\r\n\r\n");
-        assert!(said.contains("no final status"), "{said}");
+        let message = refused("HTTP/1.1 100 Continue\r\n\r\n");
+        assert!(message.contains("no final status"), "{message}");
     }
 
     #[test]

@@ -22,8 +22,8 @@ impl Peers {
         if let Some(term) = term {
             path.push_str(&format!("&seconds={}", term.as_secs().max(1)));
         }
-        let asked = PeerRequest::new(Method::POST, path);
-        let answer = self.about(host, task, None, asked).await?;
+        let peer_request = PeerRequest::new(Method::POST, path);
+        let answer = self.send_for_task(host, task, None, peer_request).await?;
         header(&answer, HELD_BYTES)
     }
 }

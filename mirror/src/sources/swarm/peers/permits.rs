@@ -24,7 +24,7 @@ use super::{PeerError, PeerRequest, Peers, read_bounded};
 /// A ticket is renewed when less than this is left of its lifetime.
 const MARGIN: Duration = Duration::from_secs(5);
 /// The limit on cached tickets; at the limit, expired ones are evicted.
-const MAX_HELD: usize = 10_000;
+const MAX_CACHED_TICKETS: usize = 10_000;
 
 /// Returns the credential that a client last sent for a repository.
 pub type Credential = Arc<dyn Fn(&Source) -> Option<HeaderValue> + Send + Sync>;
@@ -63,11 +63,11 @@ impl SeedTicketCache {
 
     fn put(&self, key: (HostId, TaskId), permit: CachedTicket) {
         let mut held = self.held.lock();
-        if held.len() >= MAX_HELD {
+        if held.len() >= MAX_CACHED_TICKETS {
             let now = Instant::now();
             held.retain(|_, permit| permit.until > now);
         }
-        if held.len() < MAX_HELD {
+        if held.len() < MAX_CACHED_TICKETS {
             held.insert(key, permit);
         }
     }
@@ -86,11 +86,11 @@ impl Peers {
         request: &PrivateRequest,
     ) -> Result<PrivateReply, PeerError> {
         let body = wire::PrivateRequest::from(request).encode_to_vec();
-        let asked = PeerRequest {
+        let peer_request = PeerRequest {
             body: body.into(),
             ..PeerRequest::new(Method::POST, "/resolve".to_owned())
         };
-        let exchange = async { read_bounded(self.send(seed, asked).await?).await };
+        let exchange = async { read_bounded(self.send(seed, peer_request).await?).await };
         let bytes = tokio::time::timeout(SILENT_AFTER, exchange)
             .await
             .map_err(|_| PeerError::Silent)??;
@@ -100,17 +100,17 @@ impl Peers {
     }
 
     /// Asks about a task, with a ticket where one is needed.
-    pub(super) async fn about(
+    pub(super) async fn send_for_task(
         &self,
         host: &Host,
         task: &TaskId,
         source: Option<&Source>,
-        mut asked: PeerRequest,
+        mut peer_request: PeerRequest,
     ) -> Result<Response<Incoming>, PeerError> {
         if let Some(ticket) = self.ticket(host, task, source).await? {
-            asked.headers.insert(TICKET, ticket);
+            peer_request.headers.insert(TICKET, ticket);
         }
-        let answer = self.answered(host, asked).await;
+        let answer = self.send_with_timeout(host, peer_request).await;
         self.forget_rejected_ticket(host, task, answer)
     }
 
@@ -146,20 +146,20 @@ impl Peers {
         }
         let source = source.cloned().or(held.map(|permit| permit.source));
         let source = source.ok_or(PeerError::NotHeld)?;
-        let permit = self.prove(permits, seed, (task, source)).await;
+        let permit = self.fetch_ticket(permits, seed, (task, source)).await;
         let permit = permit.inspect_err(|_| permits.forget(&key))?;
         permits.put(key, permit.clone());
         Ok(Some(permit.ticket))
     }
 
-    async fn prove(
+    async fn fetch_ticket(
         &self,
         permits: &SeedTicketCache,
         seed: &Host,
         (task, source): (&TaskId, Source),
     ) -> Result<CachedTicket, PeerError> {
-        let shown = (permits.credential)(&source).ok_or(PeerError::NotHeld)?;
-        let authorization = shown.to_str().map_err(|_| PeerError::NotHeld)?.to_owned();
+        let client_credential = (permits.credential)(&source).ok_or(PeerError::NotHeld)?;
+        let authorization = client_credential.to_str().map_err(|_| PeerError::NotHeld)?.to_owned();
         let request = PrivateRequest {
             request: ResolveRequest {
                 source: source.clone(),
@@ -169,7 +169,7 @@ impl Peers {
             },
             authorization,
         };
-        let asked = Instant::now();
+        let peer_request = Instant::now();
         let answer = self.resolve_private(seed, &request).await?;
         let (ResolveReply::Found(_), Some((ticket, life))) = (answer.reply, answer.ticket) else {
             return Err(PeerError::NotHeld);
@@ -180,7 +180,7 @@ impl Peers {
         Ok(CachedTicket {
             source,
             ticket,
-            until: asked + life,
+            until: peer_request + life,
         })
     }
 }

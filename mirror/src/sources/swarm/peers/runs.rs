@@ -57,8 +57,8 @@ impl Peers {
         let path = self.path(&format!("/tasks/{task}/pieces?want={ranges}"));
         let mut headers = HeaderMap::new();
         headers.insert(CHILD, self.me.clone());
-        if let Some(manner) = wait.header() {
-            headers.insert(manner, HeaderValue::from_static("1"));
+        if let Some(wait_header) = wait.header() {
+            headers.insert(wait_header, HeaderValue::from_static("1"));
         }
         if let Some(ticket) = self.ticket(host, task, None).await? {
             headers.insert(TICKET, ticket);

@@ -12,9 +12,9 @@ use darner_proto::scheduler::NodeMessage;
 
 use super::{KEEPERS, SessionOutput};
 
-/// Turns (tenths of a second) before the next scheduler is asked too. One that must first ask the nodes takes up to
+/// Ticks (tenths of a second) before the next scheduler is asked too. One that must first ask the nodes takes up to
 /// eight.
-const HEDGE_TURNS: u32 = 3;
+const HEDGE_TICKS: u32 = 3;
 /// The limit on schedulers asked for one search, which matters while they connect and disconnect.
 const MAX_ASKED: usize = 4;
 
@@ -30,7 +30,7 @@ struct PendingFind {
     asked: BTreeSet<HostId>,
     /// The asked schedulers that have not answered yet.
     waiting: BTreeSet<HostId>,
-    turns: u32,
+    ticks: u32,
 }
 
 impl Finds {
@@ -45,7 +45,7 @@ impl Finds {
             key,
             asked: BTreeSet::new(),
             waiting: BTreeSet::new(),
-            turns: 0,
+            ticks: 0,
         };
         if find.ask(connected, request, out) {
             self.open.insert(request, find);
@@ -69,7 +69,7 @@ impl Finds {
         if !holders.is_empty() {
             self.open.remove(&request);
             out.push(SessionOutput::Found(request, holders));
-        } else if !find.goes_on_without(connected, scheduler, request, out) {
+        } else if !find.continues_without(connected, scheduler, request, out) {
             self.open.remove(&request);
             out.push(SessionOutput::Found(request, Vec::new()));
         }
@@ -83,12 +83,12 @@ impl Finds {
         out: &mut Vec<SessionOutput>,
     ) {
         self.open.retain(|request, find| {
-            let goes_on = !find.waiting.contains(scheduler)
-                || find.goes_on_without(connected, scheduler, *request, out);
-            if !goes_on {
+            let continues = !find.waiting.contains(scheduler)
+                || find.continues_without(connected, scheduler, *request, out);
+            if !continues {
                 out.push(SessionOutput::Found(*request, Vec::new()));
             }
-            goes_on
+            continues
         });
     }
 
@@ -97,10 +97,10 @@ impl Finds {
         !self.open.is_empty()
     }
 
-    pub(super) fn turn(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<SessionOutput>) {
+    pub(super) fn tick(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<SessionOutput>) {
         for (request, find) in &mut self.open {
-            find.turns += 1;
-            if find.turns == HEDGE_TURNS {
+            find.ticks += 1;
+            if find.ticks == HEDGE_TICKS {
                 find.ask(connected, *request, out);
             }
         }
@@ -133,7 +133,7 @@ impl PendingFind {
         true
     }
 
-    fn goes_on_without(
+    fn continues_without(
         &mut self,
         connected: &BTreeSet<HostId>,
         scheduler: &HostId,

@@ -19,10 +19,10 @@ use super::SessionOutput;
 
 /// Schedulers that know of one key.
 pub(super) const KEEPERS: usize = 2;
-/// Keys in one part: 35 KB. A part goes out every turn, a tenth of a second, so 50,000 keys, the
+/// Keys in one part: 35 KB. A part goes out every tick, a tenth of a second, so 50,000 keys, the
 /// most a scheduler keeps, take five seconds, half of what it waits for a listing.
 const PART: usize = 1024;
-/// The number of changes between two turns that are announced immediately; later ones are batched. Eviction or a scan
+/// The number of changes between two ticks that are announced immediately; later ones are batched. Eviction or a scan
 /// of the store causes thousands of changes at once, and a scheduler ends a session that sends too many.
 const MAX_IMMEDIATE: u32 = 8;
 
@@ -32,8 +32,8 @@ pub(super) struct KeyAnnouncer {
     keys: BTreeSet<Digest>,
     /// Added or removed keys that have not been announced yet.
     unannounced: BTreeSet<Digest>,
-    /// Announcements since the last turn.
-    told: u32,
+    /// Announcements since the last tick.
+    sent_this_tick: u32,
     listings: BTreeMap<HostId, PendingListing>,
     /// Schedulers that were connected before: all nodes reconnect to them at the same moment.
     seen: BTreeSet<HostId>,
@@ -43,7 +43,7 @@ pub(super) struct KeyAnnouncer {
 /// The pending announcements for one scheduler.
 #[derive(Debug)]
 struct PendingListing {
-    /// Turns to wait before the first part.
+    /// Ticks to wait before the first part.
     wait: u32,
     parts: VecDeque<NodeMessage>,
 }
@@ -127,7 +127,7 @@ impl KeyAnnouncer {
         out: &mut Vec<SessionOutput>,
     ) {
         self.keys.extend(&keys);
-        self.news(connected, keys, out);
+        self.changes(connected, keys, out);
     }
 
     /// The node no longer holds these.
@@ -140,10 +140,10 @@ impl KeyAnnouncer {
         for key in &keys {
             self.keys.remove(key);
         }
-        self.news(connected, keys, out);
+        self.changes(connected, keys, out);
     }
 
-    /// Replaces the set of held keys; the difference is announced in the next turns.
+    /// Replaces the set of held keys; the difference is announced in the next ticks.
     pub(super) fn replace(&mut self, keys: Vec<Digest>) {
         let keys = keys.into_iter().collect();
         self.unannounced
@@ -151,27 +151,27 @@ impl KeyAnnouncer {
         self.keys = keys;
     }
 
-    fn news(
+    fn changes(
         &mut self,
         connected: &BTreeSet<HostId>,
         keys: Vec<Digest>,
         out: &mut Vec<SessionOutput>,
     ) {
-        if self.unannounced.is_empty() && self.told < MAX_IMMEDIATE && keys.len() <= PART {
-            self.tell(connected, keys, out);
+        if self.unannounced.is_empty() && self.sent_this_tick < MAX_IMMEDIATE && keys.len() <= PART {
+            self.announce(connected, keys, out);
         } else {
             self.unannounced.extend(keys);
         }
     }
 
     /// Announces or withdraws each key, according to whether it is held now.
-    fn tell(
+    fn announce(
         &mut self,
         connected: &BTreeSet<HostId>,
         keys: Vec<Digest>,
         out: &mut Vec<SessionOutput>,
     ) {
-        self.told += 1;
+        self.sent_this_tick += 1;
         let (held, gone): (Vec<_>, _) = keys.into_iter().partition(|key| self.keys.contains(key));
         for (scheduler, keys) in by_keeper(connected, &held) {
             // A scheduler must not take an unfinished listing for complete.
@@ -188,13 +188,13 @@ impl KeyAnnouncer {
     }
 
     /// Sends the next batch of changes, and the next part of each listing.
-    pub(super) fn turn(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<SessionOutput>) {
-        self.told = 0;
-        let news: Vec<_> = self.unannounced.iter().take(PART).copied().collect();
-        if let Some(last) = news.last() {
+    pub(super) fn tick(&mut self, connected: &BTreeSet<HostId>, out: &mut Vec<SessionOutput>) {
+        self.sent_this_tick = 0;
+        let changes: Vec<_> = self.unannounced.iter().take(PART).copied().collect();
+        if let Some(last) = changes.last() {
             self.unannounced = self.unannounced.split_off(last);
             self.unannounced.remove(last);
-            self.tell(connected, news, out);
+            self.announce(connected, changes, out);
         }
         let waiting: Vec<_> = self.listings.keys().cloned().collect();
         for scheduler in waiting {
@@ -215,7 +215,7 @@ impl KeyAnnouncer {
             return;
         };
         if let Some(part) = listing.parts.pop_front() {
-            let part = still_true(part, &self.keys);
+            let part = without_withdrawn(part, &self.keys);
             out.push(SessionOutput::Send(scheduler.clone(), part));
         }
         if listing.parts.is_empty() {
@@ -249,7 +249,7 @@ impl KeyAnnouncer {
 }
 
 /// Between queueing and sending keys may have been lost.
-fn still_true(part: NodeMessage, held: &BTreeSet<Digest>) -> NodeMessage {
+fn without_withdrawn(part: NodeMessage, held: &BTreeSet<Digest>) -> NodeMessage {
     match part {
         NodeMessage::Inventory { mut keys, listed } => {
             keys.retain(|key| held.contains(key));
@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     /// Applies the announcements in `out` to a model of what each scheduler knows.
-    fn told(out: &[SessionOutput], knows: &mut BTreeMap<HostId, BTreeSet<Digest>>) {
+    fn apply_announcements(out: &[SessionOutput], knows: &mut BTreeMap<HostId, BTreeSet<Digest>>) {
         for output in out {
             match output {
                 SessionOutput::Send(to, NodeMessage::Inventory { keys, .. }) => {
@@ -315,8 +315,8 @@ mod tests {
     fn drain(holdings: &mut KeyAnnouncer, knows: &mut BTreeMap<HostId, BTreeSet<Digest>>) {
         for _ in 0..40 {
             let mut out = Vec::new();
-            holdings.turn(&BTreeSet::new(), &mut out);
-            told(&out, knows);
+            holdings.tick(&BTreeSet::new(), &mut out);
+            apply_announcements(&out, knows);
         }
         assert!(holdings.listings.is_empty());
     }
@@ -350,7 +350,7 @@ mod tests {
                 holdings.down(&connected, &scheduler);
                 knows.remove(&scheduler);
             }
-            told(&out, &mut knows);
+            apply_announcements(&out, &mut knows);
             drain(&mut holdings, &mut knows);
             for key in &keys {
                 let known = knows.iter().filter(|(_, keys)| keys.contains(key));
@@ -368,11 +368,11 @@ mod tests {
         let scheduler: HostId = "a".parse().expect("valid");
         let connected = BTreeSet::from([scheduler.clone()]);
         let mut expected = BTreeSet::new();
-        for (turn, key) in keys.enumerate() {
+        for (tick, key) in keys.enumerate() {
             let mut out = Vec::new();
             holdings.held(&connected, vec![key], &mut out);
             // One key is soon withdrawn, another is withdrawn and added again.
-            match turn % 4 {
+            match tick % 4 {
                 0 => holdings.withdrawn(&connected, vec![key], &mut out),
                 1 => {
                     holdings.withdrawn(&connected, vec![key], &mut out);
@@ -380,21 +380,21 @@ mod tests {
                 }
                 _ => {}
             }
-            if turn % 4 > 0 {
+            if tick % 4 > 0 {
                 expected.insert(key);
             }
-            if turn % 500 == 499 {
-                holdings.turn(&connected, &mut out);
+            if tick % 500 == 499 {
+                holdings.tick(&connected, &mut out);
             }
             assert!(out.len() <= 4, "{} messages", out.len());
-            told(&out, &mut knows);
+            apply_announcements(&out, &mut knows);
         }
         let mut messages = 0;
         while holdings.waits() {
             let mut out = Vec::new();
-            holdings.turn(&connected, &mut out);
+            holdings.tick(&connected, &mut out);
             messages += out.len();
-            told(&out, &mut knows);
+            apply_announcements(&out, &mut knows);
         }
         assert_eq!(knows[&scheduler], expected);
         assert!(messages <= 2, "{messages}");
@@ -418,11 +418,11 @@ mod tests {
             } else {
                 holdings.replace(keys[1000..].to_vec());
             }
-            told(&out, &mut knows);
+            apply_announcements(&out, &mut knows);
             while holdings.waits() {
                 let mut out = Vec::new();
-                holdings.turn(&connected, &mut out);
-                told(&out, &mut knows);
+                holdings.tick(&connected, &mut out);
+                apply_announcements(&out, &mut knows);
             }
             for known in knows.values() {
                 assert!(
@@ -435,18 +435,18 @@ mod tests {
     }
 
     #[test]
-    fn one_that_comes_back_is_told_after_a_while_and_a_part_at_a_time() {
+    fn a_reconnected_scheduler_gets_a_delayed_listing_in_parts() {
         let keys: Vec<_> = (0u32..3000)
             .map(|n| Digest::sha256(&n.to_be_bytes()))
             .collect();
         let mut holdings = KeyAnnouncer::with_delay(2);
-        let (nobody, scheduler) = (BTreeSet::new(), "a".parse().expect("valid"));
+        let (none_connected, scheduler) = (BTreeSet::new(), "a".parse().expect("valid"));
         let mut out = Vec::new();
-        holdings.up(&nobody, &scheduler, keys.clone(), &mut out);
+        holdings.up(&none_connected, &scheduler, keys.clone(), &mut out);
         assert_eq!(out.len(), 1, "the first part goes out at once");
-        holdings.down(&nobody, &scheduler);
+        holdings.down(&none_connected, &scheduler);
         out.clear();
-        holdings.up(&nobody, &scheduler, keys, &mut out);
+        holdings.up(&none_connected, &scheduler, keys, &mut out);
         let mut parts = Vec::new();
         for _ in 0..5 {
             assert!(out.len() <= 1);
@@ -457,7 +457,7 @@ mod tests {
                 )
             }));
             out.clear();
-            holdings.turn(&nobody, &mut out);
+            holdings.tick(&none_connected, &mut out);
         }
         assert_eq!(parts, [false; 5]);
         assert!(matches!(

@@ -22,7 +22,7 @@ impl Sessions {
             registration.join.lease = Some(claim);
             out.push(SessionOutput::Notify(lease.task, TaskEvent::Lease(lease)));
         } else {
-            registration.attend_also(scheduler, claim, out);
+            registration.join_secondary(scheduler, claim, out);
         }
     }
 

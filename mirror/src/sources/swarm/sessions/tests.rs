@@ -94,7 +94,7 @@ fn a_task_does_not_wait_for_a_scheduler_that_is_long_gone() {
     };
     for lost in [b"first", b"again"] {
         assert!(expected(&mut sessions, lost));
-        for _ in 0..EXPECT_TURNS {
+        for _ in 0..EXPECT_TICKS {
             assert!(sessions.waits());
             sessions.apply(SessionInput::Turn);
         }
@@ -112,15 +112,15 @@ fn a_task_whose_scheduler_is_replaced_expects_the_new_one() {
     sessions.apply(SessionInput::Join(join(b"content")));
     let others = vec![(id("s-3"), "http://s-3".to_owned())];
     let out = sessions.apply(SessionInput::Schedulers(others));
-    let told = out.iter().find_map(|output| match output {
+    let sent = out.iter().find_map(|output| match output {
         SessionOutput::Notify(_, event) => Some(event.clone()),
         _ => None,
     });
-    assert_eq!(told, Some(alone()));
+    assert_eq!(sent, Some(alone()));
 }
 
 #[test]
-fn the_managers_seeds_may_help_until_a_scheduler_has_spoken() {
+fn the_managers_seeds_are_used_until_a_scheduler_sends_its_list() {
     let seed = |name: &str| Host {
         id: id(name),
         address: format!("{name}:7421"),
@@ -218,7 +218,7 @@ fn a_node_with_thousands_of_tasks_joins_a_new_scheduler_with_few_at_a_time() {
         });
         let before = joined.len();
         joined.extend(joins);
-        assert!(joined.len() - before <= JOINS);
+        assert!(joined.len() - before <= MAX_JOINS_PER_TICK);
         out = match sessions.waits() {
             true => sessions.apply(SessionInput::Turn),
             false => Vec::new(),
@@ -279,21 +279,21 @@ fn holder() -> Host {
 #[test]
 fn a_search_falls_back_to_the_second_scheduler() {
     let join = owned_by_second();
-    for what in ["knows nobody", "is gone", "is silent"] {
+    for case in ["knows nobody", "is gone", "is silent"] {
         let mut sessions = two_schedulers();
         up(&mut sessions, "s-1");
         up(&mut sessions, "s-2");
         let key = join.task;
         let out = sessions.apply(SessionInput::Find { request: 5, key });
         assert_eq!(asked(&out), [id("s-2")]);
-        let out = match what {
+        let out = match case {
             "knows nobody" => found(&mut sessions, &id("s-2"), &[]),
             "is gone" => sessions.apply(SessionInput::Down(id("s-2"))),
             _ => (0..3)
                 .flat_map(|_| sessions.apply(SessionInput::Turn))
                 .collect(),
         };
-        assert_eq!(asked(&out), [id("s-1")], "{what}");
+        assert_eq!(asked(&out), [id("s-1")], "{case}");
         let out = found(&mut sessions, &id("s-1"), &[holder()]);
         assert_eq!(out, [SessionOutput::Found(5, vec![holder()])]);
         // A late answer is ignored.
@@ -316,7 +316,7 @@ fn a_search_without_holders_ends_empty_and_ignores_unasked_schedulers() {
 }
 
 #[test]
-fn the_word_of_a_scheduler_on_a_task_that_is_not_its_own_changes_nothing() {
+fn messages_about_a_task_from_other_schedulers_are_ignored() {
     let mut sessions = two_schedulers();
     up(&mut sessions, "s-1");
     up(&mut sessions, "s-2");
@@ -356,7 +356,7 @@ fn the_word_of_a_scheduler_on_a_task_that_is_not_its_own_changes_nothing() {
 }
 
 #[test]
-fn a_scheduler_that_comes_and_goes_costs_the_others_nothing_of_what_they_know() {
+fn other_schedulers_keep_their_keys_when_one_joins_and_leaves() {
     let names = ["s-1", "s-2", "s-3"];
     let mut sessions = Sessions::default();
     let schedulers = names.map(|name| (id(name), format!("http://{name}")));

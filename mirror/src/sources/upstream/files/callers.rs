@@ -16,9 +16,9 @@ use crate::sources::upstream::{BlobBody, UpstreamError};
 
 impl Files {
     /// Gets the metadata of the file at `url`, with a client's headers.
-    pub async fn head_as(&self, url: &Url, shown: &HeaderMap) -> Result<FileHead, UpstreamError> {
-        let head = self.inner().head_as(url, shown).await;
-        head.map_err(|fault| self.blamed(url, fault))
+    pub async fn head_as(&self, url: &Url, credential: &HeaderMap) -> Result<FileHead, UpstreamError> {
+        let head = self.inner().head_as(url, credential).await;
+        head.map_err(|fault| self.count_error(url, fault))
     }
 
     /// Like [`Files::read`], with a client's headers.
@@ -29,17 +29,17 @@ impl Files {
         &self,
         located: &FileLocation,
         part: (Range<u64>, u64),
-        shown: &HeaderMap,
+        credential: &HeaderMap,
     ) -> Result<BlobBody, UpstreamError> {
-        self.read_by(located, part, Some(shown)).await
+        self.read_by(located, part, Some(credential)).await
     }
 }
 
 impl RoutedFileClients {
-    async fn head_as(&self, url: &Url, shown: &HeaderMap) -> Result<FileHead, UpstreamFault> {
+    async fn head_as(&self, url: &Url, credential: &HeaderMap) -> Result<FileHead, UpstreamFault> {
         let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(false)).await;
         let _permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
-        let mut answer = with_headers_timeout(self.ask(&Method::HEAD, url, shown)).await?;
+        let mut answer = with_headers_timeout(self.ask(&Method::HEAD, url, credential)).await?;
         Ok(described(&mut answer))
     }
 }

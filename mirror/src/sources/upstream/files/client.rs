@@ -24,7 +24,7 @@ pub(super) struct RouteClient {
     pub(super) route: Option<RouteSettings>,
     pub(super) authorities: Authorities,
     pub(super) guard: DialGuard,
-    made: OnceLock<reqwest::Client>,
+    http_client: OnceLock<reqwest::Client>,
 }
 
 impl RouteClient {
@@ -34,19 +34,19 @@ impl RouteClient {
             authorities,
             route: route.cloned(),
             guard: DialGuard::within(reach(route)),
-            made: OnceLock::new(),
+            http_client: OnceLock::new(),
         }
     }
 
     pub(super) fn get(&self) -> Result<&reqwest::Client, UpstreamFault> {
-        if let Some(client) = self.made.get() {
+        if let Some(client) = self.http_client.get() {
             return Ok(client);
         }
-        let new = self.make()?;
-        Ok(self.made.get_or_init(|| new))
+        let new = self.build_client()?;
+        Ok(self.http_client.get_or_init(|| new))
     }
 
-    fn make(&self) -> Result<reqwest::Client, UpstreamFault> {
+    fn build_client(&self) -> Result<reqwest::Client, UpstreamFault> {
         let inside = reach(self.route.as_ref()) != Zone::Public;
         let builder = || {
             let builder = reqwest::Client::builder()

@@ -70,7 +70,7 @@ async fn a_token_service_that_has_moved_is_followed_without_credentials() {
 }
 
 #[tokio::test]
-async fn of_a_project_the_whole_name_is_asked_for() {
+async fn token_scope_includes_the_project_prefix() {
     let registry = ScriptedRegistry::start(move |seen, _| match &*seen.path {
         "/token" => answer(200, &[], r#"{"token":"t"}"#),
         _ if !seen.header("authorization").is_empty() => {
@@ -117,13 +117,13 @@ async fn tokens_belong_to_repository_and_access() {
     }
     let seen = registry.seen();
     let tokens = at(&seen, "/token");
-    let shown: Vec<_> = tokens
+    let credential: Vec<_> = tokens
         .iter()
         .map(|seen| seen.header("authorization"))
         .collect();
     // "operator:canary-5ecre7"
     let basic = "Basic b3BlcmF0b3I6Y2FuYXJ5LTVlY3JlNw==";
-    assert_eq!(shown, ["", basic, "", basic]);
+    assert_eq!(credential, ["", basic, "", basic]);
 }
 
 #[tokio::test]
@@ -158,7 +158,7 @@ async fn a_refused_token_is_replaced_once() {
 async fn a_password_is_shown_only_in_the_operators_name() {
     let basic = "Basic b3BlcmF0b3I6Y2FuYXJ5LTVlY3JlNw==";
     let registry = ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
-        shown if shown == basic => answer(200, &[("content-type", "a/b")], MANIFEST),
+        credential if credential == basic => answer(200, &[("content-type", "a/b")], MANIFEST),
         _ => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "{}"),
     })
     .await;
@@ -253,7 +253,7 @@ async fn a_token_service_that_refuses_is_a_denial() {
 }
 
 #[tokio::test]
-async fn nonsense_from_a_token_service_is_not_quoted() {
+async fn invalid_token_responses_are_not_quoted() {
     let huge = format!(r#"{{"token":"{}"}}"#, CANARY.repeat(1 << 18));
     for reply in [
         format!(r#"{{"token":"{CANARY}\n"}}"#),
@@ -288,8 +288,8 @@ async fn secrets_are_in_no_debug_text() {
         .manifest(&repository(), &tag(), Access::Configured)
         .await;
     manifest.unwrap();
-    let asker = &client.upstream.inner.registry.asker;
-    let text = format!("{:?} {:?} {asker:?}", client.upstreams, client.upstream);
+    let requester = &client.upstream.inner.registry.requester;
+    let text = format!("{:?} {:?} {requester:?}", client.upstreams, client.upstream);
     assert!(!text.contains(CANARY), "{text}");
     assert!(!client.exposition().contains(CANARY));
 }
@@ -322,7 +322,7 @@ async fn rejected_credentials_do_not_block_public_content() {
 }
 
 #[tokio::test]
-async fn a_changed_password_counts_at_once() {
+async fn a_changed_password_takes_effect_immediately() {
     let registry = ScriptedRegistry::start(|_, _| {
         answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "")
     })
@@ -340,8 +340,8 @@ async fn a_changed_password_counts_at_once() {
     for (password, header) in [("one", "Basic bWU6b25l"), ("two", "Basic bWU6dHdv")] {
         std::fs::write(&path, password).unwrap();
         for _ in 0..2 {
-            let shown = upstream.own_credential(&repository()).await.unwrap();
-            assert_eq!(shown.unwrap(), header);
+            let credential = upstream.own_credential(&repository()).await.unwrap();
+            assert_eq!(credential.unwrap(), header);
         }
     }
     assert_eq!(registry.seen().len(), 2);

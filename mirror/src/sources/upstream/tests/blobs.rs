@@ -275,17 +275,17 @@ async fn clients_do_not_queue_for_long() {
         ..settings(registry.url())
     });
     let first = open(&client.upstream, 0..10).await.unwrap();
-    let began = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     let head = client
         .upstream
         .head_blob(&repository(), &digest(), Access::Anonymous)
         .await;
     assert_eq!(head.unwrap_err().kind(), UpstreamErrorKind::Unavailable);
-    assert_eq!(began.elapsed().as_secs(), 8);
+    assert_eq!(started_at.elapsed().as_secs(), 8);
     assert!(!client.upstream.has_room());
     // A read for the store waits for as long as the others take, within reason.
     assert!(open(&client.upstream, 0..10).await.is_err());
-    assert_eq!(began.elapsed().as_secs(), 608);
+    assert_eq!(started_at.elapsed().as_secs(), 608);
     assert_eq!(registry.seen().len(), 1);
     drop(first);
     assert!(client.upstream.has_room());

@@ -110,9 +110,9 @@ async fn serve(
     }
     let head = String::from_utf8(head).unwrap();
     let path = head.split(' ').nth(1).unwrap().to_owned();
-    let shown = stream.get_ref().1.peer_certificates().is_some();
+    let credential = stream.get_ref().1.peer_certificates().is_some();
     let answer = script(&path);
-    seen.lock().push((path, shown));
+    seen.lock().push((path, credential));
     stream.write_all(answer.as_bytes()).await.unwrap();
     stream.shutdown().await.unwrap();
 }
@@ -159,7 +159,7 @@ async fn size(upstream: &Upstream, content: &[u8]) -> Result<u64, UpstreamError>
 }
 
 #[tokio::test]
-async fn a_host_that_the_registry_leads_to_is_shown_none() {
+async fn redirect_targets_get_no_client_certificate() {
     let authority = Authority::new();
     let back = Arc::new(Mutex::new(String::new()));
     let there = back.clone();
@@ -186,29 +186,29 @@ async fn a_host_that_the_registry_leads_to_is_shown_none() {
     assert_eq!(size(&upstream, b"here").await.unwrap(), 4);
     assert_eq!(size(&upstream, b"led").await.unwrap(), 5);
     assert_eq!(size(&upstream, b"led around").await.unwrap(), 6);
-    let shown: Vec<_> = registry.seen().iter().map(|(_, shown)| *shown).collect();
+    let credential: Vec<_> = registry.seen().iter().map(|(_, credential)| *credential).collect();
     // The last came by way of the other host.
-    assert_eq!(shown, [true, true, true, false]);
+    assert_eq!(credential, [true, true, true, false]);
     let seen = storage.seen();
     assert_eq!(seen.len(), 2);
-    assert!(seen.iter().all(|(_, shown)| !shown), "{seen:?}");
+    assert!(seen.iter().all(|(_, credential)| !credential), "{seen:?}");
 }
 
 #[tokio::test]
-async fn a_mirror_of_the_registry_is_shown_none() {
+async fn mirrors_get_no_client_certificate() {
     let authority = Authority::new();
     let registry = Host::start(&authority, |_| sent("200 OK", "", "1234")).await;
     let mirror = Host::start(&authority, |_| sent("404 Not Found", "", "")).await;
     let upstream = certified(&authority, &registry, &[&mirror]);
     assert_eq!(size(&upstream, b"here").await.unwrap(), 4);
-    assert!(mirror.seen().iter().all(|(_, shown)| !shown));
-    assert!(registry.seen().iter().all(|(_, shown)| *shown));
+    assert!(mirror.seen().iter().all(|(_, credential)| !credential));
+    assert!(registry.seen().iter().all(|(_, credential)| *credential));
     // By `HEAD`, and by `GET`.
     assert_eq!((mirror.seen().len(), registry.seen().len()), (2, 1));
 }
 
 #[tokio::test]
-async fn a_registry_that_wants_another_or_any_is_understood() {
+async fn a_missing_or_rejected_client_certificate_is_explained() {
     let (authority, stranger) = (Authority::new(), Authority::new());
     let answer = |_: &str| sent("200 OK", "", "1234");
     let registry = Host::start_for(&authority, authority.verifier(), answer).await;
@@ -219,7 +219,7 @@ async fn a_registry_that_wants_another_or_any_is_understood() {
         ca_file: Some(trusted.to_path_buf()),
         ..settings(format!("https://{}", registry.address))
     });
-    for (upstream, said) in [
+    for (upstream, message) in [
         (bare.upstream, "wants to be shown a certificate"),
         (
             showing(&stranger, &authority, &registry, &[]),
@@ -228,6 +228,6 @@ async fn a_registry_that_wants_another_or_any_is_understood() {
     ] {
         let error = size(&upstream, b"here").await.unwrap_err();
         assert_eq!(error.kind(), UpstreamErrorKind::Unavailable);
-        assert!(error.to_string().contains(said), "{}", everything(&error));
+        assert!(error.to_string().contains(message), "{}", everything(&error));
     }
 }

@@ -8,7 +8,7 @@ async fn head(upstream: &Upstream) -> Result<ManifestHead, UpstreamError> {
 }
 
 #[tokio::test]
-async fn statuses_mean_what_they_say_and_what_is_refused_to_head_may_be_had_by_get() {
+async fn statuses_map_to_error_kinds_and_head_falls_back_to_get() {
     for (status, kind, requests) in [
         // `/v2/` may have the challenge.
         (401, UpstreamErrorKind::Denied, 2),
@@ -71,11 +71,11 @@ async fn a_silent_upstream_times_out() {
     // Accepted by the system, never answered.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let began = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     let error = head(&client(settings(url)).upstream).await.unwrap_err();
     assert_eq!(error.kind(), UpstreamErrorKind::Unavailable);
     // As long as clients wait.
-    assert_eq!(began.elapsed().as_secs(), 120);
+    assert_eq!(started_at.elapsed().as_secs(), 120);
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn storage_that_refuses_says_nothing_about_access() {
 }
 
 #[tokio::test]
-async fn what_is_asked_is_counted() {
+async fn requests_are_counted_in_metrics() {
     let registry = ScriptedRegistry::start(|_, before| match before {
         0 => answer(500, &[], ""),
         1 => answer(200, &[("content-type", "a/b")], "12345"),
@@ -196,7 +196,7 @@ fn only_what_is_configured_exists() {
 }
 
 #[test]
-fn bad_certificates_are_told_at_start() {
+fn invalid_ca_files_fail_at_startup() {
     let dir = tempfile::tempdir().unwrap();
     let empty = dir.path().join("empty.pem");
     std::fs::write(&empty, "nothing").unwrap();
@@ -216,7 +216,7 @@ fn bad_certificates_are_told_at_start() {
 }
 
 #[test]
-fn what_callers_spawn_can_be_sent() {
+fn futures_are_send() {
     fn sent<T: Send>(_: T) {}
     let upstream = client(settings("http://127.0.0.1:1".to_owned())).upstream;
     let (repository, tag, digest) = (repository(), tag(), Digest::sha256(b""));

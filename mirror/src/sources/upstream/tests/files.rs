@@ -99,10 +99,10 @@ async fn a_version_is_asked_for_and_read() {
 async fn another_version_is_an_error_whether_the_server_heeds_conditions_or_not() {
     let heeds = ScriptedRegistry::start(|seen, _| served(seen)).await;
     let ignores = ScriptedRegistry::start(|_, _| answer(200, &[("etag", "\"v2\"")], FILE)).await;
-    let untold = ScriptedRegistry::start(|_, _| answer(200, &[], FILE)).await;
+    let no_validator = ScriptedRegistry::start(|_, _| answer(200, &[], FILE)).await;
     let shorter =
         ScriptedRegistry::start(|_, _| answer(416, &[("content-range", "bytes */3")], "")).await;
-    for server in [heeds, ignores, untold, shorter] {
+    for server in [heeds, ignores, no_validator, shorter] {
         let (files, url) = for_server(&server);
         for range in [0..10, 2..5] {
             let error = read(&files, &located(&url, "\"v0\""), range)
@@ -114,7 +114,7 @@ async fn another_version_is_an_error_whether_the_server_heeds_conditions_or_not(
 }
 
 #[tokio::test]
-async fn what_refuses_a_head_is_asked_for_one_byte() {
+async fn a_refused_head_falls_back_to_a_one_byte_get() {
     let server = ScriptedRegistry::start(|seen, _| match seen.method {
         Method::HEAD => answer(403, &[], ""),
         _ => served(seen),
@@ -171,9 +171,9 @@ async fn a_redirect_is_guarded_as_the_first_request_is() {
     assert!(files.head(&url, true).await.is_err());
     assert_eq!(round.seen().len(), 21);
     // A caller that follows redirects itself gets the location.
-    let told = files.head(&url, false).await.unwrap();
+    let declared = files.head(&url, false).await.unwrap();
     assert_eq!(
-        (told.status.as_u16(), &told.headers["location"]),
+        (declared.status.as_u16(), &declared.headers["location"]),
         (302, &"/again".parse().unwrap())
     );
     assert_eq!(round.seen().len(), 22);

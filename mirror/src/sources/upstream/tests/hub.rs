@@ -64,8 +64,8 @@ async fn a_commit_is_an_image_and_its_large_files_are_layers() {
     let weights = Digest::sha256(WEIGHTS);
     assert_eq!(written["layers"][0]["digest"], weights.to_string());
     let size = WEIGHTS.len() as u64;
-    let told = hub.head_blob(&commit, &weights, Access::Anonymous);
-    assert_eq!(told.await.unwrap(), size);
+    let declared = hub.head_blob(&commit, &weights, Access::Anonymous);
+    assert_eq!(declared.await.unwrap(), size);
     let body = hub.blob(&commit, &weights, 0..size, size);
     let chunks: Vec<_> = futures_util::StreamExt::collect(body.await.unwrap().stream).await;
     let bytes: Vec<u8> = chunks

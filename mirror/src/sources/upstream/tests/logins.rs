@@ -19,12 +19,12 @@ async fn registry(wanted: &'static [&'static str]) -> ScriptedRegistry {
     .await
 }
 
-fn shown(registry: &ScriptedRegistry) -> Vec<String> {
-    let shown = registry.seen();
-    let shown = shown
+fn credential(registry: &ScriptedRegistry) -> Vec<String> {
+    let credential = registry.seen();
+    let credential = credential
         .iter()
         .map(|seen: &ScriptedRequest| seen.header("authorization"));
-    shown
+    credential
         .filter(|text| !text.is_empty())
         .map(str::to_owned)
         .collect()
@@ -55,8 +55,8 @@ async fn a_changed_file_counts_from_the_next_refusal_on() {
     assert_eq!(refused.kind(), UpstreamErrorKind::Denied);
     std::fs::write(&path, config("bWU6dHdv")).unwrap();
     ask(&upstream).await.unwrap();
-    assert_eq!(shown(&registry).first().unwrap(), ONE);
-    assert_eq!(shown(&registry).last().unwrap(), TWO);
+    assert_eq!(credential(&registry).first().unwrap(), ONE);
+    assert_eq!(credential(&registry).last().unwrap(), TWO);
 }
 
 #[tokio::test]
@@ -84,7 +84,7 @@ async fn a_file_of_other_registries_is_no_login() {
     .upstream;
     let refused = ask(&upstream).await.unwrap_err();
     assert_eq!(refused.kind(), UpstreamErrorKind::Denied);
-    assert!(shown(&registry).is_empty());
+    assert!(credential(&registry).is_empty());
 }
 
 #[tokio::test]
@@ -96,8 +96,8 @@ async fn a_file_that_is_gone_is_an_error_that_shows_no_secret() {
         ..settings(registry.url())
     })
     .upstream;
-    let nonsense = ask(&upstream).await.unwrap_err();
-    assert!(!everything(&nonsense).contains(CANARY));
+    let invalid = ask(&upstream).await.unwrap_err();
+    assert!(!everything(&invalid).contains(CANARY));
     drop(path);
     let gone = ask(&upstream).await.unwrap_err();
     assert_eq!(gone.kind(), UpstreamErrorKind::Unavailable);

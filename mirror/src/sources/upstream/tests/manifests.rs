@@ -88,18 +88,18 @@ async fn docker_hubs_short_names_are_in_its_library() {
 }
 
 #[tokio::test]
-async fn a_digest_counts_where_it_is_asked_for() {
+async fn manifests_are_verified_against_the_requested_digest() {
     let error = fails(|| answer(200, &[("content-type", INDEX)], "{}")).await;
     assert_eq!(error.kind(), UpstreamErrorKind::Invalid);
     let other = digest_of("other");
-    let told = move || {
+    let declared = move || {
         let headers = [
             ("content-type", INDEX),
             ("docker-content-digest", other.as_str()),
         ];
         answer(200, &headers, BODY)
     };
-    let registry = ScriptedRegistry::start(move |_, _| told()).await;
+    let registry = ScriptedRegistry::start(move |_, _| declared()).await;
     let upstream = plain(&registry);
     let by_tag = upstream
         .manifest(&repository(), &tag(), Access::Anonymous)
@@ -138,12 +138,12 @@ async fn a_manifest_is_at_most_four_mebibytes() {
 }
 
 #[tokio::test]
-async fn what_the_digest_proves_is_taken_whatever_its_headers_say() {
-    let odd = [
+async fn a_manifest_with_the_right_digest_is_accepted_despite_its_headers() {
+    let unusual_headers = [
         ("content-encoding", "aws-chunked"),
         ("content-type", "text/html"),
     ];
-    let registry = ScriptedRegistry::start(move |_, _| answer(200, &odd, BODY)).await;
+    let registry = ScriptedRegistry::start(move |_, _| answer(200, &unusual_headers, BODY)).await;
     let by_digest = digest_of(BODY).parse().unwrap();
     let (upstream, repository) = (plain(&registry), repository());
     let manifest = upstream.manifest(&repository, &by_digest, Access::Anonymous);
@@ -193,10 +193,10 @@ async fn a_registry_that_hangs_up_on_head_is_asked_for_the_manifest() {
 async fn a_type_that_head_does_not_say_is_found_out_once() {
     let digest = digest_of(BODY);
     let registry = ScriptedRegistry::start(move |seen, _| {
-        let told = ("docker-content-digest", digest.as_str());
+        let declared = ("docker-content-digest", digest.as_str());
         match seen.method {
-            Method::HEAD => answer(200, &[told, ("content-type", "application/json")], BODY),
-            _ => answer(200, &[told], BODY),
+            Method::HEAD => answer(200, &[declared, ("content-type", "application/json")], BODY),
+            _ => answer(200, &[declared], BODY),
         }
     })
     .await;

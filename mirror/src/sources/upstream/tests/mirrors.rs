@@ -76,13 +76,13 @@ async fn a_mirror_in_backoff_is_the_last_resort() {
         ..settings(url)
     })
     .upstream;
-    upstream.inner.mirrors[0].note(true);
+    upstream.inner.mirrors[0].record_health(true);
     ask(&upstream).await.unwrap();
     assert_eq!(mirror.seen().len(), 1);
 }
 
 #[tokio::test]
-async fn what_a_mirror_breaks_off_goes_on_at_the_registry() {
+async fn a_broken_mirror_download_fails_over_to_the_registry() {
     const BLOB: &[u8] = b"0123456789";
     let broken = ScriptedRegistry::start(|_, _| {
         let headers = [("content-length", "10")];

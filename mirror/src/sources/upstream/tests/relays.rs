@@ -127,14 +127,14 @@ async fn redirects_are_followed_without_the_clients_credentials() {
 async fn heads_keep_the_length_of_what_they_leave_out() {
     const MANIFEST: &str = r#"{"layers":[]}"#;
     const TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
-    for told in [TYPE, "application/json", ""] {
+    for declared in [TYPE, "application/json", ""] {
         let registry = ScriptedRegistry::start(move |seen, _| {
             let digest = Digest::sha256(MANIFEST.as_bytes()).to_string();
-            match (told, &seen.method) {
+            match (declared, &seen.method) {
                 ("", &Method::HEAD) => answer(404, &[], ""),
                 _ => answer(
                     200,
-                    &[("content-type", told), ("docker-content-digest", &digest)],
+                    &[("content-type", declared), ("docker-content-digest", &digest)],
                     MANIFEST,
                 ),
             }
@@ -143,8 +143,8 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
         let mut request = request("team/app/manifests/latest");
         request.method = Method::HEAD;
         let relayed = plain(&registry).relay(request).await.unwrap();
-        assert_eq!(relayed.headers["content-length"], "13", "{told}");
-        assert_eq!(relayed.headers["content-type"], TYPE, "{told}");
+        assert_eq!(relayed.headers["content-length"], "13", "{declared}");
+        assert_eq!(relayed.headers["content-type"], TYPE, "{declared}");
         assert!(relayed.headers.contains_key("docker-content-digest"));
         assert_eq!(text(relayed).await, "");
     }
@@ -164,7 +164,7 @@ async fn a_page_is_no_manifest_for_a_client_either() {
 }
 
 #[tokio::test]
-async fn clients_are_not_told_to_hammer() {
+async fn relayed_429_and_5xx_become_errors() {
     for status in [429, 500] {
         let registry = ScriptedRegistry::start(move |_, _| answer(status, &[], "")).await;
         let relayed = plain(&registry);

@@ -49,9 +49,9 @@ async fn clones_follow_and_a_login_is_shown_to_the_registry_alone() {
     assert!(upstreams.replace(vec![setup]).is_empty());
     assert_eq!(ask(&clone).await.unwrap().bytes, MANIFEST);
     let seen = second.seen();
-    let shown = seen.last().expect("asked").header("authorization");
+    let credential = seen.last().expect("asked").header("authorization");
     // "operator:canary-5ecre7"
-    assert_eq!(shown, "Basic b3BlcmF0b3I6Y2FuYXJ5LTVlY3JlNw==");
+    assert_eq!(credential, "Basic b3BlcmF0b3I6Y2FuYXJ5LTVlY3JlNw==");
     let at_mirror = mirror.seen();
     assert!(!at_mirror.is_empty());
     assert!(
@@ -64,18 +64,18 @@ async fn clones_follow_and_a_login_is_shown_to_the_registry_alone() {
 }
 
 #[tokio::test]
-async fn what_has_not_changed_keeps_what_it_knows() {
+async fn an_unchanged_registry_keeps_its_rate_limit_state() {
     let registry = basic().await;
     let upstreams = client(settings(registry.url())).upstreams;
     let upstream = || upstreams.get(&name()).expect("configured");
-    let told = upstream();
-    let wire = &told.inner.registry.asker.wire;
+    let declared = upstream();
+    let transport = &declared.inner.registry.requester.transport;
     let manifests = RateLimitClass {
         kind: UpstreamRequestKind::Manifest,
         is_head: false,
         account: Access::Anonymous,
     };
-    wire.back_off(manifests, Duration::from_secs(30));
+    transport.back_off(manifests, Duration::from_secs(30));
     upstreams.replace(vec![UpstreamSetup::from(&settings(registry.url()))]);
     assert!(upstream().quiet() > Duration::from_secs(20));
     let changed = settings::UpstreamSettings {
@@ -111,7 +111,7 @@ async fn a_registry_that_cannot_be_set_up_is_left_out_and_the_others_are_not() {
 }
 
 #[tokio::test]
-async fn what_is_asked_of_a_registrys_host_without_us_follows_too() {
+async fn file_routes_follow_replaced_registries() {
     let upstreams = client(settings("http://10.7.7.7".to_owned())).upstreams;
     let files = upstreams.files().clone();
     let url: Url = "http://10.8.8.8/file".parse().unwrap();

@@ -67,7 +67,7 @@ fn a_pattern_bounds_its_clients_and_metric_labels() {
     assert!(Arc::ptr_eq(&first, &get(0)), "what it has learnt is kept");
     for at in 1..1000 {
         let inner = get(at);
-        inner.blame(UpstreamFault::Full);
+        inner.to_error(UpstreamFault::Full);
         if at < 500 {
             assert!(Arc::ptr_eq(&first, &get(0)), "it is in use");
         }
@@ -85,14 +85,14 @@ fn a_pattern_bounds_its_clients_and_metric_labels() {
 }
 
 #[tokio::test]
-async fn a_name_that_leads_inside_is_not_asked_and_what_to_do_is_said() {
+async fn a_name_with_a_private_address_is_refused_with_advice() {
     let client = covering(&[]);
     let inside = settings("https://localhost:1".to_owned());
     let setup = UpstreamSetup::from(&inside);
-    let line = GuardedConnectionPool::new(&setup, DialGuard::within(Zone::Public), true).unwrap();
-    let maker = &client.upstreams.maker;
-    let shared = (Some(&line), maker.metrics.of(&inside.name));
-    let inner = maker.inner(&name("r.example"), setup, shared).unwrap();
-    let refused = inner.registry.asker.ping().await.unwrap_err();
+    let pool = GuardedConnectionPool::new(&setup, DialGuard::within(Zone::Public), true).unwrap();
+    let factory = &client.upstreams.factory;
+    let shared = (Some(&pool), factory.metrics.of(&inside.name));
+    let inner = factory.inner(&name("r.example"), setup, shared).unwrap();
+    let refused = inner.registry.requester.ping().await.unwrap_err();
     assert!(refused.to_string().contains("private = true"), "{refused}");
 }

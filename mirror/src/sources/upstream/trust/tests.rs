@@ -17,7 +17,7 @@ fn self_signed() -> rcgen::Certificate {
     parameters.self_signed(&key).unwrap()
 }
 
-fn verify(listed: &rcgen::Certificate, shown: &rcgen::Certificate, name: &str, day: u64) -> bool {
+fn verify(listed: &rcgen::Certificate, credential: &rcgen::Certificate, name: &str, day: u64) -> bool {
     let mut roots = RootCertStore::empty();
     roots.add(listed.der().clone()).unwrap();
     let provider = Arc::new(default_provider());
@@ -29,7 +29,7 @@ fn verify(listed: &rcgen::Certificate, shown: &rcgen::Certificate, name: &str, d
     let name = ServerName::try_from(name).unwrap();
     // The first of January 2026.
     let now = UnixTime::since_unix_epoch(Duration::from_secs(1_767_225_600 + day * DAY));
-    let verified = listed.verify_server_cert(shown.der(), &[], &name, &[], now);
+    let verified = listed.verify_server_cert(credential.der(), &[], &name, &[], now);
     verified.is_ok()
 }
 

@@ -88,9 +88,9 @@ async fn request(stream: &mut TcpStream) {
 
 #[tokio::test]
 async fn a_connection_is_used_again() {
-    let scene = PiecePoolFixture::new().await;
+    let fixture = PiecePoolFixture::new().await;
     let peer = async {
-        let mut stream = scene.accept().await;
+        let mut stream = fixture.accept().await;
         for _ in 0..3 {
             serve(&mut stream, ANSWER).await;
         }
@@ -102,32 +102,32 @@ async fn a_connection_is_used_again() {
     };
     let child = async {
         for _ in 0..3 {
-            assert_eq!(scene.whole().await.unwrap(), b"abcde");
+            assert_eq!(fixture.whole().await.unwrap(), b"abcde");
         }
-        assert_eq!(scene.ask().await.unwrap().0.status(), 503);
-        assert_eq!(scene.whole().await.unwrap(), b"abcde");
+        assert_eq!(fixture.ask().await.unwrap().0.status(), 503);
+        assert_eq!(fixture.whole().await.unwrap(), b"abcde");
     };
     tokio::join!(peer, child);
-    assert_eq!(scene.idle(), 1);
+    assert_eq!(fixture.idle(), 1);
 }
 
 #[tokio::test]
-async fn a_connection_that_has_ended_costs_no_request() {
-    let scene = PiecePoolFixture::new().await;
+async fn requests_are_retried_after_a_pooled_connection_closes() {
+    let fixture = PiecePoolFixture::new().await;
     let peer = async {
-        let mut stream = scene.accept().await;
+        let mut stream = fixture.accept().await;
         serve(&mut stream, ANSWER).await;
         // The connection closes before the next request, and then during one.
         drop(stream);
-        let mut stream = scene.accept().await;
+        let mut stream = fixture.accept().await;
         serve(&mut stream, ANSWER).await;
         request(&mut stream).await;
         drop(stream);
-        serve(&mut scene.accept().await, ANSWER).await;
+        serve(&mut fixture.accept().await, ANSWER).await;
     };
     let child = async {
         for _ in 0..3 {
-            assert_eq!(scene.whole().await.unwrap(), b"abcde");
+            assert_eq!(fixture.whole().await.unwrap(), b"abcde");
         }
     };
     tokio::join!(peer, child);
@@ -135,30 +135,30 @@ async fn a_connection_that_has_ended_costs_no_request() {
 
 #[tokio::test]
 async fn a_connection_with_something_left_on_it_is_not_used_again() {
-    let scene = PiecePoolFixture::new().await;
+    let fixture = PiecePoolFixture::new().await;
     let peer = async {
-        serve(&mut scene.accept().await, ANSWER).await;
-        serve(&mut scene.accept().await, &format!("{ANSWER}more")).await;
+        serve(&mut fixture.accept().await, ANSWER).await;
+        serve(&mut fixture.accept().await, &format!("{ANSWER}more")).await;
         let closing = ANSWER.replace("content", "connection: close\r\ncontent");
-        serve(&mut scene.accept().await, &closing).await;
+        serve(&mut fixture.accept().await, &closing).await;
     };
     let child = async {
-        let (_, body) = scene.ask().await.unwrap();
+        let (_, body) = fixture.ask().await.unwrap();
         drop(body);
         for _ in 0..2 {
-            assert_eq!(scene.whole().await.unwrap(), b"abcde");
-            assert_eq!(scene.idle(), 0);
+            assert_eq!(fixture.whole().await.unwrap(), b"abcde");
+            assert_eq!(fixture.idle(), 0);
         }
     };
     tokio::join!(peer, child);
 }
 
 #[tokio::test]
-async fn what_is_cut_off_is_an_error() {
-    let scene = PiecePoolFixture::new().await;
+async fn a_truncated_response_is_an_error() {
+    let fixture = PiecePoolFixture::new().await;
     for answer in [&ANSWER[..20], &ANSWER[..ANSWER.len() - 1], ""] {
-        let peer = async { serve(&mut scene.accept().await, answer).await };
-        let (_, taken) = tokio::join!(peer, scene.whole());
+        let peer = async { serve(&mut fixture.accept().await, answer).await };
+        let (_, taken) = tokio::join!(peer, fixture.whole());
         let broken = matches!(taken, Err(PeerError::Broken(_)));
         assert!(broken, "{answer:?}: {taken:?}");
     }
@@ -166,15 +166,15 @@ async fn what_is_cut_off_is_an_error() {
 
 #[tokio::test]
 async fn a_body_fills_what_room_there_is_and_no_more_than_its_length() {
-    let scene = PiecePoolFixture::new().await;
+    let fixture = PiecePoolFixture::new().await;
     let peer = async {
-        let mut stream = scene.accept().await;
+        let mut stream = fixture.accept().await;
         serve(&mut stream, &ANSWER[..ANSWER.len() - 3]).await;
         stream.write_all(b"cdemore").await.unwrap();
         stream
     };
     let child = async {
-        let (_, mut body) = scene.ask().await.unwrap();
+        let (_, mut body) = fixture.ask().await.unwrap();
         let mut bytes = Vec::with_capacity(64);
         assert_eq!(body.read((&mut bytes).limit(1)).await.unwrap(), 1);
         while bytes.len() < 4 {
@@ -192,35 +192,35 @@ async fn a_body_fills_what_room_there_is_and_no_more_than_its_length() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_connections_expire() {
-    let scene = PiecePoolFixture::new().await;
-    let mut stream = scene.used().await;
-    assert_eq!(scene.idle(), 1);
+    let fixture = PiecePoolFixture::new().await;
+    let mut stream = fixture.used().await;
+    assert_eq!(fixture.idle(), 1);
     let kept = Instant::now();
     assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
-    assert!((IDLE_FOR..IDLE_FOR + 2 * CLEANUP_INTERVAL).contains(&kept.elapsed()));
-    assert_eq!(scene.idle(), 0);
+    assert!((POOL_IDLE_TIMEOUT..POOL_IDLE_TIMEOUT + 2 * CLEANUP_INTERVAL).contains(&kept.elapsed()));
+    assert_eq!(fixture.idle(), 0);
 
-    let mut stream = scene.used().await;
-    scene.shutdown.drain();
+    let mut stream = fixture.used().await;
+    fixture.shutdown.drain();
     assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
 }
 
 #[tokio::test]
 async fn idle_connections_are_limited() {
-    let scene = PiecePoolFixture::new().await;
+    let fixture = PiecePoolFixture::new().await;
     let peer = async {
         let mut streams = Vec::new();
         for _ in 0..=IDLE_PER_PEER {
-            let mut stream = scene.accept().await;
+            let mut stream = fixture.accept().await;
             serve(&mut stream, ANSWER).await;
             streams.push(stream);
         }
         streams
     };
-    let asked = futures_util::future::join_all((0..=IDLE_PER_PEER).map(|_| scene.whole()));
+    let asked = futures_util::future::join_all((0..=IDLE_PER_PEER).map(|_| fixture.whole()));
     let (streams, _) = tokio::join!(peer, asked);
     assert_eq!(
-        (streams.len(), scene.idle()),
+        (streams.len(), fixture.idle()),
         (IDLE_PER_PEER + 1, IDLE_PER_PEER)
     );
 }

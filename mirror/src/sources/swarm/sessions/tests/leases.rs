@@ -35,8 +35,8 @@ fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
         id("s-1"),
         SchedulerMessage::Lease(lease),
     ));
-    let (to, told) = joined_at(&out).expect("tells it of its part");
-    assert_eq!((to, told.lease.map(|one| one.lease)), (id("s-1"), Some(9)));
+    let (to, sent) = joined_at(&out).expect("tells it of its part");
+    assert_eq!((to, sent.lease.map(|one| one.lease)), (id("s-1"), Some(9)));
     assert!(
         !out.iter()
             .any(|output| matches!(output, SessionOutput::Notify(..)))
@@ -50,14 +50,14 @@ fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
         queued: false,
     };
     let out = sessions.apply(SessionInput::Gained(progress));
-    let told: BTreeSet<_> = out
+    let sent: BTreeSet<_> = out
         .iter()
         .filter_map(|output| match output {
             SessionOutput::Send(to, NodeMessage::Progress(_)) => Some(to.clone()),
             _ => None,
         })
         .collect();
-    assert_eq!(told, [id("s-1"), id("s-2")].into());
+    assert_eq!(sent, [id("s-1"), id("s-2")].into());
     let none = SchedulerMessage::NoSource {
         task,
         reason: ReturnReason::Unavailable,
@@ -66,7 +66,7 @@ fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
 }
 
 #[test]
-fn a_task_begun_under_another_views_lease_is_told_to_both() {
+fn a_task_started_by_another_schedulers_lease_joins_both() {
     let mut sessions = two_schedulers();
     up(&mut sessions, "s-1");
     up(&mut sessions, "s-2");
@@ -93,12 +93,12 @@ fn a_task_begun_under_another_views_lease_is_told_to_both() {
     });
     let mut out = sessions.apply(SessionInput::Join(join));
     out.extend(sessions.apply(leased));
-    let told: BTreeSet<_> = out
+    let sent: BTreeSet<_> = out
         .iter()
         .filter_map(|output| match output {
             SessionOutput::Send(to, NodeMessage::Join(_)) => Some(to.clone()),
             _ => None,
         })
         .collect();
-    assert_eq!(told, [id("s-1"), id("s-2")].into());
+    assert_eq!(sent, [id("s-1"), id("s-2")].into());
 }

@@ -22,12 +22,12 @@ use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::setup::UpstreamSetup;
 use super::timeouts::{self, UpstreamRetryPolicy};
 use super::token::{TokenCacheKey, Tokens};
-use super::wire::{FinalResponse, HostAuthHeaders, RegistryTransport};
+use super::transport::{FinalResponse, HostAuthHeaders, RegistryTransport};
 
 /// Sends requests to one registry.
 #[derive(Debug)]
 pub(super) struct RegistryRequester {
-    pub(super) wire: RegistryTransport,
+    pub(super) transport: RegistryTransport,
     pub(super) tokens: Tokens,
     slots: UpstreamSlots,
     stop: CancellationToken,
@@ -73,8 +73,8 @@ impl OutgoingRegistryRequest {
     }
 
     /// Sends the request with a client's `Authorization` header.
-    pub(super) fn with_client_auth(mut self, shown: HeaderValue) -> Self {
-        self.identity = RequestCredentials::Client(Some(shown));
+    pub(super) fn with_client_auth(mut self, credential: HeaderValue) -> Self {
+        self.identity = RequestCredentials::Client(Some(credential));
         self
     }
 
@@ -92,14 +92,14 @@ impl RegistryRequester {
 
     pub(super) fn new(
         setup: &UpstreamSetup,
-        line: Option<GuardedConnectionPool>,
+        pool: Option<GuardedConnectionPool>,
         counts: PerRegistryMetrics,
         stop: CancellationToken,
     ) -> Result<Self, UpstreamFault> {
-        let wire = RegistryTransport::new(setup, line, counts.clone())?;
-        let keyring = Keyring::new(setup, &wire.origin);
+        let transport = RegistryTransport::new(setup, pool, counts.clone())?;
+        let keyring = Keyring::new(setup, &transport.origin);
         Ok(Self {
-            wire,
+            transport,
             tokens: Tokens::new(keyring, stop.clone()),
             slots: UpstreamSlots::new(setup.settings.max_connections, counts),
             stop,
@@ -131,7 +131,7 @@ impl RegistryRequester {
         &self,
         ask: &OutgoingRegistryRequest,
     ) -> Result<UpstreamResponse, UpstreamFault> {
-        let permit = self.turn(ask).await?;
+        let permit = self.acquire_slot(ask).await?;
         let deadline = Instant::now() + ask.retry_policy.headers;
         let (first, last) = timeouts::RETRY_DELAYS;
         let backoff = ExponentialBuilder::default()
@@ -141,7 +141,7 @@ impl RegistryRequester {
             .with_jitter();
         let tries = (|| self.attempt(ask)).retry(backoff);
         let tries = tries.notify(|fault, delay| {
-            tracing::debug!(registry = %self.wire.registry(), fault = %with_causes(fault), ?delay, "retrying an upstream request");
+            tracing::debug!(registry = %self.transport.registry(), fault = %with_causes(fault), ?delay, "retrying an upstream request");
         });
         // Do not retry a download after a timeout: another node may reach the registry sooner.
         let elsewhere = |fault: &UpstreamFault| ask.may_queue && fault.is_timed_out();
@@ -154,7 +154,7 @@ impl RegistryRequester {
     }
 
     /// Waits for a connection slot. The timeout is short unless `may_queue`, because a client waits for the response.
-    async fn turn(
+    async fn acquire_slot(
         &self,
         ask: &OutgoingRegistryRequest,
     ) -> Result<UpstreamSlotPermit, UpstreamFault> {
@@ -175,7 +175,7 @@ impl RegistryRequester {
         permit: UpstreamSlotPermit,
     ) -> UpstreamResponse {
         let headers = std::mem::take(hop.response.headers_mut());
-        let received = self.wire.counts.bytes(ask.kind);
+        let received = self.transport.counts.bytes(ask.kind);
         UpstreamResponse {
             status: hop.response.status(),
             headers,
@@ -185,9 +185,9 @@ impl RegistryRequester {
 
     async fn attempt(&self, ask: &OutgoingRegistryRequest) -> Result<FinalResponse, UpstreamFault> {
         match &ask.identity {
-            RequestCredentials::Own(key) => granted(Box::pin(self.as_ourselves(ask, key)).await?),
-            RequestCredentials::Client(shown) => {
-                passable(self.as_client(ask, shown.clone()).await?)
+            RequestCredentials::Own(key) => granted(Box::pin(self.with_own_credentials(ask, key)).await?),
+            RequestCredentials::Client(credential) => {
+                passable(self.as_client(ask, credential.clone()).await?)
             }
             RequestCredentials::AnonymousClient(key) => {
                 passable(self.as_anonymous_client(ask, key).await?)
@@ -198,11 +198,11 @@ impl RegistryRequester {
     async fn as_client(
         &self,
         ask: &OutgoingRegistryRequest,
-        shown: Option<HeaderValue>,
+        credential: Option<HeaderValue>,
     ) -> Result<FinalResponse, UpstreamFault> {
-        let account = shown.is_none().then_some(Access::Anonymous);
-        self.wire
-            .follow(ask, &HostAuthHeaders::home(shown), account)
+        let account = credential.is_none().then_some(Access::Anonymous);
+        self.transport
+            .follow(ask, &HostAuthHeaders::home(credential), account)
             .await
     }
 
@@ -212,7 +212,7 @@ impl RegistryRequester {
         ask: &OutgoingRegistryRequest,
         key: &TokenCacheKey,
     ) -> Result<FinalResponse, UpstreamFault> {
-        match Box::pin(self.as_ourselves(ask, key)).await {
+        match Box::pin(self.with_own_credentials(ask, key)).await {
             Ok(hop) if !is_denied(&hop) => Ok(hop),
             Ok(_) | Err(UpstreamFault::Token(_)) => self.as_client(ask, None).await,
             Err(fault) => Err(fault),
@@ -220,130 +220,130 @@ impl RegistryRequester {
     }
 
     /// Tries one credential after another, in the order of [`auth_steps`].
-    async fn as_ourselves(
+    async fn with_own_credentials(
         &self,
         ask: &OutgoingRegistryRequest,
         key: &TokenCacheKey,
     ) -> Result<FinalResponse, UpstreamFault> {
-        let kept = self.tokens.kept(key).await;
-        let (mut shown, mut account) = match &kept {
-            Some((_, access)) => (SentCredential::Kept, *access),
+        let cached = self.tokens.cached(key).await;
+        let (mut credential, mut account) = match &cached {
+            Some((_, access)) => (SentCredential::Cached, *access),
             None => (SentCredential::Nothing, key.access),
         };
-        let mut pass = HostAuthHeaders {
-            home: kept.map(|(header, _)| header),
+        let mut auth_headers = HostAuthHeaders {
+            home: cached.map(|(header, _)| header),
             guest: self.tokens.guest(key).await,
         };
         let mut challenge = None;
         // Why the operator's credentials failed.
-        let mut wrong = None;
+        let mut credentials_fault = None;
         loop {
-            let hop = Box::pin(self.as_guest(ask, key, (&mut pass, account))).await?;
+            let hop = Box::pin(self.follow_with_guest_token(ask, key, (&mut auth_headers, account))).await?;
             if !hop.home {
                 return Ok(hop);
             }
             let status = hop.response.status();
             if status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN {
-                let told = Challenge::of(&self.wire.origin, hop.response.headers())?;
-                challenge = told.or(challenge);
+                let received = Challenge::of(&self.transport.origin, hop.response.headers())?;
+                challenge = received.or(challenge);
             }
-            let said = AuthResponseSummary {
+            let summary = AuthResponseSummary {
                 status,
                 has_challenge: challenge.is_some(),
             };
-            let access = match auth_steps::next(key.access, shown, said) {
-                RegistryAuthStep::Take if is_denied(&hop) => return wrong.map_or(Ok(hop), Err),
-                RegistryAuthStep::Take => return Ok(hop),
-                RegistryAuthStep::ShowNothing => {
-                    if let Some(header) = pass.home.take() {
+            let access = match auth_steps::next(key.access, credential, summary) {
+                RegistryAuthStep::Accept if is_denied(&hop) => return credentials_fault.map_or(Ok(hop), Err),
+                RegistryAuthStep::Accept => return Ok(hop),
+                RegistryAuthStep::RetryWithoutCredentials => {
+                    if let Some(header) = auth_headers.home.take() {
                         self.tokens.forget(key, &header).await;
                     }
-                    (shown, account, challenge) = (SentCredential::Nothing, key.access, None);
+                    (credential, account, challenge) = (SentCredential::Nothing, key.access, None);
                     continue;
                 }
                 RegistryAuthStep::Ping => {
                     challenge = self.ping_challenge(account).await;
                     key.access
                 }
-                RegistryAuthStep::Show(access) => access,
+                RegistryAuthStep::RetryWith(access) => access,
             };
-            if shown == SentCredential::Fresh(Access::Configured) {
+            if credential == SentCredential::Fresh(Access::Configured) {
                 let fault = UpstreamFault::Status(status);
-                self.tokens.refuse(&self.wire, key, &fault).await;
-                wrong = Some(UpstreamFault::Refused);
+                self.tokens.refuse(&self.transport, key, &fault).await;
+                credentials_fault = Some(UpstreamFault::Refused);
             }
             let Some(asked) = &challenge else {
                 return Ok(hop);
             };
-            let (header, access, fault) = Box::pin(self.meet(key, access, asked)).await?;
-            wrong = fault.or(wrong);
+            let (header, access, fault) = Box::pin(self.answer_challenge(key, access, asked)).await?;
+            credentials_fault = fault.or(credentials_fault);
             let Some(header) = header else {
-                return wrong.map_or(Ok(hop), Err);
+                return credentials_fault.map_or(Ok(hop), Err);
             };
-            (pass.home, shown, account) = (Some(header), SentCredential::Fresh(access), access);
+            (auth_headers.home, credential, account) = (Some(header), SentCredential::Fresh(access), access);
         }
     }
 
     /// Answers a challenge with the credentials of `access`, falling back to an anonymous token. Returns the header,
     /// the access that it stands for, and why the operator's credentials failed.
-    async fn meet(
+    async fn answer_challenge(
         &self,
         key: &TokenCacheKey,
         access: Access,
         challenge: &Challenge,
     ) -> Result<(Option<HeaderValue>, Access, Option<UpstreamFault>), UpstreamFault> {
-        let mut wrong = None;
+        let mut credentials_fault = None;
         if access == Access::Configured {
             let own = key.of(access);
-            match self.tokens.meet(&self.wire, &own, challenge).await {
+            match self.tokens.answer_challenge(&self.transport, &own, challenge).await {
                 Ok(Some(header)) => return Ok((Some(header), access, None)),
                 Ok(None) => {}
                 Err(fault) if fault.is_transient() || fault.is_limit() => return Err(fault),
-                Err(fault) => wrong = Some(fault),
+                Err(fault) => credentials_fault = Some(fault),
             }
         }
         let anonymous_key = key.of(Access::Anonymous);
         let met = self
             .tokens
-            .meet(&self.wire, &anonymous_key, challenge)
+            .answer_challenge(&self.transport, &anonymous_key, challenge)
             .await;
-        match (met, wrong) {
-            (Err(fault), wrong) if fault.is_refusal() => Err(wrong.unwrap_or(fault)),
-            (met, wrong) => Ok((met?, Access::Anonymous, wrong)),
+        match (met, credentials_fault) {
+            (Err(fault), credentials_fault) if fault.is_refusal() => Err(credentials_fault.unwrap_or(fault)),
+            (met, credentials_fault) => Ok((met?, Access::Anonymous, credentials_fault)),
         }
     }
 
     /// If the registry redirects to another one that requires a token, retries with an anonymous token of that host.
-    async fn as_guest(
+    async fn follow_with_guest_token(
         &self,
         ask: &OutgoingRegistryRequest,
         key: &TokenCacheKey,
-        (pass, account): (&mut HostAuthHeaders, Access),
+        (auth_headers, account): (&mut HostAuthHeaders, Access),
     ) -> Result<FinalResponse, UpstreamFault> {
-        let hop = self.wire.follow(ask, pass, Some(account)).await?;
+        let hop = self.transport.follow(ask, auth_headers, Some(account)).await?;
         if hop.home || hop.response.status() != StatusCode::UNAUTHORIZED {
             return Ok(hop);
         }
-        let service = Challenge::of_guest(&self.wire.origin, hop.response.headers());
+        let service = Challenge::of_guest(&self.transport.origin, hop.response.headers());
         let Some(service) = service else {
             return Ok(hop);
         };
         let there = (&hop.url, service);
-        pass.guest = Some(
+        auth_headers.guest = Some(
             self.tokens
-                .fetch_guest_token(&self.wire, key, there)
+                .fetch_guest_token(&self.transport, key, there)
                 .await?,
         );
-        self.wire.follow(ask, pass, Some(account)).await
+        self.transport.follow(ask, auth_headers, Some(account)).await
     }
 
     /// Gets the challenge from `/v2/`: some registries send it nowhere else.
     async fn ping_challenge(&self, account: Access) -> Option<Challenge> {
-        let request = Request::new(Method::GET, self.wire.origin.ping());
+        let request = Request::new(Method::GET, self.transport.origin.ping());
         let answer = self
-            .wire
+            .transport
             .exchange(request, (UpstreamRequestKind::Token, Some(account)));
-        Challenge::of(&self.wire.origin, answer.await.ok()?.headers()).ok()?
+        Challenge::of(&self.transport.origin, answer.await.ok()?.headers()).ok()?
     }
 }
 

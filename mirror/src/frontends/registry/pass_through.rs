@@ -30,7 +30,7 @@ pub(super) struct PassThroughStream {
     ranges: std::vec::IntoIter<Range<u64>>,
     /// The rest of the current range.
     left: Range<u64>,
-    others: Option<PeerPassThrough>,
+    peers: Option<PeerPassThrough>,
     /// Upstream's response for the current range.
     body: Option<BoxStream<'static, io::Result<Bytes>>>,
 }
@@ -49,7 +49,7 @@ impl PassThroughStream {
             size,
             ranges: ranges.into_iter(),
             left: 0..0,
-            others: None,
+            peers: None,
             body: None,
         }
     }
@@ -65,14 +65,14 @@ impl PassThroughStream {
         let starts = self.ranges.as_slice().iter().map(|range| range.start);
         let all = starts.min().unwrap_or(0)..ends.max().unwrap_or(0);
         self.left = self.ranges.next().unwrap_or_default();
-        let (what, size, left) = ((&self.digest, &self.source), self.size, &self.left);
-        let others = async {
-            let mut others = tasks.passing(what, size, all).await;
-            let first = others.next(left).await?;
-            Some((first, others))
+        let (content, size, left) = ((&self.digest, &self.source), self.size, &self.left);
+        let peers = async {
+            let mut peers = tasks.passing(content, size, all).await;
+            let first = peers.next(left).await?;
+            Some((first, peers))
         };
-        if let Ok(Some((first, others))) = timeout(peer_timeout, others).await {
-            self.others = Some(others);
+        if let Ok(Some((first, peers))) = timeout(peer_timeout, peers).await {
+            self.peers = Some(peers);
             self.left.start += first.0.len() as u64;
             return Ok(first);
         }
@@ -82,9 +82,9 @@ impl PassThroughStream {
 
     /// All further bytes.
     pub(super) fn bytes(self) -> impl Stream<Item = io::Result<Bytes>> + Send + Unpin {
-        Box::pin(stream::try_unfold(self, |mut through| async move {
-            let next = through.next().await?;
-            Ok(next.map(|bytes| (bytes, through)))
+        Box::pin(stream::try_unfold(self, |mut pass_through| async move {
+            let next = pass_through.next().await?;
+            Ok(next.map(|bytes| (bytes, pass_through)))
         }))
     }
 
@@ -95,24 +95,24 @@ impl PassThroughStream {
             };
             (self.left, self.body) = (next, None);
         }
-        let bytes = match self.of_others().await {
+        let bytes = match self.next_from_peers().await {
             Some(bytes) => bytes,
-            None => self.of_upstream().await?,
+            None => self.next_from_upstream().await?,
         };
         self.left.start += bytes.len() as u64;
         Ok(Some(bytes))
     }
 
-    async fn of_others(&mut self) -> Option<Bytes> {
-        let next = self.others.as_mut()?.next(&self.left).await;
+    async fn next_from_peers(&mut self) -> Option<Bytes> {
+        let next = self.peers.as_mut()?.next(&self.left).await;
         if next.is_none() {
             tracing::warn!(source = %self.source, digest = %self.digest, "other nodes stopped sending passed-through content: reading the rest from upstream");
-            self.others = None;
+            self.peers = None;
         }
         next.map(|(bytes, _)| bytes)
     }
 
-    async fn of_upstream(&mut self) -> io::Result<Bytes> {
+    async fn next_from_upstream(&mut self) -> io::Result<Bytes> {
         let body = match &mut self.body {
             Some(body) => body,
             None => {

@@ -14,8 +14,8 @@ use reqwest::{Request, Response};
 use url::Url;
 
 use super::Access;
-use super::allowance::RateLimitQuota;
-use super::ask::OutgoingRegistryRequest;
+use super::quota::RateLimitQuota;
+use super::requester::OutgoingRegistryRequest;
 use super::clients::GuardedConnectionPool;
 use super::dial::DialGuard;
 use super::error::UpstreamFault;
@@ -33,7 +33,7 @@ const MAX_REDIRECTS: usize = 10;
 /// One registry's HTTP client.
 #[derive(Debug)]
 pub(super) struct RegistryTransport {
-    line: GuardedConnectionPool,
+    pool: GuardedConnectionPool,
     setup: UpstreamSetup,
     pub(super) origin: RegistryOrigin,
     /// Set if this upstream is the Hugging Face Hub.
@@ -89,23 +89,23 @@ impl HostAuthHeaders {
 }
 
 impl RegistryTransport {
-    /// Uses the shared `line` if one is given, else creates its own.
+    /// Uses the shared `pool` if one is given, else creates its own.
     pub(super) fn new(
         setup: &UpstreamSetup,
-        line: Option<GuardedConnectionPool>,
+        pool: Option<GuardedConnectionPool>,
         counts: PerRegistryMetrics,
     ) -> Result<Self, UpstreamFault> {
         let settings = &setup.settings;
         let origin = RegistryOrigin::new(&settings.name, &settings.url)?;
         let origin = origin.with_token_service(settings.token_service.as_deref())?;
-        let line = match line {
-            Some(line) => line,
+        let pool = match pool {
+            Some(pool) => pool,
             None => {
                 GuardedConnectionPool::new(setup, DialGuard::new(&origin), origin.is_loopback())?
             }
         };
         Ok(Self {
-            line,
+            pool,
             hub: Hub::of(settings.name.as_str(), &settings.url),
             setup: setup.clone(),
             origin,
@@ -146,24 +146,24 @@ impl RegistryTransport {
     }
 
     /// Records the rate limit headers, and backs off if the quota is used up.
-    fn record_quota(&self, headers: &HeaderMap, counted: Option<RateLimitClass>) {
-        let Some(allowance) = RateLimitQuota::of(headers) else {
+    fn record_quota(&self, headers: &HeaderMap, class: Option<RateLimitClass>) {
+        let Some(quota) = RateLimitQuota::of(headers) else {
             return;
         };
-        self.counts.allowance(&allowance);
-        if let (Some(wait), Some(counted)) = (allowance.wait(), counted) {
-            self.back_off(counted, wait);
+        self.counts.quota(&quota);
+        if let (Some(wait), Some(class)) = (quota.wait(), class) {
+            self.back_off(class, wait);
         }
     }
 
     /// Backs off from this class of requests.
-    pub(super) fn back_off(&self, counted: RateLimitClass, wait: Duration) {
-        self.counts.quiet(self.limits.keep(counted, wait));
+    pub(super) fn back_off(&self, class: RateLimitClass, wait: Duration) {
+        self.counts.quiet(self.limits.back_off(class, wait));
     }
 
     /// Records a rate limit that another node reports.
-    pub(super) fn hear(&self, wait: Duration) {
-        self.reported_limits.hear(wait);
+    pub(super) fn record_reported_limit(&self, wait: Duration) {
+        self.reported_limits.record_reported_limit(wait);
     }
 
     /// The remaining time of a rate limit that the registry sent to this node and that applies to other nodes too.
@@ -172,10 +172,10 @@ impl RegistryTransport {
     }
 
     /// Fails while this class of requests is rate limited.
-    fn check(&self, counted: RateLimitClass) -> Result<(), UpstreamFault> {
-        self.limits.check(counted)?;
+    fn check(&self, class: RateLimitClass) -> Result<(), UpstreamFault> {
+        self.limits.check(class)?;
         match self.reported_limits.left() {
-            wait if wait > Duration::ZERO && counted.is_shared() => {
+            wait if wait > Duration::ZERO && class.is_shared() => {
                 Err(UpstreamFault::Limited(wait))
             }
             _ => Ok(()),
@@ -208,7 +208,7 @@ impl RegistryTransport {
                 });
             };
             url = self.origin.redirect(&url, location, ask.kind)?;
-            self.line.guard().check(&url)?;
+            self.pool.guard().check(&url)?;
             home = home && self.origin.owns(&url);
         }
         Err(UpstreamFault::Redirects(MAX_REDIRECTS))
@@ -224,7 +224,7 @@ impl RegistryTransport {
         for _ in 0..=MAX_REDIRECTS {
             let home = self.origin.owns(request.url());
             if !home {
-                self.line.guard().check(request.url())?;
+                self.pool.guard().check(request.url())?;
             }
             let next = request
                 .try_clone()
@@ -250,16 +250,16 @@ impl RegistryTransport {
         home: bool,
     ) -> Result<Response, UpstreamFault> {
         let method = request.method().clone();
-        let counted = account.map(|account| RateLimitClass {
+        let class = account.map(|account| RateLimitClass {
             kind,
             is_head: method == Method::HEAD,
             account,
         });
-        counted.map_or(Ok(()), |counted| self.check(counted))?;
+        class.map_or(Ok(()), |class| self.check(class))?;
         // Content is addressed by the digest of its own bytes, not of some encoding of them.
         let identity = HeaderValue::from_static("identity");
         request.headers_mut().insert(ACCEPT_ENCODING, identity);
-        let client = self.line.clients()?.at(home);
+        let client = self.pool.clients()?.at(home);
         let answer = match &self.hub {
             Some(hub) if home => Box::pin(hub.execute(client, request)).await,
             _ => client.execute(request).await,
@@ -268,13 +268,13 @@ impl RegistryTransport {
         self.counts.request(&method, kind, status);
         let response = answer.map_err(|error| self.failed(error, home))?;
         if self.origin.owns(response.url()) {
-            self.record_quota(response.headers(), counted);
+            self.record_quota(response.headers(), class);
         }
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             self.counts.rate_limited();
             let wait = wait(response.headers());
-            if let Some(counted) = counted {
-                self.back_off(counted, wait);
+            if let Some(class) = class {
+                self.back_off(class, wait);
             }
             let limited = UpstreamFault::Limited(wait);
             tracing::warn!(registry = %self.registry(), "upstream {limited}");
@@ -290,7 +290,7 @@ impl RegistryTransport {
         if !ended || !home || !self.origin.is_secure() {
             return match UpstreamFault::network(error) {
                 // No redirect was involved: the registry's own name resolved to a forbidden address.
-                UpstreamFault::Redirect(_) if home => UpstreamFault::Inside,
+                UpstreamFault::Redirect(_) if home => UpstreamFault::ForbiddenAddress,
                 fault => fault,
             };
         }
@@ -313,7 +313,7 @@ impl RegistryTransport {
             return Err(UpstreamFault::Setup("its username has a colon in it"));
         }
         let request = self
-            .line
+            .pool
             .clients()?
             .at(true)
             .get(self.origin.url("", "", None));

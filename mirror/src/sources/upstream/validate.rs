@@ -68,21 +68,21 @@ fn is_media_type(text: &str) -> bool {
 
 /// `Content-Type`, where it is that of a manifest.
 pub(super) fn header_manifest_type(headers: &HeaderMap) -> Option<String> {
-    media_type(headers).filter(|told| told.starts_with(MANIFEST_TYPES))
+    media_type(headers).filter(|declared| declared.starts_with(MANIFEST_TYPES))
 }
 
 /// Describes a manifest from the response headers; `None` if the manifest must be fetched to identify it. The media
 /// type is empty if the headers have none.
 pub(super) fn head(reference: &Reference, headers: &HeaderMap) -> Option<ManifestHead> {
-    let told = content_digest(headers);
+    let declared = content_digest(headers);
     let digest = match reference {
-        Reference::Digest(asked) if told.is_some_and(|told| differs(&told, asked)) => None,
-        Reference::Digest(asked) => Some(*asked),
-        Reference::Tag(_) => told,
+        Reference::Digest(requested) if declared.is_some_and(|declared| differs(&declared, requested)) => None,
+        Reference::Digest(requested) => Some(*requested),
+        Reference::Tag(_) => declared,
     };
     let media_type = header_manifest_type(headers);
     // A server that sends neither a digest nor a manifest type may not be a registry.
-    if digest.is_none() || (told.is_none() && media_type.is_none()) {
+    if digest.is_none() || (declared.is_none() && media_type.is_none()) {
         return None;
     }
     Some(ManifestHead {
@@ -120,20 +120,20 @@ fn validate_manifest(
     headers: &HeaderMap,
     bytes: Bytes,
 ) -> Result<FetchedManifest, UpstreamFault> {
-    let asked = match reference {
-        Reference::Digest(asked) => Some(*asked),
+    let requested = match reference {
+        Reference::Digest(requested) => Some(*requested),
         // Ignore `Docker-Content-Digest`: it may be the digest of another format of the manifest.
         Reference::Tag(_) => None,
     };
-    if asked.is_some_and(|asked| !asked.matches(&bytes)) {
+    if requested.is_some_and(|requested| !requested.matches(&bytes)) {
         return Err(UpstreamFault::InvalidResponse(
             "a manifest of another digest",
         ));
     }
     let shape = UpstreamManifestShape::of(&bytes);
-    if asked.is_none() && shape.is_none() {
+    if requested.is_none() && shape.is_none() {
         return Err(UpstreamFault::InvalidResponse(
-            "something that is no manifest",
+            "a body that is not a manifest",
         ));
     }
     let written = shape.and_then(UpstreamManifestShape::media_type);
@@ -141,7 +141,7 @@ fn validate_manifest(
         .or(written)
         .or_else(|| media_type(headers));
     Ok(FetchedManifest {
-        digest: asked.unwrap_or_else(|| Digest::sha256(&bytes)),
+        digest: requested.unwrap_or_else(|| Digest::sha256(&bytes)),
         media_type: media_type.ok_or(UpstreamFault::InvalidResponse(
             "a manifest without a media type",
         ))?,
@@ -202,17 +202,17 @@ impl UpstreamManifestShape {
 }
 
 /// The byte range that a response delivers, for a blob of `size` bytes. The flag is `true` for exactly the range
-/// `asked`, `false` for the whole blob.
+/// `requested`, `false` for the whole blob.
 pub(super) fn blob_range(
     status: StatusCode,
     headers: &HeaderMap,
-    asked: &Range<u64>,
+    requested: &Range<u64>,
     size: u64,
 ) -> Result<(bool, Range<u64>), UpstreamFault> {
     let (ranged, range) = match status {
         StatusCode::PARTIAL_CONTENT => {
-            check_content_range(headers, asked, size)?;
-            (true, asked.clone())
+            check_content_range(headers, requested, size)?;
+            (true, requested.clone())
         }
         StatusCode::OK => (false, 0..size),
         _ => return Err(UpstreamFault::Status(status)),
@@ -227,7 +227,7 @@ pub(super) fn blob_range(
 
 fn check_content_range(
     headers: &HeaderMap,
-    asked: &Range<u64>,
+    requested: &Range<u64>,
     size: u64,
 ) -> Result<(), UpstreamFault> {
     let value = headers
@@ -238,7 +238,7 @@ fn check_content_range(
         .ok_or(UpstreamFault::InvalidResponse(
             "a 206 without a readable Content-Range",
         ))?;
-    if range != *asked {
+    if range != *requested {
         return Err(UpstreamFault::InvalidResponse(
             "another range than the one asked for",
         ));
@@ -282,19 +282,19 @@ mod tests {
     fn range(
         status: u16,
         list: &[(&'static str, &str)],
-        asked: Range<u64>,
+        requested: Range<u64>,
     ) -> Option<(bool, Range<u64>)> {
         let status = StatusCode::from_u16(status).unwrap();
-        blob_range(status, &headers(list), &asked, 100).ok()
+        blob_range(status, &headers(list), &requested, 100).ok()
     }
 
     #[test]
     fn a_206_must_be_what_was_asked_for() {
-        let asked = 10..20;
+        let requested = 10..20;
         let good = [("content-range", "bytes 10-19/100")];
-        assert_eq!(range(206, &good, asked.clone()), Some((true, 10..20)));
+        assert_eq!(range(206, &good, requested.clone()), Some((true, 10..20)));
         let unknown_total = [("content-range", "bytes 10-19/*")];
-        assert!(range(206, &unknown_total, asked.clone()).is_some());
+        assert!(range(206, &unknown_total, requested.clone()).is_some());
         for bad in [
             "bytes 10-20/100",
             "bytes 0-9/100",
@@ -309,14 +309,14 @@ mod tests {
             "bytes 10-18446744073709551615/*",
         ] {
             let list = [("content-range", bad)];
-            assert!(range(206, &list, asked.clone()).is_none(), "{bad}");
+            assert!(range(206, &list, requested.clone()).is_none(), "{bad}");
         }
-        assert!(range(206, &[], asked.clone()).is_none());
+        assert!(range(206, &[], requested.clone()).is_none());
         let short = [
             ("content-range", "bytes 10-19/100"),
             ("content-length", "9"),
         ];
-        assert!(range(206, &short, asked).is_none());
+        assert!(range(206, &short, requested).is_none());
     }
 
     #[test]
@@ -328,7 +328,7 @@ mod tests {
         assert!(range(204, &[], 0..100).is_none());
     }
 
-    fn judge(reference: &str, list: &[(&'static str, &str)], body: &'static str) -> Option<String> {
+    fn validated_type(reference: &str, list: &[(&'static str, &str)], body: &'static str) -> Option<String> {
         let reference = reference.parse().unwrap();
         let manifest = validate_manifest(
             &reference,
@@ -345,7 +345,7 @@ mod tests {
         const IMAGE: &str = r#"{"layers":[]}"#;
         const WRITTEN: &str =
             r#"{"mediaType":"application/vnd.docker.distribution.manifest.v2+json","layers":[]}"#;
-        for (told, body, expected) in [
+        for (declared, body, expected) in [
             (DOCKER_MANIFEST, IMAGE, DOCKER_MANIFEST),
             (
                 "Application/vnd.oci.image.index.v1+json; charset=utf-8",
@@ -375,12 +375,12 @@ mod tests {
                 "application/json",
             ),
         ] {
-            let list = [("content-type", told)];
-            let list = if told.is_empty() { &[][..] } else { &list };
+            let list = [("content-type", declared)];
+            let list = if declared.is_empty() { &[][..] } else { &list };
             assert_eq!(
-                judge("v1", list, body).as_deref(),
+                validated_type("v1", list, body).as_deref(),
                 Some(expected),
-                "{told} {body}"
+                "{declared} {body}"
             );
         }
     }
@@ -397,53 +397,53 @@ mod tests {
             r#"{"errors":[{"code":"UNKNOWN"}]}"#,
             r#"{"schemaVersion":2,"#,
         ] {
-            for told in ["text/html", "application/json", OCI_MANIFEST] {
+            for declared in ["text/html", "application/json", OCI_MANIFEST] {
                 assert_eq!(
-                    judge("v1", &[("content-type", told)], body),
+                    validated_type("v1", &[("content-type", declared)], body),
                     None,
-                    "{told} {body}"
+                    "{declared} {body}"
                 );
             }
         }
         // Content that matches the requested digest is accepted.
         let digest = Digest::sha256(PAGE.as_bytes()).to_string();
-        assert!(judge(&digest, &[("content-type", OCI_MANIFEST)], PAGE).is_some());
+        assert!(validated_type(&digest, &[("content-type", OCI_MANIFEST)], PAGE).is_some());
         assert_eq!(
-            judge(&digest, &[("content-type", OCI_MANIFEST)], "{}"),
+            validated_type(&digest, &[("content-type", OCI_MANIFEST)], "{}"),
             None
         );
         // A tag resolves to the digest of the body, not to the one in the headers.
-        let told = [("docker-content-digest", digest.as_str())];
-        assert!(judge("v1", &told, r#"{"layers":[]}"#).is_some());
+        let declared = [("docker-content-digest", digest.as_str())];
+        assert!(validated_type("v1", &declared, r#"{"layers":[]}"#).is_some());
     }
 
     #[test]
     fn headers_say_what_a_manifest_is_or_that_it_has_to_be_read() {
         let digest = Digest::sha256(b"x").to_string();
-        let told = ("docker-content-digest", digest.as_str());
+        let declared = ("docker-content-digest", digest.as_str());
         for (reference, list, expected) in [
             (
                 "v1",
-                &[told, ("content-type", OCI_INDEX)][..],
+                &[declared, ("content-type", OCI_INDEX)][..],
                 Some(OCI_INDEX),
             ),
             (
                 "v1",
-                &[told, ("content-type", "application/json")],
+                &[declared, ("content-type", "application/json")],
                 Some(""),
             ),
-            ("v1", &[told], Some("")),
+            ("v1", &[declared], Some("")),
             ("v1", &[("content-type", OCI_INDEX)], None),
             ("v1", &[("content-type", "text/html")], None),
             (&digest, &[("content-type", "text/html")], None),
             (&digest, &[("content-type", OCI_INDEX)], Some(OCI_INDEX)),
         ] {
-            let said = head(&reference.parse().unwrap(), &headers(list));
-            let said = said.map(|head| head.media_type);
-            assert_eq!(said.as_deref(), expected, "{reference} {list:?}");
+            let described = head(&reference.parse().unwrap(), &headers(list));
+            let described = described.map(|head| head.media_type);
+            assert_eq!(described.as_deref(), expected, "{reference} {list:?}");
         }
         let other = Digest::sha256(b"y").to_string().parse().unwrap();
-        assert_eq!(head(&other, &headers(&[told])), None);
+        assert_eq!(head(&other, &headers(&[declared])), None);
     }
 
     proptest! {

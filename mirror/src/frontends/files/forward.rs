@@ -26,7 +26,7 @@ const PER_RESPONSE_HEADERS: [HeaderName; 2] = [
     HeaderName::from_static("content-digest"),
 ];
 /// Headers with this prefix are for this node.
-const OURS: &str = "darner-";
+const DARNER_HEADER_PREFIX: &str = "darner-";
 
 impl FileFront {
     pub(super) async fn pass(
@@ -78,23 +78,23 @@ pub(super) fn end_to_end(headers: &HeaderMap) -> HeaderMap {
         .flat_map(|value| value.split(','))
         .map(|name| name.trim().to_ascii_lowercase())
         .collect();
-    let goes_on = |name: &HeaderName| {
+    let is_forwarded = |name: &HeaderName| {
         !HOP_BY_HOP_HEADERS.contains(name)
             && *name != "keep-alive"
             && *name != "proxy-connection"
-            && !name.as_str().starts_with(OURS)
+            && !name.as_str().starts_with(DARNER_HEADER_PREFIX)
             && !named.iter().any(|other| other == name.as_str())
     };
     headers
         .iter()
-        .filter(|(name, _)| goes_on(name))
+        .filter(|(name, _)| is_forwarded(name))
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect()
 }
 
 /// The host's headers for a file, for a response with the file or a part of it.
-pub(super) fn of_the_file(told: &HeaderMap, is_part: bool) -> HeaderMap {
-    let mut headers = end_to_end(told);
+pub(super) fn file_response_headers(file_headers: &HeaderMap, is_part: bool) -> HeaderMap {
+    let mut headers = end_to_end(file_headers);
     // If a host does not support HEAD, these are from a request for a part.
     let of_part = headers.remove(header::CONTENT_RANGE).is_some();
     headers.remove(header::CONTENT_LENGTH);
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn file_headers_are_forwarded_except_per_response_ones() {
-        let told = [
+        let file_headers = [
             ("etag", "\"a\""),
             ("x-repo-commit", "1"),
             ("link", "<a>; rel=x"),
@@ -143,13 +143,13 @@ mod tests {
             ("content-md5", "x"),
             ("connection", "close"),
         ];
-        let names = |told: &HeaderMap, is_part| {
-            let headers = of_the_file(told, is_part);
+        let names = |file_headers: &HeaderMap, is_part| {
+            let headers = file_response_headers(file_headers, is_part);
             let mut names: Vec<_> = headers.iter().map(|(name, _)| name.to_string()).collect();
             names.sort_unstable();
             names.join(" ")
         };
-        let whole = headers(&told);
+        let whole = headers(&file_headers);
         assert_eq!(
             names(&whole, false),
             "content-md5 etag link link x-repo-commit"
