@@ -103,7 +103,7 @@ pub struct Api {
     /// Login with an identity provider, if configured.
     pub oidc: Option<OidcLogin>,
     throttle: Arc<Mutex<Throttle>>,
-    began: Instant,
+    started_at: Instant,
     pub(crate) streams: EventStreams,
     shutdown: ProcessShutdown,
 }
@@ -181,7 +181,7 @@ impl Api {
             passwords,
             oidc,
             throttle: Arc::default(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             streams: EventStreams::new(shutdown.clone()),
             shutdown,
         }
@@ -200,7 +200,7 @@ where
     let routes = routes(api).into_make_service_with_connect_info::<ApiClientAddress>();
     let serving = axum::serve(listener, routes)
         .with_graceful_shutdown(async move { draining.draining().await });
-    let late = async {
+    let drain_deadline = async {
         shutdown.draining().await;
         tokio::time::sleep(DRAIN_TIMEOUT).await;
     };
@@ -210,7 +210,7 @@ where
                 tracing::error!(%error, "the API's listener ended");
             }
         }
-        () = late => tracing::debug!("idle connections to the API closed"),
+        () = drain_deadline => tracing::debug!("idle connections to the API closed"),
     }
 }
 
@@ -293,7 +293,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<UtoipaMethodRouter<Api>>); 5] 
         routes!(log::list),
     ];
     [
-        (AccessRequirement::Nothing, public),
+        (AccessRequirement::Public, public),
         (AccessRequirement::Secret, secret),
         (AccessRequirement::Role(Role::Viewer), viewer),
         (AccessRequirement::Role(Role::Operator), operator),
@@ -303,8 +303,8 @@ fn routes_by_access() -> [(AccessRequirement, Vec<UtoipaMethodRouter<Api>>); 5] 
 
 fn routes(api: Api) -> Router {
     let mut router = OpenApiRouter::new();
-    for (needs, routes) in routes_by_access() {
-        let guard = middleware::from_fn_with_state((api.clone(), needs), access::authorize);
+    for (requirement, routes) in routes_by_access() {
+        let guard = middleware::from_fn_with_state((api.clone(), requirement), access::authorize);
         for (schemas, paths, handler) in routes {
             router = router.routes((schemas, paths, handler.route_layer(guard.clone())));
         }
@@ -313,9 +313,9 @@ fn routes(api: Api) -> Router {
         .route("/api/openapi.json", get(description))
         .route_layer(middleware::from_fn(etag::conditional))
         .merge(console::routes(&api))
-        .fallback(nothing_here)
-        .method_not_allowed_fallback(not_that_way)
-        .layer(middleware::map_response(guarded))
+        .fallback(not_found)
+        .method_not_allowed_fallback(method_not_allowed)
+        .layer(middleware::map_response(add_security_headers))
         .layer(DefaultBodyLimit::max(MAX_BODY))
         .with_state(api)
 }
@@ -326,7 +326,7 @@ async fn description() -> axum::Json<&'static serde_json::Value> {
 }
 
 /// Adds headers that forbid caching and embedding: API responses are not pages.
-async fn guarded(mut response: Response) -> Response {
+async fn add_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     for (name, value) in [
         (header::CACHE_CONTROL, "no-store"),
@@ -344,10 +344,10 @@ async fn guarded(mut response: Response) -> Response {
     response
 }
 
-async fn nothing_here(uri: Uri) -> Problem {
+async fn not_found(uri: Uri) -> Problem {
     Problem::not_found(uri.path())
 }
 
-async fn not_that_way(method: Method) -> Problem {
+async fn method_not_allowed(method: Method) -> Problem {
     Problem::method_not_allowed(&method)
 }

@@ -229,7 +229,7 @@ impl Authority {
                 detail: "",
             }),
         };
-        let made = self.change(entry, |state| {
+        let rotated = self.change(entry, |state| {
             if rotation == Rotation::IfUnsigned && state.signing().is_some() {
                 return Ok(None);
             }
@@ -242,7 +242,7 @@ impl Authority {
             state.rotate(now, lifetime, new)?;
             Ok(Some(name))
         });
-        if let Some(name) = made.await? {
+        if let Some(name) = rotated.await? {
             tracing::info!(name, "a new authority signs certificates");
         }
         Ok(())
@@ -266,20 +266,20 @@ impl Authority {
         identity: ProcessIdentity,
         shutdown: ProcessShutdown,
     ) {
-        let look = async || {
+        let refresh = async || {
             let trust = self.trust().await?;
             identity.update_trust(&trust);
             members.trust(trust);
             Ok::<_, ClusterAuthorityError>(())
         };
-        let trouble = "the trusted certificates cannot be read from the database";
+        let error_message = "the trusted certificates cannot be read from the database";
         tokio::join!(
             poll_every(
                 &self.shared.database,
                 POLL_INTERVAL,
                 &shutdown,
-                trouble,
-                look
+                error_message,
+                refresh
             ),
             self.shared.standing.follow(&shutdown),
         );

@@ -40,12 +40,12 @@ use settings::ClusterSettings;
 /// Interval between reads for other managers' changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of clusters, `default` included: every host is matched against each of them.
-const MOST: i64 = 64 + 1;
+const MAX_CLUSTERS: i64 = 64 + 1;
 /// The empty JSON document, for no settings and no passwords.
-const NOTHING: &str = "{}";
+const EMPTY_DOCUMENT: &str = "{}";
 const TABLE: NamedTable = NamedTable {
     name: "cluster",
-    most: MOST,
+    max_rows: MAX_CLUSTERS,
 };
 
 /// The clusters. Clones share them.
@@ -116,8 +116,8 @@ impl Clusters {
     ///
     /// # Errors
     /// The database cannot be read.
-    pub async fn list(&self, after: &str, most: i64) -> Result<Vec<StoredCluster>, DatabaseError> {
-        TABLE.list(&self.database, after, most, stored).await
+    pub async fn list(&self, after: &str, limit: i64) -> Result<Vec<StoredCluster>, DatabaseError> {
+        TABLE.list(&self.database, after, limit, stored).await
     }
 
     /// Lists all clusters.
@@ -125,7 +125,7 @@ impl Clusters {
     /// # Errors
     /// The database cannot be read.
     pub async fn all(&self) -> Result<Vec<StoredCluster>, DatabaseError> {
-        self.list("", MOST).await
+        self.list("", MAX_CLUSTERS).await
     }
 
     /// Reads a cluster.
@@ -147,7 +147,7 @@ impl Clusters {
         passwords: RegistryPasswords,
     ) -> Result<ChangeOutcome, ClusterError> {
         let (document, sealed) = self.encode(change.name, settings, &passwords)?;
-        let insert = async |step: &mut WriteTransaction| {
+        let insert = async |tx: &mut WriteTransaction| {
             let sql = "INSERT INTO cluster (name, document, passwords, version, made_by)
                 VALUES ($1, $2, $3, 1, $4)";
             let query = sqlx::query(sql)
@@ -155,13 +155,13 @@ impl Clusters {
                 .bind(document.clone())
                 .bind(sealed.clone())
                 .bind(change.actor.to_owned());
-            query.execute(&mut **step).await.map(drop)
+            query.execute(&mut **tx).await.map(drop)
         };
-        let made = TABLE
+        let outcome = TABLE
             .create(&self.database, change, &document, insert)
             .await?;
         self.reload().await?;
-        Ok(made)
+        Ok(outcome)
     }
 
     /// Changes a cluster.
@@ -175,19 +175,19 @@ impl Clusters {
         passwords: RegistryPasswords,
     ) -> Result<ChangeOutcome, ClusterError> {
         let Some(before) = self.get(change.name).await? else {
-            return Ok(ChangeOutcome::Absent);
+            return Ok(ChangeOutcome::NotFound);
         };
         let stored = self.decrypt_passwords(&before)?;
-        let passwords = passwords.or_kept(&settings.rules, (&before.settings.rules, &stored));
+        let passwords = passwords.or_stored(&settings.rules, (&before.settings.rules, &stored));
         let (document, sealed) = self.encode(change.name, settings, &passwords)?;
         // Expect the version that the kept passwords were read from.
         let change = NamedChange {
             expected: change.expected.or(Some(before.version)),
             ..change
         };
-        let made = self.write(change, &document, &sealed).await?;
+        let outcome = self.write(change, &document, &sealed).await?;
         self.reload().await?;
-        Ok(made)
+        Ok(outcome)
     }
 
     /// Removes a cluster; its hosts join the next one that they match. `default` cannot be removed,
@@ -197,7 +197,7 @@ impl Clusters {
     /// The database fails, and nothing is changed.
     pub async fn remove(&self, change: NamedChange<'_>) -> Result<ChangeOutcome, ClusterError> {
         let removed = match change.name.as_str() {
-            DEFAULT => self.write(change, NOTHING, NOTHING).await?,
+            DEFAULT => self.write(change, EMPTY_DOCUMENT, EMPTY_DOCUMENT).await?,
             _ => TABLE.remove(&self.database, change).await?,
         };
         self.reload().await?;
@@ -209,8 +209,8 @@ impl Clusters {
         if !self.database.is_shared() {
             return;
         }
-        let trouble = "clusters cannot be read; the known ones stay in use";
-        poll_every(&self.database, POLL_INTERVAL, &shutdown, trouble, || {
+        let error_message = "clusters cannot be read; the known ones stay in use";
+        poll_every(&self.database, POLL_INTERVAL, &shutdown, error_message, || {
             self.reload()
         })
         .await;
@@ -244,13 +244,13 @@ impl Clusters {
         document: &str,
         sealed: &str,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let update = async |step: &mut WriteTransaction| {
+        let update = async |tx: &mut WriteTransaction| {
             let sql = "UPDATE cluster SET document = $1, passwords = $2 WHERE name = $3";
             let query = sqlx::query(sql)
                 .bind(document.to_owned())
                 .bind(sealed.to_owned())
                 .bind(change.name.as_str().to_owned());
-            query.execute(&mut **step).await.map(drop)
+            query.execute(&mut **tx).await.map(drop)
         };
         TABLE.change(&self.database, change, document, update).await
     }
@@ -277,7 +277,7 @@ fn stored(row: &AnyRow) -> Result<StoredCluster, sqlx::Error> {
     let settings = serde_json::from_str(&document);
     Ok(StoredCluster {
         name: row.try_get("name")?,
-        settings: settings.map_err(|error| decode(no_cluster(&error)))?,
+        settings: settings.map_err(|error| decode(invalid_cluster(&error)))?,
         by: row.try_get("made_by")?,
         version: row.try_get("version")?,
         passwords: row.try_get("passwords")?,
@@ -285,9 +285,9 @@ fn stored(row: &AnyRow) -> Result<StoredCluster, sqlx::Error> {
 }
 
 fn json(settings: &ClusterSettings) -> Result<String, Invalid> {
-    serde_json::to_string(settings).map_err(|error| no_cluster(&error))
+    serde_json::to_string(settings).map_err(|error| invalid_cluster(&error))
 }
 
-fn no_cluster(error: &serde_json::Error) -> Invalid {
+fn invalid_cluster(error: &serde_json::Error) -> Invalid {
     Invalid::new("cluster", error.to_string())
 }

@@ -125,7 +125,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ConsoleRoute>); 4] {
         get("/audit", audit::show),
     ];
     [
-        (AccessRequirement::Nothing, public),
+        (AccessRequirement::Public, public),
         (AccessRequirement::Role(Role::Viewer), viewer),
         (AccessRequirement::Role(Role::Operator), operator),
         (AccessRequirement::Role(Role::Admin), admin),
@@ -149,7 +149,7 @@ pub(crate) fn routes(api: &Api) -> Router<Api> {
             router = router.route(path, handler.route_layer(guard.clone()));
         }
     }
-    router.route_layer(middleware::map_response(gate::guarded))
+    router.route_layer(middleware::map_response(gate::add_security_headers))
 }
 
 async fn style() -> impl IntoResponse {

@@ -50,7 +50,7 @@ const CONNECTIONS: u32 = 8;
 
 /// Timeout of a series of statements. If the database's host disappears, its connections would stay
 /// open for a quarter of an hour; PostgreSQL itself cancels statements long before this.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub enum DatabaseLocation {
@@ -70,7 +70,7 @@ struct DatabaseShared {
     location: DatabaseLocation,
     /// Locked while it is reopened, so that only one task does it.
     open: Mutex<OpenDatabase>,
-    openings: AtomicU64,
+    reopen_count: AtomicU64,
     /// Notified when a statement has failed.
     failed: Notify,
     errors: Counter,
@@ -131,7 +131,7 @@ impl ManagerDatabase {
             shared: Arc::new(DatabaseShared {
                 location,
                 open: Mutex::new(open),
-                openings: AtomicU64::new(0),
+                reopen_count: AtomicU64::new(0),
                 failed: Notify::new(),
                 errors,
             }),
@@ -150,7 +150,7 @@ impl ManagerDatabase {
 
     /// Counts how often the database was reopened: whatever was cached of its content is void then.
     pub fn generation(&self) -> u64 {
-        self.shared.openings.load(Ordering::Acquire)
+        self.shared.reopen_count.load(Ordering::Acquire)
     }
 
     /// Begins a write transaction. No other transaction changes what it reads before it ends; in PostgreSQL that holds
@@ -184,11 +184,11 @@ impl ManagerDatabase {
     ///
     /// # Errors
     /// The error of the work, or that it timed out.
-    pub(crate) async fn answered<T, Failed: From<DatabaseError>>(
+    pub(crate) async fn with_timeout<T, Failed: From<DatabaseError>>(
         &self,
-        asked: impl Future<Output = Result<T, Failed>>,
+        work: impl Future<Output = Result<T, Failed>>,
     ) -> Result<T, Failed> {
-        tokio::time::timeout(ANSWER_TIMEOUT, asked)
+        tokio::time::timeout(QUERY_TIMEOUT, work)
             .await
             .unwrap_or_else(|_| {
                 self.shared.errors.inc();
@@ -224,21 +224,21 @@ impl ManagerDatabase {
 
     /// Tests writing without changing anything: a full disk can be read, but not written.
     async fn probe_write(&self) -> Result<(), DatabaseError> {
-        let mut step = self.begin().await?;
-        for there_and_back in [
+        let mut tx = self.begin().await?;
+        for statement in [
             "UPDATE configuration SET version = version + 1",
             "UPDATE configuration SET version = version - 1",
         ] {
-            let written = sqlx::query(there_and_back).execute(&mut *step).await;
+            let written = sqlx::query(statement).execute(&mut *tx).await;
             written.map_err(|error| self.failed(error))?;
         }
-        step.commit(self).await
+        tx.commit(self).await
     }
 
     /// How often members are written even without a change.
-    fn beat(&self) -> Duration {
+    fn write_interval(&self) -> Duration {
         if self.is_shared() {
-            members::BEAT
+            members::HEARTBEAT_INTERVAL
         } else {
             LAST_SEEN_STEP
         }
@@ -254,10 +254,10 @@ impl ManagerDatabase {
     ///
     /// # Errors
     /// It cannot be reopened.
-    pub async fn improve(&self) -> Result<(), DatabaseError> {
+    pub async fn reopen_if_degraded(&self) -> Result<(), DatabaseError> {
         let mut open = self.shared.open.lock().await;
-        let lesser = open.file.as_ref().and_then(sqlite::SqliteFile::shortcoming);
-        match lesser {
+        let degraded = open.file.as_ref().and_then(sqlite::SqliteFile::shortcoming);
+        match degraded {
             Some(_) => self.reopen(&mut open).await,
             None => Ok(()),
         }
@@ -291,7 +291,7 @@ impl ManagerDatabase {
         open.pool.close().await;
         let generation = open.generation + 1;
         *open = self::open(&self.shared.location, generation).await?;
-        self.shared.openings.store(generation, Ordering::Release);
+        self.shared.reopen_count.store(generation, Ordering::Release);
         Ok(())
     }
 }
@@ -348,7 +348,7 @@ fn refuse_newer(
     found: Option<i64>,
     migrations: &Migrator,
 ) -> Result<(), DatabaseError> {
-    let known = migrations.iter().map(|step| step.version).max();
+    let known = migrations.iter().map(|migration| migration.version).max();
     match (found, known.unwrap_or(0)) {
         (Some(found), known) if found > known => Err(DatabaseError::Newer { name, found, known }),
         _ => Ok(()),

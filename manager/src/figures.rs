@@ -34,7 +34,7 @@ const CLUSTER_STEPS: i64 = 360;
 /// Steps of a chart of one node or registry, of which there may be ten thousand.
 const PART_STEPS: i64 = 60;
 /// The throughput now is that of the last 10 s: nodes report every 2 to 4 s.
-const NOW_MS: i64 = 10_000;
+const RATE_WINDOW_MS: i64 = 10_000;
 /// A registry fails if this many reads failed and none succeeded: one may be chance.
 const MIN_FAILED_READS: u64 = 2;
 /// Failed reads are forgotten after this time without another one.
@@ -42,7 +42,7 @@ const FAILED_READS_EXPIRE_MS: i64 = 10 * 60_000;
 /// Maximum number of registries with totals; further ones are left out.
 const MAX_REGISTRIES: usize = 256;
 /// How many former nodes are remembered: all of them may return at once.
-const MAX_GONE: usize = MAX_MIRRORS;
+const MAX_FORMER_MEMBERS: usize = MAX_MIRRORS;
 
 /// The nodes' counters. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -57,13 +57,13 @@ pub struct CounterBoard {
     totals: CounterTotals,
     /// The totals without the first report of each node, as we do not know when that part was
     /// counted.
-    seen: CounterTotals,
-    past: History<6>,
+    totals_since_first_report: CounterTotals,
+    series: History<6>,
     registries: BTreeMap<RegistryPattern, RegistryReadHistory>,
     /// The latest error of each registry with the node that reported it. It outlasts that node's process.
     last_errors: BTreeMap<RegistryPattern, (HostId, FailedRead)>,
     /// The shortcomings that members report; those without any are left out.
-    lacking: BTreeMap<MemberKey, Vec<Shortcoming>>,
+    shortcomings_by_member: BTreeMap<MemberKey, Vec<Shortcoming>>,
 }
 
 /// A node that has reported.
@@ -71,8 +71,8 @@ pub struct CounterBoard {
 struct CountedNode {
     figures: Figures,
     /// Bytes sent to clients, sent to other nodes, and read from registries, since the first report.
-    moved: [u64; 3],
-    past: History<3>,
+    traffic: [u64; 3],
+    series: History<3>,
     /// It deregistered, so its absence is no failure.
     stopped: bool,
     /// When it left the cluster, Unix time in ms; `None` for members.
@@ -85,7 +85,7 @@ struct RegistryReadHistory {
     /// The totals at the last step.
     last: UpstreamTotals,
     /// Bytes read.
-    past: History<1>,
+    series: History<1>,
     failed: Option<FailedReads>,
 }
 
@@ -173,11 +173,11 @@ impl Default for CounterBoard {
         Self {
             nodes: BTreeMap::new(),
             totals: CounterTotals::default(),
-            seen: CounterTotals::default(),
-            past: History::new(CLUSTER_STEPS),
+            totals_since_first_report: CounterTotals::default(),
+            series: History::new(CLUSTER_STEPS),
             registries: BTreeMap::new(),
             last_errors: BTreeMap::new(),
-            lacking: BTreeMap::new(),
+            shortcomings_by_member: BTreeMap::new(),
         }
     }
 }
@@ -189,18 +189,18 @@ impl CounterBoard {
         let before = known.as_ref().map(|node| &node.figures);
         self.totals.add(key.role, before, &figures);
         self.keep_last_errors(&key.id, &figures);
-        let mut moved = [0; 3];
+        let mut traffic = [0; 3];
         if let Some(node) = &known {
-            self.seen.add(key.role, before, &figures);
+            self.totals_since_first_report.add(key.role, before, &figures);
             let mut own = CounterTotals::default();
             own.add(key.role, before, &figures);
             let more = [own.served.total(), own.uploaded_bytes, own.upstream_bytes()];
-            moved = std::array::from_fn(|at| node.moved[at].saturating_add(more[at]));
+            traffic = std::array::from_fn(|at| node.traffic[at].saturating_add(more[at]));
         }
         let node = CountedNode {
             figures,
-            moved,
-            past: known.map_or_else(|| History::new(PART_STEPS), |node| node.past),
+            traffic,
+            series: known.map_or_else(|| History::new(PART_STEPS), |node| node.series),
             stopped: false,
             gone: None,
         };
@@ -231,7 +231,7 @@ impl CounterBoard {
     }
 
     /// Notes that a member shuts down.
-    pub fn stops(&mut self, key: &MemberKey) {
+    pub fn mark_stopped(&mut self, key: &MemberKey) {
         if let Some(node) = self.nodes.get_mut(key) {
             node.stopped = true;
         }
@@ -240,25 +240,25 @@ impl CounterBoard {
     /// Replaces the shortcomings that a member reports.
     pub fn report_shortcomings(&mut self, key: MemberKey, shortcomings: Vec<Shortcoming>) {
         match shortcomings.is_empty() {
-            true => drop(self.lacking.remove(&key)),
-            false => drop(self.lacking.insert(key, shortcomings)),
+            true => drop(self.shortcomings_by_member.remove(&key)),
+            false => drop(self.shortcomings_by_member.insert(key, shortcomings)),
         }
     }
 
     /// The shortcomings of a member.
     pub fn shortcomings(&self, key: &MemberKey) -> &[Shortcoming] {
-        self.lacking.get(key).map_or(&[], Vec::as_slice)
+        self.shortcomings_by_member.get(key).map_or(&[], Vec::as_slice)
     }
 
     /// All shortcomings with the members that report them.
-    pub fn lacking(&self) -> BTreeMap<&Shortcoming, Vec<&MemberKey>> {
-        let mut lacking: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (key, shortcomings) in &self.lacking {
+    pub fn shortcomings_by_kind(&self) -> BTreeMap<&Shortcoming, Vec<&MemberKey>> {
+        let mut shortcomings_by_member: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (key, shortcomings) in &self.shortcomings_by_member {
             for shortcoming in shortcomings {
-                lacking.entry(shortcoming).or_default().push(key);
+                shortcomings_by_member.entry(shortcoming).or_default().push(key);
             }
         }
-        lacking
+        shortcomings_by_member
     }
 
     /// Notes members that have left, and adds a point to the history, at `now` (Unix time in ms).
@@ -267,10 +267,10 @@ impl CounterBoard {
             if node.gone.is_none() && !is_member(key) {
                 node.gone = Some(now);
             }
-            node.past.push(now, node.moved);
+            node.series.push(now, node.traffic);
         }
-        self.lacking.retain(|key, _| is_member(key));
-        for forgotten in self.gone().into_iter().skip(MAX_GONE) {
+        self.shortcomings_by_member.retain(|key, _| is_member(key));
+        for forgotten in self.former_members().into_iter().skip(MAX_FORMER_MEMBERS) {
             self.nodes.remove(&forgotten.key);
         }
         let BytesBySource {
@@ -278,15 +278,15 @@ impl CounterBoard {
             peer,
             seed,
             upstream,
-        } = self.seen.served;
-        let read = [self.seen.upstream_bytes(), self.seen.upstream_requests()];
+        } = self.totals_since_first_report.served;
+        let read = [self.totals_since_first_report.upstream_bytes(), self.totals_since_first_report.upstream_requests()];
         let point = [store, peer, seed, upstream, read[0], read[1]];
-        self.past.push(now, point);
-        for (registry, totals) in &self.seen.upstreams {
+        self.series.push(now, point);
+        for (registry, totals) in &self.totals_since_first_report.upstreams {
             let history = self.registries.entry(registry.clone());
             let history = history.or_insert_with(|| RegistryReadHistory {
                 last: UpstreamTotals::default(),
-                past: History::new(PART_STEPS),
+                series: History::new(PART_STEPS),
                 failed: None,
             });
             history.step(now, *totals);
@@ -303,7 +303,7 @@ impl CounterBoard {
     }
 
     /// The current state of all nodes together.
-    pub fn present(&self) -> ClusterGauges {
+    pub fn gauges(&self) -> ClusterGauges {
         let mut present = ClusterGauges::default();
         for figures in self.members() {
             present.nodes += 1;
@@ -326,8 +326,8 @@ impl CounterBoard {
             }
             let quota = quotas.entry(reported.registry.clone()).or_default();
             quota.nodes += 1;
-            quota.limit = least(quota.limit, reported.limit);
-            if least(quota.remaining, reported.remaining) == reported.remaining {
+            quota.limit = min_of(quota.limit, reported.limit);
+            if min_of(quota.remaining, reported.remaining) == reported.remaining {
                 quota.remaining = reported.remaining;
                 quota.resets_at = reported.resets_at;
                 quota.window_seconds = reported.window_seconds.or(quota.window_seconds);
@@ -345,29 +345,29 @@ impl CounterBoard {
 
     /// The cluster's history, oldest first: bytes sent to clients from the store, peers, seeds and registries,
     /// and bytes and requests from registries, all since the first report of each node.
-    pub fn past(&self, span: ChartSpan) -> Vec<Point<6>> {
-        self.past.points(span).collect()
+    pub fn history(&self, span: ChartSpan) -> Vec<Point<6>> {
+        self.series.points(span).collect()
     }
 
     /// The same per second, now.
     pub fn rates(&self) -> [u64; 6] {
-        self.past.rate(NOW_MS)
+        self.series.rate(RATE_WINDOW_MS)
     }
 
     /// A node's history: bytes sent to clients, sent to other nodes, and read from registries.
-    pub fn past_of(&self, key: &MemberKey, span: ChartSpan) -> Vec<Point<3>> {
+    pub fn node_history(&self, key: &MemberKey, span: ChartSpan) -> Vec<Point<3>> {
         let node = self.nodes.get(key);
-        node.map_or_else(Vec::new, |node| node.past.points(span).collect())
+        node.map_or_else(Vec::new, |node| node.series.points(span).collect())
     }
 
     /// A registry's history: bytes read from it.
-    pub fn past_of_registry(&self, registry: &RegistryPattern, span: ChartSpan) -> Vec<Point<1>> {
+    pub fn registry_history(&self, registry: &RegistryPattern, span: ChartSpan) -> Vec<Point<1>> {
         let history = self.registries.get(registry);
-        history.map_or_else(Vec::new, |history| history.past.points(span).collect())
+        history.map_or_else(Vec::new, |history| history.series.points(span).collect())
     }
 
     /// Former members, the most recent first.
-    pub fn gone(&self) -> Vec<FormerMember> {
+    pub fn former_members(&self) -> Vec<FormerMember> {
         let nodes = self.nodes.iter();
         let gone = nodes.filter_map(|(key, node)| {
             Some(FormerMember {
@@ -393,15 +393,15 @@ impl CounterBoard {
 
 impl RegistryReadHistory {
     fn step(&mut self, now: i64, totals: UpstreamTotals) {
-        self.past.push(now, [totals.bytes]);
+        self.series.push(now, [totals.bytes]);
         let before = std::mem::replace(&mut self.last, totals);
         let failed_requests = totals.failed_requests - before.failed_requests;
         let responses = (totals.requests - before.requests).saturating_sub(failed_requests);
         let errors = totals.errors - before.errors;
         // An image that is missing gets more responses than the one read that fails.
-        let answered = totals.bytes > before.bytes || responses > errors;
-        let is_over = |failed: &mut FailedReads| now - failed.last_ms > FAILED_READS_EXPIRE_MS;
-        if answered || self.failed.as_mut().is_some_and(is_over) {
+        let succeeded = totals.bytes > before.bytes || responses > errors;
+        let is_expired = |failed: &mut FailedReads| now - failed.last_ms > FAILED_READS_EXPIRE_MS;
+        if succeeded || self.failed.as_mut().is_some_and(is_expired) {
             self.failed = None;
         } else if errors > 0 {
             let failed = self.failed.get_or_insert(FailedReads {
@@ -437,17 +437,17 @@ impl CounterTotals {
     fn add(&mut self, role: Role, before: Option<&Figures>, now: &Figures) {
         // Counters restart with each process.
         let before = before.filter(|before| before.run == now.run);
-        let grown = |of: fn(&Figures) -> u64| more(before.map(of), of(now));
-        grow(&mut self.served.store, grown(|node| node.served.store));
-        grow(&mut self.served.peer, grown(|node| node.served.peer));
-        grow(&mut self.served.seed, grown(|node| node.served.seed));
+        let increment = |of: fn(&Figures) -> u64| more(before.map(of), of(now));
+        grow(&mut self.served.store, increment(|node| node.served.store));
+        grow(&mut self.served.peer, increment(|node| node.served.peer));
+        grow(&mut self.served.seed, increment(|node| node.served.seed));
         grow(
             &mut self.served.upstream,
-            grown(|node| node.served.upstream),
+            increment(|node| node.served.upstream),
         );
-        grow(&mut self.requests, grown(|node| node.requests));
-        grow(&mut self.errors, grown(|node| node.errors));
-        grow(&mut self.uploaded_bytes, grown(|node| node.uploaded_bytes));
+        grow(&mut self.requests, increment(|node| node.requests));
+        grow(&mut self.errors, increment(|node| node.errors));
+        grow(&mut self.uploaded_bytes, increment(|node| node.uploaded_bytes));
         for reported in &now.upstreams {
             let before = before.and_then(|before| {
                 let mut upstreams = before.upstreams.iter();
@@ -467,14 +467,14 @@ impl CounterTotals {
             return;
         }
         let upstream = self.upstreams.entry(now.registry.clone()).or_default();
-        let grown = |of: fn(&UpstreamFigures) -> u64| more(before.map(of), of(now));
-        grow(&mut upstream.requests, grown(|one| one.requests));
+        let increment = |of: fn(&UpstreamFigures) -> u64| more(before.map(of), of(now));
+        grow(&mut upstream.requests, increment(|one| one.requests));
         grow(
             &mut upstream.failed_requests,
-            grown(|one| one.failed_requests),
+            increment(|one| one.failed_requests),
         );
-        grow(&mut upstream.bytes, grown(|one| one.bytes));
-        grow(&mut upstream.errors, grown(|one| one.errors));
+        grow(&mut upstream.bytes, increment(|one| one.bytes));
+        grow(&mut upstream.errors, increment(|one| one.errors));
     }
 }
 
@@ -490,12 +490,12 @@ impl NodeCounterTracker {
     }
 
     /// Notes that a member shuts down.
-    pub fn stops(&self, key: &MemberKey) {
-        self.board.lock().stops(key);
+    pub fn mark_stopped(&self, key: &MemberKey) {
+        self.board.lock().mark_stopped(key);
     }
 
     /// Reads the counters under their lock: `read` must be quick.
-    pub fn look<T>(&self, read: impl FnOnce(&CounterBoard) -> T) -> T {
+    pub fn with_state<T>(&self, read: impl FnOnce(&CounterBoard) -> T) -> T {
         read(&self.board.lock())
     }
 
@@ -527,7 +527,7 @@ fn grow(total: &mut u64, by: u64) {
     *total = total.saturating_add(by);
 }
 
-fn least(one: Option<u64>, other: Option<u64>) -> Option<u64> {
+fn min_of(one: Option<u64>, other: Option<u64>) -> Option<u64> {
     one.into_iter().chain(other).min()
 }
 
@@ -576,18 +576,18 @@ mod tests {
         };
         board.report(key("a"), restarted);
         assert_eq!(board.totals().served.store, 132);
-        assert_eq!(board.present().running, 2);
+        assert_eq!(board.gauges().running, 2);
         board.step(7, |of| *of == key("b"));
         assert_eq!(
             board.totals().served.store,
             132,
             "a departure does not reduce the totals"
         );
-        assert_eq!(board.present().nodes, 1);
-        let gone: Vec<_> = board.gone().into_iter().map(|gone| gone.key).collect();
+        assert_eq!(board.gauges().nodes, 1);
+        let gone: Vec<_> = board.former_members().into_iter().map(|gone| gone.key).collect();
         assert_eq!(gone, [key("a")]);
         board.report(key("a"), reported_figures(1, 1, None));
-        assert_eq!(board.gone().len(), 0, "it is back");
+        assert_eq!(board.former_members().len(), 0, "it is back");
     }
 
     #[test]
@@ -599,7 +599,7 @@ mod tests {
         };
         board.report(scheduler.clone(), reported_figures(0, 0, None));
         assert!(board.node(&scheduler).is_some());
-        assert_eq!(board.present().nodes, 0);
+        assert_eq!(board.gauges().nodes, 0);
     }
 
     #[test]
@@ -608,13 +608,13 @@ mod tests {
         board.step(0, |_| true);
         board.report(key("a"), reported_figures(1000, 100, None));
         board.step(5000, |_| false);
-        assert_eq!(board.present().nodes, 0);
+        assert_eq!(board.gauges().nodes, 0);
         board.report(key("a"), reported_figures(1003, 100, None));
         board.step(10_000, |_| true);
         assert_eq!(board.totals().served.store, 1003);
-        let past = board.past(ChartSpan::HalfHour);
-        let past: Vec<_> = past.iter().map(|(_, totals)| totals[0]).collect();
-        assert_eq!(past, [0, 0, 3]);
+        let series = board.history(ChartSpan::HalfHour);
+        let series: Vec<_> = series.iter().map(|(_, totals)| totals[0]).collect();
+        assert_eq!(series, [0, 0, 3]);
     }
 
     #[test]
@@ -643,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_that_fail_are_no_sign_of_life() {
+    fn failed_retries_do_not_count_as_successful_reads() {
         let mut board = CounterBoard::default();
         for reads in 0..=2 {
             let mut figures = reported_figures(0, 0, None);
@@ -666,16 +666,16 @@ mod tests {
         board.report_shortcomings(key("a"), vec![lack("no host file")]);
         board.report_shortcomings(key("b"), vec![lack("no host file"), lack("another")]);
         let (a, b) = (key("a"), key("b"));
-        assert_eq!(board.lacking()[&lack("no host file")], [&a, &b]);
+        assert_eq!(board.shortcomings_by_kind()[&lack("no host file")], [&a, &b]);
         board.report_shortcomings(key("a"), Vec::new());
         assert_eq!(board.shortcomings(&a), []);
         assert_eq!(board.shortcomings(&b).len(), 2);
         board.step(1, |_| false);
-        assert!(board.lacking().is_empty());
+        assert!(board.shortcomings_by_kind().is_empty());
     }
 
     #[test]
-    fn a_preheated_image_is_saved_before_anyone_pulls_it() {
+    fn preheating_counts_as_bytes_saved_before_any_pull() {
         let image = 1000;
         let saved = |board: &CounterBoard| {
             let totals = board.totals();
@@ -741,14 +741,14 @@ mod tests {
         for node in ["a", "b"] {
             board.report(key(node), reported_figures(1, 0, None));
         }
-        board.stops(&key("a"));
+        board.mark_stopped(&key("a"));
         board.step(7, |_| false);
-        let gone = board.gone().into_iter();
+        let gone = board.former_members().into_iter();
         let gone: Vec<_> = gone.map(|gone| (gone.key, gone.stopped)).collect();
         assert_eq!(gone, [(key("a"), true), (key("b"), false)]);
         board.report(key("a"), reported_figures(2, 0, None));
         board.step(8, |of| *of != key("a"));
-        assert!(board.gone().iter().all(|gone| !gone.stopped));
+        assert!(board.former_members().iter().all(|gone| !gone.stopped));
     }
 
     #[test]
@@ -764,11 +764,11 @@ mod tests {
         };
         board.report(key("a"), restarted);
         board.step(10_000, |_| true);
-        let past = board.past_of(&key("a"), ChartSpan::HalfHour);
-        let served: Vec<_> = past.iter().map(|(_, moved)| (moved[0], moved[2])).collect();
+        let series = board.node_history(&key("a"), ChartSpan::HalfHour);
+        let served: Vec<_> = series.iter().map(|(_, traffic)| (traffic[0], traffic[2])).collect();
         assert_eq!(served.last(), Some(&(37, 1)));
         let registry = "docker.io".parse().unwrap();
-        let past = board.past_of_registry(&registry, ChartSpan::HalfHour);
-        assert_eq!(past.last(), Some(&(10_000, [1])));
+        let series = board.registry_history(&registry, ChartSpan::HalfHour);
+        assert_eq!(series.last(), Some(&(10_000, [1])));
     }
 }

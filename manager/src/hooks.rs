@@ -38,7 +38,7 @@ use secret::StoredSecret;
 const TABLE: NamedTable = NamedTable {
     name: "webhook",
     // More than there are registries.
-    most: 1000,
+    max_rows: 1000,
 };
 /// Maximum number of repositories of one webhook.
 const MAX_REPOSITORIES: usize = 256;
@@ -89,7 +89,7 @@ pub struct Hook {
     pub name: String,
     /// Its settings.
     #[serde(flatten)]
-    pub wiring: WebhookSettings,
+    pub settings: WebhookSettings,
     /// The actor that created it.
     pub by: String,
     /// Counts changes; it is the `ETag`.
@@ -188,8 +188,8 @@ impl Hooks {
     ///
     /// # Errors
     /// The database cannot be read.
-    pub async fn list(&self, after: &str, most: i64) -> Result<Vec<Hook>, DatabaseError> {
-        TABLE.list(&self.database, after, most, hook).await
+    pub async fn list(&self, after: &str, limit: i64) -> Result<Vec<Hook>, DatabaseError> {
+        TABLE.list(&self.database, after, limit, hook).await
     }
 
     /// Reads a webhook.
@@ -207,38 +207,38 @@ impl Hooks {
     pub async fn create(
         &self,
         change: NamedChange<'_>,
-        wiring: &WebhookSettings,
+        settings: &WebhookSettings,
     ) -> Result<(ChangeOutcome, String), HookError> {
         let secret = format!("{PREFIX}{}", random::hexadecimal::<32>());
-        let StoredSecret(stored_secret) = StoredSecret::of(wiring.kind, &secret);
+        let StoredSecret(stored_secret) = StoredSecret::of(settings.kind, &secret);
         let seal = self
             .seal
             .as_ref()
-            .filter(|_| StoredSecret::is_secret(wiring.kind));
+            .filter(|_| StoredSecret::is_secret(settings.kind));
         let (stored_secret, sealed) = match seal {
             Some(seal) => {
-                let bound = bound(change.name);
+                let associated_data = associated_data(change.name);
                 (
-                    seal.seal(&bound, &stored_secret).map_err(HookError::Seal)?,
+                    seal.seal(&associated_data, &stored_secret).map_err(HookError::Seal)?,
                     1,
                 )
             }
             None => (stored_secret, 0),
         };
-        let insert = async |step: &mut WriteTransaction| {
+        let insert = async |tx: &mut WriteTransaction| {
             let sql = "INSERT INTO webhook (name, wiring, secret, sealed, version, made_by)
                 VALUES ($1, $2, $3, $4, 1, $5)";
             let query = sqlx::query(sql)
                 .bind(change.name.as_str().to_owned())
-                .bind(json(wiring)?)
+                .bind(json(settings)?)
                 .bind(stored_secret)
                 .bind(i64::from(sealed))
                 .bind(change.actor.to_owned());
-            query.execute(&mut **step).await.map(drop)
+            query.execute(&mut **tx).await.map(drop)
         };
-        let detail = wiring.to_string();
-        let made = TABLE.create(&self.database, change, &detail, insert);
-        Ok((made.await?, secret))
+        let detail = settings.to_string();
+        let outcome = TABLE.create(&self.database, change, &detail, insert);
+        Ok((outcome.await?, secret))
     }
 
     /// Changes a webhook. Its secret stays, so its kind must too.
@@ -248,15 +248,15 @@ impl Hooks {
     pub async fn change(
         &self,
         change: NamedChange<'_>,
-        wiring: &WebhookSettings,
+        settings: &WebhookSettings,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let update = async |step: &mut WriteTransaction| {
+        let update = async |tx: &mut WriteTransaction| {
             let query = sqlx::query("UPDATE webhook SET wiring = $1 WHERE name = $2")
-                .bind(json(wiring)?)
+                .bind(json(settings)?)
                 .bind(change.name.as_str().to_owned());
-            query.execute(&mut **step).await.map(drop)
+            query.execute(&mut **tx).await.map(drop)
         };
-        let detail = wiring.to_string();
+        let detail = settings.to_string();
         TABLE.change(&self.database, change, &detail, update).await
     }
 
@@ -283,23 +283,23 @@ impl Hooks {
             .stored_secret(&name)
             .await?
             .ok_or(HookError::Unauthenticated)?;
-        let wiring = &hook.wiring;
-        if !stored_secret.authenticates(wiring.kind, headers, body) {
+        let settings = &hook.settings;
+        if !stored_secret.authenticates(settings.kind, headers, body) {
             return Err(HookError::Unauthenticated);
         }
-        let pushes = wiring.kind.pushes(body)?;
+        let pushes = settings.kind.pushes(body)?;
         let all = pushes.len();
-        let wanted = pushes.iter().filter(|push| wiring.is_for(&push.repository));
-        let images: Vec<_> = wanted.map(|push| wiring.image(push)).collect();
+        let wanted = pushes.iter().filter(|push| settings.is_for(&push.repository));
+        let images: Vec<_> = wanted.map(|push| settings.image(push)).collect();
         let received = random::hex(&Sha256::digest(body));
         let mut jobs = Vec::new();
         for (part, images) in (0..).zip(images.chunks(MAX_IMAGES)) {
-            let wanted = wiring.plan(images.to_vec()).request()?;
+            let wanted = settings.plan(images.to_vec()).request()?;
             let request = IdempotencyKey::of("webhook", &format!("{name} {received}"), part);
             let by = Requester {
                 actor: &format!("webhook/{name}"),
                 request: Some(&request),
-                in_person: false,
+                interactive: false,
             };
             jobs.push(self.jobs.create(wanted, by).await?.job().id);
         }
@@ -326,7 +326,7 @@ impl Hooks {
             (false, _) => stored_secret,
             (true, None) => return Err(HookError::Seal(SealError::Sealed)),
             (true, Some(seal)) => seal
-                .open(&bound(name), &stored_secret)
+                .open(&associated_data(name), &stored_secret)
                 .map_err(HookError::Seal)?,
         };
         Ok(Some((hook, StoredSecret(stored_secret))))
@@ -334,7 +334,7 @@ impl Hooks {
 }
 
 /// The associated data that an encrypted secret is bound to.
-fn bound(name: &Name) -> String {
+fn associated_data(name: &Name) -> String {
     format!("webhook {name}")
 }
 
@@ -347,19 +347,19 @@ impl std::fmt::Display for WebhookSettings {
 }
 
 fn hook(row: &AnyRow) -> Result<Hook, sqlx::Error> {
-    let wiring: String = row.try_get("wiring")?;
+    let settings: String = row.try_get("wiring")?;
     Ok(Hook {
         name: row.try_get("name")?,
-        wiring: serde_json::from_str(&wiring).map_err(no_hook)?,
+        settings: serde_json::from_str(&settings).map_err(invalid_webhook)?,
         by: row.try_get("made_by")?,
         version: row.try_get("version")?,
     })
 }
 
-fn json(wiring: &WebhookSettings) -> Result<String, sqlx::Error> {
-    serde_json::to_string(wiring).map_err(no_hook)
+fn json(settings: &WebhookSettings) -> Result<String, sqlx::Error> {
+    serde_json::to_string(settings).map_err(invalid_webhook)
 }
 
-fn no_hook(error: serde_json::Error) -> sqlx::Error {
+fn invalid_webhook(error: serde_json::Error) -> sqlx::Error {
     decode(Invalid::new("webhook", error.to_string()))
 }

@@ -46,7 +46,7 @@ impl ImageCatalogHandle {
     }
 
     /// Reads the catalog under its lock: `read` must be quick.
-    pub fn look<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+    pub fn with_state<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
         read(&self.catalog.lock())
     }
 
@@ -58,7 +58,7 @@ impl ImageCatalogHandle {
             tokio::select! {
                 _ = ticks.tick() => {
                     let present = members.keys();
-                    self.catalog.lock().only(|key| present.contains(key));
+                    self.catalog.lock().retain_members(|key| present.contains(key));
                 }
                 () = shutdown.draining() => return,
             }

@@ -77,23 +77,23 @@ pub enum JobError {
     Database(#[from] DatabaseError),
     /// The job has no target nodes.
     #[error("to: no node in the cluster matches")]
-    Nobody,
+    NoTargets,
     /// No node has the label, so only the seeds would receive anything.
     #[error(
         "to: no node has the label {0}, and nodes that join later would not be part of this job; use `seeds` to load the content for them"
     )]
     Unlabelled(TargetNodes),
     /// A limit is exceeded.
-    #[error("{what}: there are {count}, more than {most}")]
+    #[error("{what}: there are {count}, more than {max}")]
     TooMany {
         /// What the limit is for.
         what: &'static str,
         count: usize,
-        most: usize,
+        max: usize,
     },
     /// There is no such job.
     #[error("there is no such job")]
-    Absent,
+    NotFound,
     /// A limit of the job is out of range.
     #[error(transparent)]
     Limit(#[from] Invalid),
@@ -135,20 +135,20 @@ impl Jobs {
     /// A limit is exceeded, no node is targeted, or the database cannot be used.
     pub async fn create(
         &self,
-        wanted: JobRequest,
+        job_request: JobRequest,
         by: Requester<'_>,
     ) -> Result<CreatedJob, JobError> {
-        if let Some(before) = self.find_by_idempotency_key(&wanted, by.request).await? {
+        if let Some(before) = self.find_by_idempotency_key(&job_request, by.request).await? {
             return Ok(CreatedJob::Existing(before));
         }
-        if !self.is_known(&wanted.to) {
-            if by.in_person {
-                return Err(JobError::Unlabelled(wanted.to));
+        if !self.is_known(&job_request.to) {
+            if by.interactive {
+                return Err(JobError::Unlabelled(job_request.to));
             }
-            let (by, to) = (by.actor, &wanted.to);
+            let (by, to) = (by.actor, &job_request.to);
             tracing::warn!(by, %to, "no node has the label of a job; only the seeds load it");
         }
-        let job = self.job(&wanted, by.actor)?;
+        let job = self.job(&job_request, by.actor)?;
         let audited = JobAuditEntry {
             actor: by.actor,
             action: "job.create",
@@ -157,7 +157,7 @@ impl Jobs {
         match rows::create(&self.shared.database, &job, request, audited).await {
             // The same request arrived twice at once.
             Err(error) if error.is_duplicate() => {
-                let before = self.find_by_idempotency_key(&wanted, by.request).await?;
+                let before = self.find_by_idempotency_key(&job_request, by.request).await?;
                 return Ok(CreatedJob::Existing(before.ok_or(JobError::Busy)?));
             }
             created => created?,
@@ -170,7 +170,7 @@ impl Jobs {
     /// request is the same.
     async fn find_by_idempotency_key(
         &self,
-        wanted: &JobRequest,
+        job_request: &JobRequest,
         request: Option<&IdempotencyKey>,
     ) -> Result<Option<Job>, JobError> {
         let Some(IdempotencyKey(hash)) = request else {
@@ -178,25 +178,25 @@ impl Jobs {
         };
         let found = rows::by_request(&self.shared.database, hash).await?;
         match found {
-            Some(job) if !wanted.is_of(&job) => Err(JobError::OtherRequest),
+            Some(job) if !job_request.matches(&job) => Err(JobError::OtherRequest),
             found => Ok(found),
         }
     }
 
-    fn job(&self, wanted: &JobRequest, by: &str) -> Result<Job, JobError> {
-        let count = wanted.images.len() + wanted.files.len();
-        within("images and files", count, MAX_IMAGES)?;
-        wanted.limits.check()?;
-        within(
+    fn job(&self, job_request: &JobRequest, by: &str) -> Result<Job, JobError> {
+        let count = job_request.images.len() + job_request.files.len();
+        check_limit("images and files", count, MAX_IMAGES)?;
+        job_request.limits.check()?;
+        check_limit(
             "jobs under way",
             self.shared.board.lock().count() + 1,
             MAX_RUNNING,
         )?;
-        let nodes = self.nodes(&wanted.to);
+        let nodes = self.nodes(&job_request.to);
         if nodes.is_empty() || count == 0 {
-            return Err(JobError::Nobody);
+            return Err(JobError::NoTargets);
         }
-        within("images and files on nodes", nodes.len() * count, MAX_ITEMS)?;
+        check_limit("images and files on nodes", nodes.len() * count, MAX_ITEMS)?;
         let created_ms = now();
         let of_image = |image| {
             let nodes = nodes.iter();
@@ -207,12 +207,12 @@ impl Jobs {
             created_ms,
             by: by.to_owned(),
             items: (0..).take(count).flat_map(of_image).collect(),
-            images: wanted.images.iter().map(ToString::to_string).collect(),
-            digests: wanted.digests().collect(),
-            files: wanted.urls().collect(),
-            platform: wanted.platform.as_ref().map(ToString::to_string),
-            to: wanted.to.to_string(),
-            limits: wanted.limits,
+            images: job_request.images.iter().map(ToString::to_string).collect(),
+            digests: job_request.digests().collect(),
+            files: job_request.urls().collect(),
+            platform: job_request.platform.as_ref().map(ToString::to_string),
+            to: job_request.to.to_string(),
+            limits: job_request.limits,
         })
     }
 
@@ -264,9 +264,9 @@ impl Jobs {
         &self,
         filter: JobFilter<'_>,
         before: Option<&str>,
-        most: i64,
+        limit: i64,
     ) -> Result<Vec<JobSummary>, DatabaseError> {
-        rows::list(&self.shared.database, filter, before, most).await
+        rows::list(&self.shared.database, filter, before, limit).await
     }
 
     async fn change(
@@ -279,7 +279,7 @@ impl Jobs {
         let known = self.shared.board.lock().get(id).cloned();
         let change = Some((JobAuditEntry { actor, action }, change));
         let written = rows::write(&self.shared.database, id, known.as_ref(), change).await?;
-        let job = written.ok_or(JobError::Absent)?;
+        let job = written.ok_or(JobError::NotFound)?;
         self.apply(BoardEvent::Take(job.clone()));
         Ok(job)
     }
@@ -290,16 +290,16 @@ impl Jobs {
             return true;
         };
         let has = |host: &Arc<Host>| host.labels.get(key) == Some(value);
-        self.shared.members.look(|members| hosts(members).any(has))
+        self.shared.members.with_state(|members| hosts(members).any(has))
     }
 
     /// The current target nodes: names, and whether each is a seed.
     fn nodes(&self, to: &TargetNodes) -> Vec<(String, bool)> {
-        self.shared.members.look(|members| {
-            let meant = hosts(members).filter(|host| to.includes(host));
+        self.shared.members.with_state(|members| {
+            let targets = hosts(members).filter(|host| to.includes(host));
             // A seed and a mirror with the same name are one node here.
-            let meant = meant.map(|host| (host.id.to_string(), host.role == Role::Seed));
-            meant.collect::<BTreeMap<_, _>>().into_iter().collect()
+            let targets = targets.map(|host| (host.id.to_string(), host.role == Role::Seed));
+            targets.collect::<BTreeMap<_, _>>().into_iter().collect()
         })
     }
 
@@ -326,10 +326,10 @@ fn hosts(members: &MembershipState) -> impl Iterator<Item = &Arc<Host>> {
     records.map(|record| &record.host)
 }
 
-fn within(what: &'static str, count: usize, most: usize) -> Result<(), JobError> {
-    match count <= most {
+fn check_limit(what: &'static str, count: usize, max: usize) -> Result<(), JobError> {
+    match count <= max {
         true => Ok(()),
-        false => Err(JobError::TooMany { what, count, most }),
+        false => Err(JobError::TooMany { what, count, max }),
     }
 }
 

@@ -35,7 +35,7 @@ pub struct Members {
 #[derive(Debug)]
 struct MembersShared {
     membership: Mutex<MembershipState>,
-    began: Instant,
+    started_at: Instant,
     published: watch::Sender<Arc<Configuration>>,
     settled: watch::Sender<bool>,
     /// Counts changes to store. Only the latest matters: one write stores them all.
@@ -61,20 +61,20 @@ impl Members {
         timing: Timing,
         metrics: ManagerMetrics,
     ) -> Self {
-        let began = Instant::now();
-        let membership = MembershipState::new(snapshot, remote, timing, time(began));
+        let started_at = Instant::now();
+        let membership = MembershipState::new(snapshot, remote, timing, time(started_at));
         let published = watch::Sender::new(membership.published().clone());
         let members = Self {
             shared: Arc::new(MembersShared {
                 membership: Mutex::new(membership),
-                began,
+                started_at,
                 published,
                 settled: watch::Sender::new(false),
                 changes: watch::Sender::new(0),
                 metrics,
             }),
         };
-        members.measure(&members.read());
+        members.update_metrics(&members.read());
         members
     }
 
@@ -87,7 +87,7 @@ impl Members {
         let actions = self.apply(MembershipEvent::Register(host));
         refusal(&actions)?;
         self.shared.metrics.registrations.inc();
-        Ok(self.read().keep_alive_of(role))
+        Ok(self.read().keep_alive_interval(role))
     }
 
     /// Notes a host's keep-alive and returns the interval to the next one; `None` if it is not a
@@ -97,7 +97,7 @@ impl Members {
         let unknown = self
             .apply(MembershipEvent::KeepAlive(key))
             .contains(&MembershipAction::Unknown);
-        (!unknown).then(|| self.read().keep_alive_of(role))
+        (!unknown).then(|| self.read().keep_alive_interval(role))
     }
 
     /// Removes a host that shuts down.
@@ -141,7 +141,7 @@ impl Members {
 
     /// The keys of all members.
     pub fn keys(&self) -> BTreeSet<MemberKey> {
-        self.look(|membership| {
+        self.with_state(|membership| {
             let records = ROLES
                 .into_iter()
                 .flat_map(|role| membership.of_role(role, None));
@@ -150,7 +150,7 @@ impl Members {
     }
 
     /// Reads the members under their lock: `read` must be quick.
-    pub fn look<T>(&self, read: impl FnOnce(&MembershipState) -> T) -> T {
+    pub fn with_state<T>(&self, read: impl FnOnce(&MembershipState) -> T) -> T {
         read(&self.read())
     }
 
@@ -165,7 +165,7 @@ impl Members {
     }
 
     /// Checks deadlines until the process drains.
-    pub async fn keep_time(self, shutdown: ProcessShutdown) {
+    pub async fn run_ticks(self, shutdown: ProcessShutdown) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -184,7 +184,7 @@ impl Members {
         let shared = &self.shared;
         // Published under the lock, so that subscribers see versions in order.
         let mut membership = self.read();
-        let actions = membership.apply(time(shared.began), event);
+        let actions = membership.apply(time(shared.started_at), event);
         for action in &actions {
             match action {
                 MembershipAction::Publish(configuration) => {
@@ -201,7 +201,7 @@ impl Members {
                 }
                 MembershipAction::Store => {
                     shared.changes.send_modify(|count| *count += 1);
-                    self.measure(&membership);
+                    self.update_metrics(&membership);
                 }
                 MembershipAction::Wait
                 | MembershipAction::Unknown
@@ -211,7 +211,7 @@ impl Members {
         actions
     }
 
-    fn measure(&self, membership: &MembershipState) {
+    fn update_metrics(&self, membership: &MembershipState) {
         let metrics = &self.shared.metrics;
         metrics.version(membership.published().version);
         for role in ROLES {
@@ -228,11 +228,11 @@ fn refusal(actions: &[MembershipAction]) -> Result<(), MembershipRefusal> {
     refusal.map_or(Ok(()), Err)
 }
 
-fn time(began: Instant) -> EventTime {
+fn time(started_at: Instant) -> EventTime {
     let unix = SystemTime::now().duration_since(UNIX_EPOCH);
     let unix_ms = unix.map_or(0, |since| since.as_millis());
     EventTime {
-        up: began.elapsed(),
+        up: started_at.elapsed(),
         unix_ms: u64::try_from(unix_ms).unwrap_or(u64::MAX),
     }
 }

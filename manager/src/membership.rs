@@ -229,8 +229,8 @@ impl MembershipState {
     }
 
     /// The keep-alive interval for a role with its current number of members.
-    pub fn keep_alive_of(&self, role: Role) -> Duration {
-        self.timing.keep_alive_of(role, self.count(role))
+    pub fn keep_alive_interval(&self, role: Role) -> Duration {
+        self.timing.keep_alive_interval(role, self.count(role))
     }
 
     /// How many members have a role.
@@ -268,13 +268,13 @@ impl MembershipState {
     }
 
     fn register(&mut self, now: EventTime, host: Host) -> Vec<MembershipAction> {
-        let (role, most) = (host.role, most(host.role));
+        let (role, max) = (host.role, max_members(host.role));
         let deadline = self.deadline(now, role);
         let of_role = self.members.entry(role).or_default();
-        if of_role.len() >= most && !of_role.contains_key(&host.id) {
+        if of_role.len() >= max && !of_role.contains_key(&host.id) {
             return vec![MembershipAction::Refuse(MembershipRefusal::Full {
                 role,
-                most,
+                max,
             })];
         }
         let id = host.id.clone();
@@ -481,11 +481,11 @@ impl MembershipState {
 
     /// When a host of this role that was heard now counts as lost.
     fn deadline(&self, now: EventTime, role: Role) -> Duration {
-        now.up + self.keep_alive_of(role) * self.timing.missed
+        now.up + self.keep_alive_interval(role) * self.timing.missed
     }
 }
 
-fn most(role: Role) -> usize {
+fn max_members(role: Role) -> usize {
     match role {
         Role::Mirror => MAX_MIRRORS,
         Role::Seed => MAX_SEEDS,

@@ -155,15 +155,15 @@ impl OidcLogin {
     ///
     /// # Errors
     /// Why the login fails.
-    pub async fn end(&self, answer: &LoginCallback<'_>) -> Result<(NewSession, String), OidcError> {
+    pub async fn end(&self, params: &LoginCallback<'_>) -> Result<(NewSession, String), OidcError> {
         let OidcShared {
             provider, database, ..
         } = &*self.shared;
-        let pending = external::end(database, answer.state, answer.browser).await?;
+        let pending = external::end(database, params.state, params.browser).await?;
         let pending = pending.ok_or(OidcError::Unknown)?;
         let redirect = self.callback();
         let tokens = provider
-            .redeem(answer.code, &pending.verifier, &redirect)
+            .redeem(params.code, &pending.verifier, &redirect)
             .await?;
         let nonce = &pending.nonce;
         let mut claims = self.verified_claims(&tokens.id_token, nonce).await?;
@@ -175,17 +175,17 @@ impl OidcLogin {
         {
             claims.complete(more)?;
         }
-        let person = self.person(&claims)?;
-        let Some(role) = person.role else {
-            external::revoke_access(database, &person).await?;
-            return Err(OidcError::NoRole(person.name));
+        let external_user = self.external_user(&claims)?;
+        let Some(role) = external_user.role else {
+            external::revoke_access(database, &external_user).await?;
+            return Err(OidcError::NoRole(external_user.name));
         };
-        match external::log_in(database, &person, role).await? {
+        match external::log_in(database, &external_user, role).await? {
             LoginOutcome::LoggedIn(session) => {
-                tracing::info!(user = %person.name, role = role.as_str(), "logged in with OpenID Connect");
+                tracing::info!(user = %external_user.name, role = role.as_str(), "logged in with OpenID Connect");
                 Ok((session, pending.to))
             }
-            LoginOutcome::NameTaken => Err(OidcError::Taken(person.name)),
+            LoginOutcome::NameTaken => Err(OidcError::Taken(external_user.name)),
         }
     }
 
@@ -210,7 +210,7 @@ impl OidcLogin {
         }
     }
 
-    fn person(&self, claims: &IdTokenClaims) -> Result<ExternalUser, OidcError> {
+    fn external_user(&self, claims: &IdTokenClaims) -> Result<ExternalUser, OidcError> {
         let settings = &self.shared.settings;
         let claim = &settings.name_claim;
         let name = claims.text(claim).and_then(|name| name.parse().ok());

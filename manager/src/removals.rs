@@ -101,7 +101,7 @@ pub enum RemovalError {
 
 #[derive(Debug, Default)]
 struct RemovalBoard {
-    standing: Vec<RequestedRemoval>,
+    active: Vec<RequestedRemoval>,
     /// The last removal that each node has carried out.
     done: BTreeMap<MemberKey, u64>,
 }
@@ -110,17 +110,17 @@ impl RemovalBoard {
     /// The next removals for node `key`, which has carried out all up to `done`.
     fn keep_alive(&mut self, key: &MemberKey, done: u64, now: i64) -> Vec<Removal> {
         self.done.insert(key.clone(), done);
-        let beyond = self.standing.iter().filter(|asked| asked.number > done);
-        let selected = beyond.take(MAX_REMOVALS).map(|asked| Removal {
-            number: asked.number,
-            key: asked.key,
-            age: Duration::from_millis((now - asked.asked_ms).max(0).unsigned_abs()),
+        let beyond = self.active.iter().filter(|removal| removal.number > done);
+        let selected = beyond.take(MAX_REMOVALS).map(|removal| Removal {
+            number: removal.number,
+            key: removal.key,
+            age: Duration::from_millis((now - removal.asked_ms).max(0).unsigned_abs()),
         });
         selected.collect()
     }
 
     /// The highest number that any node has carried out.
-    fn above(&self) -> u64 {
+    fn max_done(&self) -> u64 {
         let selected = self.done.values().filter(|done| **done < MAX_NUMBER);
         selected.max().copied().unwrap_or(0)
     }
@@ -165,24 +165,24 @@ impl Removals {
     ///
     /// # Errors
     /// There are too many removals, or the database cannot be used.
-    pub async fn ask(
+    pub async fn create(
         &self,
-        wanted: &RemovalRequest,
+        request: &RemovalRequest,
         actor: &str,
     ) -> Result<RequestedRemoval, RemovalError> {
-        if self.shared.board.lock().standing.len() >= MAX_ACTIVE {
+        if self.shared.board.lock().active.len() >= MAX_ACTIVE {
             return Err(RemovalError::Full);
         }
         for _ in 0..MAX_TRIES {
             // A database restored from a backup may lack removals that nodes have carried out:
             // number above those.
-            let above = self.shared.board.lock().above();
-            let at = (now(), above);
-            let written = rows::add(&self.shared.database, wanted, actor, at).await;
+            let max_done = self.shared.board.lock().max_done();
+            let at = (now(), max_done);
+            let written = rows::add(&self.shared.database, request, actor, at).await;
             match written {
-                Ok(asked) => {
-                    self.look().await?;
-                    return Ok(asked);
+                Ok(removal) => {
+                    self.reload().await?;
+                    return Ok(removal);
                 }
                 Err(error) if error.is_duplicate() => {}
                 Err(error) => return Err(error.into()),
@@ -192,13 +192,13 @@ impl Removals {
     }
 
     /// All active removals with their progress, latest first.
-    pub fn standing(&self) -> Vec<(RequestedRemoval, RemovalProgress)> {
+    pub fn active(&self) -> Vec<(RequestedRemoval, RemovalProgress)> {
         let present = self.present();
         let board = self.shared.board.lock();
-        let latest = board.standing.iter().rev();
-        let with_progress = latest.map(|asked| {
-            let progress = board.progress(asked.number, &present);
-            (asked.clone(), progress)
+        let latest = board.active.iter().rev();
+        let with_progress = latest.map(|removal| {
+            let progress = board.progress(removal.number, &present);
+            (removal.clone(), progress)
         });
         with_progress.collect()
     }
@@ -207,34 +207,34 @@ impl Removals {
     pub fn get(&self, number: u64) -> Option<(RequestedRemoval, RemovalProgress)> {
         let present = self.present();
         let board = self.shared.board.lock();
-        let asked = board.standing.iter().find(|asked| asked.number == number)?;
-        Some((asked.clone(), board.progress(number, &present)))
+        let removal = board.active.iter().find(|removal| removal.number == number)?;
+        Some((removal.clone(), board.progress(number, &present)))
     }
 
     /// Polls the database until the process drains.
     pub async fn run(self, shutdown: ProcessShutdown) {
-        let trouble = "removals cannot be read; the known ones stay in use";
+        let error_message = "removals cannot be read; the known ones stay in use";
         let database = &self.shared.database;
         let interval = match database.is_shared() {
             true => POLL_INTERVAL,
             false => SOLE_POLL_INTERVAL,
         };
-        poll_every(database, interval, &shutdown, trouble, || self.look()).await;
+        poll_every(database, interval, &shutdown, error_message, || self.reload()).await;
     }
 
-    async fn look(&self) -> Result<(), DatabaseError> {
+    async fn reload(&self) -> Result<(), DatabaseError> {
         let _reading = self.shared.reading.lock().await;
-        let since = now().saturating_sub(rows::life_ms());
-        let standing = rows::read(&self.shared.database, since).await?;
+        let since = now().saturating_sub(rows::retention_ms());
+        let active = rows::read(&self.shared.database, since).await?;
         let present = self.present();
         let mut board = self.shared.board.lock();
-        board.standing = standing;
+        board.active = active;
         board.done.retain(|key, _| present.contains(key));
         Ok(())
     }
 
     fn present(&self) -> BTreeSet<MemberKey> {
-        self.shared.members.look(|membership| {
+        self.shared.members.with_state(|membership| {
             let roles = ROLES.iter().filter(|role| **role != Role::Scheduler);
             let records = roles.flat_map(|role| membership.of_role(*role, None));
             records.map(|record| MemberKey::of(&record.host)).collect()

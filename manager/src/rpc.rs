@@ -143,8 +143,8 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
 
 impl ManagerService {
     /// Takes in a member's counters. Invalid ones are ignored; the member stays.
-    fn count(&self, key: MemberKey, told: wire::Figures) {
-        match Figures::try_from(told) {
+    fn count(&self, key: MemberKey, reported: wire::Figures) {
+        match Figures::try_from(reported) {
             Ok(figures) => self.counters.report(key, figures),
             Err(error) => tracing::debug!(host = %key.id, %error, "invalid counters from a member"),
         }
@@ -191,8 +191,8 @@ impl Manager for ManagerService {
         let reports = reports?;
         let interval = self.members.keep_alive(key.clone());
         let known = interval.is_some();
-        if let (true, Some(told)) = (known, request.figures) {
-            self.count(key.clone(), told);
+        if let (true, Some(reported)) = (known, request.figures) {
+            self.count(key.clone(), reported);
         }
         if known {
             let shortcomings = shortcoming::from_wire(request.shortcomings);
@@ -225,7 +225,7 @@ impl Manager for ManagerService {
         let key = key(&request.id, request.role())?;
         caller.require_member(key.role, &key.id)?;
         tracing::info!(host = %key.id, role = %key.role, "deregistered");
-        self.counters.stops(&key);
+        self.counters.mark_stopped(&key);
         self.members.deregister(key);
         Ok(Response::new(wire::DeregisterReply {}))
     }
@@ -236,12 +236,12 @@ impl Manager for ManagerService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         // Requires a certificate: passwords are never sent in plain-text clusters.
         let peer = PeerCaller::of(&request).require(MEMBERS)?.cloned();
-        let reads = peer.is_some_and(|peer| peer.role == PeerRole::Member(Role::Seed));
+        let is_seed = peer.is_some_and(|peer| peer.role == PeerRole::Member(Role::Seed));
         let request = request.into_inner();
         check_protocol(request.protocol)?;
         let id: HostId = request.id.parse()?;
         let host = request.host.map(Host::try_from).transpose()?;
-        let place = self.watchers.clone().try_acquire_owned().map_err(|_| {
+        let permit = self.watchers.clone().try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
                 "{MAX_WATCHERS} members are subscribed to the configuration already"
             ))
@@ -253,10 +253,10 @@ impl Manager for ManagerService {
             watching,
             members: self.members.clone(),
             host,
-            reads,
+            is_seed,
             first: true,
             shutdown: self.shutdown.clone(),
-            _counted: CountedWatcher::new(self.metrics.watchers.clone(), place),
+            _counted: CountedWatcher::new(self.metrics.watchers.clone(), permit),
         };
         Ok(Response::new(watcher.into_stream()))
     }
@@ -271,7 +271,7 @@ struct Watcher {
     /// not send it.
     host: Option<Host>,
     /// Whether the subscriber reads upstream for others, by its certificate.
-    reads: bool,
+    is_seed: bool,
     first: bool,
     shutdown: ProcessShutdown,
     _counted: CountedWatcher,
@@ -279,12 +279,12 @@ struct Watcher {
 
 impl Watcher {
     fn into_stream(self) -> BoxStream<'static, Result<wire::Configuration, Status>> {
-        let told = stream::unfold(self, |mut watcher| async move {
+        let messages = stream::unfold(self, |mut watcher| async move {
             let configuration = watcher.next().await?;
             let message = wire::Configuration::from(&*configuration);
             Some((Ok(message), watcher))
         });
-        told.boxed()
+        messages.boxed()
     }
 
     /// Waits for the next configuration. `None` when the process drains: the member reconnects,
@@ -295,7 +295,7 @@ impl Watcher {
             waits,
             published,
         } = &mut self.watching;
-        let heard = async {
+        let latest = async {
             if *waits {
                 settled.wait_for(|settled| *settled).await.ok()?;
             } else if !self.first {
@@ -304,29 +304,29 @@ impl Watcher {
             Some(published.borrow_and_update().clone())
         };
         let configuration = tokio::select! {
-            heard = heard => heard,
+            latest = latest => latest,
             () = self.shutdown.draining() => None,
         };
         *waits = false;
         self.first = false;
         // Read after the configuration, so the clusters are never older: changed clusters publish a
         // new configuration.
-        let clusters = self.members.look(|members| members.clusters().clone());
-        Some(clusters.configuration_for(&configuration?, self.host.as_ref(), self.reads))
+        let clusters = self.members.with_state(|members| members.clusters().clone());
+        Some(clusters.configuration_for(&configuration?, self.host.as_ref(), self.is_seed))
     }
 }
 
 struct CountedWatcher {
     gauge: Gauge,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl CountedWatcher {
-    fn new(gauge: Gauge, place: OwnedSemaphorePermit) -> Self {
+    fn new(gauge: Gauge, permit: OwnedSemaphorePermit) -> Self {
         gauge.inc();
         Self {
             gauge,
-            _place: place,
+            _permit: permit,
         }
     }
 }

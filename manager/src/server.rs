@@ -129,7 +129,7 @@ impl ManagerInstance {
         let database = ManagerDatabase::open(location, metrics.database_errors.clone())
             .await
             .map_err(ManagerStartError::Database)?;
-        let (remembered, stored) = StoredMembers::read(&database)
+        let (stored_members, stored) = StoredMembers::read(&database)
             .await
             .map_err(ManagerStartError::Database)?;
         let members = Members::new(stored, shared, Timing::default(), metrics.clone());
@@ -184,7 +184,7 @@ impl ManagerInstance {
             counters,
             images,
             removals,
-            members_writer: MembersWriter::new(database, remembered, health.part("database")),
+            members_writer: MembersWriter::new(database, stored_members, health.part("database")),
             rpc,
             api,
             metrics,
@@ -263,12 +263,12 @@ impl ManagerInstance {
         shutdown.spawn(served.clusters.clone().run(shutdown.clone()));
         match tls {
             Some(tls) => {
-                let front = tls.front(api, &shutdown);
-                shutdown.spawn(api::serve(front, served))
+                let tls_listener = tls.listen(api, &shutdown);
+                shutdown.spawn(api::serve(tls_listener, served))
             }
             None => shutdown.spawn(api::serve(api, served)),
         };
-        shutdown.spawn(members.clone().keep_time(shutdown.clone()));
+        shutdown.spawn(members.clone().run_ticks(shutdown.clone()));
         shutdown.spawn(jobs.run(shutdown.clone()));
         shutdown.spawn(counters.run(members.clone(), shutdown.clone()));
         shutdown.spawn(images.run(members.clone(), shutdown.clone()));

@@ -26,7 +26,7 @@ const CACHE_TIME: Duration = Duration::from_millis(900);
 /// Timeout of a scheduler; without an answer it is left out.
 const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of schedulers that are asked; a cluster has a few.
-const MAX_ASKED: usize = 64;
+const MAX_QUERIED_SCHEDULERS: usize = 64;
 /// Maximum number of tasks whose last view is kept to compute their speed.
 const MAX_WATCHED: usize = 64;
 /// Older views are not used to compute the current speed.
@@ -76,59 +76,59 @@ impl SwarmsCache {
         // Held during the request, so that concurrent users share one answer.
         let mut state = self.shared.state.lock().await;
         let before = state.all.take();
-        if let Some((at, seen)) = &before
+        if let Some((at, snapshot)) = &before
             && at.elapsed() < CACHE_TIME
         {
-            let seen = seen.clone();
+            let snapshot = snapshot.clone();
             state.all = before;
-            return seen;
+            return snapshot;
         }
-        let (asked, replies) = self.ask(&mut state, Vec::new()).await;
+        let (queried, replies) = self.query_schedulers(&mut state, Vec::new()).await;
         let before = before.as_ref().filter(|(at, _)| at.elapsed() < STALE);
-        let before = before.map(|(at, seen)| (at.elapsed(), &**seen));
-        let seen = Arc::new(SwarmsView::of(asked, replies, before));
-        state.all = Some((Instant::now(), seen.clone()));
-        seen
+        let before = before.map(|(at, snapshot)| (at.elapsed(), &**snapshot));
+        let snapshot = Arc::new(SwarmsView::of(queried, replies, before));
+        state.all = Some((Instant::now(), snapshot.clone()));
+        snapshot
     }
 
     /// One task with its participants.
     pub async fn task(&self, id: &TaskId) -> Option<Arc<RunningTaskDetails>> {
         let mut state = self.shared.state.lock().await;
         let before = state.tasks.remove(id);
-        if let Some((at, seen)) = &before
+        if let Some((at, snapshot)) = &before
             && at.elapsed() < CACHE_TIME
         {
-            let seen = seen.clone();
+            let snapshot = snapshot.clone();
             state.tasks.extend(before.map(|before| (*id, before)));
-            return Some(seen);
+            return Some(snapshot);
         }
-        let (_, replies) = self.ask(&mut state, id.to_wire()).await;
+        let (_, replies) = self.query_schedulers(&mut state, id.to_wire()).await;
         let before = before.as_ref().filter(|(at, _)| at.elapsed() < STALE);
-        let before = before.map(|(at, seen)| (at.elapsed(), &**seen));
-        let seen = Arc::new(RunningTaskDetails::of(id, replies, before)?);
+        let before = before.map(|(at, snapshot)| (at.elapsed(), &**snapshot));
+        let snapshot = Arc::new(RunningTaskDetails::of(id, replies, before)?);
         state.tasks.retain(|_, (at, _)| at.elapsed() < STALE);
         if state.tasks.len() < MAX_WATCHED {
-            state.tasks.insert(*id, (Instant::now(), seen.clone()));
+            state.tasks.insert(*id, (Instant::now(), snapshot.clone()));
         }
-        Some(seen)
+        Some(snapshot)
     }
 
     /// Asks all schedulers; returns their number and the answers.
-    async fn ask(&self, state: &mut SwarmsState, task: Vec<u8>) -> (usize, Vec<SchedulerReply>) {
-        let schedulers: Vec<_> = self.shared.members.look(|members| {
-            let records = members.of_role(Role::Scheduler, None).take(MAX_ASKED);
+    async fn query_schedulers(&self, state: &mut SwarmsState, task: Vec<u8>) -> (usize, Vec<SchedulerReply>) {
+        let schedulers: Vec<_> = self.shared.members.with_state(|members| {
+            let records = members.of_role(Role::Scheduler, None).take(MAX_QUERIED_SCHEDULERS);
             records.map(|record| record.host.clone()).collect()
         });
-        state.clients.retain(|id, way| {
+        state.clients.retain(|id, scheduler_client| {
             let mut known = schedulers.iter();
-            known.any(|host| host.id == *id && host.address == way.address)
+            known.any(|host| host.id == *id && host.address == scheduler_client.address)
         });
-        let asking = schedulers.iter().filter_map(|host| {
-            let way = self.client(&mut state.clients, host)?;
-            Some(look(way, task.clone()))
+        let queries = schedulers.iter().filter_map(|host| {
+            let scheduler_client = self.client(&mut state.clients, host)?;
+            Some(query_scheduler(scheduler_client, task.clone()))
         });
-        let asking: Vec<_> = asking.collect();
-        let replies = join_all(asking).await;
+        let queries: Vec<_> = queries.collect();
+        let replies = join_all(queries).await;
         (schedulers.len(), replies.into_iter().flatten().collect())
     }
 
@@ -137,8 +137,8 @@ impl SwarmsCache {
         clients: &mut BTreeMap<HostId, SchedulerClient>,
         host: &Host,
     ) -> Option<SchedulerClient> {
-        if let Some(way) = clients.get(&host.id) {
-            return Some(way.clone());
+        if let Some(scheduler_client) = clients.get(&host.id) {
+            return Some(scheduler_client.clone());
         }
         let identity = &self.shared.identity;
         let url = format!("{}://{}", identity.scheme(), host.address);
@@ -147,18 +147,18 @@ impl SwarmsCache {
             .connect_timeout(SCHEDULER_TIMEOUT);
         let connector = identity.connector(Protocol::Grpc, PeerRole::SCHEDULER);
         let channel = endpoint.connect_with_connector_lazy(connector);
-        let way = SchedulerClient {
+        let scheduler_client = SchedulerClient {
             address: host.address.clone(),
             client: SwarmsClient::new(channel).max_decoding_message_size(MAX_REPLY),
         };
-        clients.insert(host.id.clone(), way.clone());
-        Some(way)
+        clients.insert(host.id.clone(), scheduler_client.clone());
+        Some(scheduler_client)
     }
 }
 
-async fn look(mut way: SchedulerClient, task: Vec<u8>) -> Option<SchedulerReply> {
+async fn query_scheduler(mut scheduler_client: SchedulerClient, task: Vec<u8>) -> Option<SchedulerReply> {
     let request = wire::SwarmsRequest { task: task.into() };
-    let replies = match timeout(SCHEDULER_TIMEOUT, way.client.look(request)).await {
+    let replies = match timeout(SCHEDULER_TIMEOUT, scheduler_client.client.look(request)).await {
         Ok(Ok(reply)) => {
             SchedulerReply::try_from(reply.into_inner()).map_err(|error| error.to_string())
         }
@@ -169,7 +169,7 @@ async fn look(mut way: SchedulerClient, task: Vec<u8>) -> Option<SchedulerReply>
         Ok(replies) => Some(replies),
         Err(error) => {
             tracing::debug!(
-                scheduler = way.address,
+                scheduler = scheduler_client.address,
                 error,
                 "a scheduler did not list its downloads"
             );

@@ -74,7 +74,7 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let found = Self::ALL.into_iter().find(|role| role.as_str() == text);
-        found.ok_or_else(|| Invalid::new("role", format!("{text:?} is none")))
+        found.ok_or_else(|| Invalid::new("role", format!("{text:?} is not known")))
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// What a route requires of its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccessRequirement {
-    Nothing,
+    Public,
     /// At least this role.
     Role(Role),
     /// A secret that the handler checks itself.
@@ -68,12 +68,12 @@ pub(crate) async fn authorize(
 ) -> Response {
     let method = request.method().clone();
     let allowed = match needs {
-        AccessRequirement::Nothing | AccessRequirement::Secret => Ok(None),
+        AccessRequirement::Public | AccessRequirement::Secret => Ok(None),
         AccessRequirement::Role(role) => {
             // Cloned, as a reference would have to include the body, which is not `Sync`.
             let headers = request.headers().clone();
             let found = timeout(RESPONSE_TIMEOUT, caller(&api, &method, &headers, role)).await;
-            found.unwrap_or_else(|_| Err(late())).map(Some)
+            found.unwrap_or_else(|_| Err(timeout_problem())).map(Some)
         }
     };
     match allowed {
@@ -82,13 +82,13 @@ pub(crate) async fn authorize(
             if let Some(caller) = caller {
                 request.extensions_mut().insert(caller);
             }
-            let answered = timeout(RESPONSE_TIMEOUT, next.run(request)).await;
-            answered.unwrap_or_else(|_| late().into_response())
+            let response = timeout(RESPONSE_TIMEOUT, next.run(request)).await;
+            response.unwrap_or_else(|_| timeout_problem().into_response())
         }
     }
 }
 
-pub(crate) fn late() -> Problem {
+pub(crate) fn timeout_problem() -> Problem {
     Problem::unavailable("the manager's database does not answer; pulls go on")
 }
 

@@ -3,7 +3,7 @@
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use axum::{Extension, Json as Answer};
+use axum::{Extension, Json as JsonResponse};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -68,13 +68,13 @@ pub(crate) struct ChangedCluster {
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(page): Query<Page>,
-) -> Result<Answer<List<StoredCluster>>, Problem> {
+) -> Result<JsonResponse<List<StoredCluster>>, Problem> {
     let found = api
         .clusters
         .list(page.after(), page.rows_to_read()?)
         .await?;
     let list = List::of(found, page.limit()?, |cluster| cluster.name.clone());
-    Ok(Answer(list))
+    Ok(JsonResponse(list))
 }
 
 /// Create a cluster: from now on its hosts use only its own schedulers and seeds
@@ -98,7 +98,7 @@ pub(crate) async fn create(
         rules,
     };
     let change = ResourceChange::new(&caller, name);
-    make(&api, &change, &settings, passwords.into()).await?;
+    create_cluster(&api, &change, &settings, passwords.into()).await?;
     respond(&api, &change.name, StatusCode::CREATED).await
 }
 
@@ -152,7 +152,7 @@ pub(crate) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(crate) async fn make(
+pub(crate) async fn create_cluster(
     api: &Api,
     change: &ResourceChange,
     settings: &ClusterSettings,
@@ -176,7 +176,7 @@ async fn put(
     change.check("cluster", outcome.await?)
 }
 
-pub(crate) async fn found(api: &Api, name: &Name) -> Result<StoredCluster, Problem> {
+pub(crate) async fn get_or_404(api: &Api, name: &Name) -> Result<StoredCluster, Problem> {
     let found = api.clusters.get(name).await?;
     found.ok_or_else(|| Problem::not_found(name.as_str()))
 }
@@ -187,13 +187,13 @@ pub(crate) async fn edit(
     change: &ResourceChange,
     edit: impl FnOnce(&mut ClusterSettings) -> Result<RegistryPasswords, Problem>,
 ) -> Result<(), Problem> {
-    let mut settings = found(api, &change.name).await?.settings;
+    let mut settings = get_or_404(api, &change.name).await?.settings;
     let passwords = edit(&mut settings)?;
     put(api, change, &settings, passwords).await
 }
 
 async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
-    let found = found(api, name).await?;
+    let found = get_or_404(api, name).await?;
     let version = found.version;
     Ok(versioned(status, found, version))
 }

@@ -14,33 +14,33 @@ use sha2::{Digest as _, Sha256};
 use crate::random::hex;
 
 /// How many bytes of the hash make up the ETag.
-const ENOUGH: usize = 16;
+const ETAG_BYTES: usize = 16;
 
 /// The middleware. It skips event streams, which have no version.
 pub(crate) async fn conditional(request: Request, next: Next) -> Response {
-    let asked = request.headers().clone();
-    let reads = request.method() == Method::GET;
+    let request_headers = request.headers().clone();
+    let is_get = request.method() == Method::GET;
     let response = next.run(request).await;
-    if reads && response.status() == StatusCode::OK && is_whole(response.headers()) {
-        return tagged(&asked, response).await;
+    if is_get && response.status() == StatusCode::OK && is_json(response.headers()) {
+        return tagged(&request_headers, response).await;
     }
     response
 }
 
-fn is_whole(headers: &HeaderMap) -> bool {
+fn is_json(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind == "application/json")
 }
 
-async fn tagged(asked: &HeaderMap, response: Response) -> Response {
+async fn tagged(request_headers: &HeaderMap, response: Response) -> Response {
     let (mut parts, body) = response.into_parts();
     // The body is in memory already and limited in size.
     let Ok(bytes) = to_bytes(body, usize::MAX).await else {
         return Response::from_parts(parts, Body::empty());
     };
     let tag = parts.headers.entry(header::ETAG);
-    let tag = tag.or_insert_with(|| of(&bytes)).clone();
-    if !is_known(asked, &tag) {
+    let tag = tag.or_insert_with(|| etag_of(&bytes)).clone();
+    if !matches_if_none_match(request_headers, &tag) {
         return Response::from_parts(parts, Body::from(bytes));
     }
     parts.status = StatusCode::NOT_MODIFIED;
@@ -49,15 +49,15 @@ async fn tagged(asked: &HeaderMap, response: Response) -> Response {
     Response::from_parts(parts, Body::empty())
 }
 
-fn of(bytes: &[u8]) -> HeaderValue {
+fn etag_of(bytes: &[u8]) -> HeaderValue {
     let hash = Sha256::digest(bytes);
-    let tag = format!("\"{}\"", hex(&hash[..ENOUGH]));
+    let tag = format!("\"{}\"", hex(&hash[..ETAG_BYTES]));
     HeaderValue::try_from(tag).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
 /// Whether `If-None-Match` contains the tag, weak or strong.
-fn is_known(asked: &HeaderMap, tag: &HeaderValue) -> bool {
-    let sent_tags = asked.get_all(header::IF_NONE_MATCH).iter();
+fn matches_if_none_match(request_headers: &HeaderMap, tag: &HeaderValue) -> bool {
+    let sent_tags = request_headers.get_all(header::IF_NONE_MATCH).iter();
     let sent_tags = sent_tags.filter_map(|value| value.to_str().ok());
     let mut sent_tags = sent_tags.flat_map(|text| text.split(',').map(str::trim));
     sent_tags.any(|one| one == "*" || one.strip_prefix("W/").unwrap_or(one).as_bytes() == tag)
@@ -69,14 +69,14 @@ mod tests {
 
     #[test]
     fn weak_and_strong_etags_match() {
-        let tag = of(b"{}");
+        let tag = etag_of(b"{}");
         let text = tag.to_str().unwrap();
         let known = |sent_tags: &[String]| {
             let sent_tags = sent_tags.iter().map(|one| {
                 let value = HeaderValue::try_from(one.as_str()).unwrap();
                 (header::IF_NONE_MATCH, value)
             });
-            is_known(&sent_tags.collect(), &tag)
+            matches_if_none_match(&sent_tags.collect(), &tag)
         };
         assert!(known(&[text.to_owned()]));
         assert!(known(&[format!("\"a\", W/{text}")]));
@@ -84,6 +84,6 @@ mod tests {
         assert!(known(&["*".to_owned()]));
         assert!(!known(&[]));
         assert!(!known(&["\"a\"".to_owned()]));
-        assert_ne!(of(b"{}"), of(b"[]"));
+        assert_ne!(etag_of(b"{}"), etag_of(b"[]"));
     }
 }

@@ -12,7 +12,7 @@ use crate::jobs::MAX_RUNNING;
 use crate::membership::{MemberKey, MembershipState};
 
 /// Maximum number of problems that members report.
-const MAX_LACKING: usize = 20;
+const MAX_SHORTCOMINGS: usize = 20;
 /// How many members with the same problem are named.
 const MAX_NAMED: usize = 5;
 /// A node that vanished counts as one of the cluster's for this long, in ms.
@@ -80,7 +80,7 @@ pub(crate) struct HealthFacts<'a> {
 }
 
 impl NodeCount {
-    pub(crate) fn new(membership: &MembershipState, gone: Vec<FormerMember>, now: i64) -> Self {
+    pub(crate) fn new(membership: &MembershipState, former: Vec<FormerMember>, now: i64) -> Self {
         let roles = [Role::Mirror, Role::Seed];
         let is_member = |key: &MemberKey| {
             let mut keys = roles.into_iter().map(|role| MemberKey {
@@ -89,10 +89,10 @@ impl NodeCount {
             });
             keys.any(|key| membership.has(&key))
         };
-        let down = gone.into_iter().filter(|gone| {
-            let counts = !gone.stopped && now - gone.since_ms < ABSENCE_MS;
+        let down = former.into_iter().filter(|former| {
+            let counts = !former.stopped && now - former.since_ms < ABSENCE_MS;
             // A node may have become a seed, or a mirror again.
-            counts && roles.contains(&gone.key.role) && !is_member(&gone.key)
+            counts && roles.contains(&former.key.role) && !is_member(&former.key)
         });
         Self {
             up: roles.map(|role| membership.count(role)).iter().sum(),
@@ -143,17 +143,17 @@ pub(crate) fn problems(
     facts: &HealthFacts<'_>,
     now: i64,
 ) -> Vec<HealthProblem> {
-    let mut problems = of_members(facts, now);
-    let lacking = board.lacking().into_iter().take(MAX_LACKING);
-    problems.extend(lacking.map(|(shortcoming, members)| {
-        let what = format!("{}: {}", named(&members), shortcoming.reason);
+    let mut problems = member_problems(facts, now);
+    let shortcomings = board.shortcomings_by_kind().into_iter().take(MAX_SHORTCOMINGS);
+    problems.extend(shortcomings.map(|(shortcoming, members)| {
+        let what = format!("{}: {}", format_members(&members), shortcoming.reason);
         let page = match members[..] {
             [one] if one.role != Role::Scheduler => format!("/nodes/{}", one.id),
             _ => "/nodes".to_owned(),
         };
         problem(Severity::Degraded, what).page(page)
     }));
-    problems.extend(of_registries(board, now));
+    problems.extend(registry_problems(board, now));
     if facts.jobs >= MAX_RUNNING {
         let what = format!("{} jobs are running, which is the maximum", facts.jobs);
         problems.push(problem(Severity::Note, what).page("/jobs"));
@@ -166,7 +166,7 @@ pub(crate) fn problems(
     problems
 }
 
-fn of_members(facts: &HealthFacts<'_>, now: i64) -> Vec<HealthProblem> {
+fn member_problems(facts: &HealthFacts<'_>, now: i64) -> Vec<HealthProblem> {
     let NodeCount { up, down } = facts.nodes;
     let mut problems = Vec::new();
     if *up == 0 {
@@ -182,11 +182,11 @@ fn of_members(facts: &HealthFacts<'_>, now: i64) -> Vec<HealthProblem> {
         };
         problems.push(problem(Severity::Down, what).next(next).page("/nodes"));
     } else {
-        let recent = down.iter().filter(|gone| now - gone.since_ms < ALARM_MS);
-        let recent: Vec<_> = recent.map(|gone| &gone.key).collect();
+        let recent = down.iter().filter(|former| now - former.since_ms < ALARM_MS);
+        let recent: Vec<_> = recent.map(|former| &former.key).collect();
         if !recent.is_empty() {
             let verb = if recent.len() == 1 { "is" } else { "are" };
-            let what = format!("{} {verb} down", named(&recent));
+            let what = format!("{} {verb} down", format_members(&recent));
             let next = "start it again, or stop it with SIGTERM if it is to leave";
             problems.push(problem(Severity::Degraded, what).next(next).page("/nodes"));
         }
@@ -211,7 +211,7 @@ fn of_members(facts: &HealthFacts<'_>, now: i64) -> Vec<HealthProblem> {
     problems
 }
 
-fn of_registries(board: &CounterBoard, now: i64) -> Vec<HealthProblem> {
+fn registry_problems(board: &CounterBoard, now: i64) -> Vec<HealthProblem> {
     let quotas = board.quotas();
     let now = u64::try_from(now).unwrap_or(0) / 1000;
     let mut problems = Vec::new();
@@ -264,7 +264,7 @@ pub(crate) fn unscheduled(membership: &MembershipState) -> Vec<String> {
 }
 
 /// Names some of the members and counts the others.
-fn named(members: &[&MemberKey]) -> String {
+fn format_members(members: &[&MemberKey]) -> String {
     let ids = members.iter().take(MAX_NAMED).map(|key| key.id.to_string());
     let ids = ids.collect::<Vec<_>>().join(", ");
     match members.len().saturating_sub(MAX_NAMED) {

@@ -146,18 +146,18 @@ pub(crate) struct ImageHolder {
 pub(crate) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Query(which): Query<ImageQuery>,
+    Query(query): Query<ImageQuery>,
 ) -> Result<Json<ImageList>, Problem> {
-    let (page, filter) = which.parsed()?;
+    let (page, filter) = query.parsed()?;
     let limit = page.limit()?;
     let after = page
         .after
         .as_deref()
         .map(str::parse::<ImageCursor>)
         .transpose();
-    let after = after.map_err(|()| Problem::bad_request("after: is no `next` of this list"))?;
+    let after = after.map_err(|()| Problem::bad_request("after: is not a `next` value of this list"))?;
     let visibility = visibility_of(&caller);
-    let list = api.images.look(|catalog| {
+    let list = api.images.with_state(|catalog| {
         let rows = catalog.list(visibility, &filter, after.as_ref(), limit + 1);
         let List { items, next } = List::of(rows, limit, |row| row.at.to_string());
         ImageList {
@@ -179,13 +179,13 @@ pub(crate) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Path(digest): Path<String>,
 ) -> Result<Json<ShownImage>, Problem> {
-    let absent = || Problem::not_found(&digest);
-    let wanted: Digest = digest.parse().map_err(|_| absent())?;
+    let not_found = || Problem::not_found(&digest);
+    let wanted: Digest = digest.parse().map_err(|_| not_found())?;
     let visibility = visibility_of(&caller);
-    let seen = api
+    let image = api
         .images
-        .look(|catalog| find(catalog, visibility, &wanted));
-    Ok(Json(ShownImage::from(seen?)))
+        .with_state(|catalog| find(catalog, visibility, &wanted));
+    Ok(Json(ShownImage::from(image?)))
 }
 
 /// The nodes that hold at least a part of an image
@@ -198,22 +198,22 @@ pub(crate) async fn nodes(
     Path(digest): Path<String>,
     Query(page): Query<Page>,
 ) -> Result<Json<List<ImageHolder>>, Problem> {
-    let absent = || Problem::not_found(&digest);
-    let wanted: Digest = digest.parse().map_err(|_| absent())?;
+    let not_found = || Problem::not_found(&digest);
+    let wanted: Digest = digest.parse().map_err(|_| not_found())?;
     let (limit, visibility) = (page.limit()?, visibility_of(&caller));
-    let found = api.images.look(|catalog| {
+    let found = api.images.with_state(|catalog| {
         let image = find(catalog, visibility, &wanted)?;
         let holders = catalog.holders(visibility, &image.digest);
         Ok::<_, Problem>((image, holders))
     });
     let (image, mut holders) = found?;
-    holders.sort_by_key(place);
+    holders.sort_by_key(sort_key);
     let after = page.after();
     let rest = holders
         .into_iter()
-        .filter(|one| after.is_empty() || place(one).as_str() > after);
+        .filter(|one| after.is_empty() || sort_key(one).as_str() > after);
     let rest = rest.take(limit + 1).collect();
-    let List { items, next } = List::of(rest, limit, place);
+    let List { items, next } = List::of(rest, limit, sort_key);
     let items = items
         .iter()
         .map(|one| describe_holder(one, &image))
@@ -248,20 +248,20 @@ fn find(
 }
 
 /// A sort key with the role: a seed and a mirror may have the same id.
-fn place(holder: &CatalogHolderView) -> String {
+fn sort_key(holder: &CatalogHolderView) -> String {
     let role = if holder.seed { "seed" } else { "mirror" };
     format!("{}:{role}", holder.node)
 }
 
 fn describe_holder(holder: &CatalogHolderView, image: &CatalogImageView) -> ImageHolder {
     let sizes = image.blobs.iter().map(|blob| blob.blob.size);
-    let held = sizes.zip(&holder.share).filter(|(_, held)| **held);
+    let held = sizes.zip(&holder.blob_mask).filter(|(_, held)| **held);
     ImageHolder {
         node: holder.node.to_string(),
         seed: holder.seed,
         complete: holder.is_complete(),
         held_bytes: held.map(|(size, _)| size).fold(0, u64::saturating_add),
-        blobs: holder.share.clone(),
+        blobs: holder.blob_mask.clone(),
     }
 }
 
@@ -286,10 +286,10 @@ impl ImageQuery {
         let digest = self.digest.as_deref().map(str::parse::<Digest>);
         let digest = digest.transpose().map_err(|error| bad("digest", error))?;
         let node = self.node.as_deref().map(str::parse::<HostId>);
-        let (name, pinned) = self.name.map(pinned).unzip();
+        let (name, split_digest) = self.name.map(split_digest).unzip();
         let filter = ImageFilter {
             name,
-            digests: digest.into_iter().chain(pinned.flatten()).collect(),
+            digests: digest.into_iter().chain(split_digest.flatten()).collect(),
             node: node.transpose().map_err(|error| bad("node", error))?,
         };
         let page = Page {
@@ -302,7 +302,7 @@ impl ImageQuery {
 
 /// Splits `repository:tag@digest`, which clients show for a container. The digest decides, as the
 /// tag may have moved.
-fn pinned(name: String) -> (String, Option<Digest>) {
+fn split_digest(name: String) -> (String, Option<Digest>) {
     let parts = name.rsplit_once('@');
     let Some((before, Ok(digest))) = parts.map(|(name, digest)| (name, digest.parse())) else {
         return (name, None);

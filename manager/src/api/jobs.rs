@@ -3,7 +3,7 @@
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use axum::{Extension, Json as Answer};
+use axum::{Extension, Json as JsonResponse};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -55,20 +55,20 @@ pub(crate) struct ShownJob {
     responses((status = 200, body = List<JobSummary>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn list(
     State(api): State<Api>,
-    Query(which): Query<JobQuery>,
-) -> Result<Answer<List<JobSummary>>, Problem> {
+    Query(query): Query<JobQuery>,
+) -> Result<JsonResponse<List<JobSummary>>, Problem> {
     let filter = JobFilter {
-        phase: which.phase,
-        by: text("by", which.by.as_ref())?,
+        phase: query.phase,
+        by: text("by", query.by.as_ref())?,
     };
     let page = Page {
-        limit: which.limit,
-        after: which.after.clone(),
+        limit: query.limit,
+        after: query.after.clone(),
     };
     let (after, wanted) = (page.after.as_deref(), page.rows_to_read()?);
     let found = api.jobs.list(filter, after, wanted).await?;
     let list = List::of(found, page.limit()?, |job| job.id.clone());
-    Ok(Answer(list))
+    Ok(JsonResponse(list))
 }
 
 /// Create a job that loads images and files onto nodes
@@ -88,8 +88,8 @@ pub(crate) async fn create(
         CreatedJob::New(job) => (StatusCode::CREATED, job),
         CreatedJob::Existing(job) => (StatusCode::OK, job),
     };
-    let place = [(header::LOCATION, format!("/api/v1/jobs/{}", job.id))];
-    Ok((status, place, Answer(ShownJob::from(job))).into_response())
+    let location = [(header::LOCATION, format!("/api/v1/jobs/{}", job.id))];
+    Ok((status, location, JsonResponse(ShownJob::from(job))).into_response())
 }
 
 /// Creates a job, or returns the one that the same request has created before.
@@ -105,7 +105,7 @@ pub(crate) async fn begin(
     let by = Requester {
         actor: &caller.actor(),
         request: request.as_ref(),
-        in_person: true,
+        interactive: true,
     };
     Ok(api.jobs.create(wanted, by).await?)
 }
@@ -131,10 +131,10 @@ fn request_key(headers: &HeaderMap, caller: &ApiCaller) -> Result<Option<Idempot
 pub(crate) async fn show(
     State(api): State<Api>,
     Path(id): Path<String>,
-) -> Result<Answer<ShownJob>, Problem> {
+) -> Result<JsonResponse<ShownJob>, Problem> {
     let job = api.jobs.get(&id).await?;
     let job = job.ok_or_else(|| Problem::not_found(&id))?;
-    Ok(Answer(job.into()))
+    Ok(JsonResponse(job.into()))
 }
 
 /// The summary of a job, sent again whenever it changes, until the job has ended
@@ -169,9 +169,9 @@ pub(crate) async fn cancel(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
-) -> Result<Answer<ShownJob>, Problem> {
+) -> Result<JsonResponse<ShownJob>, Problem> {
     let job = api.jobs.cancel(&id, &caller.actor()).await?;
-    Ok(Answer(job.into()))
+    Ok(JsonResponse(job.into()))
 }
 
 /// Retry the failed and cancelled items of a job
@@ -182,9 +182,9 @@ pub(crate) async fn retry(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
-) -> Result<Answer<ShownJob>, Problem> {
+) -> Result<JsonResponse<ShownJob>, Problem> {
     let job = api.jobs.retry(&id, &caller.actor()).await?;
-    Ok(Answer(job.into()))
+    Ok(JsonResponse(job.into()))
 }
 
 impl From<Job> for ShownJob {
@@ -200,13 +200,13 @@ impl From<JobError> for Problem {
     fn from(error: JobError) -> Self {
         match error {
             JobError::Database(error) => error.into(),
-            JobError::Absent => Self::new(StatusCode::NOT_FOUND, error.to_string()),
+            JobError::NotFound => Self::new(StatusCode::NOT_FOUND, error.to_string()),
             JobError::OtherRequest => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
             }
             JobError::Limit(_) => Self::bad_request(error.to_string()),
             JobError::TooMany { .. }
-            | JobError::Nobody
+            | JobError::NoTargets
             | JobError::Unlabelled(_)
             | JobError::Busy => Self::conflict(error.to_string()),
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::{Extension, Json as Answer};
+use axum::{Extension, Json as JsonResponse};
 use darner_proto::id::{HostId, Role};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -18,7 +18,7 @@ use crate::authority::{Authority, ClusterAuthorityError, RevokeOutcome};
 use crate::users::credentials::ApiCaller;
 
 /// Maximum lifetime of a join token.
-const MAX_LIFE: Duration = Duration::from_secs(366 * 24 * 3600);
+const MAX_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// The role that a process joins with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
@@ -77,13 +77,13 @@ pub(crate) struct MadeJoinToken {
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(page): Query<Page>,
-) -> Result<Answer<List<JoinTokenInfo>>, Problem> {
+) -> Result<JsonResponse<List<JoinTokenInfo>>, Problem> {
     let tokens = authority(&api)?.tokens().await?;
     let limit = page.limit()?;
     let after = page.after().to_owned();
     let tokens = tokens.into_iter().filter(|token| token.number > after);
     let found: Vec<_> = tokens.take(limit + 1).map(JoinTokenInfo::from).collect();
-    Ok(Answer(List::of(found, limit, |token| token.id.clone())))
+    Ok(JsonResponse(List::of(found, limit, |token| token.id.clone())))
 }
 
 /// Create a join token
@@ -93,24 +93,24 @@ pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Json(new): Json<NewJoinToken>,
-) -> Result<(StatusCode, Answer<MadeJoinToken>), Problem> {
+) -> Result<(StatusCode, JsonResponse<MadeJoinToken>), Problem> {
     if !(1..=MAX_USES).contains(&new.uses) {
         return Err(Problem::bad_request(format!(
             "uses: is not 1 to {MAX_USES}"
         )));
     }
-    let life = Duration::from_secs(new.expires_in_seconds);
-    if life < Duration::from_secs(60) || life > MAX_LIFE {
-        let most = MAX_LIFE.as_secs();
-        let why = format!("expires_in_seconds: is not 60 to {most}");
+    let lifetime = Duration::from_secs(new.expires_in_seconds);
+    if lifetime < Duration::from_secs(60) || lifetime > MAX_LIFETIME {
+        let max_seconds = MAX_LIFETIME.as_secs();
+        let why = format!("expires_in_seconds: is not 60 to {max_seconds}");
         return Err(Problem::bad_request(why));
     }
     let role = Role::from(new.role);
     let actor = caller.actor();
-    let expires = crate::users::now().unsigned_abs() / 1000 + life.as_secs();
-    let made = authority(&api)?.create_token_until(role, Some(new.uses), expires, &actor);
-    let token = made.await?;
-    let made = MadeJoinToken {
+    let expires = crate::users::now().unsigned_abs() / 1000 + lifetime.as_secs();
+    let created = authority(&api)?.create_token_until(role, Some(new.uses), expires, &actor);
+    let token = created.await?;
+    let created = MadeJoinToken {
         info: JoinTokenInfo {
             id: token.number().to_owned(),
             role: role.to_string(),
@@ -120,7 +120,7 @@ pub(crate) async fn create(
         },
         token: token.reveal(),
     };
-    Ok((StatusCode::CREATED, Answer(made)))
+    Ok((StatusCode::CREATED, JsonResponse(created)))
 }
 
 /// Revoke a join token; processes that have joined with it stay
@@ -159,11 +159,11 @@ pub(crate) async fn revoke_node(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
-) -> Result<Answer<RevokedNode>, Problem> {
+) -> Result<JsonResponse<RevokedNode>, Problem> {
     let node: HostId = id.parse().map_err(|_| Problem::not_found(&id))?;
     let revoked = authority(&api)?.revoke(&node, &caller.actor()).await?;
     let known = revoked == RevokeOutcome::Known;
-    Ok(Answer(RevokedNode { id, known }))
+    Ok(JsonResponse(RevokedNode { id, known }))
 }
 
 fn authority(api: &Api) -> Result<&Authority, Problem> {
@@ -175,8 +175,8 @@ fn authority(api: &Api) -> Result<&Authority, Problem> {
 }
 
 impl From<JoiningRole> for Role {
-    fn from(becomes: JoiningRole) -> Self {
-        match becomes {
+    fn from(role: JoiningRole) -> Self {
+        match role {
             JoiningRole::Mirror => Self::Mirror,
             JoiningRole::Seed => Self::Seed,
             JoiningRole::Scheduler => Self::Scheduler,

@@ -1,7 +1,7 @@
 //! Live updates as server-sent events.
 //!
 //! Events carry the current state, not changes. A stream sends it at the start and whenever it has
-//! changed, so a client that reconnects has missed nothing. Every stream ends after [`LIFE`] at the
+//! changed, so a client that reconnects has missed nothing. Every stream ends after [`MAX_STREAM_DURATION`] at the
 //! latest, so that the client has to authenticate again.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const MAX_STREAMS: usize = super::MAX_CONNECTIONS / 2;
 /// How often the state is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Lifetime of a stream. A client that has lost its access can read on for this long.
-const LIFE: Duration = Duration::from_secs(60);
+const MAX_STREAM_DURATION: Duration = Duration::from_secs(60);
 /// The client's delay before it reconnects.
 const RETRY: Duration = Duration::from_secs(1);
 /// Interval of keep-alive comments on a stream without events.
@@ -33,7 +33,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The open streams. Clones share the limit.
 #[derive(Debug, Clone)]
 pub(crate) struct EventStreams {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     shutdown: ProcessShutdown,
 }
 
@@ -64,36 +64,36 @@ impl LiveState {
 impl EventStreams {
     pub(crate) fn new(shutdown: ProcessShutdown) -> Self {
         Self {
-            places: Arc::new(Semaphore::new(MAX_STREAMS)),
+            permits: Arc::new(Semaphore::new(MAX_STREAMS)),
             shutdown,
         }
     }
 
-    /// Responds with a stream of what `look` returns. If the first call fails, so does the request;
+    /// Responds with a stream of what `read_state` returns. If the first call fails, so does the request;
     /// a later failure ends the stream.
     pub(crate) async fn follow<F>(
         &self,
-        mut look: impl FnMut() -> F + Send + 'static,
+        mut read_state: impl FnMut() -> F + Send + 'static,
     ) -> Result<Response, Problem>
     where
         F: Future<Output = Result<LiveState, Problem>> + Send,
     {
-        let place =
-            self.places.clone().try_acquire_owned().map_err(|_| {
+        let permit =
+            self.permits.clone().try_acquire_owned().map_err(|_| {
                 Problem::unavailable(format!("{MAX_STREAMS} streams are open already"))
             })?;
-        let first = look().await?;
+        let first = read_state().await?;
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let stream = EventStream {
-            look,
+            read_state,
             ticks,
             pending: Vec::new(),
             sent: BTreeMap::new(),
             ended: false,
-            until: Instant::now() + LIFE,
+            until: Instant::now() + MAX_STREAM_DURATION,
             shutdown: self.shutdown.clone(),
-            _place: place,
+            _permit: permit,
         };
         let events = stream::unfold(stream.with(first), |mut stream| async move {
             let event = stream.next().await?;
@@ -105,7 +105,7 @@ impl EventStreams {
 }
 
 struct EventStream<L> {
-    look: L,
+    read_state: L,
     ticks: tokio::time::Interval,
     /// Events to send, the next one last.
     pending: Vec<Event>,
@@ -113,7 +113,7 @@ struct EventStream<L> {
     ended: bool,
     until: Instant,
     shutdown: ProcessShutdown,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl<L: FnMut() -> F, F: Future<Output = Result<LiveState, Problem>>> EventStream<L> {
@@ -152,7 +152,7 @@ impl<L: FnMut() -> F, F: Future<Output = Result<LiveState, Problem>>> EventStrea
                 () = self.shutdown.draining() => return None,
                 () = tokio::time::sleep_until(self.until) => return None,
             }
-            let now = (self.look)().await.ok()?;
+            let now = (self.read_state)().await.ok()?;
             self.take(now);
         }
     }

@@ -1,6 +1,6 @@
 //! The audit log.
 
-use axum::Json as Answer;
+use axum::Json as JsonResponse;
 use axum::extract::State;
 use chrono::DateTime;
 use serde::Deserialize;
@@ -43,14 +43,14 @@ pub(crate) struct AuditQuery {
     responses((status = 200, body = List<AuditLine>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn list(
     State(api): State<Api>,
-    Query(which): Query<AuditQuery>,
-) -> Result<Answer<List<AuditLine>>, Problem> {
-    let (page, filter) = which.parsed()?;
+    Query(query): Query<AuditQuery>,
+) -> Result<JsonResponse<List<AuditLine>>, Problem> {
+    let (page, filter) = query.parsed()?;
     let before = page.after.as_deref().map(str::parse::<i64>).transpose();
-    let bad = |_| Problem::bad_request("after: is no `next` of this list");
+    let bad = |_| Problem::bad_request("after: is not a `next` value of this list");
     let before = before.map_err(bad)?;
     let found = audit::read(&api.database, filter, before, page.rows_to_read()?).await?;
-    Ok(Answer(List::of(found, page.limit()?, |line| {
+    Ok(JsonResponse(List::of(found, page.limit()?, |line| {
         line.seq.to_string()
     })))
 }
@@ -86,7 +86,7 @@ fn time(name: &str, given: Option<&str>) -> Result<Option<i64>, Problem> {
         .iter()
         .find_map(|text| DateTime::parse_from_rfc3339(text).ok());
     let at = at.ok_or_else(|| {
-        let why = "is no time such as 2026-07-01T12:00:00Z, nor unix time in ms";
+        let why = "is neither a time such as 2026-07-01T12:00:00Z nor Unix time in ms";
         Problem::bad_request(format!("{name}: {why}"))
     })?;
     Ok(Some(at.timestamp_millis()))

@@ -138,14 +138,14 @@ pub(crate) struct ConfigurationInfo {
     responses((status = 200, body = List<MemberInfo>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn nodes(
     State(api): State<Api>,
-    Query(which): Query<NodeQuery>,
+    Query(query): Query<NodeQuery>,
 ) -> Result<Json<List<MemberInfo>>, Problem> {
-    let roles: &[Role] = match which.role {
+    let roles: &[Role] = match query.role {
         None => &[Role::Mirror, Role::Seed],
         Some(NodeRole::Mirror) => &[Role::Mirror],
         Some(NodeRole::Seed) => &[Role::Seed],
     };
-    list(&api, roles, &which.into())
+    list(&api, roles, &query.into())
 }
 
 /// Seeds: mirrors that read upstream for the others
@@ -153,9 +153,9 @@ pub(crate) async fn nodes(
     responses((status = 200, body = List<MemberInfo>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn seeds(
     State(api): State<Api>,
-    Query(which): Query<MemberQuery>,
+    Query(query): Query<MemberQuery>,
 ) -> Result<Json<List<MemberInfo>>, Problem> {
-    list(&api, &[Role::Seed], &which)
+    list(&api, &[Role::Seed], &query)
 }
 
 /// Schedulers
@@ -163,9 +163,9 @@ pub(crate) async fn seeds(
     responses((status = 200, body = List<MemberInfo>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn schedulers(
     State(api): State<Api>,
-    Query(which): Query<MemberQuery>,
+    Query(query): Query<MemberQuery>,
 ) -> Result<Json<List<MemberInfo>>, Problem> {
-    list(&api, &[Role::Scheduler], &which)
+    list(&api, &[Role::Scheduler], &query)
 }
 
 /// The configuration of members
@@ -174,7 +174,7 @@ pub(crate) async fn schedulers(
 pub(crate) async fn configuration(State(api): State<Api>) -> Json<ConfigurationInfo> {
     let reported = api
         .members
-        .look(|membership| membership.published().clone());
+        .with_state(|membership| membership.published().clone());
     Json(ConfigurationInfo {
         version: reported.version,
         schedulers: reported.schedulers.len(),
@@ -183,18 +183,18 @@ pub(crate) async fn configuration(State(api): State<Api>) -> Json<ConfigurationI
     })
 }
 
-fn list(api: &Api, roles: &[Role], which: &MemberQuery) -> Result<Json<List<MemberInfo>>, Problem> {
-    let filter = which.filter()?;
+fn list(api: &Api, roles: &[Role], query: &MemberQuery) -> Result<Json<List<MemberInfo>>, Problem> {
+    let filter = query.filter()?;
     let page = Page {
-        limit: which.limit,
-        after: which.after.clone(),
+        limit: query.limit,
+        after: query.after.clone(),
     };
     let limit = page.limit()?;
     let after = page.after.as_deref().map(|after| parse_after(after, roles));
     let after = after.transpose()?;
-    let (records, clusters) = api.members.look(|membership| {
-        let meant = |record: &MemberRecord| filter.fits(record, membership.clusters());
-        let records = records(membership, roles, after.as_ref(), meant);
+    let (records, clusters) = api.members.with_state(|membership| {
+        let matches_filter = |record: &MemberRecord| filter.matches(record, membership.clusters());
+        let records = records(membership, roles, after.as_ref(), matches_filter);
         let records: Vec<_> = records.take(limit + 1).cloned().collect();
         (records, membership.clusters().clone())
     });
@@ -204,7 +204,7 @@ fn list(api: &Api, roles: &[Role], which: &MemberQuery) -> Result<Json<List<Memb
     }
     let key = |record: &MemberRecord| format!("{}:{}", record.host.role, record.host.id);
     let List { items, next } = List::of(records, limit, key);
-    let items = api.counters.look(|board| {
+    let items = api.counters.with_state(|board| {
         let items = items.iter();
         let items = items.map(|record| MemberInfo::new(record, &clusters, board));
         items.collect()
@@ -216,7 +216,7 @@ fn records<'a>(
     membership: &'a MembershipState,
     roles: &'a [Role],
     after: Option<&'a MemberKey>,
-    meant: impl Fn(&MemberRecord) -> bool,
+    matches_filter: impl Fn(&MemberRecord) -> bool,
 ) -> impl Iterator<Item = &'a MemberRecord> {
     let from = after.and_then(|after| roles.iter().position(|role| *role == after.role));
     roles[from.unwrap_or(0)..]
@@ -225,11 +225,11 @@ fn records<'a>(
             let after = after.filter(|after| after.role == *role);
             membership.of_role(*role, after.map(|after| &after.id))
         })
-        .filter(move |record| meant(record))
+        .filter(move |record| matches_filter(record))
 }
 
 fn parse_after(text: &str, roles: &[Role]) -> Result<MemberKey, Problem> {
-    let bad = || Problem::bad_request("after: is no `next` of this list");
+    let bad = || Problem::bad_request("after: is not a `next` value of this list");
     let (name, id) = text.split_once(':').ok_or_else(bad)?;
     let role = roles.iter().find(|role| role.to_string() == name);
     let id: HostId = id.parse().map_err(|_| bad())?;
@@ -260,19 +260,19 @@ impl MemberQuery {
 
 /// The filters that do not depend on the role.
 impl From<NodeQuery> for MemberQuery {
-    fn from(which: NodeQuery) -> Self {
+    fn from(query: NodeQuery) -> Self {
         Self {
-            limit: which.limit,
-            after: which.after,
-            cluster: which.cluster,
-            label: which.label,
-            id: which.id,
+            limit: query.limit,
+            after: query.after,
+            cluster: query.cluster,
+            label: query.label,
+            id: query.id,
         }
     }
 }
 
 impl MemberFilter<'_> {
-    fn fits(&self, MemberRecord { host, .. }: &MemberRecord, clusters: &ClusterSet) -> bool {
+    fn matches(&self, MemberRecord { host, .. }: &MemberRecord, clusters: &ClusterSet) -> bool {
         let mut labels = self.labels.iter();
         host.id.as_str().starts_with(self.id)
             && labels.all(|(key, value)| host.labels.get(*key).is_some_and(|has| has == value))

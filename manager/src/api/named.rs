@@ -54,10 +54,10 @@ impl ResourceChange {
     pub(crate) fn check(&self, kind: &str, outcome: ChangeOutcome) -> Result<(), Problem> {
         let name = &self.name;
         match outcome {
-            ChangeOutcome::Yes => Ok(()),
-            ChangeOutcome::Absent => Err(Problem::not_found(name.as_str())),
+            ChangeOutcome::Applied => Ok(()),
+            ChangeOutcome::NotFound => Err(Problem::not_found(name.as_str())),
             ChangeOutcome::Stale => Err(stale()),
-            ChangeOutcome::Taken => Err(Problem::conflict(format!(
+            ChangeOutcome::AlreadyExists => Err(Problem::conflict(format!(
                 "there is a {kind} {name} already"
             ))),
             ChangeOutcome::Full => Err(Problem::conflict(format!(

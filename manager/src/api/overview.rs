@@ -19,7 +19,7 @@ use crate::figures::history::{ChartSpan, Point};
 use crate::membership::MemberKey;
 
 /// Maximum number of former nodes in the overview.
-const MAX_GONE: usize = 100;
+const MAX_FORMER_MEMBERS: usize = 100;
 
 /// Bytes sent to clients, by the source of the first byte of each response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
@@ -255,7 +255,7 @@ pub(crate) struct NodeCounters {
 #[utoipa::path(get, path = "/api/v1/overview", tag = "cluster",
     responses((status = 200, body = Overview), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn overview(State(api): State<Api>) -> Json<Overview> {
-    Json(look(&api))
+    Json(build_overview(&api))
 }
 
 /// An overview of the cluster, sent again whenever it changes
@@ -265,7 +265,7 @@ pub(crate) async fn overview(State(api): State<Api>) -> Json<Overview> {
         (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn events(State(api): State<Api>) -> Result<Response, Problem> {
     let streams = api.streams.clone();
-    let follow = move || std::future::ready(Ok(LiveState::json("overview", &look(&api))));
+    let follow = move || std::future::ready(Ok(LiveState::json("overview", &build_overview(&api))));
     streams.follow(follow).await
 }
 
@@ -276,7 +276,7 @@ pub(crate) async fn past(
     State(api): State<Api>,
     Query(PastQuery { span }): Query<PastQuery>,
 ) -> Json<Past> {
-    let points = api.counters.look(|board| board.past(span.into()));
+    let points = api.counters.with_state(|board| board.history(span.into()));
     let items = points.into_iter().map(PastPoint::from).collect();
     Json(Past { items })
 }
@@ -286,7 +286,7 @@ pub(crate) async fn past(
     responses((status = 200, body = UpstreamList), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn upstreams(State(api): State<Api>) -> Json<UpstreamList> {
     Json(UpstreamList {
-        items: api.counters.look(upstreams_of),
+        items: api.counters.with_state(upstream_infos),
     })
 }
 
@@ -305,7 +305,7 @@ pub(crate) async fn node(
         id: host.clone(),
     };
     // A seed and a mirror with the same id are one node here; the seed wins.
-    let found = api.members.look(|membership| {
+    let found = api.members.with_state(|membership| {
         let roles = [Role::Seed, Role::Mirror];
         roles.into_iter().find_map(|role| {
             let record = membership.get(&of(role))?;
@@ -313,7 +313,7 @@ pub(crate) async fn node(
         })
     });
     let (record, clusters) = found.ok_or_else(absent)?;
-    let node = api.counters.look(|board| NodeDetails {
+    let node = api.counters.with_state(|board| NodeDetails {
         member: MemberInfo::new(&record, &clusters, board),
         counted: board
             .node(&MemberKey::of(&record.host))
@@ -322,10 +322,10 @@ pub(crate) async fn node(
     Ok(Json(node))
 }
 
-fn look(api: &Api) -> Overview {
+fn build_overview(api: &Api) -> Overview {
     let now = crate::users::now();
     let jobs_running = api.jobs.running();
-    let (version, [mirrors, seeds, schedulers], unscheduled) = api.members.look(|membership| {
+    let (version, [mirrors, seeds, schedulers], unscheduled) = api.members.with_state(|membership| {
         let roles = [Role::Mirror, Role::Seed, Role::Scheduler];
         let counts = roles.map(|role| membership.count(role));
         (
@@ -335,12 +335,12 @@ fn look(api: &Api) -> Overview {
         )
     });
     let nodes = nodes(api, now);
-    api.counters.look(|board| {
-        let (totals, present) = (board.totals(), board.present());
+    api.counters.with_state(|board| {
+        let (totals, gauges) = (board.totals(), board.gauges());
         let (needed, upstream_bytes) = (totals.needed_bytes(), totals.upstream_bytes());
         let saved_bytes = needed.saturating_sub(upstream_bytes);
         let [store, peer, seed, upstream, upstream_per_second, _] = board.rates();
-        let gone = board.gone().into_iter().take(MAX_GONE);
+        let gone = board.former_members().into_iter().take(MAX_FORMER_MEMBERS);
         let gone = gone.map(|gone| FormerNode {
             id: gone.key.id.to_string(),
             role: gone.key.role.to_string(),
@@ -366,7 +366,7 @@ fn look(api: &Api) -> Overview {
             mirrors,
             seeds,
             schedulers,
-            reporting: present.nodes,
+            reporting: gauges.nodes,
             served_bytes: totals.served.into(),
             requests: totals.requests,
             errors: totals.errors,
@@ -377,10 +377,10 @@ fn look(api: &Api) -> Overview {
             hit_ratio: (needed > 0).then(|| ratio(saved_bytes, needed)),
             served_per_second: store + peer + seed + upstream,
             upstream_per_second,
-            running: present.running,
-            held_bytes: present.held_bytes,
-            shared_bytes: present.shared_bytes,
-            capacity_bytes: present.capacity_bytes,
+            running: gauges.running,
+            held_bytes: gauges.held_bytes,
+            shared_bytes: gauges.shared_bytes,
+            capacity_bytes: gauges.capacity_bytes,
             jobs_running,
             unscheduled,
             gone: gone.collect(),
@@ -391,11 +391,11 @@ fn look(api: &Api) -> Overview {
 /// The nodes that are up, and those that vanished.
 pub(crate) fn nodes(api: &Api, now: i64) -> NodeCount {
     let membership = api.members.clone();
-    let gone = api.counters.look(CounterBoard::gone);
-    membership.look(|membership| NodeCount::new(membership, gone, now))
+    let gone = api.counters.with_state(CounterBoard::former_members);
+    membership.with_state(|membership| NodeCount::new(membership, gone, now))
 }
 
-fn upstreams_of(board: &CounterBoard) -> Vec<UpstreamInfo> {
+fn upstream_infos(board: &CounterBoard) -> Vec<UpstreamInfo> {
     let quotas = board.quotas();
     let totals = board.totals().upstreams.iter();
     let infos = totals.map(|(registry, total)| {

@@ -3,7 +3,7 @@
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use axum::{Extension, Json as Answer};
+use axum::{Extension, Json as JsonResponse};
 use darner_service::secret::Secret;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -62,11 +62,11 @@ pub(crate) struct ChangedUser {
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(UserQuery { limit, after, role }): Query<UserQuery>,
-) -> Result<Answer<List<Account>>, Problem> {
+) -> Result<JsonResponse<List<Account>>, Problem> {
     let page = Page { limit, after };
     let found = accounts::list(&api.database, role, page.after(), page.rows_to_read()?).await?;
     let list = List::of(found, page.limit()?, |account| account.name.clone());
-    Ok(Answer(list))
+    Ok(JsonResponse(list))
 }
 
 /// Create an account
@@ -79,7 +79,7 @@ pub(crate) async fn create(
     Json(new): Json<NewUser>,
 ) -> Result<Response, Problem> {
     let password = api.passwords.hash(&Secret::new(new.password)).await?;
-    let made = accounts::create(
+    let created = accounts::create(
         &api.database,
         &caller.actor(),
         &new.name,
@@ -87,12 +87,12 @@ pub(crate) async fn create(
         &password,
     )
     .await;
-    match made {
+    match created {
         Err(error) if error.is_duplicate() => {
             let why = format!("there is an account {} already", new.name);
             return Err(Problem::conflict(why));
         }
-        made => made?,
+        created => created?,
     }
     respond(&api, &new.name, StatusCode::CREATED).await
 }
@@ -155,21 +155,21 @@ pub(crate) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(crate) async fn found(api: &Api, name: &Name) -> Result<Account, Problem> {
+pub(crate) async fn get_or_404(api: &Api, name: &Name) -> Result<Account, Problem> {
     let found = accounts::get(&api.database, name).await?;
     found.ok_or_else(|| Problem::not_found(name.as_str()))
 }
 
 async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
-    let account = found(api, name).await?;
+    let account = get_or_404(api, name).await?;
     let version = account.version;
     Ok(versioned(status, account, version))
 }
 
 fn check_account_outcome(changed: AccountOutcome, name: &Name) -> Result<(), Problem> {
     match changed {
-        AccountOutcome::Yes => Ok(()),
-        AccountOutcome::Absent => Err(Problem::not_found(name.as_str())),
+        AccountOutcome::Applied => Ok(()),
+        AccountOutcome::NotFound => Err(Problem::not_found(name.as_str())),
         AccountOutcome::Stale => Err(stale()),
         AccountOutcome::LastAdmin => Err(Problem::conflict(
             "this is the last administrator: create another one first",

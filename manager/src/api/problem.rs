@@ -83,7 +83,7 @@ impl Problem {
     }
 
     /// Seconds after which a retry makes sense.
-    pub(crate) fn wait(&self) -> Option<&str> {
+    pub(crate) fn retry_after_seconds(&self) -> Option<&str> {
         self.retry_after.as_deref()
     }
 

@@ -80,14 +80,14 @@ pub(crate) async fn remove_content(
     // The manager does not know every content, so an unknown one is accepted; every node then
     // reports it as removed.
     let name = LAYER_OR_FILE.to_owned();
-    let shown = ask(&api, &caller, &RemovalRequest { key, name }).await?;
+    let shown = create_removal(&api, &caller, &RemovalRequest { key, name }).await?;
     Ok(accepted(shown))
 }
 
 fn accepted(shown: ShownRemoval) -> Response {
-    let place = format!("/api/v1/removals/{}", shown.number);
-    let place = [(header::LOCATION, place)];
-    (StatusCode::ACCEPTED, place, Json(shown)).into_response()
+    let location = format!("/api/v1/removals/{}", shown.number);
+    let location = [(header::LOCATION, location)];
+    (StatusCode::ACCEPTED, location, Json(shown)).into_response()
 }
 
 /// Starts the removal of an image.
@@ -99,24 +99,24 @@ pub(crate) async fn begin(
     let absent = || Problem::not_found(digest);
     let key: Digest = digest.parse().map_err(|_| absent())?;
     let visibility = visibility_of(caller);
-    let image = api.images.look(|catalog| {
+    let image = api.images.with_state(|catalog| {
         // For images with several platforms, clients show the digest of the index.
         let listed = || catalog.of_index(visibility, &key).into_iter().next();
         catalog.image(visibility, &key).or_else(listed)
     });
     let name = name(&image.ok_or_else(absent)?);
-    ask(api, caller, &RemovalRequest { key, name }).await
+    create_removal(api, caller, &RemovalRequest { key, name }).await
 }
 
-async fn ask(
+async fn create_removal(
     api: &Api,
     caller: &ApiCaller,
     wanted: &RemovalRequest,
 ) -> Result<ShownRemoval, Problem> {
-    let asked = api.removals.ask(wanted, &caller.actor()).await?;
-    let found = api.removals.get(asked.number);
-    let (asked, progress) = found.unwrap_or((asked, RemovalProgress::default()));
-    Ok(shown(&asked, &progress))
+    let removal = api.removals.create(wanted, &caller.actor()).await?;
+    let found = api.removals.get(removal.number);
+    let (removal, progress) = found.unwrap_or((removal, RemovalProgress::default()));
+    Ok(shown(&removal, &progress))
 }
 
 fn name(image: &CatalogImageView) -> String {
@@ -136,10 +136,10 @@ pub(crate) async fn list(
 ) -> Result<Json<List<ShownRemoval>>, Problem> {
     let limit = page.limit()?;
     let before = page.after.as_deref().map(str::parse::<u64>).transpose();
-    let before = before.map_err(|_| Problem::bad_request("after: is no `next` of this list"))?;
-    let standing = api.removals.standing().into_iter();
-    let found = standing.filter(|(asked, _)| before.is_none_or(|before| asked.number < before));
-    let found = found.map(|(asked, progress)| shown(&asked, &progress));
+    let before = before.map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?;
+    let active = api.removals.active().into_iter();
+    let found = active.filter(|(removal, _)| before.is_none_or(|before| removal.number < before));
+    let found = found.map(|(removal, progress)| shown(&removal, &progress));
     let found = found.take(limit + 1).collect();
     Ok(Json(List::of(found, limit, |one| one.number.to_string())))
 }
@@ -152,7 +152,7 @@ pub(crate) async fn show(
     State(api): State<Api>,
     Path(number): Path<String>,
 ) -> Result<Json<ShownRemoval>, Problem> {
-    look(&api, &number).map(Json)
+    find_removal(&api, &number).map(Json)
 }
 
 /// A removal, sent again whenever it changes, until every node is done
@@ -167,30 +167,30 @@ pub(crate) async fn events(
 ) -> Result<Response, Problem> {
     let streams = api.streams.clone();
     let follow = move || {
-        let looked = look(&api, &number).map(|shown| {
+        let state = find_removal(&api, &number).map(|shown| {
             let mut now = LiveState::json("removal", &shown);
             now.ended = shown.done == shown.nodes;
             now
         });
-        std::future::ready(looked)
+        std::future::ready(state)
     };
     streams.follow(follow).await
 }
 
-fn look(api: &Api, number: &str) -> Result<ShownRemoval, Problem> {
+fn find_removal(api: &Api, number: &str) -> Result<ShownRemoval, Problem> {
     let absent = || Problem::not_found(number);
     let wanted: u64 = number.parse().map_err(|_| absent())?;
-    let (asked, progress) = api.removals.get(wanted).ok_or_else(absent)?;
-    Ok(shown(&asked, &progress))
+    let (removal, progress) = api.removals.get(wanted).ok_or_else(absent)?;
+    Ok(shown(&removal, &progress))
 }
 
-fn shown(asked: &RequestedRemoval, progress: &RemovalProgress) -> ShownRemoval {
+fn shown(removal: &RequestedRemoval, progress: &RemovalProgress) -> ShownRemoval {
     ShownRemoval {
-        number: asked.number,
-        digest: asked.key.to_string(),
-        name: asked.name.clone(),
-        by: asked.actor.clone(),
-        asked_ms: asked.asked_ms,
+        number: removal.number,
+        digest: removal.key.to_string(),
+        name: removal.name.clone(),
+        by: removal.actor.clone(),
+        asked_ms: removal.asked_ms,
         nodes: progress.nodes,
         done: progress.done,
         waiting: progress.waiting.iter().take(MAX_WAITING).cloned().collect(),

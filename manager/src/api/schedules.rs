@@ -3,7 +3,7 @@
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use axum::{Extension, Json as Answer};
+use axum::{Extension, Json as JsonResponse};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -47,13 +47,13 @@ pub(crate) struct ChangedSchedule {
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(page): Query<Page>,
-) -> Result<Answer<List<Schedule>>, Problem> {
+) -> Result<JsonResponse<List<Schedule>>, Problem> {
     let found = api
         .schedules
         .list(page.after(), page.rows_to_read()?)
         .await?;
     let list = List::of(found, page.limit()?, |schedule| schedule.name.clone());
-    Ok(Answer(list))
+    Ok(JsonResponse(list))
 }
 
 /// Create a schedule. If no manager runs at the due time, the job is created once afterwards

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use axum::{Extension, Json as Answer};
+use axum::{Extension, Json as JsonResponse};
 use darner_service::secret::Secret;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -73,17 +73,17 @@ pub(crate) async fn setup(
     Json(setup): Json<SetupRequest>,
 ) -> Result<Response, Problem> {
     // The secret is checked before the password, which is expensive to hash.
-    let used_up = || {
+    let invalid_link = || {
         let why = "the link is wrong, used or expired; restart the manager for a new one while there is no account";
         Problem::forbidden(why)
     };
     if accounts::any(&api.database).await? {
-        return Err(used_up());
+        return Err(invalid_link());
     }
-    may_try(&api, "", visitor)?;
+    check_attempt(&api, "", visitor)?;
     let password = api.passwords.hash(&Secret::new(setup.password)).await?;
     let accepted = credentials::accept(&api.database, &setup.token, &setup.name, &password).await?;
-    let session = accepted.ok_or_else(used_up)?;
+    let session = accepted.ok_or_else(invalid_link)?;
     succeeded(&api, "", visitor);
     tracing::info!(user = %setup.name, "created the first administrator");
     Ok(session_response(session, &setup.name, Role::Admin))
@@ -100,14 +100,14 @@ pub(crate) async fn log_in(
     Json(log_in): Json<LogIn>,
 ) -> Result<Response, Problem> {
     let LogIn { name, password } = log_in;
-    may_try(&api, name.as_str(), visitor)?;
+    check_attempt(&api, name.as_str(), visitor)?;
     let found = accounts::with_password(&api.database, &name).await?;
     let (account, stored_hash) = found.unzip();
-    let right = api
+    let password_matches = api
         .passwords
         .verify(&Secret::new(password), stored_hash)
         .await;
-    match account.filter(|_| right) {
+    match account.filter(|_| password_matches) {
         Some(account) => {
             succeeded(&api, name.as_str(), visitor);
             let session = credentials::begin(&api.database, &name).await?;
@@ -131,15 +131,15 @@ pub(crate) async fn log_out(
     if let Some(secret) = access::cookie(&headers) {
         credentials::end(&api.database, secret).await?;
     }
-    let gone = format!("{COOKIE}=; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age=0");
-    Ok(with_cookie(StatusCode::NO_CONTENT.into_response(), &gone))
+    let expired_cookie = format!("{COOKIE}=; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age=0");
+    Ok(with_cookie(StatusCode::NO_CONTENT.into_response(), &expired_cookie))
 }
 
 /// The account that is logged in
 #[utoipa::path(get, path = "/api/v1/me", tag = "people",
     responses((status = 200, body = Me), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
-pub(crate) async fn me(Extension(caller): Extension<ApiCaller>) -> Answer<Me> {
-    Answer(Me {
+pub(crate) async fn me(Extension(caller): Extension<ApiCaller>) -> JsonResponse<Me> {
+    JsonResponse(Me {
         user: caller.account.to_string(),
         role: caller.role,
     })
@@ -171,7 +171,7 @@ pub(crate) async fn set_password(
         let why = "this account has no password here: it belongs to the identity provider";
         Problem::conflict(why)
     })?;
-    may_try(&api, name.as_str(), visitor)?;
+    check_attempt(&api, name.as_str(), visitor)?;
     if !api
         .passwords
         .verify(&Secret::new(current), Some(stored_hash))
@@ -187,7 +187,7 @@ pub(crate) async fn set_password(
     };
     let version = Some(account.version);
     let changed = accounts::change(&api.database, &caller.actor(), name, version, change).await?;
-    if changed != AccountOutcome::Yes {
+    if changed != AccountOutcome::Applied {
         let why = "the account was changed at the same time: try again";
         return Err(Problem::conflict(why));
     }
@@ -208,7 +208,7 @@ fn session_response(session: NewSession, name: &Name, role: Role) -> Response {
         role,
     };
     let cookie = session_cookie(&session);
-    with_cookie((StatusCode::CREATED, Answer(body)).into_response(), &cookie)
+    with_cookie((StatusCode::CREATED, JsonResponse(body)).into_response(), &cookie)
 }
 
 fn with_cookie(mut response: Response, cookie: &str) -> Response {
@@ -221,16 +221,16 @@ fn with_cookie(mut response: Response, cookie: &str) -> Response {
 
 /// Counts a login attempt, or refuses it while the client has to wait. Attempts with the setup link
 /// count for the name "".
-fn may_try(api: &Api, name: &str, ApiClientAddress(from): ApiClientAddress) -> Result<(), Problem> {
-    let now = api.began.elapsed();
+fn check_attempt(api: &Api, name: &str, ApiClientAddress(from): ApiClientAddress) -> Result<(), Problem> {
+    let now = api.started_at.elapsed();
     let mut throttle = api.throttle.lock();
-    if let Err(wait) = throttle.may_try(now, (name, from)) {
+    if let Err(wait) = throttle.check_attempt(now, (name, from)) {
         let seconds = wait.as_secs() + 1;
         let why = format!("too many failed attempts; try again in {seconds} s");
         let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, why);
         return Err(problem.retry_after(seconds.to_string()));
     }
-    throttle.tries(now, (name, from));
+    throttle.record_attempt(now, (name, from));
     Ok(())
 }
 

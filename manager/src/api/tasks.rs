@@ -178,18 +178,18 @@ pub(crate) struct Topology {
     responses((status = 200, body = TaskList), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn list(
     State(api): State<Api>,
-    Query(which): Query<TaskQuery>,
+    Query(query): Query<TaskQuery>,
 ) -> Result<Json<TaskList>, Problem> {
-    let filter = which.filter()?;
+    let filter = query.filter()?;
     let page = Page {
-        limit: which.limit,
-        after: which.after,
+        limit: query.limit,
+        after: query.after,
     };
     let limit = page.limit()?;
     let from = page.after.as_deref().map(str::parse::<usize>).transpose();
-    let from = from.map_err(|_| Problem::bad_request("after: is no `next` of this list"))?;
-    let seen = api.swarms.all().await;
-    Ok(Json(listed(&seen, &filter, from.unwrap_or(0), limit)))
+    let from = from.map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?;
+    let snapshot = api.swarms.all().await;
+    Ok(Json(listed(&snapshot, &filter, from.unwrap_or(0), limit)))
 }
 
 /// The largest tasks, sent again whenever they change
@@ -202,8 +202,8 @@ pub(crate) async fn all_events(State(api): State<Api>) -> Result<Response, Probl
     let follow = move || {
         let api = api.clone();
         async move {
-            let seen = api.swarms.all().await;
-            let list = listed(&seen, &TaskFilter::default(), 0, FOLLOWED);
+            let snapshot = api.swarms.all().await;
+            let list = listed(&snapshot, &TaskFilter::default(), 0, MAX_STREAMED_TASKS);
             Ok(LiveState::json("tasks", &list))
         }
     };
@@ -211,7 +211,7 @@ pub(crate) async fn all_events(State(api): State<Api>) -> Result<Response, Probl
 }
 
 /// How many tasks an event stream covers.
-const FOLLOWED: usize = 100;
+const MAX_STREAMED_TASKS: usize = 100;
 
 /// A task with the pieces of each node, and the links between nodes
 #[utoipa::path(get, path = "/api/v1/tasks/{id}", tag = "tasks",
@@ -221,7 +221,7 @@ pub(crate) async fn show(
     State(api): State<Api>,
     Path(id): Path<String>,
 ) -> Result<Json<ShownTask>, Problem> {
-    look(&api, &id).await.map(Json)
+    find_task(&api, &id).await.map(Json)
 }
 
 /// A task, sent again whenever it changes, until no node takes part any more
@@ -238,7 +238,7 @@ pub(crate) async fn events(
     let follow = move || {
         let (api, id) = (api.clone(), id.clone());
         async move {
-            let shown = look(&api, &id).await?;
+            let shown = find_task(&api, &id).await?;
             Ok(LiveState::json("task", &shown))
         }
     };
@@ -249,41 +249,41 @@ pub(crate) async fn events(
 #[utoipa::path(get, path = "/api/v1/swarm", tag = "tasks",
     responses((status = 200, body = Topology), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
 pub(crate) async fn swarm(State(api): State<Api>) -> Json<Topology> {
-    let seen = api.swarms.all().await;
-    Json(topology(&api, &seen))
+    let snapshot = api.swarms.all().await;
+    Json(topology(&api, &snapshot))
 }
 
-async fn look(api: &Api, id: &str) -> Result<ShownTask, Problem> {
+async fn find_task(api: &Api, id: &str) -> Result<ShownTask, Problem> {
     let absent = || Problem::not_found(id);
     let task = TaskId::parse_key(id).map_err(|_| absent())?;
-    let seen = api.swarms.task(&task).await.ok_or_else(absent)?;
-    Ok(ShownTask::from(&*seen))
+    let snapshot = api.swarms.task(&task).await.ok_or_else(absent)?;
+    Ok(ShownTask::from(&*snapshot))
 }
 
 pub(super) fn listed(
-    seen: &SwarmsView,
+    snapshot: &SwarmsView,
     filter: &TaskFilter,
     from: usize,
     limit: usize,
 ) -> TaskList {
-    let meant = seen.views.iter().filter(|one| filter.fits(&one.view));
-    let mut rest = meant.skip(from);
+    let matching = snapshot.views.iter().filter(|one| filter.fits(&one.view));
+    let mut rest = matching.skip(from);
     TaskList {
         items: rest.by_ref().take(limit).map(TaskSummary::from).collect(),
         next: rest.next().map(|_| (from + limit).to_string()),
-        tasks: seen.tasks,
-        schedulers: seen.schedulers,
-        answering: seen.answering,
+        tasks: snapshot.tasks,
+        schedulers: snapshot.schedulers,
+        answering: snapshot.answering,
     }
 }
 
-fn topology(api: &Api, seen: &SwarmsView) -> Topology {
-    let ends = seen
+fn topology(api: &Api, snapshot: &SwarmsView) -> Topology {
+    let ends = snapshot
         .links
         .iter()
         .flat_map(|link| [&link.parent, &link.child]);
     let ends: std::collections::BTreeSet<_> = ends.collect();
-    let nodes = api.members.look(|members| {
+    let nodes = api.members.with_state(|members| {
         let of = |role, id: &darner_proto::id::HostId| {
             members.get(&crate::membership::MemberKey {
                 role,
@@ -301,7 +301,7 @@ fn topology(api: &Api, seen: &SwarmsView) -> Topology {
         });
         nodes.collect()
     });
-    let links = seen.links.iter().map(|link| SwarmLink {
+    let links = snapshot.links.iter().map(|link| SwarmLink {
         from: link.parent.to_string(),
         to: link.child.to_string(),
         tasks: link.tasks,
@@ -329,11 +329,11 @@ impl TaskFilter {
     fn fits(&self, view: &TaskView) -> bool {
         let is_layer = view.task.is_of_content();
         let fits = |kind| (kind == TaskKind::Layer) == is_layer;
-        self.kind.is_none_or(fits) && self.is_of(view)
+        self.kind.is_none_or(fits) && self.matches_source(view)
     }
 
     /// Whether one of the task's sources matches.
-    fn is_of(&self, view: &TaskView) -> bool {
+    fn matches_source(&self, view: &TaskView) -> bool {
         if self.registry.is_none() && self.repository.is_none() {
             return true;
         }
@@ -347,8 +347,8 @@ impl TaskFilter {
 }
 
 impl From<&RunningTask> for TaskSummary {
-    fn from(seen: &RunningTask) -> Self {
-        summary(&seen.view, seen.bytes_per_second)
+    fn from(snapshot: &RunningTask) -> Self {
+        summary(&snapshot.view, snapshot.bytes_per_second)
     }
 }
 
@@ -370,16 +370,16 @@ fn summary(view: &TaskView, bytes_per_second: Option<u64>) -> TaskSummary {
 }
 
 impl From<&RunningTaskDetails> for ShownTask {
-    fn from(seen: &RunningTaskDetails) -> Self {
-        let copies = seen.copies();
-        let sum = seen.rates.values().copied().reduce(u64::saturating_add);
-        let parts = seen.parts().into_iter();
+    fn from(snapshot: &RunningTaskDetails) -> Self {
+        let copies = snapshot.copies();
+        let sum = snapshot.rates.values().copied().reduce(u64::saturating_add);
+        let parts = snapshot.parts().into_iter();
         Self {
-            task: summary(&seen.view, sum),
+            task: summary(&snapshot.view, sum),
             least_copies: copies.least,
             mean_copies: copies.mean,
             participants: parts
-                .map(|part| node(part, seen.rates.get(&part.host).copied()))
+                .map(|part| node(part, snapshot.rates.get(&part.host).copied()))
                 .collect(),
         }
     }

@@ -32,7 +32,7 @@ pub(crate) const PASSWORD: &str = "correct horse battery";
 pub(crate) struct ApiFixture {
     pub(crate) api: Api,
     tokens: Vec<(Role, String)>,
-    _place: TestDatabase,
+    _database: TestDatabase,
 }
 
 fn api(members: Members, database: ManagerDatabase, passwords: PasswordHasher) -> Api {
@@ -62,8 +62,8 @@ fn plain() -> ProcessIdentity {
 type ApiTestResponse = (Response<()>, Value);
 
 impl ApiFixture {
-    async fn over(place: TestDatabase) -> Self {
-        let database = place.open().await;
+    async fn with_database(test_db: TestDatabase) -> Self {
+        let database = test_db.open().await;
         let passwords = PasswordHasher::new().unwrap();
         let metrics = ManagerMetrics::default();
         let members = Members::new(
@@ -86,19 +86,19 @@ impl ApiFixture {
                 by: ApiCredential::Session { csrf },
             };
             let life = Duration::from_secs(60);
-            let made = credentials::create_token(&database, &caller, "test", role, life).await;
-            let (_, token) = made.unwrap().unwrap();
+            let created = credentials::create_token(&database, &caller, "test", role, life).await;
+            let (_, token) = created.unwrap().unwrap();
             tokens.push((role, token.reveal().to_owned()));
         }
         Self {
             api: api(members, database, passwords),
             tokens,
-            _place: place,
+            _database: test_db,
         }
     }
 
     pub(crate) async fn with(hosts: &[(&str, MemberRole)]) -> Self {
-        let scene = Self::over(TestDatabase::file()).await;
+        let fixture = Self::with_database(TestDatabase::file()).await;
         for (id, role) in hosts {
             let host = Host {
                 id: id.parse().unwrap(),
@@ -108,9 +108,9 @@ impl ApiFixture {
                 signing_key: Some(SigningKey([0xab; 32])),
                 upload_slots: 16,
             };
-            scene.api.members.register(host).unwrap();
+            fixture.api.members.register(host).unwrap();
         }
-        scene
+        fixture
     }
 
     pub(crate) fn token(&self, role: Role) -> &str {
@@ -119,13 +119,13 @@ impl ApiFixture {
     }
 
     /// Sends a request with the token of `role`.
-    async fn ask_as(&self, role: Role, method: &str, uri: &str, body: Value) -> ApiTestResponse {
+    async fn request_as(&self, role: Role, method: &str, uri: &str, body: Value) -> ApiTestResponse {
         let token = format!("Bearer {}", self.token(role));
-        self.ask(method, uri, &[("authorization", &token)], body)
+        self.request(method, uri, &[("authorization", &token)], body)
             .await
     }
 
-    async fn ask(
+    async fn request(
         &self,
         method: &str,
         uri: &str,
@@ -157,8 +157,8 @@ impl ApiFixture {
             request = request.header(*name, *value);
         }
         let request = request.body(Body::from(body)).unwrap();
-        let answered = routes(self.api.clone()).oneshot(request).await.unwrap();
-        let (head, body) = answered.into_parts();
+        let response = routes(self.api.clone()).oneshot(request).await.unwrap();
+        let (head, body) = response.into_parts();
         let kind = head.headers.get(header::CONTENT_TYPE);
         let body = match kind.is_some_and(|kind| kind == "text/event-stream") {
             true => axum::body::Bytes::new(),
@@ -170,13 +170,13 @@ impl ApiFixture {
 
     async fn log_in(&self, name: &str, password: &str) -> ApiTestResponse {
         let body = json!({ "name": name, "password": password });
-        self.ask("POST", "/api/v1/session", &[], body).await
+        self.request("POST", "/api/v1/session", &[], body).await
     }
 }
 
 /// Sends a `GET` as a viewer.
-async fn ask(scene: &ApiFixture, method: &str, uri: &str) -> ApiTestResponse {
-    scene.ask_as(Role::Viewer, method, uri, Value::Null).await
+async fn request(fixture: &ApiFixture, method: &str, uri: &str) -> ApiTestResponse {
+    fixture.request_as(Role::Viewer, method, uri, Value::Null).await
 }
 
 fn ids(list: &Value) -> Vec<&str> {

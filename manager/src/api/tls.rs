@@ -112,7 +112,7 @@ impl Tls {
     }
 
     /// Accepts connections from `listener` and reloads the files, until the process drains.
-    pub(crate) fn front(self, listener: Listener, shutdown: &ProcessShutdown) -> TlsListener {
+    pub(crate) fn listen(self, listener: Listener, shutdown: &ProcessShutdown) -> TlsListener {
         let (accepted, taken) = mpsc::channel(ACCEPTED);
         let address = listener.address();
         let acceptor = TlsAcceptor::from(self.config.clone());
@@ -128,28 +128,28 @@ impl Tls {
     }
 
     async fn follow(mut self) {
-        let mut trouble = String::new();
+        let mut last_error = String::new();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let files = self.files.clone();
             let Ok(found) = tokio::task::spawn_blocking(move || read(&files)).await else {
                 continue;
             };
-            let taken = found.and_then(|found| self.take(found));
+            let taken = found.and_then(|found| self.reload(found));
             let now = taken.err().map(|error| with_causes(&error).to_string());
             let now = now.unwrap_or_default();
             // A renewal replaces the files one after the other: the next check finds both.
-            if !now.is_empty() && now != trouble {
+            if !now.is_empty() && now != last_error {
                 tracing::warn!(
                     error = now,
                     "the API's new certificate files cannot be used; the previous certificate stays in use"
                 );
             }
-            trouble = now;
+            last_error = now;
         }
     }
 
-    fn take(&mut self, found: PemTexts) -> Result<(), TlsError> {
+    fn reload(&mut self, found: PemTexts) -> Result<(), TlsError> {
         if found == self.held {
             return Ok(());
         }
@@ -225,11 +225,11 @@ fn parse(files: &TlsFiles, [certificate, key]: &PemTexts) -> Result<Arc<Certifie
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertifiedKey as Made, generate_simple_self_signed};
+    use rcgen::{CertifiedKey as GeneratedKey, generate_simple_self_signed};
 
     use super::*;
 
-    fn new_certified_key() -> Made<rcgen::KeyPair> {
+    fn new_certified_key() -> GeneratedKey<rcgen::KeyPair> {
         generate_simple_self_signed(["localhost".to_owned()]).unwrap()
     }
 
@@ -250,7 +250,7 @@ mod tests {
             Err(TlsError::Read { .. })
         ));
         let (one, other) = (new_certified_key(), new_certified_key());
-        let pem = |made: &Made<rcgen::KeyPair>| (made.cert.pem(), made.signing_key.serialize_pem());
+        let pem = |generated: &GeneratedKey<rcgen::KeyPair>| (generated.cert.pem(), generated.signing_key.serialize_pem());
         let ((certificate, key), (newer, newer_key)) = (pem(&one), pem(&other));
         write(&files, &key, &certificate);
         assert!(matches!(
@@ -270,10 +270,10 @@ mod tests {
         // A renewal: first between its two files, then complete.
         write(&files, &newer, &key);
         let half = read(&files).unwrap();
-        assert!(is_no_pair(tls.take(half)));
+        assert!(is_no_pair(tls.reload(half)));
         assert_eq!(current(&tls), first);
         write(&files, &newer, &newer_key);
-        tls.take(read(&files).unwrap()).unwrap();
+        tls.reload(read(&files).unwrap()).unwrap();
         assert_eq!(current(&tls), other.cert.der().to_vec());
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::{Extension, Json as Answer};
+use axum::{Extension, Json as JsonResponse};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -48,10 +48,10 @@ pub(crate) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Query(page): Query<Page>,
-) -> Result<Answer<List<TokenInfo>>, Problem> {
+) -> Result<JsonResponse<List<TokenInfo>>, Problem> {
     let own = (caller.role < Role::Admin).then_some(&caller.account);
     let found = credentials::tokens(&api.database, own, page.after(), page.rows_to_read()?).await?;
-    Ok(Answer(List::of(found, page.limit()?, |token| {
+    Ok(JsonResponse(List::of(found, page.limit()?, |token| {
         token.id.clone()
     })))
 }
@@ -63,7 +63,7 @@ pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Json(new): Json<NewToken>,
-) -> Result<(StatusCode, Answer<MadeToken>), Problem> {
+) -> Result<(StatusCode, JsonResponse<MadeToken>), Problem> {
     if let ApiCredential::Token(_) = caller.by {
         // Otherwise an expiring token could renew itself.
         let why = "a token cannot make tokens: log in";
@@ -77,21 +77,21 @@ pub(crate) async fn create(
         let why = format!("label: is not 1 to {MAX_LABEL} letters");
         return Err(Problem::bad_request(why));
     }
-    let life = Duration::from_secs(new.expires_in_seconds);
-    if life < Duration::from_secs(60) || life > MAX_TOKEN_LIFE {
-        let most = MAX_TOKEN_LIFE.as_secs();
-        let why = format!("expires_in_seconds: is not 60 to {most}");
+    let lifetime = Duration::from_secs(new.expires_in_seconds);
+    if lifetime < Duration::from_secs(60) || lifetime > MAX_TOKEN_LIFE {
+        let max_seconds = MAX_TOKEN_LIFE.as_secs();
+        let why = format!("expires_in_seconds: is not 60 to {max_seconds}");
         return Err(Problem::bad_request(why));
     }
-    let made =
-        credentials::create_token(&api.database, &caller, &new.label, new.role, life).await?;
-    let (info, token) = made.ok_or_else(|| {
+    let created =
+        credentials::create_token(&api.database, &caller, &new.label, new.role, lifetime).await?;
+    let (info, token) = created.ok_or_else(|| {
         Problem::conflict(format!(
             "there are {MAX_TOKENS} tokens already: revoke some first"
         ))
     })?;
     let token = token.reveal().to_owned();
-    Ok((StatusCode::CREATED, Answer(MadeToken { info, token })))
+    Ok((StatusCode::CREATED, JsonResponse(MadeToken { info, token })))
 }
 
 /// Revoke a token; only administrators can revoke those of other accounts

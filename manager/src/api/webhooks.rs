@@ -4,7 +4,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use axum::{Extension, Json as Answer};
+use axum::{Extension, Json as JsonResponse};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -45,10 +45,10 @@ pub(crate) struct MadeHook {
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(page): Query<Page>,
-) -> Result<Answer<List<Hook>>, Problem> {
+) -> Result<JsonResponse<List<Hook>>, Problem> {
     let found = api.hooks.list(page.after(), page.rows_to_read()?).await?;
     let list = List::of(found, page.limit()?, |hook| hook.name.clone());
-    Ok(Answer(list))
+    Ok(JsonResponse(list))
 }
 
 /// Create a webhook: pushes to a registry create jobs
@@ -59,17 +59,17 @@ pub(crate) async fn create(
     Extension(caller): Extension<ApiCaller>,
     Json(new): Json<NewHook>,
 ) -> Result<Response, Problem> {
-    let made = make(&api, &caller, new).await?;
-    let version = made.hook.version;
-    Ok(versioned(StatusCode::CREATED, made, version))
+    let created = create_webhook(&api, &caller, new).await?;
+    let version = created.hook.version;
+    Ok(versioned(StatusCode::CREATED, created, version))
 }
 
-pub(crate) async fn make(api: &Api, caller: &ApiCaller, new: NewHook) -> Result<MadeHook, Problem> {
+pub(crate) async fn create_webhook(api: &Api, caller: &ApiCaller, new: NewHook) -> Result<MadeHook, Problem> {
     new.hook.check().map_err(refused)?;
     let change = ResourceChange::new(caller, new.name);
     let (outcome, secret) = api.hooks.create(change.for_database(), &new.hook).await?;
     change.check("webhook", outcome)?;
-    let hook = found(api, &change.name).await?;
+    let hook = get_or_404(api, &change.name).await?;
     let path = format!("/api/v1/webhooks/{}", hook.name);
     Ok(MadeHook { hook, path, secret })
 }
@@ -93,15 +93,15 @@ pub(crate) async fn show(
 pub(crate) async fn replace(
     State(api): State<Api>,
     change: ResourceChange,
-    Json(wiring): Json<WebhookSettings>,
+    Json(settings): Json<WebhookSettings>,
 ) -> Result<Response, Problem> {
-    wiring.check().map_err(refused)?;
-    let kind: RegistryKind = found(&api, &change.name).await?.wiring.kind;
-    if kind != wiring.kind {
+    settings.check().map_err(refused)?;
+    let kind: RegistryKind = get_or_404(&api, &change.name).await?.settings.kind;
+    if kind != settings.kind {
         let why = "kind: cannot be changed; create another webhook";
         return Err(Problem::bad_request(why));
     }
-    let outcome = api.hooks.change(change.for_database(), &wiring).await?;
+    let outcome = api.hooks.change(change.for_database(), &settings).await?;
     change.check("webhook", outcome)?;
     respond(&api, &change.name).await
 }
@@ -130,28 +130,28 @@ pub(crate) async fn receive(
     State(api): State<Api>,
     Path(name): Path<String>,
     request: Request,
-) -> Result<Answer<NotificationResult>, Problem> {
+) -> Result<JsonResponse<NotificationResult>, Problem> {
     let (head, body) = request.into_parts();
-    let body = whole(body).await?;
-    Ok(Answer(
+    let body = read_body(body).await?;
+    Ok(JsonResponse(
         api.hooks.receive(&name, &head.headers, &body).await?,
     ))
 }
 
-async fn whole(body: Body) -> Result<axum::body::Bytes, Problem> {
+async fn read_body(body: Body) -> Result<axum::body::Bytes, Problem> {
     to_bytes(body, MAX_BODY).await.map_err(|_| {
         let why = format!("the body is incomplete, or longer than {MAX_BODY} bytes");
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, why)
     })
 }
 
-async fn found(api: &Api, name: &Name) -> Result<Hook, Problem> {
+async fn get_or_404(api: &Api, name: &Name) -> Result<Hook, Problem> {
     let found = api.hooks.get(name).await?;
     found.ok_or_else(|| Problem::not_found(name.as_str()))
 }
 
 async fn respond(api: &Api, name: &Name) -> Result<Response, Problem> {
-    let hook = found(api, name).await?;
+    let hook = get_or_404(api, name).await?;
     let version = hook.version;
     Ok(versioned(StatusCode::OK, hook, version))
 }

@@ -91,7 +91,7 @@ pub fn requested_key(request: &[u8]) -> Result<Vec<u8>, CertificateError> {
         .map_err(|error| CertificateError::Request(error.to_string()))?;
     if !rest.is_empty() {
         return Err(CertificateError::Request(
-            "there is more behind it".to_owned(),
+            "it has trailing data".to_owned(),
         ));
     }
     request

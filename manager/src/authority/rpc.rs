@@ -73,12 +73,12 @@ impl Service for AuthorityService {
         let token: JoinToken = request
             .token
             .parse()
-            .map_err(|_| Status::invalid_argument("token: is not one"))?;
+            .map_err(|_| Status::invalid_argument("token: is not a join token"))?;
         let key = MemberKey {
             role,
             id: id.clone(),
         };
-        if self.members.look(|membership| membership.has(&key)) {
+        if self.members.with_state(|membership| membership.has(&key)) {
             tracing::warn!(%id, %role, token = token.number(), "a process was refused: its id belongs to a live member");
             return Err(Status::unavailable(format!(
                 "{role} {id} is a live member already: give this one another [node] id, or wait until the other one has left"
@@ -105,7 +105,7 @@ impl Service for AuthorityService {
             ));
         };
         if peer.role == PeerRole::Manager {
-            return Err(Status::permission_denied("a manager issues its own"));
+            return Err(Status::permission_denied("a manager issues its own certificate and cannot renew it here"));
         }
         let key = issue::requested_key(&request.into_inner().request);
         let key = key.map_err(|error| status(&error.into()))?;

@@ -23,7 +23,7 @@ pub enum SealError {
     #[error(
         "the authority's signing key cannot be decrypted with the key in [manager] seal_key_file: it was encrypted with another one"
     )]
-    Another,
+    WrongKey,
     /// The key file has no valid key.
     #[error("[manager] seal_key_file does not hold 64 hexadecimal digits")]
     Key,
@@ -52,14 +52,14 @@ impl Seal {
 
     pub(crate) fn open(&self, name: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         let split = sealed.split_first_chunk::<NONCE_LEN>();
-        let (nonce, sealed) = split.ok_or(SealError::Another)?;
+        let (nonce, sealed) = split.ok_or(SealError::WrongKey)?;
         let (unique, bound) = (
             Nonce::assume_unique_for_key(*nonce),
             Aad::from(name.as_bytes()),
         );
         let mut opened = sealed.to_vec();
         let plain = self.0.open_in_place(unique, bound, &mut opened);
-        Ok(plain.map_err(|_| SealError::Another)?.to_vec())
+        Ok(plain.map_err(|_| SealError::WrongKey)?.to_vec())
     }
 }
 

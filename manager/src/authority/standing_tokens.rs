@@ -30,7 +30,7 @@ pub(super) struct StandingTokens {
     secret: Option<KubernetesSecret>,
     known: Mutex<ReadTokens>,
     /// When the sources were last read. Locked during a read.
-    looked: tokio::sync::Mutex<Option<Instant>>,
+    last_read: tokio::sync::Mutex<Option<Instant>>,
 }
 
 /// The tokens as last read. If a source fails, its last tokens stay valid.
@@ -50,7 +50,7 @@ impl StandingTokens {
             file: manager.join_tokens_file.clone(),
             secret: secret.map(|name| KubernetesSecret::new(api(), name)),
             known: Mutex::default(),
-            looked: tokio::sync::Mutex::default(),
+            last_read: tokio::sync::Mutex::default(),
         };
         standing.read_file()?;
         Ok(standing)
@@ -81,11 +81,11 @@ impl StandingTokens {
 
     /// Reads the sources, unless that was done within the last `pause`.
     async fn read_all(&self, pause: Duration) -> Result<(), ClusterAuthorityError> {
-        let mut looked = self.looked.lock().await;
-        if looked.is_some_and(|looked| looked.elapsed() < pause) {
+        let mut last_read = self.last_read.lock().await;
+        if last_read.is_some_and(|last_read| last_read.elapsed() < pause) {
             return Ok(());
         }
-        *looked = Some(Instant::now());
+        *last_read = Some(Instant::now());
         let of_file = self.read_file();
         if let Some(secret) = &self.secret {
             let read = read_secret(secret).await?;
@@ -114,21 +114,21 @@ impl StandingTokens {
         }
         let mut ticks = interval(READ_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut trouble = None;
+        let mut last_error = None;
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = shutdown.draining() => return,
             }
-            let looked = self.read_all(Duration::ZERO).await;
-            let now = looked.err().map(|error| with_causes(&error).to_string());
-            if let Some(error) = now.as_ref().filter(|_| now != trouble) {
+            let result = self.read_all(Duration::ZERO).await;
+            let now = result.err().map(|error| with_causes(&error).to_string());
+            if let Some(error) = now.as_ref().filter(|_| now != last_error) {
                 tracing::error!(
                     error,
                     "join tokens cannot be read; the previous ones stay valid"
                 );
             }
-            trouble = now;
+            last_error = now;
         }
     }
 
@@ -171,23 +171,23 @@ mod tests {
         let file = format!("manager.join_tokens_file={}", tokens.path().display());
         let standing = StandingTokens::open(&settings(&[&file])).unwrap();
         let shutdown = ProcessShutdown::default();
-        let look = async |token: &JoinToken| standing.token(token.number()).await.is_some();
+        let is_known = async |token: &JoinToken| standing.token(token.number()).await.is_some();
         let changed = async {
-            assert!(look(&old).await && !look(&new).await);
+            assert!(is_known(&old).await && !is_known(&new).await);
             write(&new.reveal());
             tokio::time::sleep(MIN_READ_PAUSE).await;
             assert!(
-                look(&new).await,
+                is_known(&new).await,
                 "a token that is not known is looked for at once"
             );
             write("");
             tokio::time::sleep(READ_INTERVAL * 2).await;
-            assert!(!look(&old).await && !look(&new).await, "removed");
+            assert!(!is_known(&old).await && !is_known(&new).await, "removed");
             write(&old.reveal());
             tokio::time::sleep(READ_INTERVAL * 2).await;
             write("hunter2");
             tokio::time::sleep(READ_INTERVAL * 2).await;
-            assert!(look(&old).await, "a faulty file changes nothing");
+            assert!(is_known(&old).await, "a faulty file changes nothing");
         };
         tokio::select! {
             () = standing.follow(&shutdown) => unreachable!("it ends with the process"),

@@ -17,7 +17,7 @@ pub const MAX_USES: u32 = 10_000;
 /// entries are dropped.
 const MAX_JOINED: usize = 20_000;
 /// No certificate is valid for longer than this, in seconds; after it a revocation can be dropped.
-const LONGEST_LIFETIME: u64 = 400 * 24 * 3600;
+const MAX_LIFETIME: u64 = 400 * 24 * 3600;
 
 /// The document in the database.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -263,13 +263,13 @@ impl AuthorityState {
         }
         let until = self.revoked.entry(id.to_string()).or_default();
         *until = (*until).max(now);
-        self.joined.retain(|name, _| !is_of(name, id));
+        self.joined.retain(|name, _| !belongs_to(name, id));
         Ok(())
     }
 
     /// Whether a process of this id is known to have joined, even if it was revoked since.
     pub fn knows(&self, id: &HostId) -> bool {
-        self.revoked.contains_key(id.as_str()) || self.joined.keys().any(|name| is_of(name, id))
+        self.revoked.contains_key(id.as_str()) || self.joined.keys().any(|name| belongs_to(name, id))
     }
 
     /// The authority that signs new certificates.
@@ -305,7 +305,7 @@ impl AuthorityState {
         self.authorities
             .retain(|authority| authority.retires.is_none_or(|retires| retires > now));
         self.revoked
-            .retain(|_, until| *until + LONGEST_LIFETIME > now);
+            .retain(|_, until| *until + MAX_LIFETIME > now);
     }
 
     /// The cross-signed certificates that lead from each older trusted authority to the signing
@@ -332,7 +332,7 @@ impl AuthorityState {
 }
 
 /// Whether `name`, a key of [`AuthorityState::joined`], belongs to `id` in any role.
-fn is_of(name: &str, id: &HostId) -> bool {
+fn belongs_to(name: &str, id: &HostId) -> bool {
     let parts = name.split_once('/');
     parts.is_some_and(|(_, of)| of == id.as_str())
 }

@@ -20,12 +20,12 @@ pub(crate) fn settings(more: &[&str]) -> Settings {
     config::load(config::ProcessCommand::Manager, &sources).unwrap()
 }
 
-async fn opened(place: &TestDatabase) -> Authority {
-    over(place.open().await).await
+async fn opened(test_db: &TestDatabase) -> Authority {
+    open_authority(test_db.open().await).await
 }
 
 /// Opens the authority over a database.
-pub(crate) async fn over(database: ManagerDatabase) -> Authority {
+pub(crate) async fn open_authority(database: ManagerDatabase) -> Authority {
     Authority::open(database, &settings(&[])).await.unwrap()
 }
 
@@ -65,8 +65,8 @@ async fn join_with(
 
 #[tokio::test]
 async fn a_token_is_limited_to_its_role_and_uses() {
-    for place in TestDatabase::each() {
-        let authority = opened(&place).await;
+    for test_db in TestDatabase::each() {
+        let authority = opened(&test_db).await;
         let once = authority
             .create_token(Role::Mirror, Some(1), HOUR, "test")
             .await
@@ -120,8 +120,8 @@ async fn a_token_is_limited_to_its_role_and_uses() {
 
 #[tokio::test]
 async fn concurrent_joins_do_not_exceed_the_uses_of_a_token() {
-    for place in TestDatabase::each() {
-        let authority = opened(&place).await;
+    for test_db in TestDatabase::each() {
+        let authority = opened(&test_db).await;
         let token = authority
             .create_token(Role::Mirror, Some(3), HOUR, "test")
             .await
@@ -131,20 +131,20 @@ async fn concurrent_joins_do_not_exceed_the_uses_of_a_token() {
             async move { join(&authority, &token, &format!("n{number}")).await }
         });
         let joined = futures_util::future::join_all(joins).await;
-        let welcome = joined.iter().filter(|joined| joined.is_ok()).count();
-        assert_eq!(welcome, 3, "{joined:?}");
+        let admitted = joined.iter().filter(|joined| joined.is_ok()).count();
+        assert_eq!(admitted, 3, "{joined:?}");
     }
 }
 
 #[tokio::test]
 async fn a_token_expires_and_its_secret_is_stored_nowhere() {
-    for place in TestDatabase::each() {
-        let authority = opened(&place).await;
-        let over = authority
+    for test_db in TestDatabase::each() {
+        let authority = opened(&test_db).await;
+        let expired = authority
             .create_token(Role::Mirror, None, Duration::ZERO, "test")
             .await
             .unwrap();
-        let refused = join(&authority, &over, "a").await.unwrap_err();
+        let refused = join(&authority, &expired, "a").await.unwrap_err();
         assert!(
             matches!(
                 refused,
@@ -170,8 +170,8 @@ async fn a_token_expires_and_its_secret_is_stored_nowhere() {
 
 #[tokio::test]
 async fn only_the_key_of_a_request_is_used() {
-    let place = TestDatabase::file();
-    let authority = opened(&place).await;
+    let test_db = TestDatabase::file();
+    let authority = opened(&test_db).await;
     let token = authority
         .create_token(Role::Mirror, None, HOUR, "test")
         .await
@@ -205,9 +205,9 @@ async fn only_the_key_of_a_request_is_used() {
         (peer.id.as_str(), peer.role),
         ("node-1", Role::Mirror.into())
     );
-    let lasts = peer.not_after - unix_now();
+    let lifetime = peer.not_after - unix_now();
     let week = 7 * 24 * 3600;
-    assert!((week - 60..=week).contains(&lasts), "{lasts}");
+    assert!((week - 60..=week).contains(&lifetime), "{lifetime}");
     // A request signed with another key, and one that is not a request.
     let mut forged = request.der().to_vec();
     let last = forged.len() - 1;
@@ -220,8 +220,8 @@ async fn only_the_key_of_a_request_is_used() {
 
 #[tokio::test]
 async fn only_certificates_issued_after_a_revocation_are_trusted() {
-    for place in TestDatabase::each() {
-        let authority = opened(&place).await;
+    for test_db in TestDatabase::each() {
+        let authority = opened(&test_db).await;
         let token = authority
             .create_token(Role::Mirror, None, HOUR, "test")
             .await
@@ -234,8 +234,8 @@ async fn only_certificates_issued_after_a_revocation_are_trusted() {
         let other = peer(&token, "node-2").await;
         authority.revoke(&id("node-1"), "test").await.unwrap();
         let trust = authority.trust().await.unwrap();
-        let made = authority.create_token(Role::Mirror, Some(1), HOUR, "test");
-        let after = peer(&made.await.unwrap(), "node-1").await;
+        let created = authority.create_token(Role::Mirror, Some(1), HOUR, "test");
+        let after = peer(&created.await.unwrap(), "node-1").await;
         assert!(trust.is_revoked(&before.id, before.not_before));
         assert!(!trust.is_revoked(&after.id, after.not_before));
         assert!(!trust.is_revoked(&other.id, other.not_before));
@@ -254,9 +254,9 @@ async fn only_certificates_issued_after_a_revocation_are_trusted() {
 
 #[tokio::test]
 async fn an_unknown_id_is_not_revoked_but_a_departed_node_is() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
-        let authority = over(database.clone()).await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let authority = open_authority(database.clone()).await;
         let revoke = async |name: &str| authority.revoke(&id(name), "test").await;
         admit(&authority, "gone").await;
         let refused = revoke("gnoe").await;
@@ -271,11 +271,11 @@ async fn an_unknown_id_is_not_revoked_but_a_departed_node_is() {
             assert_eq!(revoke("gone").await.unwrap(), RevokeOutcome::Known);
         }
         // A process that joined without a token of the authority, and is a member.
-        let mut step = database.begin().await.unwrap();
+        let mut tx = database.begin().await.unwrap();
         let sql = "INSERT INTO host (role, id, address, labels, upload_slots, last_seen, replica)
             VALUES ('mirror', 'there', 'a:1', '{}', 1, 1, '')";
-        sqlx::query(sql).execute(&mut *step).await.unwrap();
-        step.commit(&database).await.unwrap();
+        sqlx::query(sql).execute(&mut *tx).await.unwrap();
+        tx.commit(&database).await.unwrap();
         assert_eq!(revoke("there").await.unwrap(), RevokeOutcome::Known);
         // It joined after the backup that this database was restored from.
         let lost = authority.revoke_unlisted(&id("lost"), "test").await;
@@ -285,8 +285,8 @@ async fn an_unknown_id_is_not_revoked_but_a_departed_node_is() {
 
 #[tokio::test]
 async fn after_rotation_the_old_authority_is_trusted_until_its_certificates_expire() {
-    for place in TestDatabase::each() {
-        let authority = opened(&place).await;
+    for test_db in TestDatabase::each() {
+        let authority = opened(&test_db).await;
         let first = authority.trust().await.unwrap().authorities;
         authority.rotate("test").await.unwrap();
         let both = authority.trust().await.unwrap().authorities;
@@ -322,8 +322,8 @@ async fn after_rotation_the_old_authority_is_trusted_until_its_certificates_expi
 
 #[tokio::test]
 async fn two_managers_over_one_database_are_one_authority() {
-    let place = TestDatabase::postgres();
-    let (one, two) = tokio::join!(opened(&place), opened(&place));
+    let test_db = TestDatabase::postgres();
+    let (one, two) = tokio::join!(opened(&test_db), opened(&test_db));
     let trust = one.trust().await.unwrap();
     assert_eq!(trust.authorities.len(), 1);
     assert_eq!(two.trust().await.unwrap(), trust);
@@ -338,8 +338,8 @@ async fn two_managers_over_one_database_are_one_authority() {
 
 #[tokio::test]
 async fn concurrently_starting_managers_create_one_authority() {
-    for place in TestDatabase::each() {
-        let authority = opened(&place).await;
+    for test_db in TestDatabase::each() {
+        let authority = opened(&test_db).await;
         let first = authority.trust().await.unwrap();
         // A manager that read the document before there was a signing key, and then tries to add
         // one.
@@ -360,13 +360,13 @@ async fn a_sealed_signing_key_needs_its_seal_key() {
         settings(&[&format!("manager.seal_key_file={}", path.display())])
     };
     let (mine, other) = (seal("mine", "0f"), seal("other", "f0"));
-    for place in TestDatabase::each() {
-        let plain = opened(&place).await;
+    for test_db in TestDatabase::each() {
+        let plain = opened(&test_db).await;
         let before = plain.state().await.unwrap();
         let key = crate::random::hex(before.signing().unwrap().key.as_ref().unwrap());
         let document = async || stored::read(&plain.shared.database).await.unwrap().1;
         assert!(document().await.contains(&key));
-        let open = async |settings: &Settings| Authority::open(place.open().await, settings).await;
+        let open = async |settings: &Settings| Authority::open(test_db.open().await, settings).await;
         let sealed = open(&mine).await.unwrap();
         assert!(!document().await.contains(&key));
         assert_eq!(sealed.state().await.unwrap(), before);
@@ -387,7 +387,7 @@ async fn a_sealed_signing_key_needs_its_seal_key() {
         let error = open(&other).await.unwrap_err();
         assert!(matches!(
             error,
-            ClusterAuthorityError::Seal(SealError::Another)
+            ClusterAuthorityError::Seal(SealError::WrongKey)
         ));
     }
 }
@@ -456,13 +456,13 @@ fn a_token_older_than_a_revocation_or_join_cannot_claim_that_id() {
 
 #[tokio::test]
 async fn a_revoked_node_cannot_rejoin_with_a_standing_token() {
-    let place = TestDatabase::file();
+    let test_db = TestDatabase::file();
     let tokens = tempfile::NamedTempFile::new().unwrap();
     let token = JoinToken::generate(Role::Mirror).unwrap();
     std::fs::write(tokens.path(), token.reveal()).unwrap();
     let file = format!("manager.join_tokens_file={}", tokens.path().display());
     let settings = settings(&[&file]);
-    let authority = Authority::open(place.open().await, &settings)
+    let authority = Authority::open(test_db.open().await, &settings)
         .await
         .unwrap();
     for _ in 0..2 {
@@ -474,7 +474,7 @@ async fn a_revoked_node_cannot_rejoin_with_a_standing_token() {
     let refused = join(&authority, &token, "a").await;
     assert_eq!(refused.unwrap_err(), AuthorityRefusal::NodeRevoked);
     join(&authority, &token, "b").await.unwrap();
-    let later = opened(&place).await;
+    let later = opened(&test_db).await;
     let revoked = later.revoke(&id("b"), "test").await.unwrap();
     assert_eq!(revoked, RevokeOutcome::Unlisted);
 }

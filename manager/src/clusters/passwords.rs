@@ -58,18 +58,18 @@ impl RegistryPasswords {
     /// Adds the stored passwords that are still valid: those of registries whose URL and username have not changed.
     /// Changing the URL requires the password again, so that a user cannot redirect a stored one to another server.
     #[must_use]
-    pub fn or_kept(mut self, rules: &NodeRules, before: (&NodeRules, &Self)) -> Self {
+    pub fn or_stored(mut self, rules: &NodeRules, before: (&NodeRules, &Self)) -> Self {
         let (rules_before, stored) = before;
         for rule in &rules.upstreams {
             let same = rules_before.upstreams.iter().find(|was| {
-                let place = |rule: &RegistryRule| {
+                let identity = |rule: &RegistryRule| {
                     (
                         rule.registry.clone(),
                         rule.url.clone(),
                         rule.username.clone(),
                     )
                 };
-                rule.username.is_some() && place(was) == place(rule)
+                rule.username.is_some() && identity(was) == identity(rule)
             });
             if same.is_some()
                 && let Some(password) = stored.get(&rule.registry)
@@ -93,11 +93,11 @@ impl RegistryPasswords {
         let mut sealed = BTreeMap::new();
         for (registry, password) in &self.0 {
             let seal = seal.ok_or(ClusterError::NoSeal)?;
-            let bytes = seal.seal(&bound(cluster, registry), password.reveal().as_bytes());
+            let bytes = seal.seal(&associated_data(cluster, registry), password.reveal().as_bytes());
             let bytes = bytes.map_err(ClusterError::Seal)?;
             sealed.insert(registry, random::hex(&bytes));
         }
-        serde_json::to_string(&sealed).map_err(|error| super::no_cluster(&error).into())
+        serde_json::to_string(&sealed).map_err(|error| super::invalid_cluster(&error).into())
     }
 
     /// Decrypts the passwords from the database.
@@ -110,7 +110,7 @@ impl RegistryPasswords {
         seal: Option<&Arc<Seal>>,
     ) -> Result<Self, ClusterError> {
         let stored: BTreeMap<String, String> =
-            serde_json::from_str(stored).map_err(|error| super::no_cluster(&error))?;
+            serde_json::from_str(stored).map_err(|error| super::invalid_cluster(&error))?;
         let mut passwords = BTreeMap::new();
         for (registry, sealed) in stored {
             let sealed_by = |error| ClusterError::Sealed {
@@ -120,7 +120,7 @@ impl RegistryPasswords {
             };
             let seal = seal.ok_or(SealError::Sealed);
             let bytes = random::from_hex(&sealed).unwrap_or_default();
-            let opened = seal.and_then(|seal| seal.open(&bound(cluster, &registry), &bytes));
+            let opened = seal.and_then(|seal| seal.open(&associated_data(cluster, &registry), &bytes));
             let opened = opened.map_err(sealed_by)?;
             let password = String::from_utf8_lossy(&opened).into_owned();
             passwords.insert(registry, Secret::new(password));
@@ -129,7 +129,7 @@ impl RegistryPasswords {
     }
 }
 
-fn bound(cluster: &str, registry: &str) -> String {
+fn associated_data(cluster: &str, registry: &str) -> String {
     format!("upstream {cluster} {registry}")
 }
 
@@ -183,7 +183,7 @@ mod tests {
         let before = at("https://r.example", Some("ann"));
         let stored = passwords(&[("r.example", "old")]);
         let after = |rules: &NodeRules, given: RegistryPasswords| {
-            let all = given.or_kept(rules, (&before, &stored));
+            let all = given.or_stored(rules, (&before, &stored));
             all.get("r.example")
                 .map(|secret| secret.reveal().to_owned())
         };

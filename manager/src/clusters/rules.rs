@@ -25,7 +25,7 @@ pub(super) fn compile(rules: &NodeRules, passwords: &RegistryPasswords) -> Resul
         rules.any(|rule| rule.registry == registry && rule.username.is_some())
     };
     if let Some(registry) = passwords.registries().find(|registry| !has_user(registry)) {
-        let why = format!("are given for {registry:?}, of which no username is");
+        let why = format!("are given for {registry:?}, which has no username");
         return Err(Invalid::new("passwords", why));
     }
     Rules::try_from(wire::Rules {
@@ -61,7 +61,7 @@ fn upstream(
     let login = |username: &String| {
         let password = passwords.get(&rule.registry).ok_or_else(|| {
             let why = format!(
-                "of {} has none: give it in `passwords`, also after a change of url or username",
+                "of {} has no password: give it in `passwords`, also after a change of url or username",
                 rule.registry
             );
             Invalid::new("username", why)

@@ -23,7 +23,7 @@ pub const DEFAULT: &str = "default";
 /// Positions leave room to insert clusters between any two.
 const MAX_POSITION: u32 = 1_000_000;
 /// Maximum number of networks, hosts and labels each in one rule.
-const MAX_FITS: usize = 64;
+const MAX_MATCHERS: usize = 64;
 /// Maximum length of each.
 const MAX_TEXT: usize = 253;
 
@@ -32,7 +32,7 @@ const MAX_TEXT: usize = 253;
 pub struct ClusterSet {
     clusters: Vec<Arc<CompiledCluster>>,
     /// The rules for hosts that match none of them.
-    others: NodeRuleSet,
+    default_rules: NodeRuleSet,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct CompiledCluster {
     pub name: String,
     position: u32,
     matcher: MemberMatcher,
-    told: NodeRuleSet,
+    rule_set: NodeRuleSet,
 }
 
 /// The rules for nodes, with and without logins.
@@ -72,11 +72,11 @@ impl CompiledCluster {
         let matcher = MemberMatcher::new(&settings.members)?;
         let is_empty = matcher.rule == MemberRule::default();
         if name == DEFAULT && !is_empty {
-            let why = format!("of {DEFAULT:?} are those that fit no other");
+            let why = format!("of {DEFAULT:?} cannot be set: it has the hosts that match no other cluster");
             return Err(Invalid::new("members", why));
         }
         if name != DEFAULT && is_empty {
-            let why = "are empty: say by networks, hosts or labels which hosts are of it";
+            let why = "are empty: select its hosts by networks, hosts or labels";
             return Err(Invalid::new("members", why));
         }
         if settings.position > MAX_POSITION {
@@ -87,7 +87,7 @@ impl CompiledCluster {
             name: name.to_owned(),
             position: settings.position,
             matcher,
-            told: NodeRuleSet::new(rules::compile(&settings.rules, passwords)?),
+            rule_set: NodeRuleSet::new(rules::compile(&settings.rules, passwords)?),
         })
     }
 }
@@ -96,16 +96,16 @@ impl ClusterSet {
     /// A set of these clusters and `default`.
     pub fn new(clusters: impl IntoIterator<Item = CompiledCluster>) -> Self {
         let all = clusters.into_iter().map(Arc::new);
-        let (others, mut clusters): (Vec<_>, Vec<_>) =
+        let (default_rules, mut clusters): (Vec<_>, Vec<_>) =
             all.partition(|cluster| cluster.name == DEFAULT);
-        let others = others.first().map(|cluster| cluster.told.clone());
+        let default_rules = default_rules.first().map(|cluster| cluster.rule_set.clone());
         clusters.sort_by(|one, other| {
             let key = |cluster: &CompiledCluster| (cluster.position, cluster.name.clone());
             key(one).cmp(&key(other))
         });
         Self {
             clusters,
-            others: others.unwrap_or_default(),
+            default_rules: default_rules.unwrap_or_default(),
         }
     }
 
@@ -126,19 +126,19 @@ impl ClusterSet {
     }
 
     /// Narrows the configuration to the host's cluster: its schedulers, its seeds and its rules.
-    /// Logins are included only if the node `reads` upstream for others. Without `host`, the
+    /// Logins are included only if `with_logins`, for nodes that read upstream for others. Without `host`, the
     /// [`DEFAULT`] cluster is used.
     pub fn configuration_for(
         &self,
         all: &Arc<Configuration>,
         host: Option<&Host>,
-        reads: bool,
+        with_logins: bool,
     ) -> Arc<Configuration> {
         if *self == Self::default() {
             return all.clone();
         }
         let own = host.and_then(|host| self.find(host));
-        let told = own.map_or(&self.others, |cluster| &cluster.told);
+        let rule_set = own.map_or(&self.default_rules, |cluster| &cluster.rule_set);
         let own = own.map_or(DEFAULT, |cluster| &cluster.name);
         let of_own = |hosts: &[Host]| {
             let hosts = hosts.iter().filter(|host| self.of(host) == own);
@@ -149,10 +149,10 @@ impl ClusterSet {
             schedulers: of_own(&all.schedulers),
             seeds: of_own(&all.seeds),
             trust: all.trust.clone(),
-            rules: if reads {
-                &told.with_logins
+            rules: if with_logins {
+                &rule_set.with_logins
             } else {
-                &told.without_logins
+                &rule_set.without_logins
             }
             .clone(),
         })
@@ -178,14 +178,14 @@ impl MemberMatcher {
                 return Err(Invalid::new("members", why));
             }
         }
-        let most = [rule.networks.len(), rule.hosts.len(), rule.labels.len()];
-        if most.iter().any(|count| *count > MAX_FITS) {
-            let why = format!("have more than {MAX_FITS} of a kind");
+        let counts = [rule.networks.len(), rule.hosts.len(), rule.labels.len()];
+        if counts.iter().any(|count| *count > MAX_MATCHERS) {
+            let why = format!("have more than {MAX_MATCHERS} networks, hosts or labels");
             return Err(Invalid::new("members", why));
         }
         let network = |text: &String| {
             let bad = |_| {
-                let why = format!("{text:?} is no network such as 10.1.0.0/16");
+                let why = format!("{text:?} is not a network such as 10.1.0.0/16");
                 Invalid::new("networks", why)
             };
             IpNet::from_str(text).map(|net| net.trunc()).map_err(bad)
@@ -205,13 +205,13 @@ impl MemberMatcher {
         let id = host.id.as_str();
         let of_host = hosts.is_empty() || hosts.iter().any(|pattern| is_like(pattern, id));
         let has = |(name, value): (&String, &String)| {
-            let told = host.labels.get(name);
-            told.is_some_and(|told| is_like(value, told))
+            let label = host.labels.get(name);
+            label.is_some_and(|label| is_like(value, label))
         };
-        of_host && labels.iter().all(has) && self.is_at(host)
+        of_host && labels.iter().all(has) && self.matches_network(host)
     }
 
-    fn is_at(&self, host: &Host) -> bool {
+    fn matches_network(&self, host: &Host) -> bool {
         if self.networks.is_empty() {
             return true;
         }
@@ -308,16 +308,16 @@ mod tests {
             schedulers: seeds,
             ..Configuration::default()
         });
-        let ids = |told: &Configuration| {
-            let both = told.seeds.iter().chain(&told.schedulers);
+        let ids = |configuration: &Configuration| {
+            let both = configuration.seeds.iter().chain(&configuration.schedulers);
             both.map(|host| host.id.to_string()).collect::<Vec<_>>()
         };
         let none = ClusterSet::default();
         assert!(Arc::ptr_eq(&none.configuration_for(&all, None, true), &all));
         let set = ClusterSet::new([cluster("gpu", 1, rule(&[], &[], &gpu))]);
-        let told = set.configuration_for(&all, Some(&host("c", "c:1", &gpu)), false);
+        let configuration = set.configuration_for(&all, Some(&host("c", "c:1", &gpu)), false);
         assert_eq!(
-            (ids(&told), told.version),
+            (ids(&configuration), configuration.version),
             (vec!["b".into(), "b".into()], 7)
         );
         let other = set.configuration_for(&all, Some(&host("c", "c:1", &[])), false);
@@ -340,27 +340,27 @@ mod tests {
             },
             ..ClusterSettings::default()
         };
-        let made = |name: &str, members, registry: &str| {
+        let compiled = |name: &str, members, registry: &str| {
             let given = format!(r#"{{"{registry}": "secret"}}"#);
             let given: GivenPasswords = serde_json::from_str(&given).unwrap();
             CompiledCluster::new(name, &settings(members, registry), &given.into()).unwrap()
         };
         let gpu = [("zone", "gpu")];
         let set = ClusterSet::new([
-            made("gpu", rule(&[], &[], &gpu), "gpu.example"),
-            made(DEFAULT, MemberRule::default(), "all.example"),
+            compiled("gpu", rule(&[], &[], &gpu), "gpu.example"),
+            compiled(DEFAULT, MemberRule::default(), "all.example"),
         ]);
         assert_eq!(set.of(&host("a", "a:1", &[])), DEFAULT);
         let all = Arc::new(Configuration::default());
-        let told = |labels: &[(&str, &str)], reads| {
-            let told = set.configuration_for(&all, Some(&host("a", "a:1", labels)), reads);
-            let upstream = told.rules.upstreams[0].clone();
+        let configuration = |labels: &[(&str, &str)], with_logins| {
+            let configuration = set.configuration_for(&all, Some(&host("a", "a:1", labels)), with_logins);
+            let upstream = configuration.rules.upstreams[0].clone();
             (upstream.registry.to_string(), upstream.login.is_some())
         };
-        assert_eq!(told(&gpu, false), ("gpu.example".to_owned(), false));
-        assert_eq!(told(&gpu, true), ("gpu.example".to_owned(), true));
-        assert_eq!(told(&[], true), ("all.example".to_owned(), true));
-        assert_eq!(told(&[], false), ("all.example".to_owned(), false));
+        assert_eq!(configuration(&gpu, false), ("gpu.example".to_owned(), false));
+        assert_eq!(configuration(&gpu, true), ("gpu.example".to_owned(), true));
+        assert_eq!(configuration(&[], true), ("all.example".to_owned(), true));
+        assert_eq!(configuration(&[], false), ("all.example".to_owned(), false));
     }
 
     #[test]
@@ -370,8 +370,8 @@ mod tests {
                 members,
                 ..ClusterSettings::default()
             };
-            let made = CompiledCluster::new(name, &settings, &RegistryPasswords::default());
-            made.unwrap_err().to_string()
+            let compiled = CompiledCluster::new(name, &settings, &RegistryPasswords::default());
+            compiled.unwrap_err().to_string()
         };
         assert!(refused("edge", MemberRule::default()).contains("empty"));
         assert!(refused(DEFAULT, rule(&[], &["a"], &[])).contains("members"));

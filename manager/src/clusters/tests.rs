@@ -43,37 +43,37 @@ fn of_zone(zone: &str) -> ClusterSettings {
 }
 
 fn cluster_of(members: &Members, zone: &str) -> String {
-    members.look(|members| members.clusters().of(&host(zone)).to_owned())
+    members.with_state(|members| members.clusters().of(&host(zone)).to_owned())
 }
 
 fn version(members: &Members) -> u64 {
-    members.look(|members| members.published().version)
+    members.with_state(|members| members.published().version)
 }
 
 /// As written by a later version before a downgrade.
 #[tokio::test]
 async fn a_row_of_a_later_version_is_reported_as_such() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let sql = "UPDATE cluster SET document = $1 WHERE name = $2";
         let query = sqlx::query(sql)
             .bind(r#"{"members": {"of_later": 1}}"#)
             .bind(DEFAULT);
-        let mut step = database.begin().await.unwrap();
-        query.execute(&mut *step).await.unwrap();
-        step.commit(&database).await.unwrap();
+        let mut tx = database.begin().await.unwrap();
+        query.execute(&mut *tx).await.unwrap();
+        tx.commit(&database).await.unwrap();
         let refused = Clusters::new(database, members(), None).reload().await;
-        let said = darner_service::telemetry::with_causes(&refused.unwrap_err());
-        assert!(said.contains("unknown field `of_later`"), "{said}");
-        assert!(said.contains("run the one that wrote it"), "{said}");
-        assert_eq!(said.matches("of_later").count(), 1, "{said}");
+        let message = darner_service::telemetry::with_causes(&refused.unwrap_err());
+        assert!(message.contains("unknown field `of_later`"), "{message}");
+        assert!(message.contains("run the one that wrote it"), "{message}");
+        assert_eq!(message.matches("of_later").count(), 1, "{message}");
     }
 }
 
 #[tokio::test]
 async fn a_change_applies_locally_at_once_and_elsewhere_after_a_reload() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let one = Clusters::new(database.clone(), members(), None);
         let other = Clusters::new(database.clone(), members(), None);
         let name: Name = "west".parse().unwrap();
@@ -83,12 +83,12 @@ async fn a_change_applies_locally_at_once_and_elsewhere_after_a_reload() {
             expected,
         };
         let before = version(&one.members);
-        let made = one
+        let outcome = one
             .create(change(None), &of_zone("w"), RegistryPasswords::default())
             .await
             .unwrap();
-        assert_eq!(made, ChangeOutcome::Yes);
-        assert!(version(&one.members) > before, "everybody is told");
+        assert_eq!(outcome, ChangeOutcome::Applied);
+        assert!(version(&one.members) > before, "a new version is published");
         assert_eq!(cluster_of(&one.members, "w"), "west");
         assert_eq!(cluster_of(&other.members, "w"), "default");
         other.reload().await.unwrap();
@@ -113,10 +113,10 @@ async fn a_change_applies_locally_at_once_and_elsewhere_after_a_reload() {
             .await
             .unwrap();
         assert_eq!(cluster_of(&other.members, "w"), "default");
-        let kept = one.get(&name).await.unwrap().unwrap();
-        assert_eq!((kept.settings, kept.version), (of_zone("v"), 2));
+        let stored = one.get(&name).await.unwrap().unwrap();
+        assert_eq!((stored.settings, stored.version), (of_zone("v"), 2));
 
-        assert_eq!(one.remove(change(None)).await.unwrap(), ChangeOutcome::Yes);
+        assert_eq!(one.remove(change(None)).await.unwrap(), ChangeOutcome::Applied);
         assert_eq!(cluster_of(&one.members, "v"), "default");
         let lines = audit::read(&database, audit::AuditFilter::default(), None, 10)
             .await
@@ -156,20 +156,20 @@ fn seal(digit: &str) -> Option<Arc<Seal>> {
 }
 
 fn published_password(members: &Members) -> Option<String> {
-    members.look(|members| {
-        let told =
+    members.with_state(|members| {
+        let output =
             members
                 .clusters()
                 .configuration_for(members.published(), Some(&host("w")), true);
-        let login = told.rules.upstreams.first()?.login.clone();
+        let login = output.rules.upstreams.first()?.login.clone();
         login.map(|login| login.password)
     })
 }
 
 #[tokio::test]
 async fn passwords_are_sealed_survive_changes_and_are_never_shown() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let one = Clusters::new(database.clone(), members(), seal("7"));
         let name: Name = "west".parse().unwrap();
         let change = NamedChange {
@@ -181,17 +181,17 @@ async fn passwords_are_sealed_survive_changes_and_are_never_shown() {
         let unsealed = Clusters::new(database.clone(), members(), None);
         let refused = unsealed.create(change, &at, given("canary")).await;
         assert!(matches!(refused, Err(ClusterError::NoSeal)), "{refused:?}");
-        let made = one.create(change, &at, given("canary")).await.unwrap();
-        assert_eq!(made, ChangeOutcome::Yes);
+        let outcome = one.create(change, &at, given("canary")).await.unwrap();
+        assert_eq!(outcome, ChangeOutcome::Applied);
         assert_eq!(published_password(&one.members), Some("canary".into()));
 
-        let kept = one.get(&name).await.unwrap().unwrap();
-        let shown = serde_json::to_string(&kept).unwrap();
+        let stored = one.get(&name).await.unwrap().unwrap();
+        let shown = serde_json::to_string(&stored).unwrap();
         let lines = audit::read(&database, audit::AuditFilter::default(), None, 10)
             .await
             .unwrap();
-        for told in [shown, kept.passwords.clone(), format!("{lines:?} {kept:?}")] {
-            assert!(!told.contains("canary"), "{told}");
+        for output in [shown, stored.passwords.clone(), format!("{lines:?} {stored:?}")] {
+            assert!(!output.contains("canary"), "{output}");
         }
 
         let mut other = at.clone();

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, ConsolePage, PageVisit, see};
+use super::layout::{self, ConsolePage, PageVisit, see_other};
 use crate::api::Api;
 use crate::api::access;
 use crate::api::body::{Json, Query};
@@ -35,7 +35,7 @@ pub(super) fn login_path(wanted: &str) -> String {
 
 fn path(wanted: &str, begun: bool) -> String {
     let mut query = url::form_urlencoded::Serializer::new(String::new());
-    if is_here(wanted) && wanted != "/" {
+    if is_local_path(wanted) && wanted != "/" {
         query.append_pair("to", wanted);
     }
     if begun {
@@ -48,8 +48,8 @@ fn path(wanted: &str, begun: bool) -> String {
 }
 
 /// `path` if it is a page of this site, else an empty text.
-pub(super) fn here(path: &str) -> &str {
-    if is_here(path) { path } else { "" }
+pub(super) fn local_path_or_empty(path: &str) -> &str {
+    if is_local_path(path) { path } else { "" }
 }
 
 /// The address after a successful login. It checks that the browser has kept the cookie, and leads
@@ -59,7 +59,7 @@ pub(super) fn login_after(wanted: &str) -> String {
 }
 
 /// Whether `path` is a page of this site, and no browser can take it for another site's.
-fn is_here(path: &str) -> bool {
+fn is_local_path(path: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_graphic() && byte != b'\\';
     path.starts_with('/') && !path.starts_with("//") && path.bytes().all(fits)
 }
@@ -67,23 +67,23 @@ fn is_here(path: &str) -> bool {
 pub(super) async fn log_in_page(
     State(api): State<Api>,
     headers: HeaderMap,
-    further: Result<Query<LoginParams>, Problem>,
+    params: Result<Query<LoginParams>, Problem>,
 ) -> Response {
-    let Query(further) = further.unwrap_or(Query(LoginParams::default()));
-    if further.begun && access::identify(&api, &headers).await.is_ok() {
-        return see(if is_here(&further.to) {
-            &further.to
+    let Query(params) = params.unwrap_or(Query(LoginParams::default()));
+    if params.begun && access::identify(&api, &headers).await.is_ok() {
+        return see_other(if is_local_path(&params.to) {
+            &params.to
         } else {
             "/"
         });
     }
-    let why = further.begun.then_some(
+    let why = params.begun.then_some(
         "The browser did not keep the session. It keeps it over https, and over http only from the manager's own host: http://127.0.0.1 or a tunnel (ssh -L) that ends there.",
     );
-    layout::outside(&asking(&api, why, "", &further.to))
+    layout::anonymous_page(&login_form(&api, why, "", &params.to))
 }
 
-fn asking(api: &Api, why: Option<&str>, name: &str, to: &str) -> ConsolePage {
+fn login_form(api: &Api, why: Option<&str>, name: &str, to: &str) -> ConsolePage {
     let main = html! {
         @if let Some(why) = why { p role="alert" { (why) } }
         form.fields method="post" action="/login" {
@@ -94,13 +94,13 @@ fn asking(api: &Api, why: Option<&str>, name: &str, to: &str) -> ConsolePage {
             input #password name="password" type="password" required autocomplete="current-password";
             button { "Log in" }
         }
-        @if api.oidc.is_some() { p { a.button href=(elsewhere(to)) { "Log in with OpenID Connect" } } }
+        @if api.oidc.is_some() { p { a.button href=(oidc_login_path(to)) { "Log in with OpenID Connect" } } }
     };
     page("Log in", main)
 }
 
 /// Where a login with the identity provider starts.
-fn elsewhere(to: &str) -> String {
+fn oidc_login_path(to: &str) -> String {
     login_path(to).replacen("/login", "/oidc/login", 1)
 }
 
@@ -115,11 +115,11 @@ fn page(title: &str, main: Markup) -> ConsolePage {
 pub(super) async fn log_in(
     State(api): State<Api>,
     visitor: ApiClientAddress,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let to = filled.get("to").to_owned();
-    let asked = api.clone();
-    let begun = async {
+    let to = submitted.get("to").to_owned();
+    let page_api = api.clone();
+    let login = async {
         // An invalid name is treated like a wrong one.
         let wrong = |_| {
             Problem::new(
@@ -128,32 +128,32 @@ pub(super) async fn log_in(
             )
         };
         let log_in = LogIn {
-            name: filled.parse("name").map_err(wrong)?,
-            password: filled.raw("password"),
+            name: submitted.parse("name").map_err(wrong)?,
+            password: submitted.raw("password"),
         };
         session::log_in(State(api), visitor, Json(log_in)).await
     };
-    match begun.await {
-        Ok(begun) => with_session(&begun, &path(&to, true)),
+    match login.await {
+        Ok(response) => with_session(&response, &path(&to, true)),
         Err(problem) => refused(
             &problem,
-            &asking(&asked, Some(problem.detail()), filled.get("name"), &to),
+            &login_form(&page_api, Some(problem.detail()), submitted.get("name"), &to),
         ),
     }
 }
 
 pub(super) async fn setup_page() -> Response {
-    layout::outside(&setting_up(None, &SubmittedForm::default()))
+    layout::anonymous_page(&setup_form(None, &SubmittedForm::default()))
 }
 
-fn setting_up(why: Option<&str>, filled: &SubmittedForm) -> ConsolePage {
-    let name = filled.sent("name").map_or("admin", String::as_str);
+fn setup_form(why: Option<&str>, submitted: &SubmittedForm) -> ConsolePage {
+    let name = submitted.sent("name").map_or("admin", String::as_str);
     let main = html! {
         @if let Some(why) = why { p role="alert" { (why) } }
         p { "The manager printed a link when it started. The text after " code { "#" } " in it is the secret." }
         form.fields method="post" action="/setup" {
             label for="token" { "Secret" }
-            input #token name="token" required autocomplete="off" value=(filled.get("token")) data-fragment;
+            input #token name="token" required autocomplete="off" value=(submitted.get("token")) data-fragment;
             label for="name" { "User name" }
             input #name name="name" required maxlength="64" autocomplete="username" value=(name);
             label for="password" { "Password, at least 12 characters" }
@@ -167,33 +167,33 @@ fn setting_up(why: Option<&str>, filled: &SubmittedForm) -> ConsolePage {
 pub(super) async fn setup(
     State(api): State<Api>,
     visitor: ApiClientAddress,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let begun = async {
+    let login = async {
         let setup = SetupRequest {
-            token: filled.get("token").to_owned(),
-            name: filled.parse("name")?,
-            password: filled.raw("password"),
+            token: submitted.get("token").to_owned(),
+            name: submitted.parse("name")?,
+            password: submitted.raw("password"),
         };
         session::setup(State(api), visitor, Json(setup)).await
     };
-    match begun.await {
-        Ok(begun) => with_session(&begun, &path("", true)),
-        Err(problem) => refused(&problem, &setting_up(Some(problem.detail()), &filled)),
+    match login.await {
+        Ok(response) => with_session(&response, &path("", true)),
+        Err(problem) => refused(&problem, &setup_form(Some(problem.detail()), &submitted)),
     }
 }
 
-fn own_account(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+fn own_account(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     let form = ConsoleForm::new("/account", "Change the password").with([
         FormField::password("current", "Current password").required(),
         FormField::new_password("new", "New password")
             .required()
-            .longest(256)
+            .max_length(256)
             .hint("at least 12 characters"),
     ]);
     ConsolePage {
         title: "Your account".to_owned(),
-        actions: layout::second_action("/tokens", "Your tokens"),
+        actions: layout::secondary_action("/tokens", "Your tokens"),
         main: html! {
             dl.facts {
                 div { dt { "Name" } dd { (visit.caller.account) } }
@@ -201,7 +201,7 @@ fn own_account(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
             }
             h2 { "Password" }
             p { "A change ends your sessions in other browsers. Tokens stay." }
-            (form.show(visit, filled))
+            (form.show(visit, submitted))
         },
         ..ConsolePage::default()
     }
@@ -216,17 +216,17 @@ pub(super) async fn change_password(
     State(api): State<Api>,
     visitor: ApiClientAddress,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/account", &HeaderMap::new());
     let wanted = NewPassword {
-        current: filled.raw("current"),
-        new: filled.raw("new"),
+        current: submitted.raw("current"),
+        new: submitted.raw("new"),
     };
     let changed = session::set_password(State(api), visit.extension(), visitor, Json(wanted));
     match changed.await {
-        Ok(begun) => with_session(&begun, "/account"),
-        Err(problem) => visit.rejected(&problem, own_account(&visit, &filled)),
+        Ok(response) => with_session(&response, "/account"),
+        Err(problem) => visit.rejected(&problem, own_account(&visit, &submitted)),
     }
 }
 
@@ -238,9 +238,9 @@ pub(super) async fn log_out(State(api): State<Api>, headers: HeaderMap) -> Respo
 }
 
 /// Redirects to `path` with the cookies of the API's response.
-fn with_session(answer: &Response, path: &str) -> Response {
-    let mut response = see(path);
-    if let Some(cookie) = answer.headers().get(header::SET_COOKIE) {
+fn with_session(api_response: &Response, path: &str) -> Response {
+    let mut response = see_other(path);
+    if let Some(cookie) = api_response.headers().get(header::SET_COOKIE) {
         response
             .headers_mut()
             .insert(header::SET_COOKIE, cookie.clone());
@@ -250,9 +250,9 @@ fn with_session(answer: &Response, path: &str) -> Response {
 
 /// Shows the form again, with the status and the `Retry-After` of the error.
 fn refused(problem: &Problem, again: &ConsolePage) -> Response {
-    let mut response = layout::outside(again);
+    let mut response = layout::anonymous_page(again);
     *response.status_mut() = problem.status();
-    if let Some(wait) = problem.wait().and_then(|wait| wait.parse().ok()) {
+    if let Some(wait) = problem.retry_after_seconds().and_then(|wait| wait.parse().ok()) {
         response.headers_mut().insert(header::RETRY_AFTER, wait);
     }
     response.into_response()

@@ -36,16 +36,16 @@ const FILTERS: &[Filter] = &[
 pub(super) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    asked: Result<ListQuery<AuditQuery>, Problem>,
+    listing: Result<ListQuery<AuditQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/audit", &HeaderMap::new());
     let listed = async {
-        let asked = asked?;
-        let lines = log::list(State(api), Query(asked.which.clone())).await?.0;
+        let listing = listing?;
+        let lines = log::list(State(api), Query(listing.query.clone())).await?.0;
         Ok(ConsolePage {
             title: "Audit log".to_owned(),
-            filters: asked.filters(FILTERS),
-            main: main(&lines, &asked.path()),
+            filters: listing.filters(FILTERS),
+            main: main(&lines, &listing.path()),
             ..ConsolePage::default()
         })
     };
@@ -74,6 +74,6 @@ fn main(lines: &List<AuditLine>, path: &str) -> Markup {
     });
     html! {
         (table("Changes, latest first", columns, rows, &html! { "No change matches." }))
-        (layout::further(path, lines.next.as_deref()))
+        (layout::next_page_link(path, lines.next.as_deref()))
     }
 }

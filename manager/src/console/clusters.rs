@@ -9,10 +9,10 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::confirm::danger_with;
+use super::confirm::confirm_button_with;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see, table};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see_other, table};
 use super::text;
 use crate::api::Api;
 use crate::api::clusters::{self as api_clusters, edit};
@@ -44,7 +44,7 @@ pub(super) async fn list(
     match found {
         Ok(found) => visit.page(&ConsolePage {
             title: "Clusters".to_owned(),
-            actions: html! { @if visit.may(Role::Admin) { (action("/new/cluster", "Create a cluster")) } },
+            actions: html! { @if visit.has_role(Role::Admin) { (action("/new/cluster", "Create a cluster")) } },
             main: html! {
                 p { "A cluster's hosts use only its own schedulers and seeds. A host belongs to the first cluster that it matches, or to " code { (DEFAULT) } "." }
                 (table("Clusters", columns, found.iter().map(|cluster| row(&cluster.name, &cluster.settings)), &html! {}))
@@ -87,14 +87,14 @@ pub(super) async fn show(
     let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let found = async {
         let name = name_in_path(&name)?;
-        api_clusters::found(&api, &name).await
+        api_clusters::get_or_404(&api, &name).await
     };
     match found.await {
         Ok(StoredCluster { settings, version, .. }) => visit.page(&ConsolePage {
             title: format!("Cluster {name}"),
-            actions: html! { @if visit.may(Role::Admin) { (removing(&visit, (&name, version))) } },
+            actions: html! { @if visit.has_role(Role::Admin) { (remove_button(&visit, (&name, version))) } },
             main: html! { (facts(&settings)) (registries(&visit, (&name, version), &settings)) },
-            forms: html! { @if visit.may(Role::Admin) { (forms(&visit, (&name, version), &settings)) } },
+            forms: html! { @if visit.has_role(Role::Admin) { (forms(&visit, (&name, version), &settings)) } },
             ..ConsolePage::default()
         }),
         Err(problem) => visit.problem(&problem),
@@ -146,8 +146,8 @@ fn registries(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettin
             html! { (rule.max_connections.map_or("–".to_owned(), |most| most.to_string())) },
             html! { (login(rule)) },
             html! {
-                @if visit.may(Role::Admin) {
-                    (danger_with(
+                @if visit.has_role(Role::Admin) {
+                    (confirm_button_with(
                         visit,
                         (&format!("{AT}/{}/registries/remove", of.0), "Remove", &rule.registry),
                         &html! {
@@ -170,9 +170,9 @@ fn tags(rule: &RegistryRule) -> String {
         ("stale for", rule.tag_stale_seconds),
         ("removed content kept for", rule.keep_removed_seconds),
     ];
-    let told = times.into_iter();
-    let told = told.filter_map(|(what, seconds)| Some(format!("{what} {} s", seconds?)));
-    or_dash(told.collect())
+    let parts = times.into_iter();
+    let parts = parts.filter_map(|(what, seconds)| Some(format!("{what} {} s", seconds?)));
+    or_dash(parts.collect())
 }
 
 fn login(rule: &RegistryRule) -> String {
@@ -195,13 +195,13 @@ fn version_field(version: i64) -> Markup {
     html! { input type="hidden" name="version" value=(version); }
 }
 
-fn removing(visit: &PageVisit, (name, version): ClusterVersion<'_>) -> Markup {
+fn remove_button(visit: &PageVisit, (name, version): ClusterVersion<'_>) -> Markup {
     let button = match name {
         DEFAULT => "Reset the cluster",
         _ => "Remove the cluster",
     };
     let path = format!("{AT}/{name}/remove");
-    danger_with(visit, (&path, button, name), &version_field(version))
+    confirm_button_with(visit, (&path, button, name), &version_field(version))
 }
 
 fn forms(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Markup {
@@ -258,7 +258,7 @@ fn registry() -> Vec<FormField> {
         FormField::text("username", "User that seeds log in as"),
         FormField::new_password("password", "Password of that user")
             .hint("may be empty if URL and user stay the same; it is not shown again"),
-        FormField::tick("seeds_see_passwords", "Seeds see clients' passwords")
+        FormField::checkbox("seeds_see_passwords", "Seeds see clients' passwords")
             .hint("so that private images are read from the registry only once for all nodes"),
     ]
 }
@@ -321,14 +321,14 @@ fn mib(rate: Option<u64>) -> String {
 }
 
 /// The rate in a field. An unchanged field keeps the exact number of bytes.
-fn rate(filled: &SubmittedForm, name: &str, before: Option<u64>) -> Result<Option<u64>, Problem> {
-    if filled.get(name) == mib(before) {
+fn rate(submitted: &SubmittedForm, name: &str, before: Option<u64>) -> Result<Option<u64>, Problem> {
+    if submitted.get(name) == mib(before) {
         return Ok(before);
     }
-    let mib = filled.optional::<f64>(name)?;
+    let mib = submitted.optional::<f64>(name)?;
     let fits = |mib: &f64| mib.is_finite() && (0.0..1e9).contains(mib);
     if !mib.as_ref().is_none_or(fits) {
-        return Err(Problem::bad_request(format!("{name}: is no such rate")));
+        return Err(Problem::bad_request(format!("{name}: is not a valid rate")));
     }
     #[allow(
         clippy::cast_possible_truncation,
@@ -339,56 +339,56 @@ fn rate(filled: &SubmittedForm, name: &str, before: Option<u64>) -> Result<Optio
     Ok(mib.map(bytes))
 }
 
-fn lines(filled: &SubmittedForm, name: &str) -> Vec<String> {
-    let words = filled.get(name).split_whitespace();
+fn lines(submitted: &SubmittedForm, name: &str) -> Vec<String> {
+    let words = submitted.get(name).split_whitespace();
     words.map(str::to_owned).collect()
 }
 
-fn given(filled: &SubmittedForm, name: &str) -> Option<String> {
-    Some(filled.get(name).to_owned()).filter(|text| !text.is_empty())
+fn given(submitted: &SubmittedForm, name: &str) -> Option<String> {
+    Some(submitted.get(name).to_owned()).filter(|text| !text.is_empty())
 }
 
-fn members_of(filled: &SubmittedForm) -> Result<(u32, MemberRule), Problem> {
+fn members_of(submitted: &SubmittedForm) -> Result<(u32, MemberRule), Problem> {
     let label = |text: String| match text.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
         None => Err(Problem::bad_request(format!(
             "labels: {text} is not key=value"
         ))),
     };
-    let labels = lines(filled, "labels").into_iter().map(label);
+    let labels = lines(submitted, "labels").into_iter().map(label);
     let members = MemberRule {
-        networks: lines(filled, "networks"),
-        hosts: lines(filled, "hosts"),
+        networks: lines(submitted, "networks"),
+        hosts: lines(submitted, "hosts"),
         labels: labels.collect::<Result<BTreeMap<_, _>, _>>()?,
     };
-    Ok((filled.optional("position")?.unwrap_or(0), members))
+    Ok((submitted.optional("position")?.unwrap_or(0), members))
 }
 
-fn registry_of(filled: &SubmittedForm) -> Result<RegistryRule, Problem> {
+fn registry_of(submitted: &SubmittedForm) -> Result<RegistryRule, Problem> {
     Ok(RegistryRule {
-        registry: filled.get("registry").to_owned(),
-        url: given(filled, "url"),
-        mirrors: lines(filled, "mirrors"),
-        token_service: given(filled, "token_service"),
-        ca: given(filled, "ca"),
-        tag_ttl_seconds: filled.optional("tag_ttl")?,
-        tag_stale_seconds: filled.optional("tag_stale")?,
-        keep_removed_seconds: filled.optional("keep_removed")?,
-        max_connections: filled.optional("max_connections")?,
-        username: given(filled, "username"),
-        seeds_see_passwords: given(filled, "seeds_see_passwords").is_some(),
+        registry: submitted.get("registry").to_owned(),
+        url: given(submitted, "url"),
+        mirrors: lines(submitted, "mirrors"),
+        token_service: given(submitted, "token_service"),
+        ca: given(submitted, "ca"),
+        tag_ttl_seconds: submitted.optional("tag_ttl")?,
+        tag_stale_seconds: submitted.optional("tag_stale")?,
+        keep_removed_seconds: submitted.optional("keep_removed")?,
+        max_connections: submitted.optional("max_connections")?,
+        username: given(submitted, "username"),
+        seeds_see_passwords: given(submitted, "seeds_see_passwords").is_some(),
     })
 }
 
-fn creating(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     let form = ConsoleForm::new(AT, "Create the cluster")
-        .with([FormField::text("name", "Name").required().longest(64)])
+        .with([FormField::text("name", "Name").required().max_length(64)])
         .with(members(&ClusterSettings::default()));
     ConsolePage {
         title: "Create a cluster".to_owned(),
         main: html! {
             p { "Its hosts use only its own schedulers and seeds, and its rules." }
-            (form.show(visit, filled))
+            (form.show(visit, submitted))
         },
         ..ConsolePage::default()
     }
@@ -396,18 +396,18 @@ fn creating(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
 
 pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
     let visit = PageVisit::new(caller, AT, &HeaderMap::new());
-    visit.page(&creating(&visit, &SubmittedForm::default()))
+    visit.page(&create_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let visit = PageVisit::new(caller, AT, &HeaderMap::new());
-    let made = async {
-        let name: Name = filled.parse("name")?;
-        let (position, members) = members_of(&filled)?;
+    let created = async {
+        let name: Name = submitted.parse("name")?;
+        let (position, members) = members_of(&submitted)?;
         let settings = ClusterSettings {
             position,
             members,
@@ -415,12 +415,12 @@ pub(super) async fn create(
         };
         let none = RegistryPasswords::default();
         let change = ResourceChange::new(&visit.caller, name);
-        api_clusters::make(&api, &change, &settings, none).await?;
+        api_clusters::create_cluster(&api, &change, &settings, none).await?;
         Ok(change.name)
     };
-    match made.await {
-        Ok(name) => see(&format!("{AT}/{name}")),
-        Err(problem) => visit.rejected(&problem, creating(&visit, &filled)),
+    match created.await {
+        Ok(name) => see_other(&format!("{AT}/{name}")),
+        Err(problem) => visit.rejected(&problem, create_page(&visit, &submitted)),
     }
 }
 
@@ -458,22 +458,22 @@ impl ClusterPart {
 
     fn change(
         self,
-        filled: &SubmittedForm,
+        submitted: &SubmittedForm,
         cluster: &mut ClusterSettings,
     ) -> Result<RegistryPasswords, Problem> {
         let mut passwords = RegistryPasswords::default();
         match self {
-            Self::Members => (cluster.position, cluster.members) = members_of(filled)?,
+            Self::Members => (cluster.position, cluster.members) = members_of(submitted)?,
             Self::Limits => {
                 let limits = &mut cluster.rules.limits;
-                limits.upload = rate(filled, "upload", limits.upload)?;
-                limits.download = rate(filled, "download", limits.download)?;
-                limits.upstream = rate(filled, "upstream", limits.upstream)?;
+                limits.upload = rate(submitted, "upload", limits.upload)?;
+                limits.download = rate(submitted, "download", limits.download)?;
+                limits.upstream = rate(submitted, "upstream", limits.upstream)?;
             }
-            Self::Blocked => cluster.rules.blocked = lines(filled, "blocked"),
+            Self::Blocked => cluster.rules.blocked = lines(submitted, "blocked"),
             Self::Registry => {
-                let rule = registry_of(filled)?;
-                let password = filled.raw("password");
+                let rule = registry_of(submitted)?;
+                let password = submitted.raw("password");
                 if !password.is_empty() {
                     passwords = RegistryPasswords::one(&rule.registry, password);
                 }
@@ -482,7 +482,7 @@ impl ClusterPart {
                 upstreams.push(rule);
             }
             Self::NoRegistry => {
-                let registry = filled.get("registry");
+                let registry = submitted.get("registry");
                 let upstreams = &mut cluster.rules.upstreams;
                 upstreams.retain(|known| known.registry != registry);
             }
@@ -496,18 +496,18 @@ async fn change(
     api: Api,
     caller: ApiCaller,
     name: String,
-    filled: SubmittedForm,
+    submitted: SubmittedForm,
 ) -> Response {
     let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let changed = async {
         let change =
-            ResourceChange::in_path(&visit.caller, &name, Some(filled.number("version")?))?;
-        edit(&api, &change, |cluster| part.change(&filled, cluster)).await
+            ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
+        edit(&api, &change, |cluster| part.change(&submitted, cluster)).await
     };
     let Err(problem) = changed.await else {
-        return see(&format!("{AT}/{name}"));
+        return see_other(&format!("{AT}/{name}"));
     };
-    let found = async { api_clusters::found(&api, &name_in_path(&name)?).await };
+    let found = async { api_clusters::get_or_404(&api, &name_in_path(&name)?).await };
     match found.await {
         Ok(StoredCluster {
             settings, version, ..
@@ -515,7 +515,7 @@ async fn change(
             let form = part.form((&name, version), &settings);
             let page = ConsolePage {
                 title: format!("{} of cluster {name}", part.title()),
-                main: form.show(&visit, &filled),
+                main: form.show(&visit, &submitted),
                 ..ConsolePage::default()
             };
             visit.rejected(&problem, page)
@@ -530,9 +530,9 @@ macro_rules! changes {
             State(api): State<Api>,
             Extension(caller): Extension<ApiCaller>,
             Path(name): Path<String>,
-            Extension(filled): Extension<SubmittedForm>,
+            Extension(submitted): Extension<SubmittedForm>,
         ) -> Response {
-            change(ClusterPart::$part, api, caller, name, filled).await
+            change(ClusterPart::$part, api, caller, name, submitted).await
         }
     )*};
 }
@@ -549,12 +549,12 @@ pub(super) async fn remove(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Path(name): Path<String>,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let removed = async {
         let change =
-            ResourceChange::in_path(&visit.caller, &name, Some(filled.number("version")?))?;
+            ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
         api_clusters::remove(State(api), change).await
     };
     visit.redirect(removed.await, AT)

@@ -27,7 +27,7 @@ struct ConfirmedAction {
     back: &'static str,
 }
 
-const DANGERS: &[ConfirmedAction] = &[
+const CONFIRMED_ACTIONS: &[ConfirmedAction] = &[
     ConfirmedAction {
         path: "/users/{name}/remove",
         title: "Remove the account {}",
@@ -85,12 +85,12 @@ const DANGERS: &[ConfirmedAction] = &[
 ];
 
 /// The button for a change that is confirmed first. `what` names the object.
-pub(super) fn danger(visit: &PageVisit, action: &str, button: &str, what: &str) -> Markup {
-    danger_with(visit, (action, button, what), &html! {})
+pub(super) fn confirm_button(visit: &PageVisit, action: &str, button: &str, what: &str) -> Markup {
+    confirm_button_with(visit, (action, button, what), &html! {})
 }
 
 /// The same with more fields.
-pub(super) fn danger_with(
+pub(super) fn confirm_button_with(
     visit: &PageVisit,
     (action, button, what): (&str, &str, &str),
     fields: &Markup,
@@ -106,15 +106,15 @@ pub(super) fn danger_with(
 }
 
 /// The page that asks whether to do what `request` is for; `None` if it is confirmed or harmless.
-pub(super) fn question(path: &str, request: &Request) -> Option<Response> {
-    let danger = DANGERS.iter().find(|danger| danger.path == path)?;
-    let filled: &SubmittedForm = request.extensions().get()?;
-    if filled.sent(CONFIRMED).is_some() {
+pub(super) fn confirmation_page(path: &str, request: &Request) -> Option<Response> {
+    let danger = CONFIRMED_ACTIONS.iter().find(|danger| danger.path == path)?;
+    let submitted: &SubmittedForm = request.extensions().get()?;
+    if submitted.sent(CONFIRMED).is_some() {
         return None;
     }
     let caller: &ApiCaller = request.extensions().get()?;
     let visit = PageVisit::new(caller.clone(), danger.back, &HeaderMap::new());
-    let what = ["what", "id"].map(|name| filled.get(name));
+    let what = ["what", "id"].map(|name| submitted.get(name));
     let what = what.into_iter().find(|what| !what.is_empty());
     let title = danger.title.replace("{}", what.unwrap_or_default());
     Some(visit.page(&ConsolePage {
@@ -122,7 +122,7 @@ pub(super) fn question(path: &str, request: &Request) -> Option<Response> {
         main: html! {
             p { (danger.result) }
             form.row method="post" action=(request.uri().path()) {
-                @for (name, value) in filled.all() { input type="hidden" name=(name) value=(value); }
+                @for (name, value) in submitted.all() { input type="hidden" name=(name) value=(value); }
                 input type="hidden" name=(CONFIRMED) value="yes";
                 button.danger { (title) }
                 a.button.quiet href=(danger.back) { "Cancel" }

@@ -24,7 +24,7 @@ pub(super) struct FormField {
     value: String,
     input: FormInput,
     required: bool,
-    longest: Option<usize>,
+    max_length: Option<usize>,
 }
 
 /// The type of a field's input element.
@@ -40,14 +40,14 @@ enum FormInput {
     /// A text area.
     Lines,
     Number {
-        least: &'static str,
-        most: &'static str,
+        min: &'static str,
+        max: &'static str,
         step: &'static str,
     },
     /// Values with their labels.
     Choice(Vec<(String, String)>),
     /// A checkbox.
-    Tick,
+    Checkbox,
 }
 
 impl ConsoleForm {
@@ -71,14 +71,14 @@ impl ConsoleForm {
     }
 
     /// The form, with what was `filled` in before.
-    pub(super) fn show(&self, visit: &PageVisit, filled: &SubmittedForm) -> Markup {
+    pub(super) fn show(&self, visit: &PageVisit, submitted: &SubmittedForm) -> Markup {
         html! {
             form.fields method="post" action=(self.action) {
                 (visit.csrf())
                 @for (name, value) in &self.hidden {
-                    input type="hidden" name=(name) value=(filled.sent(name).unwrap_or(value));
+                    input type="hidden" name=(name) value=(submitted.sent(name).unwrap_or(value));
                 }
-                @for field in &self.fields { (field.show(filled)) }
+                @for field in &self.fields { (field.show(submitted)) }
                 button { (self.button) }
             }
         }
@@ -94,7 +94,7 @@ impl FormField {
             value: String::new(),
             input,
             required: false,
-            longest: None,
+            max_length: None,
         }
     }
 
@@ -121,11 +121,11 @@ impl FormField {
     pub(super) fn number(
         name: &'static str,
         label: &'static str,
-        least: &'static str,
-        most: &'static str,
+        min: &'static str,
+        max: &'static str,
     ) -> Self {
-        let step = if least.contains('.') { "any" } else { "1" };
-        Self::new(name, label, FormInput::Number { least, most, step })
+        let step = if min.contains('.') { "any" } else { "1" };
+        Self::new(name, label, FormInput::Number { min, max, step })
     }
 
     pub(super) fn choice(
@@ -138,8 +138,8 @@ impl FormField {
         Self::new(name, label, FormInput::Choice(choices.collect()))
     }
 
-    pub(super) fn tick(name: &'static str, label: &'static str) -> Self {
-        Self::new(name, label, FormInput::Tick)
+    pub(super) fn checkbox(name: &'static str, label: &'static str) -> Self {
+        Self::new(name, label, FormInput::Checkbox)
     }
 
     pub(super) fn hint(mut self, hint: &'static str) -> Self {
@@ -157,27 +157,27 @@ impl FormField {
         self
     }
 
-    pub(super) fn longest(mut self, longest: usize) -> Self {
-        self.longest = Some(longest);
+    pub(super) fn max_length(mut self, max_length: usize) -> Self {
+        self.max_length = Some(max_length);
         self
     }
 
-    fn show(&self, filled: &SubmittedForm) -> Markup {
+    fn show(&self, submitted: &SubmittedForm) -> Markup {
         let Self {
             name,
             label,
             required,
-            longest,
+            max_length,
             ..
         } = self;
-        let value = filled.sent(name).unwrap_or(&self.value);
+        let value = submitted.sent(name).unwrap_or(&self.value);
         let described = format!("{name}-hint");
         let hint = (!self.hint.is_empty()).then_some(&described);
-        if matches!(self.input, FormInput::Tick) {
+        if matches!(self.input, FormInput::Checkbox) {
             // Browsers do not send unchecked checkboxes.
             return html! {
                 label.tick {
-                    input id=(name) name=(name) type="checkbox" checked[filled.sent(name).is_some()] aria-describedby=[hint];
+                    input id=(name) name=(name) type="checkbox" checked[submitted.sent(name).is_some()] aria-describedby=[hint];
                     " " (label)
                 }
                 (self.hint_below())
@@ -187,18 +187,18 @@ impl FormField {
             label for=(name) { (label) @if !required { span.optional { " (optional)" } } }
             @match &self.input {
                 FormInput::Text { autocomplete } => {
-                    input id=(name) name=(name) value=(value) required[*required] maxlength=[*longest]
+                    input id=(name) name=(name) value=(value) required[*required] maxlength=[*max_length]
                         autocomplete=(autocomplete) aria-describedby=[hint];
                 }
                 FormInput::Password { autocomplete } => {
-                    input id=(name) name=(name) type="password" required[*required] maxlength=[*longest]
+                    input id=(name) name=(name) type="password" required[*required] maxlength=[*max_length]
                         autocomplete=(autocomplete) aria-describedby=[hint];
                 }
                 FormInput::Lines => {
                     textarea id=(name) name=(name) rows="4" required[*required] aria-describedby=[hint] { (value) }
                 }
-                FormInput::Number { least, most, step } => {
-                    input id=(name) name=(name) type="number" value=(value) min=(least) max=(most) step=(step)
+                FormInput::Number { min, max, step } => {
+                    input id=(name) name=(name) type="number" value=(value) min=(min) max=(max) step=(step)
                         required[*required] aria-describedby=[hint];
                 }
                 FormInput::Choice(choices) => {
@@ -208,7 +208,7 @@ impl FormField {
                         }
                     }
                 }
-                FormInput::Tick => {}
+                FormInput::Checkbox => {}
             }
             (self.hint_below())
         }

@@ -12,7 +12,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use tokio::time::timeout;
 
-use super::layout::{self, see};
+use super::layout::{self, see_other};
 use crate::api::access::{self, AccessRequirement, RESPONSE_TIMEOUT};
 use crate::api::problem::Problem;
 use crate::api::{Api, MAX_BODY};
@@ -64,7 +64,7 @@ impl SubmittedForm {
     /// Parses a field that is a number.
     pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<T, Problem> {
         let parsed = self.get(name).parse();
-        parsed.map_err(|_| Problem::bad_request(format!("{name}: is no such number")))
+        parsed.map_err(|_| Problem::bad_request(format!("{name}: is not a valid number")))
     }
 }
 
@@ -77,18 +77,18 @@ pub(super) async fn authorize(
     let method = request.method().clone();
     let wanted = request.uri().path_and_query().map(ToString::to_string);
     match timeout(RESPONSE_TIMEOUT, admit(&api, needs, request)).await {
-        Err(_) => layout::problem(None, &access::late()),
+        Err(_) => layout::problem(None, &access::timeout_problem()),
         Ok(Ok(request)) => {
             let caller = request.extensions().get::<ApiCaller>().cloned();
-            if let Some(question) = super::confirm::question(path.as_str(), &request) {
-                return question;
+            if let Some(confirmation) = super::confirm::confirmation_page(path.as_str(), &request) {
+                return confirmation;
             }
-            let answered = timeout(RESPONSE_TIMEOUT, next.run(request)).await;
-            answered.unwrap_or_else(|_| layout::problem(caller.as_ref(), &access::late()))
+            let response = timeout(RESPONSE_TIMEOUT, next.run(request)).await;
+            response.unwrap_or_else(|_| layout::problem(caller.as_ref(), &access::timeout_problem()))
         }
         Ok(Err(problem)) if problem.status() == StatusCode::UNAUTHORIZED => {
             let wanted = wanted.filter(|_| method == Method::GET).unwrap_or_default();
-            see(&super::account::login_path(&wanted))
+            see_other(&super::account::login_path(&wanted))
         }
         Ok(Err(problem)) => layout::problem(None, &problem),
     }
@@ -98,7 +98,7 @@ async fn admit(api: &Api, needs: AccessRequirement, request: Request) -> Result<
     let method = request.method().clone();
     let (mut parts, body) = request.into_parts();
     let caller = match needs {
-        AccessRequirement::Nothing | AccessRequirement::Secret => None,
+        AccessRequirement::Public | AccessRequirement::Secret => None,
         AccessRequirement::Role(role) => {
             let caller = access::identify(api, &parts.headers).await?;
             access::allowed(&caller, role)?;
@@ -107,20 +107,20 @@ async fn admit(api: &Api, needs: AccessRequirement, request: Request) -> Result<
     };
     let mut body = body;
     if !method.is_safe() {
-        let filled = filled(body).await?;
+        let submitted = read_form(body).await?;
         body = Body::empty();
-        let meant = match caller.as_ref().map(|caller| &caller.by) {
+        let csrf_matches = match caller.as_ref().map(|caller| &caller.by) {
             Some(ApiCredential::Session { csrf }) => {
-                access::is_same_token(Some(filled.raw("csrf").as_bytes()), csrf)
+                access::is_same_token(Some(submitted.raw("csrf").as_bytes()), csrf)
             }
             Some(ApiCredential::Token(_)) | None => true,
         };
-        if !meant || !access::is_same_site(&parts.headers) {
+        if !csrf_matches || !access::is_same_site(&parts.headers) {
             let why =
                 "this form belongs to another session: go back, reload the page, and send it again";
             return Err(Problem::forbidden(why));
         }
-        parts.extensions.insert(filled);
+        parts.extensions.insert(submitted);
     }
     if let Some(caller) = caller {
         parts.extensions.insert(caller);
@@ -128,7 +128,7 @@ async fn admit(api: &Api, needs: AccessRequirement, request: Request) -> Result<
     Ok(Request::from_parts(parts, body))
 }
 
-async fn filled(body: Body) -> Result<SubmittedForm, Problem> {
+async fn read_form(body: Body) -> Result<SubmittedForm, Problem> {
     let read = to_bytes(body, MAX_BODY).await;
     let bytes = read.map_err(|_| {
         let why = format!("the form is incomplete, or longer than {MAX_BODY} bytes");
@@ -140,7 +140,7 @@ async fn filled(body: Body) -> Result<SubmittedForm, Problem> {
 
 /// Adds the security headers: pages may load content from here and send forms here, and nothing
 /// else.
-pub(super) async fn guarded(mut response: Response) -> Response {
+pub(super) async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; \
         connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
     let policy = header::HeaderValue::from_static(POLICY);

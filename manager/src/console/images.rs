@@ -6,16 +6,16 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, further, second_action, table};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, next_page_link, secondary_action, table};
 use super::picture::heat::{HeatRow, heat};
 use super::search::{Filter, FilterKind, ListQuery};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::images::{
-    self as look, ImageHolder, ImageList, ImageName, ImageQuery, ImageSummary, ShownImage,
+    self as api_images, ImageHolder, ImageList, ImageName, ImageQuery, ImageSummary, ShownImage,
 };
-use crate::api::page::{List, Page as WhichPage};
+use crate::api::page::{List, Page as PageQuery};
 use crate::api::problem::Problem;
 use crate::users::Role;
 use crate::users::credentials::ApiCaller;
@@ -42,34 +42,34 @@ pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    asked: Result<ListQuery<ImageQuery>, Problem>,
+    listing: Result<ListQuery<ImageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/images", &headers);
-    let asked = match asked {
-        Ok(asked) => asked,
+    let listing = match listing {
+        Ok(listing) => listing,
         Err(problem) => return visit.problem(&problem),
     };
     visit
-        .live(&api, asked, move |api, visit, asked| async move {
-            let wanted = Query(asked.which.clone());
-            let images = look::list(State(api), visit.extension(), wanted).await?.0;
+        .live(&api, listing, move |api, visit, listing| async move {
+            let wanted = Query(listing.query.clone());
+            let images = api_images::list(State(api), visit.extension(), wanted).await?.0;
             Ok(ConsolePage {
                 title: "Images".to_owned(),
                 actions: html! {
-                    @if visit.may(Role::Operator) {
-                        (second_action("/removals", "Removals"))
+                    @if visit.has_role(Role::Operator) {
+                        (secondary_action("/removals", "Removals"))
                         (action("/new/job", "Preheat images"))
                     }
                 },
-                filters: asked.filters(FILTERS),
-                main: all(&images, &asked),
+                filters: listing.filters(FILTERS),
+                main: image_table(&images, &listing),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn all(images: &ImageList, asked: &ListQuery<ImageQuery>) -> Markup {
+fn image_table(images: &ImageList, listing: &ListQuery<ImageQuery>) -> Markup {
     let columns = [
         ConsoleColumn::Text("Image"),
         ConsoleColumn::Text("Platform"),
@@ -78,7 +78,7 @@ fn all(images: &ImageList, asked: &ListQuery<ImageQuery>) -> Markup {
         ConsoleColumn::Number("Complete on"),
         ConsoleColumn::Text("Digest"),
     ];
-    let empty = match asked.is_narrowed() {
+    let empty = match listing.is_filtered() {
         true => html! { "No image matches these filters. " a href="/images" { "Show all" } },
         false => {
             html! { "No node holds an image yet. Pull one through a mirror, or " a href="/new/job" { "preheat one" } "." }
@@ -88,15 +88,15 @@ fn all(images: &ImageList, asked: &ListQuery<ImageQuery>) -> Markup {
         @if images.left_off > 0 {
             p { (images.left_off) " images are not listed: nodes report only those that they used last." }
         }
-        (table("Images on nodes", columns, images.items.iter().map(one), &empty))
-        (further(&asked.path(), images.next.as_deref()))
+        (table("Images on nodes", columns, images.items.iter().map(image_row), &empty))
+        (next_page_link(&listing.path(), images.next.as_deref()))
     }
 }
 
-fn one(image: &ImageSummary) -> [Markup; 6] {
+fn image_row(image: &ImageSummary) -> [Markup; 6] {
     [
         html! {
-            a href={ "/images/" (image.digest) } { (called(&image.repository, &image.tags)) }
+            a href={ "/images/" (image.digest) } { (display_name(&image.repository, &image.tags)) }
             @if image.private { " (private)" }
         },
         html! { (image.platform.as_deref().unwrap_or("–")) },
@@ -108,7 +108,7 @@ fn one(image: &ImageSummary) -> [Markup; 6] {
 }
 
 /// `repository:tag`, followed by other tags.
-fn called(repository: &str, tags: &[String]) -> String {
+fn display_name(repository: &str, tags: &[String]) -> String {
     match tags.is_empty() {
         true => format!("{repository} (no tag)"),
         false => format!("{repository}:{}", tags.join(", ")),
@@ -120,42 +120,42 @@ pub(super) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Path(digest): Path<String>,
     headers: HeaderMap,
-    which: Result<Query<WhichPage>, Problem>,
+    query: Result<Query<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/images", &headers);
-    let make = move |api: Api, visit: PageVisit, which| {
+    let make = move |api: Api, visit: PageVisit, query| {
         let digest = digest.clone();
         async move {
             let at = Path(digest.clone());
-            let image = look::show(State(api.clone()), visit.extension(), at);
+            let image = api_images::show(State(api.clone()), visit.extension(), at);
             let image = image.await?.0;
-            let holders = look::nodes(State(api), visit.extension(), Path(digest), which);
+            let holders = api_images::nodes(State(api), visit.extension(), Path(digest), query);
             let holders = holders.await?.0;
             Ok(ConsolePage {
                 title: title(&image),
-                actions: super::removals::asking(&visit, &image.digest, &title(&image)),
-                main: whole(&image, &holders),
+                actions: super::removals::remove_button(&visit, &image.digest, &title(&image)),
+                main: image_details(&image, &holders),
                 ..ConsolePage::default()
             })
         }
     };
-    visit.list(&api, which, make).await
+    visit.list(&api, query, make).await
 }
 
 fn title(image: &ShownImage) -> String {
-    let named = |name: &ImageName| called(&name.repository, &name.tags);
+    let named = |name: &ImageName| display_name(&name.repository, &name.tags);
     let first = image.names.first().map(named);
     first.unwrap_or_else(|| image.digest.clone())
 }
 
-fn whole(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
+fn image_details(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
     html! {
         dl.facts {
             div { dt { "Manifest" } dd { code { (image.digest) } } }
             @for name in &image.names {
                 div {
                     dt { "Names" }
-                    dd { (called(&name.repository, &name.tags)) @if name.private { " (private)" } }
+                    dd { (display_name(&name.repository, &name.tags)) @if name.private { " (private)" } }
                 }
             }
             div { dt { "Platform" } dd { (image.platform.as_deref().unwrap_or("–")) } }
@@ -164,7 +164,7 @@ fn whole(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
             div { dt { "On nodes" } dd { (image.nodes) ", complete on " (image.complete_nodes) } }
         }
         (map(image, &holders.items))
-        (further(&format!("/images/{}", image.digest), holders.next.as_deref()))
+        (next_page_link(&format!("/images/{}", image.digest), holders.next.as_deref()))
         (table(
             "Layers, lowest first",
             [ConsoleColumn::Text("Number"), ConsoleColumn::Text("Digest"), ConsoleColumn::Number("Size"), ConsoleColumn::Number("On nodes")],

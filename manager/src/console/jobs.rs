@@ -11,7 +11,7 @@ use maud::{Markup, html};
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::layout::{
-    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, see, table,
+    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, see_other, table,
 };
 use super::picture::{self, Square};
 use super::search::{Filter, FilterKind, ListQuery};
@@ -48,28 +48,28 @@ pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    asked: Result<ListQuery<JobQuery>, Problem>,
+    listing: Result<ListQuery<JobQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/jobs", &headers);
-    let asked = match asked {
-        Ok(asked) => asked,
+    let listing = match listing {
+        Ok(listing) => listing,
         Err(problem) => return visit.problem(&problem),
     };
     visit
-        .live(&api, asked, move |api, visit, asked| async move {
-            let which = Query(asked.which.clone());
-            let jobs = api_jobs::list(State(api), which).await?.0;
-            let empty = match asked.is_narrowed() {
+        .live(&api, listing, move |api, visit, listing| async move {
+            let query = Query(listing.query.clone());
+            let jobs = api_jobs::list(State(api), query).await?.0;
+            let empty = match listing.is_filtered() {
                 true => html! { "No job matches these filters. " a href="/jobs" { "Show all" } },
                 false => html! { "A job loads images and files onto nodes before any client pulls them. " a href="/new/job" { "Create the first one" } "." },
             };
             Ok(ConsolePage {
                 title: "Jobs".to_owned(),
-                actions: html! { @if visit.may(Role::Operator) { (action("/new/job", "Create a job")) } },
-                filters: asked.filters(FILTERS),
+                actions: html! { @if visit.has_role(Role::Operator) { (action("/new/job", "Create a job")) } },
+                filters: listing.filters(FILTERS),
                 main: html! {
                     (summaries("Jobs, latest first", &jobs.items, &empty))
-                    (layout::further(&asked.path(), jobs.next.as_deref()))
+                    (layout::next_page_link(&listing.path(), jobs.next.as_deref()))
                 },
                 ..ConsolePage::default()
             })
@@ -119,16 +119,16 @@ fn named(name: &str, digest: Option<&Option<String>>) -> Markup {
 
 /// The form to create a job. It has an idempotency key, so that submitting it twice creates one
 /// job.
-fn creating(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     let form = ConsoleForm::new("/jobs", "Create the job")
         .hidden("key", random::hexadecimal::<16>())
         .with([content()])
-        .with(where_to());
+        .with(target_fields());
     ConsolePage {
         title: "Create a job".to_owned(),
         main: html! {
             p { "Nodes load the images and files now, before any client pulls them. Each leaves its registry once." }
-            (form.show(visit, filled))
+            (form.show(visit, submitted))
         },
         ..ConsolePage::default()
     }
@@ -136,7 +136,7 @@ fn creating(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
 
 pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
     let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
-    visit.page(&creating(&visit, &SubmittedForm::default()))
+    visit.page(&create_page(&visit, &SubmittedForm::default()))
 }
 
 /// The field for images and files.
@@ -147,7 +147,7 @@ pub(super) fn content() -> FormField {
 }
 
 /// The fields for the target nodes, the platform and the limits of a job.
-pub(super) fn where_to() -> [FormField; 4] {
+pub(super) fn target_fields() -> [FormField; 4] {
     [
         FormField::text("to", "To")
             .value("nodes")
@@ -168,19 +168,19 @@ pub(super) fn where_to() -> [FormField; 4] {
 pub(super) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
-    match begin(api, &visit, &filled).await {
-        Ok(place) => see(&place),
-        Err(problem) => visit.rejected(&problem, creating(&visit, &filled)),
+    match begin(api, &visit, &submitted).await {
+        Ok(place) => see_other(&place),
+        Err(problem) => visit.rejected(&problem, create_page(&visit, &submitted)),
     }
 }
 
 /// Parses the job in a form.
-pub(super) fn plan(filled: &SubmittedForm) -> Result<JobPlan, Problem> {
-    let platform = filled.get("platform");
-    let named = filled.get("images").split_whitespace();
+pub(super) fn plan(submitted: &SubmittedForm) -> Result<JobPlan, Problem> {
+    let platform = submitted.get("platform");
+    let named = submitted.get("images").split_whitespace();
     let (files, images) = named
         .map(str::to_owned)
         .partition(|name| name.contains("://"));
@@ -188,24 +188,24 @@ pub(super) fn plan(filled: &SubmittedForm) -> Result<JobPlan, Problem> {
         images,
         files,
         platform: (!platform.is_empty()).then(|| platform.to_owned()),
-        to: filled.get("to").to_owned(),
-        at_once: filled.optional("at_once")?,
-        bytes_per_second: rate(filled)?,
+        to: submitted.get("to").to_owned(),
+        at_once: submitted.optional("at_once")?,
+        bytes_per_second: rate(submitted)?,
     })
 }
 
 /// Parses a rate in MiB per second to bytes.
-pub(super) fn rate(filled: &SubmittedForm) -> Result<Option<u64>, Problem> {
-    let mib = filled.optional::<u64>("mib_per_second")?;
+pub(super) fn rate(submitted: &SubmittedForm) -> Result<Option<u64>, Problem> {
+    let mib = submitted.optional::<u64>("mib_per_second")?;
     Ok(mib.map(|mib| mib.saturating_mul(1 << 20)))
 }
 
-async fn begin(api: Api, visit: &PageVisit, filled: &SubmittedForm) -> Result<String, Problem> {
-    let new = plan(filled)?;
+async fn begin(api: Api, visit: &PageVisit, submitted: &SubmittedForm) -> Result<String, Problem> {
+    let new = plan(submitted)?;
     let mut headers = HeaderMap::new();
     if let (Ok(key), false) = (
-        HeaderValue::try_from(filled.get("key")),
-        filled.get("key").is_empty(),
+        HeaderValue::try_from(submitted.get("key")),
+        submitted.get("key").is_empty(),
     ) {
         headers.insert(IDEMPOTENCY_KEY, key);
     }
@@ -227,14 +227,14 @@ pub(super) async fn show(
             let details = api_jobs::show(State(api), Path(id)).await?.0;
             Ok(ConsolePage {
                 title: format!("Job {}", details.job.id),
-                main: one(&visit, &details),
+                main: job_details(&visit, &details),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn one(visit: &PageVisit, details: &ShownJob) -> Markup {
+fn job_details(visit: &PageVisit, details: &ShownJob) -> Markup {
     let job = &details.job;
     let summary = job.summary();
     let platform = job.platform.as_deref().unwrap_or("each node's own");
@@ -253,24 +253,24 @@ fn one(visit: &PageVisit, details: &ShownJob) -> Markup {
             div { dt { "By" } dd { (job.by) } }
             div { dt { "Created" } dd { (text::time(job.created_ms)) } }
         }
-        (changing(visit, details))
+        (action_buttons(visit, details))
         (picture::grid("Images and files on nodes", &squares(details)))
         (items(details))
     }
 }
 
 /// The buttons for what can be done with the job now.
-fn changing(visit: &PageVisit, details: &ShownJob) -> Markup {
-    let (verb, says) = match details.phase {
+fn action_buttons(visit: &PageVisit, details: &ShownJob) -> Markup {
+    let (verb, label) = match details.phase {
         JobPhase::Running => ("cancel", "Cancel what is not done"),
         JobPhase::Failed | JobPhase::Cancelled => ("retry", "Retry what is not done"),
         JobPhase::Done => return html! {},
     };
     html! {
-        @if visit.may(Role::Operator) {
+        @if visit.has_role(Role::Operator) {
             form method="post" action={ "/jobs/" (details.job.id) "/" (verb) } {
                 (visit.csrf())
-                button.quiet { (says) }
+                button.quiet { (label) }
             }
         }
     }
@@ -280,8 +280,8 @@ fn squares(details: &ShownJob) -> Vec<(String, Vec<Square>)> {
     let mut rows: BTreeMap<u32, Vec<Square>> = BTreeMap::new();
     for item in details.job.items.iter().take(SQUARES) {
         rows.entry(item.image).or_default().push(Square {
-            name: format!("{}: {}", item.node, stage(item)),
-            state: stage(item),
+            name: format!("{}: {}", item.node, state_name(item)),
+            state: state_name(item),
             filled: match item.state {
                 ItemState::Done => 100,
                 _ => text::hundredths(item.held.bytes, item.held.total_bytes),
@@ -315,14 +315,14 @@ fn items(details: &ShownJob) -> Markup {
     let rows = items.iter().take(ITEMS).map(|item| {
         [
             html! { a href={ "/nodes/" (item.node) } { (item.node) } @if item.seed { " (seed)" } },
-            badge(tone(item), stage(item)),
+            badge(tone(item), state_name(item)),
             html! {
                 (text::bytes(item.held.bytes)) " of " (text::bytes(item.held.total_bytes))
-                @if !item.coming.is_empty() { (coming(item)) }
+                @if !item.coming.is_empty() { (layer_progress(item)) }
             },
             html! { (item.held.blobs) " of " (item.held.total_blobs) },
             html! { (item.attempt) " of " (item.last_attempt) },
-            what(details, item.image),
+            item_name(details, item.image),
             html! { (why(item)) },
         ]
     });
@@ -333,7 +333,7 @@ fn items(details: &ShownJob) -> Markup {
 }
 
 /// The layers that are being downloaded.
-fn coming(item: &JobItem) -> Markup {
+fn layer_progress(item: &JobItem) -> Markup {
     html! {
         ul.layers {
             @for layer in &item.coming {
@@ -353,12 +353,12 @@ fn image_of(details: &ShownJob, image: u32) -> String {
     details.job.name(image).to_owned()
 }
 
-fn what(details: &ShownJob, image: u32) -> Markup {
+fn item_name(details: &ShownJob, image: u32) -> Markup {
     let digest = usize::try_from(image).map(|at| details.job.digests.get(at));
     named(details.job.name(image), digest.ok().flatten())
 }
 
-fn stage(item: &JobItem) -> &'static str {
+fn state_name(item: &JobItem) -> &'static str {
     match item.state {
         ItemState::Waiting { .. } => "waiting",
         ItemState::Running => "running",
@@ -429,7 +429,7 @@ pub(super) async fn retry(
 
 fn after(visit: &PageVisit, changed: Result<axum::Json<ShownJob>, Problem>) -> Response {
     match changed {
-        Ok(details) => see(&format!("/jobs/{}", details.0.job.id)),
+        Ok(details) => see_other(&format!("/jobs/{}", details.0.job.id)),
         Err(problem) => visit.problem(&problem),
     }
 }

@@ -9,7 +9,7 @@ use maud::{DOCTYPE, Markup, html};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::live::LiveState;
-use crate::api::page::Page as Which;
+use crate::api::page::Page as PageQuery;
 use crate::api::problem::Problem;
 use crate::users::Role;
 use crate::users::credentials::{ApiCaller, ApiCredential};
@@ -18,9 +18,9 @@ use crate::users::credentials::{ApiCaller, ApiCredential};
 pub(super) const ROWS: usize = 100;
 
 /// The query for one page of a list.
-pub(super) fn rows(which: Result<Query<Which>, Problem>) -> Result<Query<Which>, Problem> {
+pub(super) fn rows(query: Result<Query<PageQuery>, Problem>) -> Result<Query<PageQuery>, Problem> {
     let limit = Some(ROWS);
-    which.map(|Query(which)| Query(Which { limit, ..which }))
+    query.map(|Query(query)| Query(PageQuery { limit, ..query }))
 }
 
 /// Path and name of a page, and the role that it needs.
@@ -99,7 +99,7 @@ impl PageVisit {
         Extension(self.caller.clone())
     }
 
-    pub(super) fn may(&self, role: Role) -> bool {
+    pub(super) fn has_role(&self, role: Role) -> bool {
         self.caller.role >= role
     }
 
@@ -128,7 +128,7 @@ impl PageVisit {
 
     /// Redirects to `path` after a change, or shows why it failed.
     pub(super) fn redirect<T>(&self, changed: Result<T, Problem>, path: &str) -> Response {
-        changed.map_or_else(|problem| self.problem(&problem), |_| see(path))
+        changed.map_or_else(|problem| self.problem(&problem), |_| see_other(path))
     }
 
     /// Serves the page of a form again, with what was typed, and why it was rejected.
@@ -150,24 +150,24 @@ impl PageVisit {
         self,
         api: &Api,
         of: W,
-        mut make: impl FnMut(Api, PageVisit, W) -> F + Send + 'static,
+        mut render: impl FnMut(Api, PageVisit, W) -> F + Send + 'static,
     ) -> Response
     where
         W: Clone + Send + 'static,
         F: Future<Output = Result<ConsolePage, Problem>> + Send,
     {
         if !self.is_stream {
-            return match make(api.clone(), self.clone(), of).await {
+            return match render(api.clone(), self.clone(), of).await {
                 Ok(page) => document(Some(&self), &page, true, StatusCode::OK),
                 Err(problem) => self.problem(&problem),
             };
         }
         let (visit, api, streams) = (self.clone(), api.clone(), api.streams.clone());
-        let look = move || {
-            let made = make(api.clone(), visit.clone(), of.clone());
-            async move { Ok(LiveState::of("main", made.await?.main.into_string())) }
+        let render_main = move || {
+            let rendered = render(api.clone(), visit.clone(), of.clone());
+            async move { Ok(LiveState::of("main", rendered.await?.main.into_string())) }
         };
-        match streams.follow(look).await {
+        match streams.follow(render_main).await {
             Ok(stream) => stream,
             Err(problem) => self.problem(&problem),
         }
@@ -177,16 +177,16 @@ impl PageVisit {
     pub(super) async fn list<F>(
         self,
         api: &Api,
-        which: Result<Query<Which>, Problem>,
-        mut make: impl FnMut(Api, PageVisit, Query<Which>) -> F + Send + 'static,
+        query: Result<Query<PageQuery>, Problem>,
+        mut render: impl FnMut(Api, PageVisit, Query<PageQuery>) -> F + Send + 'static,
     ) -> Response
     where
         F: Future<Output = Result<ConsolePage, Problem>> + Send,
     {
-        match rows(which) {
-            Ok(Query(which)) => {
-                let make = move |api, visit, which| make(api, visit, Query(which));
-                self.live(api, which, make).await
+        match rows(query) {
+            Ok(Query(query)) => {
+                let render = move |api, visit, query| render(api, visit, Query(query));
+                self.live(api, query, render).await
             }
             Err(problem) => self.problem(&problem),
         }
@@ -194,12 +194,12 @@ impl PageVisit {
 }
 
 /// Redirects to another page after a form.
-pub(super) fn see(path: &str) -> Response {
+pub(super) fn see_other(path: &str) -> Response {
     (StatusCode::SEE_OTHER, [(header::LOCATION, path)]).into_response()
 }
 
 /// Serves a page without a session.
-pub(super) fn outside(page: &ConsolePage) -> Response {
+pub(super) fn anonymous_page(page: &ConsolePage) -> Response {
     document(None, page, false, StatusCode::OK)
 }
 
@@ -269,7 +269,7 @@ fn menu(visit: &PageVisit) -> Markup {
     html! {
         nav #menu popover aria-label="Pages" {
             @for (group, pages) in MENU {
-                @let pages: Vec<_> = pages.iter().filter(|page| visit.may(page.2)).collect();
+                @let pages: Vec<_> = pages.iter().filter(|page| visit.has_role(page.2)).collect();
                 @if !group.is_empty() { p.group { (group) } }
                 ul {
                     @for (path, name, _) in pages {
@@ -295,12 +295,12 @@ fn account(visit: &PageVisit) -> Markup {
 }
 
 /// The link to the next page of a list; `path` may have a query.
-pub(super) fn further(path: &str, next: Option<&str>) -> Markup {
+pub(super) fn next_page_link(path: &str, next: Option<&str>) -> Markup {
     let query = next.map(|next| {
         let mut query = url::form_urlencoded::Serializer::new(String::new());
         query.append_pair("after", next);
-        let joint = if path.contains('?') { "&" } else { "?" };
-        format!("{path}{joint}{}", query.finish())
+        let separator = if path.contains('?') { "&" } else { "?" };
+        format!("{path}{separator}{}", query.finish())
     });
     html! {
         @if let Some(query) = query { p { a href=(query) rel="next" { "Next page" } } }
@@ -385,7 +385,7 @@ pub(super) fn badge(tone: BadgeTone, words: &str) -> Markup {
 }
 
 /// A meter with its numbers.
-pub(super) fn used(name: &str, bytes: u64, capacity: u64) -> Markup {
+pub(super) fn usage_meter(name: &str, bytes: u64, capacity: u64) -> Markup {
     let percent = super::text::hundredths(bytes, capacity);
     html! {
         p.used {
@@ -402,7 +402,7 @@ pub(super) fn action(path: &str, name: &str) -> Markup {
 }
 
 /// A secondary link, for less frequent actions.
-pub(super) fn second_action(path: &str, name: &str) -> Markup {
+pub(super) fn secondary_action(path: &str, name: &str) -> Markup {
     html! { a.button.quiet href=(path) { (name) } }
 }
 

@@ -11,7 +11,7 @@ use super::confirm;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::layout::{
-    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, further, table,
+    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, next_page_link, table,
 };
 use super::search::{Filter, FilterKind, ListQuery};
 use super::{overview, text};
@@ -19,7 +19,7 @@ use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::join::{self, RevokedNode};
 use crate::api::members::{self, Degraded, MemberInfo, MemberQuery, NodeQuery, NodeRole};
-use crate::api::overview::{self as look, NodeCounters, NodeDetails, PastQuery, PastSpan};
+use crate::api::overview::{self as api_overview, NodeCounters, NodeDetails, PastQuery, PastSpan};
 use crate::api::problem::Problem;
 use crate::figures::FormerMember;
 use crate::figures::history::Point;
@@ -54,36 +54,36 @@ pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    asked: Result<ListQuery<NodeQuery>, Problem>,
+    listing: Result<ListQuery<NodeQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/nodes", &headers);
-    let asked = match asked {
-        Ok(asked) => asked,
+    let listing = match listing {
+        Ok(listing) => listing,
         Err(problem) => return visit.problem(&problem),
     };
     visit
-        .live(&api, asked, move |api, visit, asked| async move {
-            let which = asked.which.clone();
-            let (down, schedulers) = match asked.is_first() {
-                true => (down(&api, &which), schedulers(&api, &which).await?),
+        .live(&api, listing, move |api, visit, listing| async move {
+            let query = listing.query.clone();
+            let (down, schedulers) = match listing.is_first() {
+                true => (down(&api, &query), schedulers(&api, &query).await?),
                 false => (Vec::new(), Vec::new()),
             };
-            let nodes = members::nodes(State(api), Query(which)).await?.0;
+            let nodes = members::nodes(State(api), Query(query)).await?.0;
             let down = down.iter().map(row_of_former);
             let members = schedulers.iter().chain(&nodes.items).map(row);
-            let empty = match asked.is_narrowed() {
+            let empty = match listing.is_filtered() {
                 true => html! { "No node matches these filters. " a href="/nodes" { "Show all" } },
                 false => html! { "No node has joined yet. " a href="/new/join-token" { "Create a join token" } " and start a mirror with it." },
             };
             Ok(ConsolePage {
                 title: "Nodes".to_owned(),
-                actions: html! { @if visit.may(Role::Admin) { (action("/new/join-token", "Add nodes")) } },
-                filters: asked.filters(FILTERS),
+                actions: html! { @if visit.has_role(Role::Admin) { (action("/new/join-token", "Add nodes")) } },
+                filters: listing.filters(FILTERS),
                 main: html! {
                     (table("Nodes and schedulers", COLUMNS, down.chain(members), &empty))
-                    (further(&asked.path(), nodes.next.as_deref()))
+                    (next_page_link(&listing.path(), nodes.next.as_deref()))
                 },
-                forms: revoking(&visit),
+                forms: revoke_form(&visit),
             })
         })
         .await
@@ -101,30 +101,30 @@ const COLUMNS: [ConsoleColumn; 8] = [
 ];
 
 /// The schedulers that match the search; none if the search is for mirrors or seeds.
-async fn schedulers(api: &Api, which: &NodeQuery) -> Result<Vec<MemberInfo>, Problem> {
-    if which.role.is_some() {
+async fn schedulers(api: &Api, query: &NodeQuery) -> Result<Vec<MemberInfo>, Problem> {
+    if query.role.is_some() {
         return Ok(Vec::new());
     }
-    let which = MemberQuery {
+    let query = MemberQuery {
         limit: None,
         after: None,
-        ..which.clone().into()
+        ..query.clone().into()
     };
-    let found = members::schedulers(State(api.clone()), Query(which)).await?;
+    let found = members::schedulers(State(api.clone()), Query(query)).await?;
     Ok(found.0.items)
 }
 
 /// The nodes that vanished and match the search. Their clusters and labels are not known any more.
-fn down(api: &Api, which: &NodeQuery) -> Vec<FormerMember> {
-    if which.cluster.is_some() || which.label.is_some() {
+fn down(api: &Api, query: &NodeQuery) -> Vec<FormerMember> {
+    if query.cluster.is_some() || query.label.is_some() {
         return Vec::new();
     }
-    let role = which.role.map(|role| match role {
+    let role = query.role.map(|role| match role {
         NodeRole::Mirror => MemberRole::Mirror,
         NodeRole::Seed => MemberRole::Seed,
     });
-    let mut down = look::nodes(api, crate::users::now()).down;
-    let id = which.id.as_deref().unwrap_or_default();
+    let mut down = api_overview::nodes(api, crate::users::now()).down;
+    let id = query.id.as_deref().unwrap_or_default();
     down.retain(|gone| {
         gone.key.id.as_str().starts_with(id) && role.is_none_or(|role| role == gone.key.role)
     });
@@ -190,27 +190,27 @@ pub(super) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
     headers: HeaderMap,
-    which: Result<Query<PastQuery>, Problem>,
+    query: Result<Query<PastQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/nodes", &headers);
-    let span = match which {
-        Ok(Query(which)) => which.span,
+    let span = match query {
+        Ok(Query(query)) => query.span,
         Err(problem) => return visit.problem(&problem),
     };
     visit
         .live(&api, (id, span), move |api, visit, (id, span)| async move {
-            let found = look::node(State(api.clone()), Path(id.clone())).await;
+            let found = api_overview::node(State(api.clone()), Path(id.clone())).await;
             let main = match found {
-                Ok(node) => one(&api, &node.0, span),
+                Ok(node) => node_details(&api, &node.0, span),
                 Err(problem) => {
-                    let mut down = look::nodes(&api, crate::users::now()).down.into_iter();
+                    let mut down = api_overview::nodes(&api, crate::users::now()).down.into_iter();
                     let gone = down.find(|gone| gone.key.id.as_str() == id);
-                    of_former(&api, &gone.ok_or(problem)?, span)
+                    former_node_details(&api, &gone.ok_or(problem)?, span)
                 }
             };
             Ok(ConsolePage {
                 actions: html! {
-                    @if visit.may(Role::Admin) { (confirm::danger(&visit, "/revocations", "Revoke certificates", &id)) }
+                    @if visit.has_role(Role::Admin) { (confirm::confirm_button(&visit, "/revocations", "Revoke certificates", &id)) }
                 },
                 title: id,
                 main,
@@ -220,23 +220,23 @@ pub(super) async fn show(
         .await
 }
 
-fn one(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
+fn node_details(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
     let member = &node.member;
-    let past = member.id.parse().ok().and_then(|id: HostId| {
+    let history = member.id.parse().ok().and_then(|id: HostId| {
         let keys = [MemberRole::Seed, MemberRole::Mirror].map(|role| MemberKey {
             role,
             id: id.clone(),
         });
-        api.counters.look(|board| {
-            let mut pasts = keys.iter().map(|key| board.past_of(key, span.into()));
-            pasts.find(|past| !past.is_empty())
+        api.counters.with_state(|board| {
+            let mut histories = keys.iter().map(|key| board.node_history(key, span.into()));
+            histories.find(|history| !history.is_empty())
         })
     });
     html! {
         p { (state(member)) }
         (reasons(&member.degraded))
         @match &node.counted {
-            Some(counted) => { (counters(&member.id, counted, (span, &past.unwrap_or_default()))) }
+            Some(counted) => { (counters(&member.id, counted, (span, &history.unwrap_or_default()))) }
             None => { p { "It has not reported counters to this manager yet." } }
         }
         h2 { "About this node" }
@@ -253,7 +253,7 @@ fn one(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
     }
 }
 
-fn counters(id: &str, counted: &NodeCounters, (span, past): (PastSpan, &[Point<3>])) -> Markup {
+fn counters(id: &str, counted: &NodeCounters, (span, history): (PastSpan, &[Point<3>])) -> Markup {
     html! {
         (figures([
             ("Sent to clients", text::bytes(counted.served_bytes.total()), format!("{} requests, {} failed", text::number(counted.requests), text::number(counted.errors))),
@@ -262,33 +262,33 @@ fn counters(id: &str, counted: &NodeCounters, (span, past): (PastSpan, &[Point<3
             ("Downloads running", text::number(counted.running), String::new()),
         ]))
         (overview::spans(&format!("/nodes/{id}"), span))
-        (overview::of_node(past, span.into()))
+        (overview::of_node(history, span.into()))
         (overview::served("Sources of the bytes sent to clients", counted.served_bytes))
-        (layout::used("Store", counted.held_bytes, counted.capacity_bytes))
+        (layout::usage_meter("Store", counted.held_bytes, counted.capacity_bytes))
         @if counted.shared_bytes > 0 {
             p.note { (text::bytes(counted.shared_bytes)) " more are read from the container runtime's files. The node keeps no second copy of them." }
         }
     }
 }
 
-fn of_former(api: &Api, node: &FormerMember, span: PastSpan) -> Markup {
-    let past = api
+fn former_node_details(api: &Api, node: &FormerMember, span: PastSpan) -> Markup {
+    let history = api
         .counters
-        .look(|board| board.past_of(&node.key, span.into()));
+        .with_state(|board| board.node_history(&node.key, span.into()));
     html! {
         p { (badge(BadgeTone::Bad, "down")) " since " (text::time(node.since_ms.unsigned_abs())) }
         p { "The manager hears nothing from it. Check that its machine runs, and the service: " code { "systemctl status darner@mirror" } }
         (overview::spans(&format!("/nodes/{}", node.key.id), span))
-        (overview::of_node(&past, span.into()))
+        (overview::of_node(&history, span.into()))
     }
 }
 
 /// The form to revoke certificates by a node's id: a node that is away may have no page.
-fn revoking(visit: &PageVisit) -> Markup {
+fn revoke_form(visit: &PageVisit) -> Markup {
     let form = ConsoleForm::new("/revocations", "Revoke certificates")
         .with([FormField::text("id", "Node id").required()]);
     html! {
-        @if visit.may(Role::Admin) {
+        @if visit.has_role(Role::Admin) {
             details {
                 summary { "Revoke the certificates of a node that is not listed" }
                 (form.show(visit, &SubmittedForm::default()))
@@ -300,10 +300,10 @@ fn revoking(visit: &PageVisit) -> Markup {
 pub(super) async fn revoke(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/nodes", &HeaderMap::new());
-    let id = ["id", "what"].map(|name| filled.get(name));
+    let id = ["id", "what"].map(|name| submitted.get(name));
     let id = id.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
     match join::revoke_node(State(api), visit.extension(), Path(id.to_owned())).await {
         Ok(revoked) => visit.form_result(&ConsolePage {

@@ -7,7 +7,7 @@ use axum::response::Response;
 use maud::html;
 use serde::Deserialize;
 
-use super::layout::{self, ConsolePage, see};
+use super::layout::{self, ConsolePage, see_other};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::problem::Problem;
@@ -36,12 +36,12 @@ pub(super) struct OidcCallbackParams {
 
 pub(super) async fn begin(
     State(api): State<Api>,
-    further: Result<Query<OidcLoginParams>, Problem>,
+    params: Result<Query<OidcLoginParams>, Problem>,
 ) -> Response {
-    let Query(further) = further.unwrap_or(Query(OidcLoginParams::default()));
+    let Query(params) = params.unwrap_or(Query(OidcLoginParams::default()));
     let started = async {
-        let to = super::account::here(&further.to);
-        Ok::<_, Problem>(way(&api)?.begin(to).await?)
+        let to = super::account::local_path_or_empty(&params.to);
+        Ok::<_, Problem>(oidc_login(&api)?.begin(to).await?)
     };
     match started.await {
         Ok(started) => {
@@ -50,7 +50,7 @@ pub(super) async fn begin(
                 "{COOKIE}={}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={life}",
                 started.browser
             );
-            with_cookie(see(&started.url), &cookie)
+            with_cookie(see_other(&started.url), &cookie)
         }
         Err(problem) => layout::problem(None, &problem),
     }
@@ -59,11 +59,11 @@ pub(super) async fn begin(
 pub(super) async fn end(
     State(api): State<Api>,
     headers: HeaderMap,
-    back: Result<Query<OidcCallbackParams>, Problem>,
+    returned: Result<Query<OidcCallbackParams>, Problem>,
 ) -> Response {
-    let Query(back) = back.unwrap_or(Query(OidcCallbackParams::default()));
+    let Query(returned) = returned.unwrap_or(Query(OidcCallbackParams::default()));
     let ended = async {
-        if !back.error.is_empty() {
+        if !returned.error.is_empty() {
             // The text comes from the URL, which anyone can write into a link.
             tracing::warn!("the provider refused a login");
             return Err(Problem::forbidden(
@@ -71,24 +71,24 @@ pub(super) async fn end(
             ));
         }
         let browser = cookie(&headers).unwrap_or_default();
-        let answer = LoginCallback {
-            code: &back.code,
-            state: &back.state,
+        let callback = LoginCallback {
+            code: &returned.code,
+            state: &returned.state,
             browser,
         };
-        Ok(way(&api)?.end(&answer).await?)
+        Ok(oidc_login(&api)?.end(&callback).await?)
     };
     match ended.await {
-        Ok((session, to)) => with_cookie(onward(&to), &session_cookie(&session)),
+        Ok((session, to)) => with_cookie(continue_page(&to), &session_cookie(&session)),
         Err(problem) => layout::problem(None, &problem),
     }
 }
 
 /// A page that leads on to `to`. A redirect would count as the provider's, and the browser would
 /// not send the session's cookie along.
-fn onward(to: &str) -> Response {
+fn continue_page(to: &str) -> Response {
     let to = super::account::login_after(to);
-    let mut page = layout::outside(&ConsolePage {
+    let mut page = layout::anonymous_page(&ConsolePage {
         title: "Logged in".to_owned(),
         main: html! { p { a href=(to) { "Continue" } } },
         ..ConsolePage::default()
@@ -99,7 +99,7 @@ fn onward(to: &str) -> Response {
     page
 }
 
-fn way(api: &Api) -> Result<&OidcLogin, Problem> {
+fn oidc_login(api: &Api) -> Result<&OidcLogin, Problem> {
     let none = || Problem::not_found("OpenID Connect: [oidc] is not set");
     api.oidc.as_ref().ok_or_else(none)
 }

@@ -30,38 +30,38 @@ pub(super) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    which: Result<Query<PastQuery>, Problem>,
+    query: Result<Query<PastQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/", &headers);
-    let span = match which {
-        Ok(Query(which)) => which.span,
+    let span = match query {
+        Ok(Query(query)) => query.span,
         Err(problem) => return visit.problem(&problem),
     };
     visit
         .live(&api, span, move |api, visit, span| async move {
             let now = overview::overview(State(api.clone())).await.0;
-            let most = Some(RUNNING);
+            let row_limit = Some(RUNNING);
             let wanted = TaskQuery {
-                limit: most,
+                limit: row_limit,
                 ..TaskQuery::default()
             };
             let tasks = api_tasks::list(State(api.clone()), Query(wanted)).await?.0;
             let wanted = JobQuery {
-                limit: most,
+                limit: row_limit,
                 phase: Some(JobPhase::Running),
                 ..JobQuery::default()
             };
             let jobs = api_jobs::list(State(api.clone()), Query(wanted)).await?.0;
-            let past = api.counters.look(|board| board.past(span.into()));
+            let history = api.counters.with_state(|board| board.history(span.into()));
             Ok(ConsolePage {
                 title: "Overview".to_owned(),
-                actions: html! { @if visit.may(Role::Operator) { (action("/new/job", "Preheat images")) } },
+                actions: html! { @if visit.has_role(Role::Operator) { (action("/new/job", "Preheat images")) } },
                 main: html! {
                     (health(&now))
                     (headline(&now))
                     (running(&tasks, &jobs.items))
                     (attention(&now.problems))
-                    (traffic(&now, &past, span))
+                    (traffic(&now, &history, span))
                 },
                 ..ConsolePage::default()
             })
@@ -163,8 +163,8 @@ fn attention(problems: &[HealthProblem]) -> Markup {
     }
 }
 
-fn traffic(now: &Overview, past: &[Point<6>], span: PastSpan) -> Markup {
-    let points = past.iter().map(|(at, totals)| {
+fn traffic(now: &Overview, history: &[Point<6>], span: PastSpan) -> Markup {
+    let points = history.iter().map(|(at, totals)| {
         let [store, peer, seed, upstream, read, _] = *totals;
         (*at, [store + peer + seed + upstream, read])
     });
@@ -178,7 +178,7 @@ fn traffic(now: &Overview, past: &[Point<6>], span: PastSpan) -> Markup {
             &points.collect::<Vec<_>>(),
         ))
         (served("Sources of the bytes sent to clients", now.served_bytes))
-        (layout::used("Stores", now.held_bytes, now.capacity_bytes))
+        (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
     }
 }
 

@@ -6,10 +6,10 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::confirm::danger;
+use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see, table};
+use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see_other, table};
 use super::search::{Filter, FilterKind, ListQuery};
 use super::text;
 use crate::api::Api;
@@ -31,18 +31,18 @@ const FILTERS: &[Filter] = &[Filter {
 pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    asked: Result<ListQuery<UserQuery>, Problem>,
+    listing: Result<ListQuery<UserQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let listed = async {
-        let asked = asked?;
-        let users = api_people::list(State(api), Query(asked.which.clone()));
+        let listing = listing?;
+        let users = api_people::list(State(api), Query(listing.query.clone()));
         let users = users.await?.0;
         Ok(ConsolePage {
             title: "Users".to_owned(),
             actions: action("/new/user", "Create an account"),
-            filters: asked.filters(FILTERS),
-            main: account_table(&users, &asked.path()),
+            filters: listing.filters(FILTERS),
+            main: account_table(&users, &listing.path()),
             ..ConsolePage::default()
         })
     };
@@ -67,7 +67,7 @@ fn account_table(users: &List<Account>, path: &str) -> Markup {
     });
     html! {
         (table("Accounts", columns, rows, &html! { "No account has this role." }))
-        (layout::further(path, users.next.as_deref()))
+        (layout::next_page_link(path, users.next.as_deref()))
     }
 }
 
@@ -80,45 +80,45 @@ fn role(chosen: Role) -> FormField {
 
 fn password(label: &'static str) -> FormField {
     FormField::new_password("password", label)
-        .longest(256)
+        .max_length(256)
         .hint("at least 12 characters")
 }
 
-fn creating(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     let form = ConsoleForm::new("/users", "Create the account").with([
-        FormField::text("name", "Name").required().longest(64),
+        FormField::text("name", "Name").required().max_length(64),
         role(Role::Viewer),
         password("First password").required(),
     ]);
     ConsolePage {
         title: "Create an account".to_owned(),
-        main: form.show(visit, filled),
+        main: form.show(visit, submitted),
         ..ConsolePage::default()
     }
 }
 
 pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
     let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
-    visit.page(&creating(&visit, &SubmittedForm::default()))
+    visit.page(&create_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
-    let made = async {
+    let created = async {
         let new = NewUser {
-            name: filled.parse("name")?,
-            role: filled.parse("role")?,
-            password: filled.raw("password"),
+            name: submitted.parse("name")?,
+            role: submitted.parse("role")?,
+            password: submitted.raw("password"),
         };
         api_people::create(State(api), visit.extension(), Json(new)).await
     };
-    match made.await {
-        Ok(_) => see("/users"),
-        Err(problem) => visit.rejected(&problem, creating(&visit, &filled)),
+    match created.await {
+        Ok(_) => see_other("/users"),
+        Err(problem) => visit.rejected(&problem, create_page(&visit, &submitted)),
     }
 }
 
@@ -126,18 +126,18 @@ async fn page_of(
     api: &Api,
     visit: &PageVisit,
     name: &str,
-    filled: &SubmittedForm,
+    submitted: &SubmittedForm,
 ) -> Result<ConsolePage, Problem> {
-    let user = api_people::found(api, &name_in_path(name)?).await?;
+    let user = api_people::get_or_404(api, &name_in_path(name)?).await?;
     let form = ConsoleForm::new(format!("/users/{name}"), "Save")
         .hidden("version", user.version)
         .with([role(user.role), password("New password")]);
     Ok(ConsolePage {
         title: name.to_owned(),
-        actions: danger(visit, &format!("/users/{name}/remove"), "Remove", name),
+        actions: confirm_button(visit, &format!("/users/{name}/remove"), "Remove", name),
         main: html! {
             p { "Created " (text::time(user.created_ms.unsigned_abs())) ". A change ends the sessions of this account." }
-            (form.show(visit, filled))
+            (form.show(visit, submitted))
         },
         ..ConsolePage::default()
     })
@@ -159,22 +159,22 @@ pub(super) async fn change(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     Path(name): Path<String>,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let changed = async {
         let change =
-            ResourceChange::in_path(&visit.caller, &name, Some(filled.number("version")?))?;
+            ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
         let wanted = ChangedUser {
-            role: Some(filled.parse("role")?),
-            password: Some(filled.raw("password")).filter(|password| !password.is_empty()),
+            role: Some(submitted.parse("role")?),
+            password: Some(submitted.raw("password")).filter(|password| !password.is_empty()),
         };
         api_people::change(State(api.clone()), change, Json(wanted)).await
     };
     let Err(problem) = changed.await else {
-        return see("/users");
+        return see_other("/users");
     };
-    match page_of(&api, &visit, &name, &filled).await {
+    match page_of(&api, &visit, &name, &submitted).await {
         Ok(page) => visit.rejected(&problem, page),
         Err(_) => visit.problem(&problem),
     }

@@ -28,13 +28,13 @@ pub(super) fn bar(name: &str, parts: &[BarPart]) -> Markup {
     let shares = text::shares(&values);
     let whole: u128 = values.iter().map(|value| u128::from(*value)).sum();
     // The last part ends where the bar does.
-    let place = |sum: u128| (sum * u128::from(WIDTH)).checked_div(whole).unwrap_or(0);
+    let position = |sum: u128| (sum * u128::from(WIDTH)).checked_div(whole).unwrap_or(0);
     let mut sum = 0;
     let mut pieces = Vec::new();
     for (at, value) in values.iter().enumerate() {
-        let from = place(sum);
+        let from = position(sum);
         sum += u128::from(*value);
-        pieces.push((at, from, place(sum) - from));
+        pieces.push((at, from, position(sum) - from));
     }
     let summaries = parts.iter().zip(&shares);
     let summaries = summaries.map(|(part, share)| format!("{} {share} %", part.name));
@@ -71,9 +71,9 @@ pub(super) fn chart<const N: usize>(
     let to = points.last().map_or_else(crate::users::now, |(at, _)| *at);
     let from = to - span.ms();
     let steps = steps(points, from);
-    let most = steps.iter().flat_map(|step| step.2).max().unwrap_or(0);
-    let tick = tick(most);
-    let ticks = most.div_ceil(tick).max(1);
+    let max = steps.iter().flat_map(|step| step.2).max().unwrap_or(0);
+    let tick = tick(max);
+    let ticks = max.div_ceil(tick).max(1);
     let marks = (0..=ticks).rev().map(|at| axis(at * tick));
     let clock = |ms: i64| text::clock(ms.unsigned_abs());
     let times = (0..=3).map(|at| clock(from + span.ms() * at / 3));
@@ -83,13 +83,13 @@ pub(super) fn chart<const N: usize>(
             div.plot {
                 ol.marks aria-hidden="true" { @for mark in marks { li { (mark) } } }
                 svg.lines role="img" viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none"
-                    aria-label={ (name) " from " (clock(from)) " to " (clock(to)) " UTC: at most " (text::speed(most)) } {
+                    aria-label={ (name) " from " (clock(from)) " to " (clock(to)) " UTC: at most " (text::speed(max)) } {
                     @for at in 0..=ticks {
                         @let y = HEIGHT * at / ticks;
                         path.tick d={ "M0 " (y) "H" (WIDTH) } {}
                     }
-                    @for which in 0..N {
-                        path class={ "line line" (which) } d=(path(&steps, which, (from, span.ms()), tick * ticks)) {}
+                    @for series in 0..N {
+                        path class={ "line line" (series) } d=(path(&steps, series, (from, span.ms()), tick * ticks)) {}
                     }
                 }
                 ol.times aria-hidden="true" { @for time in times { li { (time) } } }
@@ -121,7 +121,7 @@ fn steps<const N: usize>(points: &[Point<N>], from: i64) -> Vec<(i64, i64, [u64;
 /// A step line: each segment has the height of its rate.
 fn path<const N: usize>(
     steps: &[(i64, i64, [u64; N])],
-    which: usize,
+    series: usize,
     (from, length): (i64, i64),
     top: u64,
 ) -> String {
@@ -137,15 +137,15 @@ fn path<const N: usize>(
         let (left, right) = (tenths(x(*begin)), tenths(x(*end)));
         path.push_str(&format!(
             "{verb}{left} {}H{right}",
-            tenths(y(values[which]))
+            tenths(y(values[series]))
         ));
     }
     path
 }
 
 /// The distance between two marks: a power of two, so that it is a round number of KiB or MiB.
-fn tick(most: u64) -> u64 {
-    most.div_ceil(TICKS).max(256).next_power_of_two()
+fn tick(max: u64) -> u64 {
+    max.div_ceil(TICKS).max(256).next_power_of_two()
 }
 
 fn axis(value: u64) -> String {
@@ -212,7 +212,7 @@ pub(super) fn grid(name: &str, rows: &[(String, Vec<Square>)]) -> Markup {
         let lines = squares.len().div_ceil(ACROSS).max(1);
         u64::try_from(lines).unwrap_or(1) * PITCH
     };
-    let place = |at: usize| {
+    let position = |at: usize| {
         let (x, y) = (at % ACROSS, at / ACROSS);
         let to = |of: usize| u64::try_from(of).unwrap_or(0) * PITCH;
         (to(x), to(y))
@@ -225,7 +225,7 @@ pub(super) fn grid(name: &str, rows: &[(String, Vec<Square>)]) -> Markup {
                 p.row { (row) }
                 svg.grid role="img" viewBox={ "0 0 " (width) " " (height(squares)) } aria-label={ (row) ": " (tally(squares)) } {
                     @for (at, square) in squares.iter().enumerate() {
-                        @let (x, y) = place(at);
+                        @let (x, y) = position(at);
                         @let filled = square.filled.min(100) * SIDE / 100;
                         g class=(square.state) {
                             title { (square.name) }
@@ -312,13 +312,13 @@ mod tests {
 
     #[test]
     fn marks_are_round() {
-        for (most, expected) in [
+        for (max, expected) in [
             (0, 256),
             (MIB, 256 << 10),
             (MIB + 1, 512 << 10),
             (5 * MIB, 2 * MIB),
         ] {
-            assert_eq!(tick(most), expected, "{most}");
+            assert_eq!(tick(max), expected, "{max}");
         }
         assert_eq!(axis(3 << 19), "1.5 MiB/s");
     }

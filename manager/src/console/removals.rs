@@ -7,21 +7,21 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::confirm;
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, further, see, table};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, next_page_link, see_other, table};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
-use crate::api::page::{List, Page as Which};
+use crate::api::page::{List, Page as PageQuery};
 use crate::api::problem::Problem;
-use crate::api::removals::{self as look, ShownRemoval};
+use crate::api::removals::{self as api_removals, ShownRemoval};
 use crate::users::Role;
 use crate::users::credentials::ApiCaller;
 
 /// The button on an image's page that removes the image.
-pub(super) fn asking(visit: &PageVisit, digest: &str, name: &str) -> Markup {
+pub(super) fn remove_button(visit: &PageVisit, digest: &str, name: &str) -> Markup {
     let path = format!("/images/{digest}/remove");
     html! {
-        @if visit.may(Role::Operator) { (confirm::danger(visit, &path, "Remove everywhere", name)) }
+        @if visit.has_role(Role::Operator) { (confirm::confirm_button(visit, &path, "Remove everywhere", name)) }
     }
 }
 
@@ -31,8 +31,8 @@ pub(super) async fn remove(
     Path(digest): Path<String>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/images", &HeaderMap::new());
-    match look::begin(&api, &visit.caller, &digest).await {
-        Ok(shown) => see(&format!("/removals/{}", shown.number)),
+    match api_removals::begin(&api, &visit.caller, &digest).await {
+        Ok(shown) => see_other(&format!("/removals/{}", shown.number)),
         Err(problem) => visit.problem(&problem),
     }
 }
@@ -41,22 +41,22 @@ pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    which: Result<Query<Which>, Problem>,
+    query: Result<Query<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/images", &headers);
     visit
-        .list(&api, which, move |api, _, which| async move {
-            let removals = look::list(State(api), which).await?.0;
+        .list(&api, query, move |api, _, query| async move {
+            let removals = api_removals::list(State(api), query).await?.0;
             Ok(ConsolePage {
                 title: "Removals".to_owned(),
-                main: all(&removals),
+                main: removal_table(&removals),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn all(removals: &List<ShownRemoval>) -> Markup {
+fn removal_table(removals: &List<ShownRemoval>) -> Markup {
     let columns = [
         ConsoleColumn::Text("Removal"),
         ConsoleColumn::Text("Image"),
@@ -76,7 +76,7 @@ fn all(removals: &List<ShownRemoval>) -> Markup {
     let empty = html! { "None. To remove an image from every node, open it in the " a href="/images" { "list of images" } "." };
     html! {
         (table("Removals of the last week, latest first", columns, rows, &empty))
-        (further("/removals", removals.next.as_deref()))
+        (next_page_link("/removals", removals.next.as_deref()))
     }
 }
 
@@ -89,17 +89,17 @@ pub(super) async fn show(
     let visit = PageVisit::new(caller, "/images", &headers);
     visit
         .live(&api, number, move |api, _, number| async move {
-            let removal = look::show(State(api), Path(number)).await?.0;
+            let removal = api_removals::show(State(api), Path(number)).await?.0;
             Ok(ConsolePage {
                 title: format!("Removal {}", removal.number),
-                main: one(&removal),
+                main: removal_details(&removal),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn one(removal: &ShownRemoval) -> Markup {
+fn removal_details(removal: &ShownRemoval) -> Markup {
     html! {
         dl.facts {
             div { dt { "Image" } dd { (removal.name) } }

@@ -15,7 +15,7 @@ use crate::api::problem::Problem;
 #[derive(Debug, Clone)]
 pub(super) struct ListQuery<T> {
     /// The query for the API, for one page of the list.
-    pub(super) which: T,
+    pub(super) query: T,
     at: String,
     parameters: Vec<(String, String)>,
 }
@@ -46,13 +46,13 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for ListQue
             .filter(|(name, value)| !value.is_empty() && name != "limit")
             .collect();
         let at = parts.uri.path().to_owned();
-        let mut asked = parameters.clone();
-        asked.push(("limit".to_owned(), ROWS.to_string()));
-        let uri = address(&at, &asked).parse();
+        let mut with_limit = parameters.clone();
+        with_limit.push(("limit".to_owned(), ROWS.to_string()));
+        let uri = address(&at, &with_limit).parse();
         parts.uri = uri.map_err(|_| Problem::bad_request("the address is too long"))?;
-        let Query(which) = Query::from_request_parts(parts, state).await?;
+        let Query(query) = Query::from_request_parts(parts, state).await?;
         Ok(Self {
-            which,
+            query,
             at,
             parameters,
         })
@@ -88,13 +88,13 @@ impl<T> ListQuery<T> {
                     }
                 }
                 button.quiet { "Filter" }
-                @if self.is_narrowed() { a href=(self.at) { "Show all" } }
+                @if self.is_filtered() { a href=(self.at) { "Show all" } }
             }
         }
     }
 
     /// Whether a filter is set, so that an empty list does not mean that there are no items.
-    pub(super) fn is_narrowed(&self) -> bool {
+    pub(super) fn is_filtered(&self) -> bool {
         self.parameters.iter().any(|(name, _)| name != "after")
     }
 

@@ -27,7 +27,7 @@ pub(super) async fn show(
         main: html! {
             p { "Settings are in files and the environment of each process; " code { "darner config check" } " tells what is wrong with them." }
             dl.facts {
-                div { dt { "Configuration told to members" } dd { (published.version) } }
+                div { dt { "Configuration sent to members" } dd { (published.version) } }
                 div { dt { "Schedulers in it" } dd { (published.schedulers) } }
                 div { dt { "Seeds in it" } dd { (published.seeds) } }
                 div { dt { "Between processes" } dd { (between) } }

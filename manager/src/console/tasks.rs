@@ -6,7 +6,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, further, second_action, table};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, next_page_link, secondary_action, table};
 use super::picture::pieces::{Bar, piece_map};
 use super::picture::topology::{self, TopologyLink, topology};
 use super::search::{Filter, FilterKind, ListQuery};
@@ -15,7 +15,7 @@ use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::problem::Problem;
 use crate::api::tasks::{
-    self as look, PieceRange, ShownTask, TaskList, TaskNode, TaskQuery, TaskSummary, Topology,
+    self as api_tasks, PieceRange, ShownTask, TaskList, TaskNode, TaskQuery, TaskSummary, Topology,
 };
 use crate::users::credentials::ApiCaller;
 
@@ -46,23 +46,23 @@ pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    asked: Result<ListQuery<TaskQuery>, Problem>,
+    listing: Result<ListQuery<TaskQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/tasks", &headers);
-    let asked = match asked {
-        Ok(asked) => asked,
+    let listing = match listing {
+        Ok(listing) => listing,
         Err(problem) => return visit.problem(&problem),
     };
     visit
-        .live(&api, asked, move |api, _, asked| async move {
-            let tasks = look::list(State(api), Query(asked.which.clone())).await?.0;
+        .live(&api, listing, move |api, _, listing| async move {
+            let tasks = api_tasks::list(State(api), Query(listing.query.clone())).await?.0;
             Ok(ConsolePage {
                 title: "Downloads".to_owned(),
-                actions: second_action("/swarm", "Links between nodes"),
-                filters: asked.filters(FILTERS),
+                actions: secondary_action("/swarm", "Links between nodes"),
+                filters: listing.filters(FILTERS),
                 main: html! {
                     (downloads("Running downloads", &tasks))
-                    (further(&asked.path(), tasks.next.as_deref()))
+                    (next_page_link(&listing.path(), tasks.next.as_deref()))
                 },
                 ..ConsolePage::default()
             })
@@ -132,17 +132,17 @@ pub(super) async fn show(
     let visit = PageVisit::new(caller, "/tasks", &headers);
     visit
         .live(&api, id, move |api, _, id| async move {
-            let task = look::show(State(api), Path(id)).await?.0;
+            let task = api_tasks::show(State(api), Path(id)).await?.0;
             Ok(ConsolePage {
                 title: "Download".to_owned(),
-                main: one(&task),
+                main: task_details(&task),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn one(shown: &ShownTask) -> Markup {
+fn task_details(shown: &ShownTask) -> Markup {
     let task = &shown.task;
     html! {
         dl.facts {
@@ -202,29 +202,29 @@ pub(super) async fn swarm(
     let visit = PageVisit::new(caller, "/tasks", &headers);
     visit
         .live(&api, (), move |api, _, _| async move {
-            let shape = look::swarm(State(api)).await.0;
+            let graph = api_tasks::swarm(State(api)).await.0;
             Ok(ConsolePage {
                 title: "Links between nodes".to_owned(),
-                main: whole(&shape),
+                main: topology_view(&graph),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn whole(shape: &Topology) -> Markup {
-    let nodes = shape.nodes.iter().map(|node| topology::TopologyNode {
+fn topology_view(graph: &Topology) -> Markup {
+    let nodes = graph.nodes.iter().map(|node| topology::TopologyNode {
         name: node.node.clone(),
         seed: node.seed,
         zone: node.zone.clone().unwrap_or_default(),
     });
-    let links = shape.links.iter().map(|link| TopologyLink {
+    let links = graph.links.iter().map(|link| TopologyLink {
         from: link.from.clone(),
         to: link.to.clone(),
         tasks: link.tasks,
     });
     let (nodes, links): (Vec<_>, Vec<_>) = (nodes.collect(), links.collect());
-    let left = shape.links.len().saturating_sub(LINKS);
+    let left = graph.links.len().saturating_sub(LINKS);
     html! {
         (topology("Which nodes send to which", &nodes, &links))
         details open[links.is_empty()] {
@@ -232,7 +232,7 @@ fn whole(shape: &Topology) -> Markup {
             (table(
                 "Links",
                 [ConsoleColumn::Text("From"), ConsoleColumn::Text("To"), ConsoleColumn::Number("Downloads")],
-                shape.links.iter().take(LINKS).map(|link| {
+                graph.links.iter().take(LINKS).map(|link| {
                     [html! { (link.from) }, html! { (link.to) }, html! { (link.tasks) }]
                 }),
                 &html! { "No node is downloading from another." },

@@ -19,7 +19,7 @@ struct RenderedPage {
 }
 
 async fn send(
-    scene: &ApiFixture,
+    fixture: &ApiFixture,
     method: &str,
     uri: &str,
     headers: &[(&str, &str)],
@@ -27,31 +27,31 @@ async fn send(
 ) -> RenderedPage {
     let mut form = form_urlencoded::Serializer::new(String::new());
     form.extend_pairs(fields);
-    let (head, text) = scene.send(method, uri, headers, form.finish()).await;
-    let told = |name: header::HeaderName| {
+    let (head, text) = fixture.send(method, uri, headers, form.finish()).await;
+    let header_value = |name: header::HeaderName| {
         let value = head.headers().get(name);
         let value = value.and_then(|value| value.to_str().ok());
         value.unwrap_or_default().to_owned()
     };
     RenderedPage {
         status: head.status().as_u16(),
-        to: told(header::LOCATION),
-        cookie: told(header::SET_COOKIE),
-        policy: told(header::CONTENT_SECURITY_POLICY),
+        to: header_value(header::LOCATION),
+        cookie: header_value(header::SET_COOKIE),
+        policy: header_value(header::CONTENT_SECURITY_POLICY),
         text,
     }
 }
 
 /// A browser with a session.
 struct Browser<'a> {
-    scene: &'a ApiFixture,
+    fixture: &'a ApiFixture,
     cookie: String,
 }
 
 impl<'a> Browser<'a> {
-    async fn of(scene: &'a ApiFixture, name: &str) -> Self {
+    async fn of(fixture: &'a ApiFixture, name: &str) -> Self {
         let fields = [("name", name), ("password", PASSWORD)];
-        let shown = send(scene, "POST", "/login", &[], &fields).await;
+        let shown = send(fixture, "POST", "/login", &[], &fields).await;
         assert_eq!(
             (shown.status, shown.to.as_str()),
             (303, "/login?begun=true")
@@ -61,13 +61,13 @@ impl<'a> Browser<'a> {
         }
         let cookie = shown.cookie.split(';').next().unwrap().to_owned();
         assert!(cookie.starts_with("__Host-"));
-        let browser = Self { scene, cookie };
+        let browser = Self { fixture, cookie };
         assert_eq!(browser.get("/login?begun=true").await.to, "/");
         browser
     }
 
     async fn get(&self, uri: &str) -> RenderedPage {
-        send(self.scene, "GET", uri, &[("cookie", &self.cookie)], &[]).await
+        send(self.fixture, "GET", uri, &[("cookie", &self.cookie)], &[]).await
     }
 
     async fn page(&self, uri: &str) -> String {
@@ -78,15 +78,15 @@ impl<'a> Browser<'a> {
 
     /// Submits a form that asks whether to do it, and confirms it.
     async fn confirm(&self, page: &str, action: &str, fields: &[(&str, &str)]) -> RenderedPage {
-        let asked = self.fill(page, action, fields).await;
-        assert_eq!(asked.status, 200, "{asked:?}");
-        let again = hidden(&asked.text, action);
+        let confirmation = self.fill(page, action, fields).await;
+        assert_eq!(confirmation.status, 200, "{confirmation:?}");
+        let again = hidden(&confirmation.text, action);
         let fields: Vec<_> = again
             .iter()
             .map(|(name, value)| (&**name, &**value))
             .collect();
         send(
-            self.scene,
+            self.fixture,
             "POST",
             action,
             &[("cookie", &self.cookie)],
@@ -105,7 +105,7 @@ impl<'a> Browser<'a> {
             .collect();
         all.extend(fields);
         send(
-            self.scene,
+            self.fixture,
             "POST",
             action,
             &[("cookie", &self.cookie)],
@@ -159,7 +159,7 @@ fn viewers_change_only_their_own_access() {
 
 #[tokio::test]
 async fn every_page_is_shown_only_to_authorised_users() {
-    let scene = ApiFixture::with(&[("node", MemberRole::Seed)]).await;
+    let fixture = ApiFixture::with(&[("node", MemberRole::Seed)]).await;
     for (method, path, need) in &routes() {
         let method = method.as_str();
         let uri = path
@@ -167,8 +167,8 @@ async fn every_page_is_shown_only_to_authorised_users() {
             .replace("{name}", "nobody")
             .replace("{digest}", "none")
             .replace("{number}", "none");
-        let anonymous = send(&scene, method, &uri, &[], &[]).await;
-        let is_open = *need == AccessRequirement::Nothing;
+        let anonymous = send(&fixture, method, &uri, &[], &[]).await;
+        let is_open = *need == AccessRequirement::Public;
         assert_eq!(
             anonymous.to.starts_with("/login"),
             !is_open,
@@ -180,20 +180,20 @@ async fn every_page_is_shown_only_to_authorised_users() {
             "{method} {uri}: {anonymous:?}"
         );
         for role in Role::ALL {
-            let token = format!("Bearer {}", scene.token(role));
+            let token = format!("Bearer {}", fixture.token(role));
             let headers = [("authorization", token.as_str())];
-            let shown = send(&scene, method, &uri, &headers, &[]).await;
-            let may = match need {
-                AccessRequirement::Nothing | AccessRequirement::Secret => true,
-                AccessRequirement::Role(least) => role >= *least,
+            let shown = send(&fixture, method, &uri, &headers, &[]).await;
+            let allowed = match need {
+                AccessRequirement::Public | AccessRequirement::Secret => true,
+                AccessRequirement::Role(required) => role >= *required,
             };
             let refused = shown.status == 403 && shown.text.contains("needs the role");
-            assert_eq!(refused, !may, "{method} {uri} as {role:?}: {shown:?}");
+            assert_eq!(refused, !allowed, "{method} {uri} as {role:?}: {shown:?}");
         }
     }
     for (method, uri, status) in [("GET", "/nothing", 404), ("DELETE", "/", 405)] {
         assert_eq!(
-            send(&scene, method, uri, &[], &[]).await.status,
+            send(&fixture, method, uri, &[], &[]).await.status,
             status,
             "{uri}"
         );
@@ -202,26 +202,26 @@ async fn every_page_is_shown_only_to_authorised_users() {
 
 #[tokio::test]
 async fn a_token_is_made_and_revoked_with_forms() {
-    let scene = ApiFixture::with(&[]).await;
-    let browser = Browser::of(&scene, "operator").await;
+    let fixture = ApiFixture::with(&[]).await;
+    let browser = Browser::of(&fixture, "operator").await;
     let fields = [
         ("label", "<ci> & co"),
         ("role", "operator"),
         ("life", "86400"),
     ];
-    let made = browser.fill("/new/token", "/tokens", &fields).await;
-    assert_eq!(made.status, 201, "{made:?}");
-    assert!(made.text.contains("darner_pat_"));
+    let created = browser.fill("/new/token", "/tokens", &fields).await;
+    assert_eq!(created.status, 201, "{created:?}");
+    assert!(created.text.contains("darner_pat_"));
     let listed = browser.page("/tokens").await;
     assert!(listed.contains("&lt;ci&gt; &amp; co") && !listed.contains("<ci>"));
     assert!(!listed.contains("darner_pat_"), "it is shown once");
     let (_, rest) = listed.split_once("&lt;ci&gt;").unwrap();
     let (_, rest) = rest.split_once("action=\"").unwrap();
     let action = rest.split('"').next().unwrap();
-    let asked = browser.fill("/tokens", action, &[]).await;
+    let confirmation = browser.fill("/tokens", action, &[]).await;
     assert!(
-        asked.text.contains("Revoke the token &lt;ci&gt; &amp; co?"),
-        "{asked:?}"
+        confirmation.text.contains("Revoke the token &lt;ci&gt; &amp; co?"),
+        "{confirmation:?}"
     );
     assert!(
         browser.page("/tokens").await.contains("&lt;ci&gt;"),
@@ -234,11 +234,11 @@ async fn a_token_is_made_and_revoked_with_forms() {
 
 #[tokio::test]
 async fn the_certificates_of_an_absent_node_are_revoked_by_its_id() {
-    let mut scene = ApiFixture::with(&[("node", MemberRole::Seed)]).await;
-    let authority = crate::authority::tests::over(scene.api.database.clone()).await;
+    let mut fixture = ApiFixture::with(&[("node", MemberRole::Seed)]).await;
+    let authority = crate::authority::tests::open_authority(fixture.api.database.clone()).await;
     crate::authority::tests::admit(&authority, "away").await;
-    scene.api.authority = Some(authority);
-    let browser = Browser::of(&scene, "admin").await;
+    fixture.api.authority = Some(authority);
+    let browser = Browser::of(&fixture, "admin").await;
     let revoke = async |id| {
         browser
             .confirm("/nodes", "/revocations", &[("id", id)])
@@ -260,7 +260,7 @@ async fn the_certificates_of_an_absent_node_are_revoked_by_its_id() {
 
 #[tokio::test]
 async fn a_degraded_node_is_marked_with_what_to_do() {
-    let scene = ApiFixture::with(&[("node", MemberRole::Mirror)]).await;
+    let fixture = ApiFixture::with(&[("node", MemberRole::Mirror)]).await;
     let key = crate::membership::MemberKey {
         role: MemberRole::Mirror,
         id: "node".parse().unwrap(),
@@ -269,8 +269,8 @@ async fn a_degraded_node_is_marked_with_what_to_do() {
         part: "runtime".to_owned(),
         reason: "containerd reads no host files".to_owned(),
     };
-    scene.api.counters.report_shortcomings(key, vec![lacking]);
-    let browser = Browser::of(&scene, "viewer").await;
+    fixture.api.counters.report_shortcomings(key, vec![lacking]);
+    let browser = Browser::of(&fixture, "viewer").await;
     for uri in ["/nodes", "/nodes/node", "/"] {
         let page = browser.page(uri).await;
         assert!(page.contains("containerd reads no host files"), "{page}");
@@ -279,9 +279,9 @@ async fn a_degraded_node_is_marked_with_what_to_do() {
 
 #[tokio::test]
 async fn forms_are_accepted_only_from_pages_of_this_session() {
-    let scene = ApiFixture::with(&[]).await;
-    let browser = Browser::of(&scene, "admin").await;
-    let other = Browser::of(&scene, "admin").await;
+    let fixture = ApiFixture::with(&[]).await;
+    let browser = Browser::of(&fixture, "admin").await;
+    let other = Browser::of(&fixture, "admin").await;
     let fields = [("label", "x"), ("role", "viewer"), ("life", "86400")];
     let theirs = hidden(&other.page("/new/token").await, "/tokens");
     let (_, theirs) = &theirs[0];
@@ -302,12 +302,12 @@ async fn forms_are_accepted_only_from_pages_of_this_session() {
         (&with_mine[..], site("cross-site"), 403),
         (&with_mine[..], site("same-origin"), 201),
     ] {
-        let shown = send(&scene, "POST", "/tokens", &site, fields).await;
+        let shown = send(&fixture, "POST", "/tokens", &site, fields).await;
         assert_eq!(shown.status, status, "{fields:?}");
     }
     let log_in = [("name", "admin"), ("password", PASSWORD)];
     let elsewhere = send(
-        &scene,
+        &fixture,
         "POST",
         "/login",
         &[("sec-fetch-site", "cross-site")],
@@ -323,8 +323,8 @@ async fn forms_are_accepted_only_from_pages_of_this_session() {
 
 #[tokio::test]
 async fn a_resubmitted_form_creates_one_job() {
-    let scene = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
-    let browser = Browser::of(&scene, "operator").await;
+    let fixture = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
+    let browser = Browser::of(&fixture, "operator").await;
     let key = hidden(&browser.page("/new/job").await, "/jobs");
     let mut fields: Vec<_> = key
         .iter()
@@ -336,18 +336,18 @@ async fn a_resubmitted_form_creates_one_job() {
         ("platform", ""),
     ]);
     let headers = [("cookie", browser.cookie.as_str())];
-    let begun = send(&scene, "POST", "/jobs", &headers, &fields).await;
-    assert_eq!(begun.status, 303, "{begun:?}");
-    let again = send(&scene, "POST", "/jobs", &headers, &fields).await;
-    assert_eq!(again.to, begun.to);
-    let page = browser.page(&begun.to).await;
+    let created = send(&fixture, "POST", "/jobs", &headers, &fields).await;
+    assert_eq!(created.status, 303, "{created:?}");
+    let again = send(&fixture, "POST", "/jobs", &headers, &fields).await;
+    assert_eq!(again.to, created.to);
+    let page = browser.page(&created.to).await;
     for part in ["r.test/a:1", "r.test/b:2", "waiting", "Cancel"] {
         assert!(page.contains(part), "{part}: {page}");
     }
-    let action = format!("{}/cancel", begun.to);
-    let cancelled = browser.fill(&begun.to, &action, &[]).await;
-    assert_eq!((cancelled.status, &cancelled.to), (303, &begun.to));
-    assert!(browser.page(&begun.to).await.contains("Retry"));
+    let action = format!("{}/cancel", created.to);
+    let cancelled = browser.fill(&created.to, &action, &[]).await;
+    assert_eq!((cancelled.status, &cancelled.to), (303, &created.to));
+    assert!(browser.page(&created.to).await.contains("Retry"));
     let wrong = browser
         .fill(
             "/new/job",
@@ -366,8 +366,8 @@ async fn a_resubmitted_form_creates_one_job() {
 
 #[tokio::test]
 async fn accounts_are_managed_by_administrators() {
-    let scene = ApiFixture::with(&[]).await;
-    let browser = Browser::of(&scene, "admin").await;
+    let fixture = ApiFixture::with(&[]).await;
+    let browser = Browser::of(&fixture, "admin").await;
     let new = [
         ("name", "bob"),
         ("role", "viewer"),
@@ -399,8 +399,8 @@ async fn accounts_are_managed_by_administrators() {
 
 #[tokio::test]
 async fn pages_name_what_they_show_and_load_nothing_from_elsewhere() {
-    let scene = ApiFixture::with(&[("seed", MemberRole::Seed), ("m", MemberRole::Mirror)]).await;
-    let browser = Browser::of(&scene, "admin").await;
+    let fixture = ApiFixture::with(&[("seed", MemberRole::Seed), ("m", MemberRole::Mirror)]).await;
+    let browser = Browser::of(&fixture, "admin").await;
     let pages = routes()
         .into_iter()
         .filter(|(method, ..)| method == Method::GET);
@@ -452,11 +452,11 @@ async fn pages_name_what_they_show_and_load_nothing_from_elsewhere() {
 
 #[tokio::test]
 async fn password_guesses_are_throttled_as_in_the_api() {
-    let scene = ApiFixture::with(&[]).await;
+    let fixture = ApiFixture::with(&[]).await;
     let guess = [("name", "viewer"), ("password", "wrong")];
     let mut guesses = 0;
     loop {
-        let shown = send(&scene, "POST", "/login", &[], &guess).await;
+        let shown = send(&fixture, "POST", "/login", &[], &guess).await;
         if shown.status == StatusCode::TOO_MANY_REQUESTS {
             break;
         }
@@ -468,8 +468,8 @@ async fn password_guesses_are_throttled_as_in_the_api() {
 
 #[tokio::test]
 async fn cluster_settings_are_changed_part_by_part() {
-    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
-    let browser = Browser::of(&scene, "admin").await;
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
+    let browser = Browser::of(&fixture, "admin").await;
     let page = "/clusters/default";
     let fill = async |part: &str, fields: &[(&str, &str)]| {
         browser.fill(page, &format!("{page}/{part}"), fields).await
@@ -495,8 +495,8 @@ async fn cluster_settings_are_changed_part_by_part() {
     }
     // An unchanged rate stays the same to the byte.
     let name: Name = "default".parse().unwrap();
-    let kept = async || scene.api.clusters.get(&name).await.unwrap().unwrap();
-    assert_eq!(kept().await.settings.rules.limits.upload, Some(3 << 19));
+    let stored = async || fixture.api.clusters.get(&name).await.unwrap().unwrap();
+    assert_eq!(stored().await.settings.rules.limits.upload, Some(3 << 19));
 
     // Passwords need a key to encrypt them; an error is shown and changes nothing.
     let user = [
@@ -514,7 +514,7 @@ async fn cluster_settings_are_changed_part_by_part() {
         assert_eq!(refused.status, 400, "{part} {fields:?}");
         assert!(refused.text.contains("role=\"alert\"") && !refused.text.contains("canary"));
     }
-    let before = kept().await;
+    let before = stored().await;
     assert_eq!(before.settings.rules.blocked.len(), 2);
     // A form from a page that was loaded before another change is refused.
     let old = [("version", "1"), ("blocked", "")];
@@ -525,11 +525,11 @@ async fn cluster_settings_are_changed_part_by_part() {
     assert_eq!(confirm("remove").await.to, "/clusters");
     assert!(!browser.page(page).await.contains("docker.io/evil/*"));
 
-    let made = [("name", "west"), ("labels", "zone=a"), ("position", "3")];
-    let made = browser.fill("/new/cluster", "/clusters", &made).await;
-    assert_eq!(made.to, "/clusters/west");
+    let created = [("name", "west"), ("labels", "zone=a"), ("position", "3")];
+    let created = browser.fill("/new/cluster", "/clusters", &created).await;
+    assert_eq!(created.to, "/clusters/west");
     assert!(browser.page("/clusters").await.contains("zone=a"));
-    let viewer = Browser::of(&scene, "viewer").await;
+    let viewer = Browser::of(&fixture, "viewer").await;
     let shown = viewer.page("/clusters/west").await;
     assert!(!shown.contains("<form class=\"fields\""));
 }
@@ -546,8 +546,8 @@ async fn lists_are_filtered_by_forms_and_keep_filters_across_pages() {
         ("m-seed", MemberRole::Seed),
         ("m-sched", MemberRole::Scheduler),
     ]);
-    let scene = ApiFixture::with(&hosts).await;
-    let browser = Browser::of(&scene, "admin").await;
+    let fixture = ApiFixture::with(&hosts).await;
+    let browser = Browser::of(&fixture, "admin").await;
     // As a browser sends it, with empty fields.
     let uri = "/nodes?id=m-&role=mirror&cluster=&label=zone%3Da";
     let page = browser.page(uri).await;
@@ -561,9 +561,9 @@ async fn lists_are_filtered_by_forms_and_keep_filters_across_pages() {
         "{page}"
     );
     assert!(page.contains("value=\"zone=a\""), "{page}");
-    let (_, further) = page.split_once("<a href=\"/nodes?").unwrap();
-    let further = further.split('"').next().unwrap().replace("&amp;", "&");
-    let next = browser.page(&format!("/nodes?{further}")).await;
+    let (_, next_query) = page.split_once("<a href=\"/nodes?").unwrap();
+    let next_query = next_query.split('"').next().unwrap().replace("&amp;", "&");
+    let next = browser.page(&format!("/nodes?{next_query}")).await;
     assert!(has(&next, "m-100") && !has(&next, "m-099"), "{next}");
     assert!(
         !has(&next, "m-seed") && !next.contains("rel=\"next\""),
@@ -590,8 +590,8 @@ async fn lists_are_filtered_by_forms_and_keep_filters_across_pages() {
 
 #[tokio::test]
 async fn people_change_their_own_passwords_and_stay_logged_in() {
-    let scene = ApiFixture::with(&[]).await;
-    let mut browser = Browser::of(&scene, "viewer").await;
+    let fixture = ApiFixture::with(&[]).await;
+    let mut browser = Browser::of(&fixture, "viewer").await;
     let new = "another good password";
     let wrong = [("current", "a wrong guess"), ("new", new)];
     let refused = browser.fill("/account", "/account", &wrong).await;
@@ -611,8 +611,8 @@ async fn people_change_their_own_passwords_and_stay_logged_in() {
 
 #[tokio::test]
 async fn a_page_without_a_scheduler_says_that_it_does_not_know() {
-    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
-    let browser = Browser::of(&scene, "viewer").await;
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
+    let browser = Browser::of(&fixture, "viewer").await;
     for page in ["/", "/tasks"] {
         let text = browser.page(page).await;
         assert!(
@@ -624,21 +624,21 @@ async fn a_page_without_a_scheduler_says_that_it_does_not_know() {
 
 #[tokio::test]
 async fn a_node_that_vanished_stays_in_the_list_and_is_marked() {
-    let scene = ApiFixture::with(&[("m", MemberRole::Mirror), ("n", MemberRole::Mirror)]).await;
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror), ("n", MemberRole::Mirror)]).await;
     let key = |id: &str| crate::membership::MemberKey {
         role: MemberRole::Mirror,
         id: id.parse().unwrap(),
     };
     for node in ["m", "n"] {
-        scene.api.counters.report(key(node), Default::default());
+        fixture.api.counters.report(key(node), Default::default());
     }
-    scene.api.members.deregister(key("m"));
-    scene
+    fixture.api.members.deregister(key("m"));
+    fixture
         .api
         .counters
-        .step(crate::users::now(), &scene.api.members);
-    let browser = Browser::of(&scene, "viewer").await;
-    for (page, told) in [
+        .step(crate::users::now(), &fixture.api.members);
+    let browser = Browser::of(&fixture, "viewer").await;
+    for (page, expected) in [
         ("/nodes", "/nodes/m"),
         ("/nodes", "badge bad"),
         ("/nodes/m", "The manager hears nothing from it"),
@@ -646,7 +646,7 @@ async fn a_node_that_vanished_stays_in_the_list_and_is_marked() {
         ("/", "m is down"),
     ] {
         let text = browser.page(page).await;
-        assert!(text.contains(told), "{told}: {text}");
+        assert!(text.contains(expected), "{expected}: {text}");
     }
     assert!(!browser.page("/nodes?id=n").await.contains("badge bad"));
 }

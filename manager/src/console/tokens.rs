@@ -6,15 +6,15 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::confirm::danger;
+use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, rows, see, table};
+use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, rows, see_other, table};
 use super::text;
 use crate::api::Api;
 use crate::api::body::{Json, Query};
 use crate::api::join::{self, JoinTokenInfo, MadeJoinToken, NewJoinToken};
-use crate::api::page::{List, Page as Which};
+use crate::api::page::{List, Page as PageQuery};
 use crate::api::problem::Problem;
 use crate::api::tokens::{self as api_tokens, MadeToken, NewToken};
 use crate::users::Role;
@@ -23,22 +23,22 @@ use crate::users::credentials::{ApiCaller, TokenInfo};
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 /// The lifetimes of personal access tokens to choose from, in seconds and in words.
-const LIVES: &[(u64, &str)] = &[
+const LIFETIMES: &[(u64, &str)] = &[
     (DAY, "a day"),
     (30 * DAY, "30 days"),
     (90 * DAY, "90 days"),
     (366 * DAY, "a year"),
 ];
 /// The same for join tokens.
-const JOIN_LIVES: &[(u64, &str)] = &[(HOUR, "an hour"), (DAY, "a day"), (30 * DAY, "30 days")];
+const JOIN_LIFETIMES: &[(u64, &str)] = &[(HOUR, "an hour"), (DAY, "a day"), (30 * DAY, "30 days")];
 
 pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    which: Result<Query<Which>, Problem>,
+    query: Result<Query<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
-    let listed = async { api_tokens::list(State(api), visit.extension(), rows(which)?).await };
+    let listed = async { api_tokens::list(State(api), visit.extension(), rows(query)?).await };
     match listed.await {
         Ok(tokens) => visit.page(&ConsolePage {
             title: "Tokens".to_owned(),
@@ -67,61 +67,61 @@ fn token_table(visit: &PageVisit, tokens: &List<TokenInfo>) -> Markup {
             html! { (token.role.as_str()) },
             text::time(token.created_ms.unsigned_abs()),
             text::time(token.expires_ms.unsigned_abs()),
-            danger(visit, &revoke, "Revoke", &token.label),
+            confirm_button(visit, &revoke, "Revoke", &token.label),
         ]
     });
     let empty = html! { "With a token, programs such as CI jobs use the API and the command line as you. " a href="/new/token" { "Create one" } "." };
     html! {
         (table("Tokens for programs", columns, rows, &empty))
-        (layout::further("/tokens", tokens.next.as_deref()))
+        (layout::next_page_link("/tokens", tokens.next.as_deref()))
     }
 }
 
-fn making(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
-    let roles = Role::ALL.into_iter().filter(|role| visit.may(*role));
+fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
+    let roles = Role::ALL.into_iter().filter(|role| visit.has_role(*role));
     let form = ConsoleForm::new("/tokens", "Create the token").with([
         FormField::text("label", "What it is for")
             .required()
-            .longest(128),
+            .max_length(128),
         FormField::choice(
             "role",
             "Role",
             roles.map(|role| (role.as_str(), role.as_str())),
         ),
-        FormField::choice("life", "Lifetime", LIVES.iter().copied()),
+        FormField::choice("life", "Lifetime", LIFETIMES.iter().copied()),
     ]);
     ConsolePage {
         title: "Create a token".to_owned(),
-        main: form.show(visit, filled),
+        main: form.show(visit, submitted),
         ..ConsolePage::default()
     }
 }
 
 pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
     let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
-    visit.page(&making(&visit, &SubmittedForm::default()))
+    visit.page(&create_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
-    match make(api, &visit, &filled).await {
-        Ok(made) => visit.form_result(&once("/tokens", "Token created", &made.token)),
-        Err(problem) => visit.rejected(&problem, making(&visit, &filled)),
+    match make(api, &visit, &submitted).await {
+        Ok(created) => visit.form_result(&once("/tokens", "Token created", &created.token)),
+        Err(problem) => visit.rejected(&problem, create_page(&visit, &submitted)),
     }
 }
 
-async fn make(api: Api, visit: &PageVisit, filled: &SubmittedForm) -> Result<MadeToken, Problem> {
+async fn make(api: Api, visit: &PageVisit, submitted: &SubmittedForm) -> Result<MadeToken, Problem> {
     let new = NewToken {
-        label: filled.get("label").to_owned(),
-        role: filled.parse("role")?,
-        expires_in_seconds: filled.number("life")?,
+        label: submitted.get("label").to_owned(),
+        role: submitted.parse("role")?,
+        expires_in_seconds: submitted.number("life")?,
     };
-    let (_, made) = api_tokens::create(State(api), visit.extension(), Json(new)).await?;
-    Ok(made.0)
+    let (_, created) = api_tokens::create(State(api), visit.extension(), Json(new)).await?;
+    Ok(created.0)
 }
 
 /// Shows a new secret, once.
@@ -144,7 +144,7 @@ pub(super) async fn revoke(
 ) -> Response {
     let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
     match api_tokens::revoke(State(api), visit.extension(), Path(id)).await {
-        Ok(_) => see("/tokens"),
+        Ok(_) => see_other("/tokens"),
         Err(problem) => visit.problem(&problem),
     }
 }
@@ -152,22 +152,22 @@ pub(super) async fn revoke(
 pub(super) async fn list_join(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    which: Result<Query<Which>, Problem>,
+    query: Result<Query<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
-    let listed = async { join::list(State(api), rows(which)?).await };
+    let listed = async { join::list(State(api), rows(query)?).await };
     match listed.await {
         Ok(tokens) => visit.page(&ConsolePage {
             title: "Join tokens".to_owned(),
             actions: action("/new/join-token", "Create a join token"),
-            main: shown_join(&visit, &tokens.0),
+            main: join_token_table(&visit, &tokens.0),
             ..ConsolePage::default()
         }),
         Err(problem) => visit.problem(&problem),
     }
 }
 
-fn shown_join(visit: &PageVisit, tokens: &List<JoinTokenInfo>) -> Markup {
+fn join_token_table(visit: &PageVisit, tokens: &List<JoinTokenInfo>) -> Markup {
     let columns = [
         ConsoleColumn::Text("Token"),
         ConsoleColumn::Text("Role"),
@@ -183,30 +183,30 @@ fn shown_join(visit: &PageVisit, tokens: &List<JoinTokenInfo>) -> Markup {
             html! { (token.role) },
             html! { (token.used) " of " (uses) },
             text::time(token.expires_ms),
-            danger(visit, &revoke, "Revoke", &token.id),
+            confirm_button(visit, &revoke, "Revoke", &token.id),
         ]
     });
     let empty = html! { "Mirrors, seeds and schedulers join the cluster with a join token. " a href="/new/join-token" { "Create one" } "." };
     html! {
         (table("Join tokens", columns, rows, &empty))
-        (layout::further("/join-tokens", tokens.next.as_deref()))
+        (layout::next_page_link("/join-tokens", tokens.next.as_deref()))
     }
 }
 
-fn making_join(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
+fn create_join_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     let roles = ["mirror", "seed", "scheduler"];
     let form = ConsoleForm::new("/join-tokens", "Create the join token").with([
         FormField::choice("role", "Role", roles.map(|role| (role, role))),
         FormField::number("uses", "Processes that may join with it", "1", "10000")
             .value(1)
             .required(),
-        FormField::choice("life", "Lifetime", JOIN_LIVES.iter().copied()),
+        FormField::choice("life", "Lifetime", JOIN_LIFETIMES.iter().copied()),
     ]);
     ConsolePage {
         title: "Create a join token".to_owned(),
         main: html! {
             p { "A process joins the cluster with it once; then it has a certificate of its own." }
-            (form.show(visit, filled))
+            (form.show(visit, submitted))
         },
         ..ConsolePage::default()
     }
@@ -214,33 +214,33 @@ fn making_join(visit: &PageVisit, filled: &SubmittedForm) -> ConsolePage {
 
 pub(super) async fn new_join(Extension(caller): Extension<ApiCaller>) -> Response {
     let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
-    visit.page(&making_join(&visit, &SubmittedForm::default()))
+    visit.page(&create_join_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create_join(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    Extension(filled): Extension<SubmittedForm>,
+    Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
-    match make_join(api, &visit, &filled).await {
-        Ok(made) => visit.form_result(&once("/join-tokens", "Join token created", &made.token)),
-        Err(problem) => visit.rejected(&problem, making_join(&visit, &filled)),
+    match make_join(api, &visit, &submitted).await {
+        Ok(created) => visit.form_result(&once("/join-tokens", "Join token created", &created.token)),
+        Err(problem) => visit.rejected(&problem, create_join_page(&visit, &submitted)),
     }
 }
 
 async fn make_join(
     api: Api,
     visit: &PageVisit,
-    filled: &SubmittedForm,
+    submitted: &SubmittedForm,
 ) -> Result<MadeJoinToken, Problem> {
     let new = NewJoinToken {
-        role: filled.parse("role")?,
-        uses: filled.number("uses")?,
-        expires_in_seconds: filled.number("life")?,
+        role: submitted.parse("role")?,
+        uses: submitted.number("uses")?,
+        expires_in_seconds: submitted.number("life")?,
     };
-    let (_, made) = join::create(State(api), visit.extension(), Json(new)).await?;
-    Ok(made.0)
+    let (_, created) = join::create(State(api), visit.extension(), Json(new)).await?;
+    Ok(created.0)
 }
 
 pub(super) async fn revoke_join(
@@ -250,7 +250,7 @@ pub(super) async fn revoke_join(
 ) -> Response {
     let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
     match join::revoke(State(api), visit.extension(), Path(id)).await {
-        Ok(_) => see("/join-tokens"),
+        Ok(_) => see_other("/join-tokens"),
         Err(problem) => visit.problem(&problem),
     }
 }

@@ -7,7 +7,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::layout::{
-    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, second_action, table,
+    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, secondary_action, table,
 };
 use super::{overview as first_page, picture, text};
 use crate::api::Api;
@@ -24,11 +24,11 @@ pub(super) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    which: Result<Query<PastQuery>, Problem>,
+    query: Result<Query<PastQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/upstreams", &headers);
-    let span = match which {
-        Ok(Query(which)) => which.span,
+    let span = match query {
+        Ok(Query(query)) => query.span,
         Err(problem) => return visit.problem(&problem),
     };
     visit
@@ -36,7 +36,7 @@ pub(super) async fn show(
             let upstreams = overview::upstreams(State(api.clone())).await.0.items;
             Ok(ConsolePage {
                 title: "Registries".to_owned(),
-                actions: html! { @if visit.may(Role::Admin) { (second_action("/clusters/default", "Configure registries")) } },
+                actions: html! { @if visit.has_role(Role::Admin) { (secondary_action("/clusters/default", "Configure registries")) } },
                 main: html! {
                     (registries(&upstreams))
                     @if !upstreams.is_empty() { (charts(&api, upstreams, span)) }
@@ -61,14 +61,14 @@ fn registries(upstreams: &[UpstreamInfo]) -> Markup {
     ];
     let now = crate::users::now().unsigned_abs();
     let rows = upstreams.iter().map(|upstream| {
-        let quiet = upstream.quiet_until.map(|until| until * 1000);
-        let quiet = quiet.filter(|until| *until > now);
+        let backoff_until = upstream.quiet_until.map(|until| until * 1000);
+        let backoff_until = backoff_until.filter(|until| *until > now);
         [
             html! { (upstream.registry) },
-            state(upstream, quiet.is_some()),
+            state(upstream, backoff_until.is_some()),
             last_error(upstream),
-            html! { (left(upstream)) },
-            reset(upstream, quiet),
+            html! { (remaining_quota(upstream)) },
+            reset(upstream, backoff_until),
             html! { (text::number(upstream.requests)) },
             html! { (text::bytes(upstream.bytes)) },
             html! { (text::number(upstream.errors)) },
@@ -106,8 +106,8 @@ fn last_error(upstream: &UpstreamInfo) -> Markup {
 }
 
 /// When the rate limit resets, else when nodes retry (`quiet`, Unix time in ms), else the latest that it can reset.
-fn reset(upstream: &UpstreamInfo, quiet: Option<u64>) -> Markup {
-    let at = upstream.resets_at.map(|at| at * 1000).or(quiet);
+fn reset(upstream: &UpstreamInfo, backoff_until: Option<u64>) -> Markup {
+    let at = upstream.resets_at.map(|at| at * 1000).or(backoff_until);
     match (at, upstream.remaining.and(upstream.window_seconds)) {
         (Some(at), _) => text::time(at),
         (None, Some(window)) => html! { "within " (text::duration(window)) },
@@ -115,10 +115,10 @@ fn reset(upstream: &UpstreamInfo, quiet: Option<u64>) -> Markup {
     }
 }
 
-fn left(upstream: &UpstreamInfo) -> String {
+fn remaining_quota(upstream: &UpstreamInfo) -> String {
     match (upstream.remaining, upstream.limit) {
-        (Some(left), Some(limit)) => format!("{left} of {limit}"),
-        (Some(left), None) => left.to_string(),
+        (Some(remaining_quota), Some(limit)) => format!("{remaining_quota} of {limit}"),
+        (Some(remaining_quota), None) => remaining_quota.to_string(),
         (None, _) => "–".to_owned(),
     }
 }
@@ -127,9 +127,9 @@ fn charts(api: &Api, mut upstreams: Vec<UpstreamInfo>, span: PastSpan) -> Markup
     upstreams.sort_by_key(|upstream| std::cmp::Reverse(upstream.bytes));
     let charts = upstreams.iter().take(CHARTS).filter_map(|upstream| {
         let registry = upstream.registry.parse().ok()?;
-        let look =
-            |board: &crate::figures::CounterBoard| board.past_of_registry(&registry, span.into());
-        Some((&upstream.registry, api.counters.look(look)))
+        let read_history =
+            |board: &crate::figures::CounterBoard| board.registry_history(&registry, span.into());
+        Some((&upstream.registry, api.counters.with_state(read_history)))
     });
     html! {
         h2 { "Traffic" }

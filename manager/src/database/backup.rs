@@ -60,7 +60,7 @@ async fn reserve(to: &Path) -> Result<(), String> {
 /// `VACUUM INTO` reads in one transaction, so the copy is consistent and has no log.
 async fn copy(from: &Path, to: &Path) -> Result<(), sqlx::Error> {
     let to = to.to_str().ok_or_else(|| {
-        let why = "its name is no UTF-8".to_owned();
+        let why = "its name is not UTF-8".to_owned();
         sqlx::Error::Configuration(why.into())
     })?;
     let options = SqliteConnectOptions::new().filename(from);

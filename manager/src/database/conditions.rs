@@ -32,8 +32,8 @@ impl SqlConditions {
     /// Adds the condition `left value`, such as `seq < 7`, if there is a `value`.
     pub(crate) fn and(mut self, left: &'static str, value: Option<impl Into<SqlValue>>) -> Self {
         if let Some(value) = value {
-            let place = self.bind(value);
-            self.terms.push(format!("{left} {place}"));
+            let placeholder = self.bind(value);
+            self.terms.push(format!("{left} {placeholder}"));
         }
         self
     }
@@ -61,14 +61,14 @@ impl SqlConditions {
         connection: &mut AnyConnection,
         select: &'static str,
         order: &'static str,
-        most: i64,
+        limit: i64,
     ) -> Result<Vec<AnyRow>, sqlx::Error> {
-        let most = self.bind(most);
+        let limit = self.bind(limit);
         let terms = match self.terms.is_empty() {
             true => String::new(),
             false => format!("WHERE {}", self.terms.join(" AND ")),
         };
-        let sql = format!("{select} {terms} {order} LIMIT {most}");
+        let sql = format!("{select} {terms} {order} LIMIT {limit}");
         let mut query = sqlx::query(AssertSqlSafe(sql));
         for value in self.bound {
             query = match value {

@@ -58,8 +58,8 @@ pub enum DatabaseError {
     },
     /// A row cannot be parsed, usually because a later version wrote it.
     #[error(
-        "{name} holds what this version of darner cannot read ({what}): run the one that wrote it, and take back with \
-         that what is new, or put back a backup"
+        "{name} holds what this version of darner cannot read ({what}): run the one that wrote it and undo the newer \
+         settings there, or restore a backup"
     )]
     Content {
         /// The database's name for messages.

@@ -26,7 +26,7 @@ use rows::{ClockOffset, hosts, parse_member, put, put_version, remove, version};
 pub const LAST_SEEN_STEP: Duration = Duration::from_secs(60);
 /// How often a manager that shares its database reports itself alive and reads what the others
 /// hear.
-pub const BEAT: Duration = Duration::from_secs(2);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// A manager is taken for dead after this time without a report: three beats.
 const DEAD_AFTER: Duration = Duration::from_secs(6);
 /// The rows of a dead manager are removed after this time: its hosts have moved to another manager,
@@ -44,7 +44,7 @@ pub struct StoredMembers {
     replica: Replica,
     /// The rows stored under this replica's name, with the database's generation they were read in.
     stored: Option<(u64, MembershipSnapshot)>,
-    ahead: ClockOffset,
+    clock_offset: ClockOffset,
     changed: i64,
     others: OtherManagers,
     /// The process's clock, Unix time in ms.
@@ -82,10 +82,10 @@ impl StoredMembers {
     pub async fn read(
         database: &ManagerDatabase,
     ) -> Result<(Self, MembershipSnapshot), DatabaseError> {
-        let remembered = Self {
+        let stored_members = Self {
             replica: Replica::new(database.is_shared()),
             stored: None,
-            ahead: ClockOffset::default(),
+            clock_offset: ClockOffset::default(),
             changed: 0,
             others: OtherManagers::default(),
             clock: now,
@@ -104,7 +104,7 @@ impl StoredMembers {
             })
         };
         let all = all.await.map_err(|error| database.failed(error))?;
-        Ok((remembered, all))
+        Ok((stored_members, all))
     }
 
     /// This process's identity.
@@ -147,71 +147,71 @@ impl StoredMembers {
         wanted: &MembershipSnapshot,
     ) -> Result<RemoteMembers, DatabaseError> {
         let failed = |error| database.failed(error);
-        let mut step = database.begin().await?;
-        let generation = step.generation();
+        let mut tx = database.begin().await?;
+        let generation = tx.generation();
         if database.is_shared() {
-            let ahead = ClockOffset::of(self.clock, &mut step).await;
-            self.ahead = ahead.map_err(failed)?;
+            let clock_offset = ClockOffset::of(self.clock, &mut tx).await;
+            self.clock_offset = clock_offset.map_err(failed)?;
         }
         let mut stored = match self.stored.take() {
             Some((of, stored)) if of == generation => stored,
-            _ => self.read_mine(&mut step).await.map_err(failed)?,
+            _ => self.read_own_rows(&mut tx).await.map_err(failed)?,
         };
         let mut changes = MemberChanges::between(&stored, wanted);
         changes
-            .write(&mut step, &self.replica, self.ahead)
+            .write(&mut tx, &self.replica, self.clock_offset)
             .await
             .map_err(failed)?;
         if database.is_shared() {
             self.changed += i64::from(!changes.is_empty());
-            self.beat(&mut step).await.map_err(failed)?;
+            self.heartbeat(&mut tx).await.map_err(failed)?;
             self.others
-                .read(&mut step, &self.replica, self.ahead)
+                .read(&mut tx, &self.replica, self.clock_offset)
                 .await
                 .map_err(failed)?;
         }
-        step.commit(database).await?;
+        tx.commit(database).await?;
         self.others.remove(&changes.put);
-        changes.note(&mut stored);
+        changes.apply_to(&mut stored);
         // These hosts have moved to other managers. If they come back, they must be written again.
-        let hears = &self.others.remote.hosts;
-        stored.hosts.retain(|key, _| !hears.contains_key(key));
+        let remote_hosts = &self.others.remote.hosts;
+        stored.hosts.retain(|key, _| !remote_hosts.contains_key(key));
         self.stored = Some((generation, stored));
         Ok(self.others.remote.clone())
     }
 
-    async fn read_mine(
+    async fn read_own_rows(
         &self,
-        step: &mut WriteTransaction,
+        tx: &mut WriteTransaction,
     ) -> Result<MembershipSnapshot, sqlx::Error> {
         let sql = "SELECT * FROM host WHERE replica = $1";
         Ok(MembershipSnapshot {
-            version: version(step).await?,
-            hosts: hosts(step, sql, &[self.replica.as_str()], self.ahead).await?,
+            version: version(tx).await?,
+            hosts: hosts(tx, sql, &[self.replica.as_str()], self.clock_offset).await?,
         })
     }
 
     /// Reports this manager as alive, by the database's clock, and removes the rows of managers
     /// that died long ago.
-    async fn beat(&self, step: &mut WriteTransaction) -> Result<(), sqlx::Error> {
+    async fn heartbeat(&self, tx: &mut WriteTransaction) -> Result<(), sqlx::Error> {
         let sql = "INSERT INTO replica (id, heard, changed)
             VALUES ($1, CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT), $2)
             ON CONFLICT (id) DO UPDATE SET heard = excluded.heard, changed = excluded.changed";
         sqlx::query(sql)
             .bind(self.replica.as_str())
             .bind(self.changed)
-            .execute(&mut **step)
+            .execute(&mut **tx)
             .await?;
         let sql = "DELETE FROM replica WHERE heard + $1 <
             (SELECT heard FROM replica WHERE id = $2)";
-        let gone = sqlx::query(sql)
+        let removed = sqlx::query(sql)
             .bind(milliseconds(REMOVED_AFTER))
             .bind(self.replica.as_str())
-            .execute(&mut **step)
+            .execute(&mut **tx)
             .await?;
-        if gone.rows_affected() > 0 {
+        if removed.rows_affected() > 0 {
             let sql = "DELETE FROM host WHERE replica NOT IN (SELECT id FROM replica)";
-            sqlx::query(sql).execute(&mut **step).await?;
+            sqlx::query(sql).execute(&mut **tx).await?;
         }
         Ok(())
     }
@@ -220,16 +220,16 @@ impl StoredMembers {
 impl OtherManagers {
     async fn read(
         &mut self,
-        step: &mut WriteTransaction,
+        tx: &mut WriteTransaction,
         me: &Replica,
-        ahead: ClockOffset,
+        clock_offset: ClockOffset,
     ) -> Result<(), sqlx::Error> {
         let sql = "SELECT id, changed FROM replica WHERE id <> $1 AND heard + $2 >
             (SELECT heard FROM replica WHERE id = $1) ORDER BY id";
         let rows = sqlx::query(sql)
             .bind(me.as_str())
             .bind(milliseconds(DEAD_AFTER))
-            .fetch_all(&mut **step)
+            .fetch_all(&mut **tx)
             .await?;
         let replicas = rows
             .iter()
@@ -241,18 +241,18 @@ impl OtherManagers {
             let mut found = BTreeMap::new();
             let rows = sqlx::query(sql)
                 .bind(me.as_str())
-                .fetch_all(&mut **step)
+                .fetch_all(&mut **tx)
                 .await?;
             for row in rows {
                 let replica: String = row.try_get("replica")?;
                 if replicas.iter().any(|(id, _)| *id == replica) {
-                    found.extend(parse_member(&row, ahead)?);
+                    found.extend(parse_member(&row, clock_offset)?);
                 }
             }
             self.remote.hosts = Arc::new(found);
             self.replicas = replicas;
         }
-        self.remote.version = version(step).await?;
+        self.remote.version = version(tx).await?;
         Ok(())
     }
 
@@ -283,13 +283,13 @@ impl MemberChanges {
             .hosts
             .iter()
             .filter(|(key, record)| !is_stored(key, record));
-        let gone = stored.hosts.keys();
+        let removed = stored.hosts.keys();
         Self {
             version: (wanted.version != stored.version).then_some(wanted.version),
             put: put
                 .map(|(key, record)| (key.clone(), record.clone()))
                 .collect(),
-            remove: gone
+            remove: removed
                 .filter(|key| !wanted.hosts.contains_key(key))
                 .cloned()
                 .collect(),
@@ -305,13 +305,13 @@ impl MemberChanges {
         &mut self,
         connection: &mut AnyConnection,
         replica: &Replica,
-        ahead: ClockOffset,
+        clock_offset: ClockOffset,
     ) -> Result<(), sqlx::Error> {
         for key in &self.remove {
             remove(connection, replica, key).await?;
         }
         for (key, record) in std::mem::take(&mut self.put) {
-            if put(connection, replica, &record, ahead).await? {
+            if put(connection, replica, &record, clock_offset).await? {
                 self.put.insert(key, record);
             }
         }
@@ -321,7 +321,7 @@ impl MemberChanges {
         Ok(())
     }
 
-    fn note(self, stored: &mut MembershipSnapshot) {
+    fn apply_to(self, stored: &mut MembershipSnapshot) {
         stored.version = self.version.unwrap_or(stored.version);
         stored.hosts.extend(self.put);
         for key in self.remove {

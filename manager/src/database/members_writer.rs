@@ -32,7 +32,7 @@ const SLOW_WRITE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct MembersWriter {
     database: ManagerDatabase,
-    remembered: StoredMembers,
+    stored_members: StoredMembers,
     part: HealthPart,
     failing: bool,
     /// A statement has failed, here or in another task: test the database before trusting it.
@@ -41,11 +41,11 @@ pub struct MembersWriter {
 
 impl MembersWriter {
     /// Uses an open database and reports its health to `part`.
-    pub fn new(database: ManagerDatabase, remembered: StoredMembers, part: HealthPart) -> Self {
+    pub fn new(database: ManagerDatabase, stored_members: StoredMembers, part: HealthPart) -> Self {
         part.ready();
         Self {
             database,
-            remembered,
+            stored_members,
             part,
             failing: false,
             needs_probe: false,
@@ -74,14 +74,14 @@ impl MembersWriter {
     }
 
     async fn follow(&mut self, members: &Members) {
-        let beat = self.database.beat();
+        let write_interval = self.database.write_interval();
         let mut changes = members.changes();
         // Changes before this call have not been written either.
         changes.mark_changed();
         loop {
             let pause = match self.database.shortcoming().await {
                 Some(_) => SPACE_CHECK_INTERVAL,
-                None => beat,
+                None => write_interval,
             };
             tokio::select! {
                 _ = changes.changed() => {}
@@ -99,14 +99,14 @@ impl MembersWriter {
     /// Writes once; returns whether it succeeded.
     async fn write(&mut self, members: &Members) -> bool {
         match self.write_reporting_delay(members).await {
-            Ok(()) => self.works().await,
-            Err(error) => self.fails(&error),
+            Ok(()) => self.on_success().await,
+            Err(error) => self.on_failure(&error),
         }
     }
 
     async fn write_reporting_delay(&mut self, members: &Members) -> Result<(), DatabaseError> {
         let (part, database) = (self.part.clone(), self.database.clone());
-        let mut writing = std::pin::pin!(database.answered(self.try_write(members)));
+        let mut writing = std::pin::pin!(database.with_timeout(self.try_write(members)));
         match timeout(SLOW_WRITE, &mut writing).await {
             Ok(written) => written,
             Err(_) => {
@@ -118,20 +118,20 @@ impl MembersWriter {
 
     async fn try_write(&mut self, members: &Members) -> Result<(), DatabaseError> {
         if self.failing || self.database.shortcoming().await.is_some() {
-            self.database.improve().await?;
+            self.database.reopen_if_degraded().await?;
         }
         if self.needs_probe {
             self.database.probe_write().await?;
         }
         let wanted = members.snapshot();
-        let remote = self.remembered.write(&self.database, &wanted).await?;
+        let remote = self.stored_members.write(&self.database, &wanted).await?;
         if let Some(remote) = remote {
             members.update_remote(remote);
         }
         Ok(())
     }
 
-    async fn works(&mut self) -> bool {
+    async fn on_success(&mut self) -> bool {
         if self.failing {
             let name = self.database.name();
             tracing::info!(name, "database works again");
@@ -144,7 +144,7 @@ impl MembersWriter {
         true
     }
 
-    fn fails(&mut self, error: &DatabaseError) -> bool {
+    fn on_failure(&mut self, error: &DatabaseError) -> bool {
         let error = with_causes(error);
         if !self.failing {
             tracing::error!(

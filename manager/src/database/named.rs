@@ -13,19 +13,19 @@ pub(crate) struct NamedTable {
     /// The table's name in SQL; also the kind of object in the audit log.
     pub(crate) name: &'static str,
     /// The maximum number of rows.
-    pub(crate) most: i64,
+    pub(crate) max_rows: i64,
 }
 
 /// The result of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeOutcome {
-    Yes,
+    Applied,
     /// There is no row of that name.
-    Absent,
+    NotFound,
     /// The row has another version than expected.
     Stale,
     /// A row of that name exists.
-    Taken,
+    AlreadyExists,
     Full,
 }
 
@@ -45,7 +45,7 @@ impl NamedTable {
         self,
         database: &ManagerDatabase,
         after: &str,
-        most: i64,
+        limit: i64,
         parse: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
     ) -> Result<Vec<T>, DatabaseError> {
         let table = self.name;
@@ -53,7 +53,7 @@ impl NamedTable {
         let mut connection = database.read().await?;
         let rows = sqlx::query(AssertSqlSafe(sql))
             .bind(after.to_owned())
-            .bind(most)
+            .bind(limit)
             .fetch_all(&mut *connection)
             .await;
         let parsed = rows.and_then(|rows| rows.iter().map(parse).collect());
@@ -80,26 +80,26 @@ impl NamedTable {
         detail: &str,
         insert: impl AsyncFnOnce(&mut WriteTransaction) -> Result<(), sqlx::Error>,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let mut step = database.begin().await?;
-        let made = async {
+        let mut tx = database.begin().await?;
+        let outcome = async {
             let sql = format!("SELECT count(*) FROM {}", self.name);
             let count: i64 = sqlx::query_scalar(AssertSqlSafe(sql))
-                .fetch_one(&mut *step)
+                .fetch_one(&mut *tx)
                 .await?;
-            if self.row(&mut step, change.name).await?.is_some() {
-                return Ok(ChangeOutcome::Taken);
+            if self.row(&mut tx, change.name).await?.is_some() {
+                return Ok(ChangeOutcome::AlreadyExists);
             }
-            if count >= self.most {
+            if count >= self.max_rows {
                 return Ok(ChangeOutcome::Full);
             }
-            insert(&mut step).await?;
-            self.note(&mut step, change, "create", detail).await?;
-            Ok(ChangeOutcome::Yes)
+            insert(&mut tx).await?;
+            self.write_audit_line(&mut tx, change, "create", detail).await?;
+            Ok(ChangeOutcome::Applied)
         };
-        let made = made.await.map_err(|error| database.failed(error));
-        match end(database, step, made).await {
+        let outcome = outcome.await.map_err(|error| database.failed(error));
+        match end(database, tx, outcome).await {
             // Another request created it at the same time.
-            Err(error) if error.is_duplicate() => Ok(ChangeOutcome::Taken),
+            Err(error) if error.is_duplicate() => Ok(ChangeOutcome::AlreadyExists),
             ended => ended,
         }
     }
@@ -112,8 +112,8 @@ impl NamedTable {
         detail: &str,
         update: impl AsyncFnOnce(&mut WriteTransaction) -> Result<(), sqlx::Error>,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let mut step = database.begin().await?;
-        let made = async {
+        let mut tx = database.begin().await?;
+        let outcome = async {
             let sql = format!(
                 "UPDATE {} SET version = version + 1
                 WHERE name = $1 AND version = COALESCE($2, version)",
@@ -122,17 +122,17 @@ impl NamedTable {
             let counted = sqlx::query(AssertSqlSafe(sql))
                 .bind(change.name.as_str().to_owned())
                 .bind(change.expected)
-                .execute(&mut *step)
+                .execute(&mut *tx)
                 .await?;
             if counted.rows_affected() != 1 {
-                return self.unchanged(&mut step, change.name).await;
+                return self.unchanged(&mut tx, change.name).await;
             }
-            update(&mut step).await?;
-            self.note(&mut step, change, "change", detail).await?;
-            Ok(ChangeOutcome::Yes)
+            update(&mut tx).await?;
+            self.write_audit_line(&mut tx, change, "change", detail).await?;
+            Ok(ChangeOutcome::Applied)
         };
-        let made = made.await.map_err(|error| database.failed(error));
-        end(database, step, made).await
+        let outcome = outcome.await.map_err(|error| database.failed(error));
+        end(database, tx, outcome).await
     }
 
     /// Removes the row if it has the expected version.
@@ -141,8 +141,8 @@ impl NamedTable {
         database: &ManagerDatabase,
         change: NamedChange<'_>,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let mut step = database.begin().await?;
-        let made = async {
+        let mut tx = database.begin().await?;
+        let outcome = async {
             let sql = format!(
                 "DELETE FROM {} WHERE name = $1 AND version = COALESCE($2, version)",
                 self.name
@@ -150,16 +150,16 @@ impl NamedTable {
             let removed = sqlx::query(AssertSqlSafe(sql))
                 .bind(change.name.as_str().to_owned())
                 .bind(change.expected)
-                .execute(&mut *step)
+                .execute(&mut *tx)
                 .await?;
             if removed.rows_affected() != 1 {
-                return self.unchanged(&mut step, change.name).await;
+                return self.unchanged(&mut tx, change.name).await;
             }
-            self.note(&mut step, change, "remove", "").await?;
-            Ok(ChangeOutcome::Yes)
+            self.write_audit_line(&mut tx, change, "remove", "").await?;
+            Ok(ChangeOutcome::Applied)
         };
-        let made = made.await.map_err(|error| database.failed(error));
-        end(database, step, made).await
+        let outcome = outcome.await.map_err(|error| database.failed(error));
+        end(database, tx, outcome).await
     }
 
     /// Reads a row without parsing it.
@@ -177,35 +177,35 @@ impl NamedTable {
 
     async fn unchanged(
         self,
-        step: &mut WriteTransaction,
+        tx: &mut WriteTransaction,
         name: &Name,
     ) -> Result<ChangeOutcome, sqlx::Error> {
-        Ok(match self.row(step, name).await? {
+        Ok(match self.row(tx, name).await? {
             Some(_) => ChangeOutcome::Stale,
-            None => ChangeOutcome::Absent,
+            None => ChangeOutcome::NotFound,
         })
     }
 
-    async fn note(
+    async fn write_audit_line(
         self,
-        step: &mut WriteTransaction,
+        tx: &mut WriteTransaction,
         change: NamedChange<'_>,
         verb: &str,
         detail: &str,
     ) -> Result<(), sqlx::Error> {
         let action = format!("{}.{verb}", self.name);
-        audit::add(step, change.actor, &action, change.name.as_str(), detail).await
+        audit::add(tx, change.actor, &action, change.name.as_str(), detail).await
     }
 }
 
 async fn end(
     database: &ManagerDatabase,
-    step: WriteTransaction,
-    made: Result<ChangeOutcome, DatabaseError>,
+    tx: WriteTransaction,
+    outcome: Result<ChangeOutcome, DatabaseError>,
 ) -> Result<ChangeOutcome, DatabaseError> {
-    let made = made?;
-    if made == ChangeOutcome::Yes {
-        step.commit(database).await?;
+    let outcome = outcome?;
+    if outcome == ChangeOutcome::Applied {
+        tx.commit(database).await?;
     }
-    Ok(made)
+    Ok(outcome)
 }

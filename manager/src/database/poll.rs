@@ -10,17 +10,17 @@ use super::{DatabaseError, ManagerDatabase};
 
 /// Calls `look` every `step` until the process drains. `trouble` is logged when it starts to fail,
 /// not on every failure.
-pub(crate) async fn poll_every<Looked, Failed>(
+pub(crate) async fn poll_every<Polled, Failed>(
     database: &ManagerDatabase,
-    step: Duration,
+    period: Duration,
     shutdown: &ProcessShutdown,
-    trouble: &str,
-    look: impl Fn() -> Looked,
+    error_message: &str,
+    poll: impl Fn() -> Polled,
 ) where
-    Looked: Future<Output = Result<(), Failed>>,
+    Polled: Future<Output = Result<(), Failed>>,
     Failed: std::error::Error + From<DatabaseError> + 'static,
 {
-    let mut ticks = interval(step);
+    let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut failing = false;
     loop {
@@ -28,11 +28,11 @@ pub(crate) async fn poll_every<Looked, Failed>(
             _ = ticks.tick() => {}
             () = shutdown.draining() => return,
         }
-        let looked = database.answered(look()).await;
-        if let (Err(error), false) = (&looked, failing) {
+        let result = database.with_timeout(poll()).await;
+        if let (Err(error), false) = (&result, failing) {
             let error = with_causes(error);
-            tracing::error!(error, "{trouble}");
+            tracing::error!(error, "{error_message}");
         }
-        failing = looked.is_err();
+        failing = result.is_err();
     }
 }

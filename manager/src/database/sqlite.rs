@@ -33,7 +33,7 @@ const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// return.
 const PRAGMAS: &str = "PRAGMA busy_timeout = 2000; PRAGMA synchronous = FULL;";
 /// Must run before the first read, so that the log is never shared.
-const ALONE: &str =
+const EXCLUSIVE_PRAGMAS: &str =
     "PRAGMA locking_mode = EXCLUSIVE; PRAGMA busy_timeout = 2000; PRAGMA synchronous = FULL;";
 
 /// The open file and the journal mode it was opened with.
@@ -54,7 +54,7 @@ enum JournalMode {
     /// A rollback journal, on file systems without shared memory.
     Rollback,
     /// An exclusive connection without a log, as the disk is full.
-    Alone,
+    Exclusive,
 }
 
 impl SqliteFile {
@@ -67,7 +67,7 @@ impl SqliteFile {
     pub(super) fn shortcoming(&self) -> Option<&'static str> {
         match self.journal {
             JournalMode::Log | JournalMode::Rollback => None,
-            JournalMode::Alone => {
+            JournalMode::Exclusive => {
                 Some("there is no disk space for the database's log: it is read-only")
             }
         }
@@ -82,7 +82,7 @@ pub(super) async fn open(path: &Path) -> Result<(AnyPool, SqliteFile), DatabaseE
     };
     refuse_newer(path).await?;
     let id = private_file(path).await.map_err(failed)?;
-    let turn = turn(path).await;
+    let migration_lock = migration_lock(path).await;
     let (pool, journal) = connect(path).await.map_err(|source| DatabaseError::Open {
         name: name(),
         source,
@@ -92,7 +92,7 @@ pub(super) async fn open(path: &Path) -> Result<(AnyPool, SqliteFile), DatabaseE
         name: name(),
         source,
     })?;
-    drop(turn);
+    drop(migration_lock);
     let path = path.to_owned();
     Ok((pool, SqliteFile { path, id, journal }))
 }
@@ -100,7 +100,7 @@ pub(super) async fn open(path: &Path) -> Result<(AnyPool, SqliteFile), DatabaseE
 /// Takes the lock that lets one of several processes migrate the schema. It is a lock on the
 /// directory, as one on the file would conflict with SQLite's own. If it cannot be taken, the
 /// migration runs without it and fails if another one is running.
-async fn turn(path: &Path) -> Option<std::fs::File> {
+async fn migration_lock(path: &Path) -> Option<std::fs::File> {
     let directory = std::fs::File::open(path.parent()?).ok()?;
     let end = Instant::now() + MIGRATION_TIMEOUT;
     while let Err(TryLockError::WouldBlock) = directory.try_lock() {
@@ -129,23 +129,23 @@ async fn connect(path: &Path) -> Result<(AnyPool, JournalMode), sqlx::Error> {
     if !may_be_full(&error) {
         return Err(error);
     }
-    let alone = pool(path, ALONE, 1)?;
-    match look(&alone).await {
+    let exclusive = pool(path, EXCLUSIVE_PRAGMAS, 1)?;
+    match probe_read(&exclusive).await {
         Ok(()) => {
             tracing::warn!(path = %path.display(), %error, "no room for the database's log");
-            Ok((alone, JournalMode::Alone))
+            Ok((exclusive, JournalMode::Exclusive))
         }
         Err(error) => {
-            alone.close().await;
+            exclusive.close().await;
             Err(error)
         }
     }
 }
 
-fn pool(path: &Path, pragmas: &'static str, most: u32) -> Result<AnyPool, sqlx::Error> {
+fn pool(path: &Path, pragmas: &'static str, max_connections: u32) -> Result<AnyPool, sqlx::Error> {
     let options = options(&SqliteConnectOptions::new().filename(path))?;
     let pool = AnyPoolOptions::new()
-        .max_connections(most)
+        .max_connections(max_connections)
         .acquire_timeout(LOCK_TIMEOUT)
         .idle_timeout(None)
         .max_lifetime(None)
@@ -175,21 +175,21 @@ fn options(options: &SqliteConnectOptions) -> Result<AnyConnectOptions, sqlx::Er
 async fn has_log(path: &Path) -> Result<bool, sqlx::Error> {
     let options = options(&SqliteConnectOptions::new().filename(path))?;
     let mut connection = options.connect().await?;
-    let asked = async {
+    let probe = async {
         sqlx::raw_sql(PRAGMAS).execute(&mut connection).await?;
         let journal: String = sqlx::query_scalar("PRAGMA journal_mode = WAL")
             .fetch_one(&mut connection)
             .await?;
-        look(&mut connection).await?;
+        probe_read(&mut connection).await?;
         Ok::<_, sqlx::Error>(journal == "wal")
     };
-    let asked = asked.await;
+    let probe = probe.await;
     let closed = connection.close().await;
-    let has = asked?;
+    let has = probe?;
     closed.map(|()| has)
 }
 
-async fn look(with: impl sqlx::Executor<'_, Database = sqlx::Any>) -> Result<(), sqlx::Error> {
+async fn probe_read(with: impl sqlx::Executor<'_, Database = sqlx::Any>) -> Result<(), sqlx::Error> {
     let sql = "SELECT count(*) FROM sqlite_master";
     let _: i64 = sqlx::query_scalar(sql).fetch_one(with).await?;
     Ok(())
@@ -239,7 +239,7 @@ async fn found_version(path: &Path, read_only: bool) -> Result<Option<i64>, sqlx
         .read_only(read_only);
     let mut connection = options(&file)?.connect().await?;
     if !read_only {
-        sqlx::raw_sql(ALONE).execute(&mut connection).await?;
+        sqlx::raw_sql(EXCLUSIVE_PRAGMAS).execute(&mut connection).await?;
     }
     let version = schema_version(&mut connection).await;
     connection.close().await?;

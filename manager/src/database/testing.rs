@@ -58,8 +58,8 @@ impl TestDatabase {
 
 /// A PostgreSQL database behind a proxy that can stop answering, as when a host dies.
 pub(crate) struct ProxiedDatabase {
-    pub(crate) near: TestDatabase,
-    pub(crate) far: TestDatabase,
+    pub(crate) direct: TestDatabase,
+    pub(crate) proxied: TestDatabase,
     lost: watch::Sender<()>,
 }
 
@@ -71,15 +71,15 @@ impl ProxiedDatabase {
         let address = listener.local_addr().unwrap();
         let lost = watch::Sender::new(());
         let tasks = ProcessShutdown::default();
-        tasks.spawn(Self::lead(listener, lost.clone(), tasks.clone()));
+        tasks.spawn(Self::proxy(listener, lost.clone(), tasks.clone()));
         Self {
-            near: TestDatabase::of_url(server.url(&name)),
-            far: TestDatabase::of_url(format!("postgres://darner@{address}/{name}")),
+            direct: TestDatabase::of_url(server.url(&name)),
+            proxied: TestDatabase::of_url(format!("postgres://darner@{address}/{name}")),
             lost,
         }
     }
 
-    async fn lead(listener: TcpListener, lost: watch::Sender<()>, tasks: ProcessShutdown) {
+    async fn proxy(listener: TcpListener, lost: watch::Sender<()>, tasks: ProcessShutdown) {
         loop {
             let (mut client, _) = listener.accept().await.unwrap();
             let socket = TestPostgresServer::of_process()
@@ -100,7 +100,7 @@ impl ProxiedDatabase {
     }
 
     /// From now on the proxy's connections stay open and transmit nothing.
-    pub(crate) fn lose(&self) {
+    pub(crate) fn black_hole(&self) {
         self.lost.send_replace(());
     }
 }
@@ -129,16 +129,16 @@ impl TestPostgresServer {
     fn of_process() -> &'static Self {
         static SERVER: OnceLock<TestPostgresServer> = OnceLock::new();
         SERVER.get_or_init(|| {
-            let (tell, hear) = std::sync::mpsc::channel();
+            let (sender, receiver) = std::sync::mpsc::channel();
             // The server gets a signal when the thread that started it ends, so that thread never
             // does.
             std::thread::spawn(move || {
-                tell.send(Self::start()).unwrap();
+                sender.send(Self::start()).unwrap();
                 loop {
                     std::thread::park();
                 }
             });
-            hear.recv().unwrap()
+            receiver.recv().unwrap()
         })
     }
 
@@ -154,13 +154,13 @@ impl TestPostgresServer {
             directory,
         };
         server.chown_for_postgres();
-        let made = server
+        let output = server
             .command("initdb")
             .args(["--no-sync", "--auth=trust", "--username=darner", "-D"])
             .arg(&data)
             .output()
             .unwrap();
-        assert!(made.status.success(), "{made:?}");
+        assert!(output.status.success(), "{output:?}");
         // Removed after the server has ended, which is after this process.
         let script = r#""$1" -D "$2/data" -k "$2" -h "" -F >"$2/log" 2>&1 & server=$!
             trap 'kill -INT $server' TERM; wait $server; wait $server; rm -rf "$2""#;
@@ -175,12 +175,12 @@ impl TestPostgresServer {
             .spawn()
             .unwrap();
         let is_ready = || {
-            let asked = server.command("pg_isready").arg("-q").status();
-            asked.is_ok_and(|status| status.success())
+            let probe = server.command("pg_isready").arg("-q").status();
+            probe.is_ok_and(|status| status.success())
         };
-        let begun = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         while !is_ready() {
-            assert!(begun.elapsed().as_secs() < 60, "PostgreSQL does not start");
+            assert!(started_at.elapsed().as_secs() < 60, "PostgreSQL does not start");
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
         server

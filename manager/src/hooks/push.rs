@@ -52,7 +52,7 @@ impl RegistryKind {
     /// It is not a notification of this kind.
     pub fn pushes(self, body: &[u8]) -> Result<Vec<Push>, Invalid> {
         let notification: Value = serde_json::from_slice(body)
-            .map_err(|error| Invalid::new("body", format!("is no JSON: {error}")))?;
+            .map_err(|error| Invalid::new("body", format!("is not valid JSON: {error}")))?;
         let mut pushes = match self {
             Self::Harbor => harbor(&notification),
             Self::Distribution => distribution(&notification),
@@ -70,7 +70,7 @@ impl std::str::FromStr for RegistryKind {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let all = [Self::Harbor, Self::Distribution, Self::Github];
         let found = all.into_iter().find(|kind| kind.as_str() == text);
-        found.ok_or_else(|| Invalid::new("kind", format!("{text:?} is none")))
+        found.ok_or_else(|| Invalid::new("kind", format!("{text:?} is not known")))
     }
 }
 
@@ -111,7 +111,7 @@ fn github(notification: &Value) -> Result<Vec<Push>, Invalid> {
         // GitHub's "ping" event, which tests the connection.
         return match notification["zen"].is_string() {
             true => Ok(Vec::new()),
-            false => Err(Invalid::new("body", "tells of no package")),
+            false => Err(Invalid::new("body", "has no package")),
         };
     };
     let published = ["published", "updated"].contains(&text(notification, "/action"));

@@ -34,7 +34,7 @@ fn jobs(database: &ManagerDatabase) -> Jobs {
     Jobs::new(database.clone(), members)
 }
 
-fn wiring(kind: RegistryKind) -> WebhookSettings {
+fn settings(kind: RegistryKind) -> WebhookSettings {
     WebhookSettings {
         kind,
         registry: "harbor.test".to_owned(),
@@ -69,22 +69,22 @@ fn named(name: &Name) -> NamedChange<'_> {
 
 #[tokio::test]
 async fn a_repeated_push_notification_creates_one_job() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let jobs = jobs(&database);
         let hooks = Hooks::new(database.clone(), jobs.clone(), None);
         let name: Name = "harbor".parse().unwrap();
-        let made = hooks
-            .create(named(&name), &wiring(RegistryKind::Harbor))
+        let created = hooks
+            .create(named(&name), &settings(RegistryKind::Harbor))
             .await;
-        let (changed, secret) = made.unwrap();
-        assert_eq!(changed, ChangeOutcome::Yes);
+        let (changed, secret) = created.unwrap();
+        assert_eq!(changed, ChangeOutcome::Applied);
         let headers = with_secret(&secret);
         let body = pushed("team/web/api", 1).to_string();
-        let told = (0..4).map(|_| hooks.receive("harbor", &headers, body.as_bytes()));
-        let told = futures_util::future::join_all(told).await;
-        let told: Vec<_> = told.into_iter().map(Result::unwrap).collect();
-        assert!(told.iter().all(|one| *one == told[0]), "{told:?}");
+        let result = (0..4).map(|_| hooks.receive("harbor", &headers, body.as_bytes()));
+        let result = futures_util::future::join_all(result).await;
+        let result: Vec<_> = result.into_iter().map(Result::unwrap).collect();
+        assert!(result.iter().all(|one| *one == result[0]), "{result:?}");
         let listed = jobs.list(JobFilter::default(), None, 10).await.unwrap();
         assert_eq!(listed.len(), 1);
         assert_eq!(listed[0].by, "webhook/harbor");
@@ -102,8 +102,8 @@ async fn a_repeated_push_notification_creates_one_job() {
         };
         assert_eq!(ignored.unwrap(), expected);
         let next = pushed("app", 3).to_string();
-        let began = hooks.receive("harbor", &headers, next.as_bytes()).await;
-        assert_eq!(began.unwrap().jobs.len(), 1);
+        let accepted = hooks.receive("harbor", &headers, next.as_bytes()).await;
+        assert_eq!(accepted.unwrap().jobs.len(), 1);
         let lines = audit(&database).await;
         assert_eq!(
             lines
@@ -131,12 +131,12 @@ async fn audit(database: &ManagerDatabase) -> Vec<String> {
 
 #[tokio::test]
 async fn unauthenticated_senders_learn_nothing() {
-    let place = TestDatabase::file();
-    let database = place.open().await;
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
     let hooks = Hooks::new(database.clone(), jobs(&database), None);
     let name: Name = "harbor".parse().unwrap();
     let (_, secret) = hooks
-        .create(named(&name), &wiring(RegistryKind::Harbor))
+        .create(named(&name), &settings(RegistryKind::Harbor))
         .await
         .unwrap();
     let body = pushed("app", 1).to_string();
@@ -152,29 +152,29 @@ async fn unauthenticated_senders_learn_nothing() {
             "{at}: {refused:?}"
         );
     }
-    let nonsense = hooks.receive("harbor", &with_secret(&secret), b"x").await;
-    assert!(matches!(nonsense, Err(HookError::Invalid(_))));
+    let invalid = hooks.receive("harbor", &with_secret(&secret), b"x").await;
+    assert!(matches!(invalid, Err(HookError::Invalid(_))));
     let (again, _) = hooks
-        .create(named(&name), &wiring(RegistryKind::Harbor))
+        .create(named(&name), &settings(RegistryKind::Harbor))
         .await
         .unwrap();
-    assert_eq!(again, ChangeOutcome::Taken);
+    assert_eq!(again, ChangeOutcome::AlreadyExists);
     let stale = NamedChange {
         expected: Some(7),
         ..named(&name)
     };
     let stale = hooks
-        .change(stale, &wiring(RegistryKind::Harbor))
+        .change(stale, &settings(RegistryKind::Harbor))
         .await
         .unwrap();
     assert_eq!(stale, ChangeOutcome::Stale);
     assert_eq!(
         hooks.remove(named(&name)).await.unwrap(),
-        ChangeOutcome::Yes
+        ChangeOutcome::Applied
     );
     assert_eq!(
         hooks.remove(named(&name)).await.unwrap(),
-        ChangeOutcome::Absent
+        ChangeOutcome::NotFound
     );
     let gone = hooks
         .receive("harbor", &with_secret(&secret), body.as_bytes())
@@ -185,8 +185,8 @@ async fn unauthenticated_senders_learn_nothing() {
 /// The database reveals no secret.
 #[tokio::test]
 async fn secrets_are_hashed_or_sealed() {
-    let place = TestDatabase::file();
-    let database = place.open().await;
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
     let digits = "17".repeat(32);
     let seal = |digits: &str| Some(Arc::new(Seal::new(&Secret::new(digits)).unwrap()));
     let hooks = Hooks::new(database.clone(), jobs(&database), seal(&digits));
@@ -197,7 +197,7 @@ async fn secrets_are_hashed_or_sealed() {
         RegistryKind::Github,
     ] {
         let name: Name = kind.as_str().parse().unwrap();
-        let (_, secret) = hooks.create(named(&name), &wiring(kind)).await.unwrap();
+        let (_, secret) = hooks.create(named(&name), &settings(kind)).await.unwrap();
         let row: Vec<u8> = sqlx::query_scalar("SELECT secret FROM webhook WHERE name = $1")
             .bind(kind.as_str())
             .fetch_one(&mut *database.read().await.unwrap())
@@ -219,18 +219,18 @@ async fn secrets_are_hashed_or_sealed() {
     )]
     .into_iter()
     .collect();
-    let told = hooks.receive("github", &headers, body.as_bytes()).await;
-    assert_eq!(told.unwrap().jobs, Vec::<String>::new());
+    let result = hooks.receive("github", &headers, body.as_bytes()).await;
+    assert_eq!(result.unwrap().jobs, Vec::<String>::new());
     for other in [None, seal(&"71".repeat(32))] {
         let hooks = Hooks::new(database.clone(), jobs(&database), other);
-        let told = hooks.receive("github", &headers, body.as_bytes()).await;
-        assert!(matches!(told, Err(HookError::Seal(_))), "{told:?}");
+        let result = hooks.receive("github", &headers, body.as_bytes()).await;
+        assert!(matches!(result, Err(HookError::Seal(_))), "{result:?}");
     }
 }
 
 #[test]
 fn a_hook_names_repositories_of_one_registry() {
-    let good = wiring(RegistryKind::Harbor);
+    let good = settings(RegistryKind::Harbor);
     assert_eq!(good.check(), Ok(()));
     for (repository, is) in [
         ("app", true),
@@ -249,13 +249,13 @@ fn a_hook_names_repositories_of_one_registry() {
     assert_eq!(all.check(), Ok(()));
     assert!(all.is_for("any/thing"));
     let bad = |change: fn(&mut WebhookSettings)| {
-        let mut wiring = good.clone();
-        change(&mut wiring);
-        wiring.check().unwrap_err().to_string()
+        let mut settings = good.clone();
+        change(&mut settings);
+        settings.check().unwrap_err().to_string()
     };
-    assert!(bad(|wiring| wiring.repositories.clear()).starts_with("repositories"));
-    assert!(bad(|wiring| wiring.repositories[0] = "a*".to_owned()).starts_with("repositories"));
-    assert!(bad(|wiring| wiring.registry = "a/b".to_owned()).contains("registry"));
-    assert!(bad(|wiring| wiring.to = "moon".to_owned()).starts_with("to"));
-    assert!(bad(|wiring| wiring.at_once = Some(0)).starts_with("at_once"));
+    assert!(bad(|settings| settings.repositories.clear()).starts_with("repositories"));
+    assert!(bad(|settings| settings.repositories[0] = "a*".to_owned()).starts_with("repositories"));
+    assert!(bad(|settings| settings.registry = "a/b".to_owned()).contains("registry"));
+    assert!(bad(|settings| settings.to = "moon".to_owned()).starts_with("to"));
+    assert!(bad(|settings| settings.at_once = Some(0)).starts_with("at_once"));
 }

@@ -111,7 +111,7 @@ impl Catalog {
     }
 
     /// Drops all nodes that are not members.
-    pub fn only(&mut self, is_member: impl Fn(&MemberKey) -> bool) {
+    pub fn retain_members(&mut self, is_member: impl Fn(&MemberKey) -> bool) {
         let left = self.node_ids.keys().filter(|key| !is_member(key));
         let left: Vec<_> = left.cloned().collect();
         for key in left {
@@ -137,10 +137,10 @@ impl Catalog {
         &self,
         source: &Source,
         tag: &Tag,
-        meaning: &CatalogTagTarget,
+        target: &CatalogTagTarget,
     ) -> bool {
         let last = self.tags.get(&(source.clone(), tag.clone()));
-        last.is_none_or(|last| last.named == meaning.named)
+        last.is_none_or(|last| last.named == target.named)
     }
 
     fn node(&mut self, key: &MemberKey) -> NodeId {
@@ -214,7 +214,7 @@ impl Catalog {
         if let Some(image) = self.images.get_mut(&id) {
             image.complete += usize::from(held.blobs.is_all());
             let before = image.holders.insert(node_id, held.blobs.clone());
-            image.complete -= usize::from(before.is_some_and(|share| share.is_all()));
+            image.complete -= usize::from(before.is_some_and(|blob_mask| blob_mask.is_all()));
         }
         for name in &held.names {
             self.name(id, name);
@@ -227,8 +227,8 @@ impl Catalog {
         };
         let HeldImageName { source, tags, .. } = name;
         // Nodes of an earlier version report an index only as the meaning of a tag.
-        let meant = tags.iter().map(|tag| &tag.named);
-        for index in meant.chain(&name.indexes) {
+        let tag_targets = tags.iter().map(|tag| &tag.named);
+        for index in tag_targets.chain(&name.indexes) {
             if *index != image.key.digest && image.indexes.len() < MAX_INDEXES {
                 image.indexes.insert(*index);
             }
@@ -247,9 +247,9 @@ impl Catalog {
             };
             let is_full = known.len() >= MAX_TAGS && !known.contains_key(&reported.tag);
             if !is_full {
-                later(known.entry(reported.tag.clone()).or_insert(new), new);
+                keep_newer(known.entry(reported.tag.clone()).or_insert(new), new);
                 let key = (source.clone(), reported.tag.clone());
-                later(self.tags.entry(key).or_insert(new), new);
+                keep_newer(self.tags.entry(key).or_insert(new), new);
             }
         }
     }
@@ -283,8 +283,8 @@ impl Catalog {
         let Some(image) = self.images.get_mut(&id) else {
             return;
         };
-        let share = image.holders.remove(&node_id);
-        image.complete -= usize::from(share.is_some_and(|share| share.is_all()));
+        let blob_mask = image.holders.remove(&node_id);
+        image.complete -= usize::from(blob_mask.is_some_and(|blob_mask| blob_mask.is_all()));
         if image.holders.is_empty()
             && let Some(image) = self.images.remove(&id)
         {
@@ -297,12 +297,12 @@ impl Catalog {
         self.ids.remove(&image.key);
         for (source, tags) in &image.names {
             self.by_name.remove(&(source.clone(), image.key));
-            for (tag, meaning) in tags {
+            for (tag, target) in tags {
                 let key = (source.clone(), tag.clone());
                 if self
                     .tags
                     .get(&key)
-                    .is_some_and(|last| last.named == meaning.named)
+                    .is_some_and(|last| last.named == target.named)
                 {
                     self.tags.remove(&key);
                 }
@@ -311,7 +311,7 @@ impl Catalog {
     }
 }
 
-fn later(known: &mut CatalogTagTarget, new: CatalogTagTarget) {
+fn keep_newer(known: &mut CatalogTagTarget, new: CatalogTagTarget) {
     if new.checked_ms >= known.checked_ms {
         *known = new;
     }

@@ -65,7 +65,7 @@ pub(crate) fn facts(image: &str) -> Arc<ImageFacts> {
     })
 }
 
-pub(crate) fn anew(held: Vec<Arc<HeldImage>>, facts: Vec<Arc<ImageFacts>>) -> HoldingsReport {
+pub(crate) fn full_report(held: Vec<Arc<HeldImage>>, facts: Vec<Arc<ImageFacts>>) -> HoldingsReport {
     HoldingsReport {
         sequence: 1,
         anew: true,
@@ -75,8 +75,8 @@ pub(crate) fn anew(held: Vec<Arc<HeldImage>>, facts: Vec<Arc<ImageFacts>>) -> Ho
     }
 }
 
-fn names(catalog: &Catalog, sees: Visibility, filter: &ImageFilter) -> Vec<String> {
-    let rows = catalog.list(sees, filter, None, 100);
+fn names(catalog: &Catalog, visibility: Visibility, filter: &ImageFilter) -> Vec<String> {
+    let rows = catalog.list(visibility, filter, None, 100);
     let names = rows
         .iter()
         .map(|row| format!("{}:{}", row.source(), row.tags.join(",")));
@@ -93,7 +93,7 @@ fn a_gap_in_the_sequence_requests_a_full_report() {
         ..HoldingsReport::default()
     };
     assert!(catalog.apply(&me, next(1)).again, "nothing is known of it");
-    let first = anew(vec![held("x", "x", false, &[true])], Vec::new());
+    let first = full_report(vec![held("x", "x", false, &[true])], Vec::new());
     assert!(!catalog.apply(&me, first.clone()).again);
     assert_eq!(catalog.sequence(&me), 1);
     assert!(catalog.apply(&me, next(3)).again, "one was lost");
@@ -104,7 +104,7 @@ fn a_gap_in_the_sequence_requests_a_full_report() {
     assert!(!catalog.apply(&me, next(2)).again);
     assert!(names(&catalog, Visibility::All, &ImageFilter::default()).is_empty());
     catalog.apply(&me, first);
-    catalog.only(|_| false);
+    catalog.retain_members(|_| false);
     assert!(names(&catalog, Visibility::All, &ImageFilter::default()).is_empty());
     assert_eq!((catalog.sequence(&me), catalog.nodes()), (0, 0));
 }
@@ -112,27 +112,27 @@ fn a_gap_in_the_sequence_requests_a_full_report() {
 #[test]
 fn image_contents_are_requested_from_their_holders() {
     let mut catalog = Catalog::default();
-    let report = anew(
+    let report = full_report(
         vec![held("x", "x", false, &[true, false, true])],
         vec![facts("y")],
     );
     let reply = catalog.apply(&node("a"), report);
     assert_eq!(reply.unknown, [digest("x")]);
     assert!(catalog.image(Visibility::All, &digest("y")).is_none());
-    let told = HoldingsReport {
+    let with_facts = HoldingsReport {
         sequence: 2,
         facts: vec![facts("x")],
         ..HoldingsReport::default()
     };
-    assert!(catalog.apply(&node("a"), told).unknown.is_empty());
-    let all = anew(vec![held("x", "x", false, &[])], Vec::new());
+    assert!(catalog.apply(&node("a"), with_facts).unknown.is_empty());
+    let all = full_report(vec![held("x", "x", false, &[])], Vec::new());
     assert!(catalog.apply(&node("b"), all).unknown.is_empty());
     let image = catalog.image(Visibility::Public, &digest("x")).unwrap();
     let nodes: Vec<_> = image.blobs.iter().map(|blob| blob.nodes).collect();
     assert_eq!(nodes, [2, 1, 2]);
     assert_eq!((image.nodes, image.complete), (2, 1));
     let holders = catalog.holders(Visibility::Public, &digest("x"));
-    assert_eq!(holders[0].share, [true, false, true]);
+    assert_eq!(holders[0].blob_mask, [true, false, true]);
     assert!(holders[1].is_complete());
     // The manager asks for descriptions in batches.
     let many: Vec<_> = (0..MAX_FACTS + 2)
@@ -140,7 +140,7 @@ fn image_contents_are_requested_from_their_holders() {
         .collect();
     assert_eq!(
         catalog
-            .apply(&node("c"), anew(many, Vec::new()))
+            .apply(&node("c"), full_report(many, Vec::new()))
             .unknown
             .len(),
         MAX_FACTS
@@ -155,7 +155,7 @@ fn private_images_are_visible_only_to_authorised_users() {
         held("x", "secret", true, &[]),
         held("y", "secret", true, &[]),
     ];
-    catalog.apply(&node("a"), anew(images, vec![facts("x"), facts("y")]));
+    catalog.apply(&node("a"), full_report(images, vec![facts("x"), facts("y")]));
     let all = ImageFilter::default();
     assert_eq!(
         names(&catalog, Visibility::Public, &all),
@@ -180,10 +180,10 @@ fn private_images_are_visible_only_to_authorised_users() {
 fn lists_are_filtered_and_continue_after_a_cursor() {
     let mut catalog = Catalog::default();
     let images = vec![held("x", "a", false, &[]), held("y", "b", true, &[])];
-    catalog.apply(&node("n-1"), anew(images, vec![facts("x"), facts("y")]));
+    catalog.apply(&node("n-1"), full_report(images, vec![facts("x"), facts("y")]));
     catalog.apply(
         &node("n-2"),
-        anew(vec![held("x", "a", false, &[])], Vec::new()),
+        full_report(vec![held("x", "a", false, &[])], Vec::new()),
     );
     let found = |filter: ImageFilter| names(&catalog, Visibility::All, &filter).len();
     let named = |name: &str| ImageFilter {
@@ -238,10 +238,10 @@ fn a_tag_is_shown_where_upstream_has_it_now() {
     let mut catalog = Catalog::default();
     let mut new = (*held("new", "a", false, &[])).clone();
     new.names[0].tags[0].checked_ms = 2;
-    catalog.apply(&node("n-1"), anew(vec![Arc::new(new)], Vec::new()));
+    catalog.apply(&node("n-1"), full_report(vec![Arc::new(new)], Vec::new()));
     catalog.apply(
         &node("n-2"),
-        anew(vec![held("old", "a", false, &[])], Vec::new()),
+        full_report(vec![held("old", "a", false, &[])], Vec::new()),
     );
     let tags = |catalog: &Catalog, image: &str| {
         catalog
@@ -253,7 +253,7 @@ fn a_tag_is_shown_where_upstream_has_it_now() {
     };
     assert_eq!(tags(&catalog, "new"), ["latest"]);
     assert!(tags(&catalog, "old").is_empty());
-    catalog.only(|key| *key == node("n-2"));
+    catalog.retain_members(|key| *key == node("n-2"));
     assert_eq!(
         tags(&catalog, "old"),
         ["latest"],
@@ -267,7 +267,7 @@ fn oversized_holdings_are_truncated() {
     let many: Vec<_> = (0..MAX_IMAGES + 5)
         .map(|n| held(&n.to_string(), "a", false, &[]))
         .collect();
-    catalog.apply(&node("a"), anew(many, Vec::new()));
+    catalog.apply(&node("a"), full_report(many, Vec::new()));
     assert_eq!(
         names(&catalog, Visibility::All, &ImageFilter::default()).len(),
         100
@@ -283,29 +283,29 @@ proptest! {
         steps in proptest::collection::vec((0..3_u8, 0..4_u8, 0..3_u8), 1..40)
     ) {
         let mut catalog = Catalog::default();
-        let mut said: BTreeMap<u8, BTreeSet<u8>> = BTreeMap::new();
+        let mut expected_holdings: BTreeMap<u8, BTreeSet<u8>> = BTreeMap::new();
         let image = |n: u8| held(&n.to_string(), "a", n.is_multiple_of(2), &[]);
-        for (who, what, how) in steps {
-            let key = node(&format!("n-{who}"));
-            let holds = said.entry(who).or_default();
+        for (node_number, image_number, operation) in steps {
+            let key = node(&format!("n-{node_number}"));
+            let holds = expected_holdings.entry(node_number).or_default();
             let mut report = HoldingsReport { sequence: catalog.sequence(&key) + 1, ..HoldingsReport::default() };
-            match how {
-                0 => { report.held = vec![image(what)]; }
-                1 => { report.gone = vec![image(what).key]; }
-                _ => { report.anew = true; report.held = vec![image(what)]; }
+            match operation {
+                0 => { report.held = vec![image(image_number)]; }
+                1 => { report.gone = vec![image(image_number).key]; }
+                _ => { report.anew = true; report.held = vec![image(image_number)]; }
             }
             if report.anew { holds.clear(); }
             if catalog.apply(&key, report).again { continue; }
-            match how {
-                1 => { holds.remove(&what); }
-                _ => { holds.insert(what); }
+            match operation {
+                1 => { holds.remove(&image_number); }
+                _ => { holds.insert(image_number); }
             }
         }
-        for what in 0..4 {
-            let holders = catalog.holders(Visibility::All, &digest(&what.to_string()));
+        for image_number in 0..4 {
+            let holders = catalog.holders(Visibility::All, &digest(&image_number.to_string()));
             let shown: Vec<_> = holders.iter().map(|one| one.node.to_string()).collect();
-            let expected = said.iter().filter(|(_, holds)| holds.contains(&what));
-            let expected: Vec<_> = expected.map(|(who, _)| format!("n-{who}")).collect();
+            let expected = expected_holdings.iter().filter(|(_, holds)| holds.contains(&image_number));
+            let expected: Vec<_> = expected.map(|(node_number, _)| format!("n-{node_number}")).collect();
             prop_assert_eq!(shown, expected);
         }
     }
@@ -325,11 +325,11 @@ fn an_index_is_known_by_the_images_it_lists() {
         }
         Arc::new(held)
     };
-    let private = anew(vec![listed("secret", true, false)], Vec::new());
+    let private = full_report(vec![listed("secret", true, false)], Vec::new());
     catalog.apply(&node("a"), private);
     assert!(catalog.of_index(Visibility::Public, &index).is_empty());
     let images = vec![listed("amd", false, true), listed("arm", false, false)];
-    catalog.apply(&node("b"), anew(images, Vec::new()));
+    catalog.apply(&node("b"), full_report(images, Vec::new()));
     let found = catalog.of_index(Visibility::Public, &index);
     let found: BTreeSet<_> = found.iter().map(|image| image.digest).collect();
     assert_eq!(found, BTreeSet::from([digest("amd"), digest("arm")]));

@@ -93,7 +93,7 @@ pub struct CatalogHolderView {
     /// Whether it is a seed.
     pub seed: bool,
     /// Which of the image's blobs it holds, in their order.
-    pub share: Vec<bool>,
+    pub blob_mask: Vec<bool>,
 }
 
 impl Visibility {
@@ -109,7 +109,7 @@ impl Catalog {
         visibility: Visibility,
         filter: &ImageFilter,
         after: Option<&ImageCursor>,
-        most: usize,
+        limit: usize,
     ) -> Vec<ImageRow> {
         let from = after.map_or(Unbounded, |after| {
             Excluded((after.source.clone(), after.key))
@@ -121,7 +121,7 @@ impl Catalog {
                 .get(id)
                 .filter(|image| visibility.includes(image))?;
             let tags = self.tags_of(image, source);
-            self.is_wanted(filter, image, source, &tags)
+            self.matches_filter(filter, image, source, &tags)
                 .then(|| ImageRow {
                     at: ImageCursor {
                         source: source.clone(),
@@ -133,12 +133,12 @@ impl Catalog {
                     complete: image.complete,
                 })
         });
-        rows.take(most).collect()
+        rows.take(limit).collect()
     }
 
     /// Finds an image by the digest of its manifest.
     pub fn image(&self, visibility: Visibility, digest: &Digest) -> Option<CatalogImageView> {
-        let images = self.both(visibility, digest);
+        let images = self.visible_entries(visibility, digest);
         let first = images.first()?;
         let names = images.iter().flat_map(|image| {
             image.names.keys().map(|source| CatalogNameView {
@@ -150,7 +150,7 @@ impl Catalog {
         let facts = images.iter().find_map(|image| image.facts.as_ref());
         let holders = self.holders(visibility, digest);
         let blobs = facts.map_or(&[][..], |facts| &facts.blobs);
-        let held = |at: usize| holders.iter().filter(|one| one.share[at]).count();
+        let held = |at: usize| holders.iter().filter(|one| one.blob_mask[at]).count();
         Some(CatalogImageView {
             digest: *digest,
             private: first.key.private,
@@ -183,9 +183,9 @@ impl Catalog {
     /// The nodes that hold an image, by name.
     pub fn holders(&self, visibility: Visibility, digest: &Digest) -> Vec<CatalogHolderView> {
         let mut holders = std::collections::BTreeMap::new();
-        for image in self.both(visibility, digest) {
+        for image in self.visible_entries(visibility, digest) {
             let blobs = image.facts.as_ref().map_or(0, |facts| facts.blobs.len());
-            for (id, share) in &image.holders {
+            for (id, blob_mask) in &image.holders {
                 let Some(node) = self.nodes.get(id) else {
                     continue;
                 };
@@ -194,16 +194,16 @@ impl Catalog {
                     .or_insert_with(|| CatalogHolderView {
                         node: node.key.id.clone(),
                         seed: node.key.role == Role::Seed,
-                        share: vec![false; blobs],
+                        blob_mask: vec![false; blobs],
                     });
-                holder.add(share);
+                holder.add(blob_mask);
             }
         }
         holders.into_values().collect()
     }
 
     /// The image's entries: the public and the private one, as far as they exist and are visible.
-    fn both(&self, visibility: Visibility, digest: &Digest) -> Vec<&CatalogImage> {
+    fn visible_entries(&self, visibility: Visibility, digest: &Digest) -> Vec<&CatalogImage> {
         let keys = [false, true].map(|private| ImageKey {
             digest: *digest,
             private,
@@ -215,11 +215,11 @@ impl Catalog {
 
     fn tags_of(&self, image: &CatalogImage, source: &Source) -> Vec<String> {
         let tags = image.names.get(source).into_iter().flatten();
-        let tags = tags.filter(|(tag, meaning)| self.is_current(source, tag, meaning));
+        let tags = tags.filter(|(tag, target)| self.is_current(source, tag, target));
         tags.map(|(tag, _)| tag.to_string()).collect()
     }
 
-    fn is_wanted(
+    fn matches_filter(
         &self,
         filter: &ImageFilter,
         image: &CatalogImage,
@@ -251,12 +251,12 @@ impl Catalog {
 impl CatalogHolderView {
     /// Whether it holds all blobs.
     pub fn is_complete(&self) -> bool {
-        self.share.iter().all(|held| *held)
+        self.blob_mask.iter().all(|held| *held)
     }
 
-    fn add(&mut self, share: &HeldBlobMask) {
-        for (at, held) in self.share.iter_mut().enumerate() {
-            *held |= share.has(at);
+    fn add(&mut self, blob_mask: &HeldBlobMask) {
+        for (at, held) in self.blob_mask.iter_mut().enumerate() {
+            *held |= blob_mask.has(at);
         }
     }
 }

@@ -17,17 +17,17 @@ use super::job::{ItemState, Job, JobItem};
 
 /// Default number of mirrors that load a job at the same time: enough to fill every seed's upload
 /// slots, few enough that the pulls of a cluster's pods get through.
-pub const AT_ONCE: usize = 64;
+pub const DEFAULT_CONCURRENCY: usize = 64;
 /// An absent node's items fail after this time: longer than a restart takes.
 pub const ABSENT_MS: u64 = 30_000;
 /// After a silence this long a node may have been with another manager. It is longer than two
 /// keep-alives, or one of the slowest.
 pub const SILENT_MS: u64 = 5_000;
 /// Back-off after the first failed attempt; later ones take twice as long.
-pub const PAUSE_MS: u64 = 1000;
+pub const BACKOFF_MS: u64 = 1000;
 
 /// Why a node retries that found another digest for a tag than the first node.
-const MOVED: &str = "the tag has moved in the meantime, and all nodes must load the same image";
+const TAG_MOVED: &str = "the tag has moved in the meantime, and all nodes must load the same image";
 
 #[derive(Debug)]
 pub enum BoardEvent {
@@ -43,7 +43,7 @@ pub enum BoardEvent {
         /// The names of the nodes in the cluster; empty while there are no jobs.
         present: BTreeSet<String>,
         /// The jobs in the database at this time (Unix time in ms) have been taken in.
-        looked_ms: u64,
+        synced_ms: u64,
     },
 }
 
@@ -59,8 +59,8 @@ pub enum BoardAction {
 #[derive(Debug, Default)]
 pub struct JobBoard {
     jobs: BTreeMap<String, BoardJob>,
-    heard: BTreeMap<String, NodeContact>,
-    looked_ms: u64,
+    contacts: BTreeMap<String, NodeContact>,
+    synced_ms: u64,
 }
 
 #[derive(Debug)]
@@ -69,7 +69,7 @@ struct BoardJob {
     /// When each node was last in the cluster, Unix time in ms.
     seen_ms: BTreeMap<String, u64>,
     /// Ended orders that are not in the database yet, by node and image.
-    told: BTreeMap<(String, u32), EndedOrder>,
+    unstored_ends: BTreeMap<(String, u32), EndedOrder>,
 }
 
 /// An order whose end the node has reported.
@@ -101,11 +101,11 @@ impl JobBoard {
                 let orders = self.orders(now, &node, &mut changed);
                 actions.push(BoardAction::Order(orders));
             }
-            BoardEvent::Tick { present, looked_ms } => {
-                self.looked_ms = looked_ms;
+            BoardEvent::Tick { present, synced_ms } => {
+                self.synced_ms = synced_ms;
                 // After a longer silence a node counts as new.
-                let silent = |heard: &NodeContact| now.saturating_sub(heard.last_ms) >= SILENT_MS;
-                self.heard.retain(|_, heard| !silent(heard));
+                let silent = |contact: &NodeContact| now.saturating_sub(contact.last_ms) >= SILENT_MS;
+                self.contacts.retain(|_, contact| !silent(contact));
                 self.fail_absent(now, &present, &mut changed);
             }
         }
@@ -127,8 +127,8 @@ impl JobBoard {
     }
 
     /// Whether the database has been read since the start.
-    pub fn has_looked(&self) -> bool {
-        self.looked_ms > 0
+    pub fn has_synced(&self) -> bool {
+        self.synced_ms > 0
     }
 
     /// Drops a job that is gone from the database.
@@ -146,16 +146,16 @@ impl JobBoard {
     fn take(&mut self, now: u64, job: Job) {
         if let Some(known) = self.jobs.get_mut(&job.id) {
             known.job.merge(&job);
-            known.told.retain(|(node, image), told| {
+            known.unstored_ends.retain(|(node, image), ended_order| {
                 let mut items = job.items.iter();
                 let item = items.find(|item| item.node == *node && item.image == *image);
-                !item.is_some_and(|item| item.knows_end(told.attempt))
+                !item.is_some_and(|item| item.knows_end(ended_order.attempt))
             });
         } else if !job.is_ended() {
             let nodes = job.items.iter().map(|item| (item.node.clone(), now));
             let known = BoardJob {
                 seen_ms: nodes.collect(),
-                told: BTreeMap::new(),
+                unstored_ends: BTreeMap::new(),
                 job,
             };
             self.jobs.insert(known.job.id.clone(), known);
@@ -182,15 +182,15 @@ impl JobBoard {
         if before.state.is_ended() {
             return;
         }
-        let told = report.progress.manifest.as_ref();
-        let is_it = told.is_none_or(|digest| known.job.learn(before.image, digest));
+        let manifest = report.progress.manifest.as_ref();
+        let digest_matches = manifest.is_none_or(|digest| known.job.record_digest(before.image, digest));
         let item = &mut known.job.items[at];
         // If the item is still waiting here, another manager gave the order and died before storing
         // that.
         item.state = ItemState::Running;
         item.update(&report.progress);
         match report.outcome {
-            _ if !is_it => fail(now, item, MOVED.to_owned(), false),
+            _ if !digest_matches => fail(now, item, TAG_MOVED.to_owned(), false),
             OrderOutcome::Running => {}
             OrderOutcome::Done => item.state = ItemState::Done,
             OrderOutcome::Failed { why, for_good } => fail(now, item, why, for_good),
@@ -205,29 +205,29 @@ impl JobBoard {
             && let Some(order) = order(&known.job, &before)
         {
             let attempt = before.attempt;
-            let told = EndedOrder { attempt, order };
-            known.told.insert((before.node, before.image), told);
+            let ended_order = EndedOrder { attempt, order };
+            known.unstored_ends.insert((before.node, before.image), ended_order);
         }
-        known.fail_hopeless();
+        known.fail_if_seeds_failed();
     }
 
     /// The orders of `node`: those that run, those whose end is not stored, and new ones.
     fn orders(&mut self, now: u64, node: &str, changed: &mut BTreeSet<String>) -> Vec<Order> {
         let mut orders = Vec::new();
-        let standing = self
+        let active = self
             .jobs
             .values()
             .map(|known| known.active_orders(node).count());
         // Running orders take precedence over new ones.
-        let mut room = MAX_ORDERS.saturating_sub(standing.sum());
+        let mut capacity = MAX_ORDERS.saturating_sub(active.sum());
         if !self.is_history_known(now, node) {
-            room = 0;
+            capacity = 0;
         }
         for (id, known) in &mut self.jobs {
             known.seen_ms.insert(node.to_owned(), now);
-            let begun = known.begin(now, node, room);
-            room -= begun;
-            if begun > 0 {
+            let started = known.begin(now, node, capacity);
+            capacity -= started;
+            if started > 0 {
                 changed.insert(id.clone());
             }
             orders.extend(known.active_orders(node));
@@ -242,14 +242,14 @@ impl JobBoard {
             since_ms: now,
             last_ms: now,
         };
-        let heard = self.heard.entry(node.to_owned()).or_insert(new);
-        if now.saturating_sub(heard.last_ms) >= SILENT_MS {
-            *heard = new;
+        let contact = self.contacts.entry(node.to_owned()).or_insert(new);
+        if now.saturating_sub(contact.last_ms) >= SILENT_MS {
+            *contact = new;
         }
-        heard.last_ms = now;
+        contact.last_ms = now;
         // The clock may have been set back.
-        heard.since_ms = heard.since_ms.min(now);
-        heard.since_ms <= self.looked_ms
+        contact.since_ms = contact.since_ms.min(now);
+        contact.since_ms <= self.synced_ms
     }
 
     fn fail_absent(
@@ -273,7 +273,7 @@ impl JobBoard {
                     changed.insert(id.clone());
                 }
             }
-            known.fail_hopeless();
+            known.fail_if_seeds_failed();
         }
     }
 }
@@ -285,38 +285,38 @@ impl BoardJob {
         let running =
             items.filter(move |item| item.node == node && item.state == ItemState::Running);
         let running = running.filter_map(|item| order(&self.job, item));
-        let told = self.told.iter().filter(move |((of, _), _)| of == node);
-        running.chain(told.map(|(_, told)| told.order.clone()))
+        let ended_order = self.unstored_ends.iter().filter(move |((of, _), _)| of == node);
+        running.chain(ended_order.map(|(_, ended_order)| ended_order.order.clone()))
     }
 
     /// Starts at most `room` items of `node`; returns how many.
-    fn begin(&mut self, now: u64, node: &str, room: usize) -> usize {
+    fn begin(&mut self, now: u64, node: &str, capacity: usize) -> usize {
         let running = |item: &&JobItem| item.state == ItemState::Running;
         let busy = self.job.items.iter().filter(running);
         let busy = busy.filter(|item| !item.seed).count();
-        let mut places = at_once(&self.job).saturating_sub(busy);
+        let mut free_slots = at_once(&self.job).saturating_sub(busy);
         let seeding: BTreeSet<u32> = {
             let items = self.job.items.iter();
             let open = items.filter(|item| item.seed && !item.state.is_ended());
             open.map(|item| item.image).collect()
         };
-        let mut begun = 0;
+        let mut started = 0;
         for item in self.job.items.iter_mut().filter(|item| item.node == node) {
             let due = matches!(item.state, ItemState::Waiting { not_before_ms, .. } if not_before_ms <= now);
-            let turn = item.seed || (places > 0 && !seeding.contains(&item.image));
-            let told = self.told.contains_key(&(item.node.clone(), item.image));
-            if due && turn && !told && begun < room {
+            let may_start = item.seed || (free_slots > 0 && !seeding.contains(&item.image));
+            let end_unstored = self.unstored_ends.contains_key(&(item.node.clone(), item.image));
+            if due && may_start && !end_unstored && started < capacity {
                 item.state = ItemState::Running;
-                places = places.saturating_sub(usize::from(!item.seed));
-                begun += 1;
+                free_slots = free_slots.saturating_sub(usize::from(!item.seed));
+                started += 1;
             }
         }
-        begun
+        started
     }
 
     /// Fails an image on the waiting nodes if it has failed permanently on all seeds.
-    fn fail_hopeless(&mut self) {
-        let mut hopeless: BTreeMap<u32, Option<String>> = BTreeMap::new();
+    fn fail_if_seeds_failed(&mut self) {
+        let mut seed_failures: BTreeMap<u32, Option<String>> = BTreeMap::new();
         for item in self.job.items.iter().filter(|item| item.seed) {
             let why = match &item.state {
                 ItemState::Failed {
@@ -325,13 +325,13 @@ impl BoardJob {
                 } => Some(why.clone()),
                 _ => None,
             };
-            let known = hopeless.entry(item.image).or_insert_with(|| why.clone());
+            let known = seed_failures.entry(item.image).or_insert_with(|| why.clone());
             if why.is_none() {
                 *known = None;
             }
         }
         for item in self.job.items.iter_mut().filter(|item| !item.seed) {
-            let why = hopeless.get(&item.image).cloned().flatten();
+            let why = seed_failures.get(&item.image).cloned().flatten();
             if let (ItemState::Waiting { .. }, Some(why)) = (&item.state, why) {
                 item.state = ItemState::Failed {
                     why,
@@ -350,7 +350,7 @@ fn fail(now: u64, item: &mut JobItem, why: String, for_good: bool) {
     let left = item.last_attempt - item.attempt;
     item.attempt += 1;
     item.state = ItemState::Waiting {
-        not_before_ms: now + if left > 1 { PAUSE_MS } else { 2 * PAUSE_MS },
+        not_before_ms: now + if left > 1 { BACKOFF_MS } else { 2 * BACKOFF_MS },
         why: Some(why),
     };
 }
@@ -360,7 +360,7 @@ fn at_once(job: &Job) -> usize {
         .limits
         .at_once
         .and_then(|at_once| at_once.try_into().ok());
-    wanted.unwrap_or(AT_ONCE)
+    wanted.unwrap_or(DEFAULT_CONCURRENCY)
 }
 
 fn order(job: &Job, item: &JobItem) -> Option<Order> {

@@ -84,7 +84,7 @@ pub struct JobItem {
     /// The layers that are being downloaded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 3)]
-    pub coming: Vec<ComingLayer>,
+    pub coming: Vec<LayerProgress>,
     /// Its state.
     #[serde(flatten)]
     pub state: ItemState,
@@ -109,7 +109,7 @@ pub struct HeldContent {
 /// A layer that a node is downloading.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Layer)]
-pub struct ComingLayer {
+pub struct LayerProgress {
     /// The digest of the layer, or the task id of a file.
     pub digest: String,
     /// Bytes that the node holds, verified.
@@ -196,7 +196,7 @@ pub struct JobSummary {
     pub why: Option<String>,
 }
 
-impl From<&BlobInTransfer> for ComingLayer {
+impl From<&BlobInTransfer> for LayerProgress {
     fn from(coming: &BlobInTransfer) -> Self {
         Self {
             digest: coming.digest.to_string(),
@@ -349,7 +349,7 @@ impl Job {
 
     /// Notes the digest that a node found for an image. The first one decides for all nodes;
     /// returns `false` for a different one.
-    pub fn learn(&mut self, image: u32, reported: &Digest) -> bool {
+    pub fn record_digest(&mut self, image: u32, reported: &Digest) -> bool {
         let at = usize::try_from(image).unwrap_or(usize::MAX);
         if at >= self.images.len() {
             return true;

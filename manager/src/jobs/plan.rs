@@ -46,7 +46,7 @@ impl JobPlan {
     /// A part of it is invalid.
     pub fn request(&self) -> Result<JobRequest, Invalid> {
         if self.images.is_empty() && self.files.is_empty() {
-            return Err(Invalid::new("images", "there is none, and no files"));
+            return Err(Invalid::new("images", "none are given, and no files: name at least one image or file"));
         }
         let images = self.images.iter().map(|image| {
             let parsed = image.parse();

@@ -29,7 +29,7 @@ pub struct Requester<'a> {
     /// Whether a person reads the response. A person is told if no node has the target label; a
     /// schedule or webhook creates the job for the seeds alone, where nodes with that label find
     /// the content once they join.
-    pub in_person: bool,
+    pub interactive: bool,
 }
 
 /// A hashed idempotency key.
@@ -83,7 +83,7 @@ impl JobRequest {
     }
 
     /// Whether `job` was created by an equal request; the list of nodes may have changed since.
-    pub(super) fn is_of(&self, job: &Job) -> bool {
+    pub(super) fn matches(&self, job: &Job) -> bool {
         let images = self.images.iter().map(ToString::to_string);
         images.eq(job.images.iter().cloned())
             && self.urls().eq(job.files.iter().cloned())

@@ -11,7 +11,7 @@ use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::users::audit;
 
 /// How many ended jobs are kept.
-const MAX_KEPT: i64 = 1000;
+const MAX_ENDED_JOBS: i64 = 1000;
 
 /// The line in the audit log for a change.
 #[derive(Debug, Clone, Copy)]
@@ -34,11 +34,11 @@ pub(super) async fn create(
     audited: JobAuditEntry<'_>,
 ) -> Result<(), DatabaseError> {
     let failed = |error| database.failed(error);
-    let mut step = database.begin().await?;
-    let made = async {
+    let mut tx = database.begin().await?;
+    let work = async {
         let sql = "DELETE FROM job WHERE ended = 1
             AND id NOT IN (SELECT id FROM job ORDER BY id DESC LIMIT $1)";
-        sqlx::query(sql).bind(MAX_KEPT).execute(&mut *step).await?;
+        sqlx::query(sql).bind(MAX_ENDED_JOBS).execute(&mut *tx).await?;
         let summary = job.summary();
         let sql = "INSERT INTO job (id, ended, version, phase, made_by, summary, document, request)
             VALUES ($1, $2, 1, $3, $4, $5, $6, $7)";
@@ -50,15 +50,15 @@ pub(super) async fn create(
             .bind(json(&summary)?)
             .bind(json(job)?)
             .bind(request.map(str::to_owned))
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await?;
         let named = [summary.images, summary.files].concat();
-        let what = format!("{} to {}", named.join(" "), job.to);
+        let detail = format!("{} to {}", named.join(" "), job.to);
         let JobAuditEntry { actor, action } = audited;
-        audit::add(&mut step, actor, action, &job.id, &what).await
+        audit::add(&mut tx, actor, action, &job.id, &detail).await
     };
-    made.await.map_err(failed)?;
-    step.commit(database).await
+    work.await.map_err(failed)?;
+    tx.commit(database).await
 }
 
 /// Merges `known` into the stored job, applies `change` and writes the result. Returns the written
@@ -69,17 +69,17 @@ pub(super) async fn write(
     known: Option<&Job>,
     change: Option<AuditedChange<'_>>,
 ) -> Result<Option<Job>, DatabaseError> {
-    let mut step = database.begin().await?;
-    let written = merge_into(&mut step, id, known, change).await;
+    let mut tx = database.begin().await?;
+    let written = merge_into(&mut tx, id, known, change).await;
     let written = written.map_err(|error| database.failed(error))?;
     if written.is_some() {
-        step.commit(database).await?;
+        tx.commit(database).await?;
     }
     Ok(written)
 }
 
 async fn merge_into(
-    step: &mut WriteTransaction,
+    tx: &mut WriteTransaction,
     id: &str,
     known: Option<&Job>,
     change: Option<AuditedChange<'_>>,
@@ -89,7 +89,7 @@ async fn merge_into(
     let sql = "UPDATE job SET version = version + 1 WHERE id = $1 RETURNING document";
     let found = sqlx::query(sql)
         .bind(id.to_owned())
-        .fetch_optional(&mut **step)
+        .fetch_optional(&mut **tx)
         .await?;
     let Some(row) = found else {
         return Ok(None);
@@ -109,10 +109,10 @@ async fn merge_into(
         .bind(json(&summary)?)
         .bind(json(&job)?)
         .bind(id.to_owned())
-        .execute(&mut **step)
+        .execute(&mut **tx)
         .await?;
     if let Some((JobAuditEntry { actor, action }, _)) = change {
-        audit::add(step, actor, action, id, "").await?;
+        audit::add(tx, actor, action, id, "").await?;
     }
     Ok(Some(job))
 }
@@ -157,7 +157,7 @@ pub(super) async fn list(
     database: &ManagerDatabase,
     filter: JobFilter<'_>,
     before: Option<&str>,
-    most: i64,
+    limit: i64,
 ) -> Result<Vec<JobSummary>, DatabaseError> {
     let failed = |error| database.failed(error);
     let mut connection = database.read().await?;
@@ -169,7 +169,7 @@ pub(super) async fn list(
             &mut connection,
             "SELECT summary FROM job",
             "ORDER BY id DESC",
-            most,
+            limit,
         )
         .await
         .map_err(failed)?;

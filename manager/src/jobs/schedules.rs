@@ -32,10 +32,10 @@ const COMMIT_MS: i64 = 2000;
 const TABLE: NamedTable = NamedTable {
     name: "schedule",
     // More than people can keep track of.
-    most: 1000,
+    max_rows: 1000,
 };
 /// Maximum number of jobs created in one check.
-const AT_ONCE: i64 = 64;
+const MAX_JOBS_PER_CHECK: i64 = 64;
 
 /// The schedules. Clones share them.
 #[derive(Debug, Clone)]
@@ -86,8 +86,8 @@ impl Schedules {
     ///
     /// # Errors
     /// The database cannot be read.
-    pub async fn list(&self, after: &str, most: i64) -> Result<Vec<Schedule>, DatabaseError> {
-        let found = TABLE.list(&self.database, after, most, schedule).await?;
+    pub async fn list(&self, after: &str, limit: i64) -> Result<Vec<Schedule>, DatabaseError> {
+        let found = TABLE.list(&self.database, after, limit, schedule).await?;
         Ok(found.into_iter().map(Schedule::without_secrets).collect())
     }
 
@@ -107,21 +107,21 @@ impl Schedules {
     pub async fn create(
         &self,
         change: NamedChange<'_>,
-        timed: &ScheduleSettings,
+        settings: &ScheduleSettings,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let insert = async |step: &mut WriteTransaction| {
+        let insert = async |tx: &mut WriteTransaction| {
             let sql = "INSERT INTO schedule (name, cron, plan, version, made_by, next, trouble)
                 VALUES ($1, $2, $3, 1, $4, $5, $6)";
             let query = sqlx::query(sql)
                 .bind(change.name.as_str().to_owned())
-                .bind(timed.cron.to_string())
-                .bind(json(&timed.plan)?)
+                .bind(settings.cron.to_string())
+                .bind(json(&settings.plan)?)
                 .bind(change.actor.to_owned())
-                .bind(timed.next())
-                .bind(self.unlabelled(&timed.plan));
-            query.execute(&mut **step).await.map(drop)
+                .bind(settings.next())
+                .bind(self.unlabelled(&settings.plan));
+            query.execute(&mut **tx).await.map(drop)
         };
-        let detail = timed.to_string();
+        let detail = settings.to_string();
         TABLE.create(&self.database, change, &detail, insert).await
     }
 
@@ -132,20 +132,20 @@ impl Schedules {
     pub async fn change(
         &self,
         change: NamedChange<'_>,
-        timed: &ScheduleSettings,
+        settings: &ScheduleSettings,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let update = async |step: &mut WriteTransaction| {
+        let update = async |tx: &mut WriteTransaction| {
             let sql = "UPDATE schedule SET cron = $1, plan = $2, next = $3, trouble = $4
                 WHERE name = $5";
             let query = sqlx::query(sql)
-                .bind(timed.cron.to_string())
-                .bind(json(&timed.plan)?)
-                .bind(timed.next())
-                .bind(self.unlabelled(&timed.plan))
+                .bind(settings.cron.to_string())
+                .bind(json(&settings.plan)?)
+                .bind(settings.next())
+                .bind(self.unlabelled(&settings.plan))
                 .bind(change.name.as_str().to_owned());
-            query.execute(&mut **step).await.map(drop)
+            query.execute(&mut **tx).await.map(drop)
         };
-        let detail = timed.to_string();
+        let detail = settings.to_string();
         TABLE.change(&self.database, change, &detail, update).await
     }
 
@@ -161,8 +161,8 @@ impl Schedules {
     pub async fn run(self, shutdown: ProcessShutdown) {
         let trouble = "schedules cannot be read; those that are due fire later";
         let finished_minute = AtomicI64::new(0);
-        let look = || self.check(now(), &finished_minute);
-        poll_every(&self.database, POLL_INTERVAL, &shutdown, trouble, look).await;
+        let poll = || self.check(now(), &finished_minute);
+        poll_every(&self.database, POLL_INTERVAL, &shutdown, trouble, poll).await;
     }
 
     /// Schedules become due only when a minute begins. So once none is due, the database is not read for the rest of
@@ -188,7 +188,7 @@ impl Schedules {
         let mut connection = self.database.read().await?;
         let rows = sqlx::query(sql)
             .bind(now)
-            .bind(AT_ONCE)
+            .bind(MAX_JOBS_PER_CHECK)
             .fetch_all(&mut *connection)
             .await;
         drop(connection);
@@ -196,8 +196,8 @@ impl Schedules {
         for schedule in &due {
             match self.begin(schedule).await? {
                 ScheduleOutcome::Later => {}
-                ScheduleOutcome::CreatedJob(job) => self.note(now, schedule, Ok(&job)).await?,
-                ScheduleOutcome::Refused(why) => self.note(now, schedule, Err(&why)).await?,
+                ScheduleOutcome::CreatedJob(job) => self.record_run(now, schedule, Ok(&job)).await?,
+                ScheduleOutcome::Refused(why) => self.record_run(now, schedule, Err(&why)).await?,
             }
         }
         Ok(due.len())
@@ -222,10 +222,10 @@ impl Schedules {
                 &schedule.name,
                 schedule.next_ms,
             )),
-            in_person: false,
+            interactive: false,
         };
         match self.jobs.create(wanted, by).await {
-            Ok(begun) => Ok(ScheduleOutcome::CreatedJob(begun.job().id)),
+            Ok(created) => Ok(ScheduleOutcome::CreatedJob(created.job().id)),
             Err(JobError::Database(error)) => Err(error),
             // Another manager is creating it.
             Err(JobError::Busy) => Ok(ScheduleOutcome::Later),
@@ -234,39 +234,39 @@ impl Schedules {
     }
 
     /// Stores the result and the next due time, unless another manager has.
-    async fn note(
+    async fn record_run(
         &self,
         now: i64,
         schedule: &Schedule,
-        came: Result<&str, &str>,
+        result: Result<&str, &str>,
     ) -> Result<(), DatabaseError> {
         let cron: Result<Cron, _> = schedule.cron.parse();
         let next = cron
             .ok()
             .and_then(|cron| cron.after(now.max(schedule.next_ms)));
         let (name, due) = (&schedule.name, schedule.next_ms);
-        match came {
+        match result {
             Ok(job) => tracing::info!(name, job, "a schedule fired"),
             Err(why) => tracing::warn!(name, why, "a schedule created no job"),
         }
-        let trouble = match came {
+        let trouble = match result {
             Ok(_) => self.unlabelled(&schedule.job),
             Err(why) => Some(why.to_owned()),
         };
         let sql = "UPDATE schedule SET next = $1, last = $2, last_job = COALESCE($3, last_job),
             trouble = $4 WHERE name = $5 AND next = $2";
-        let mut step = self.database.begin().await?;
+        let mut tx = self.database.begin().await?;
         sqlx::query(sql)
             // A schedule without a next time stays, but does not fire again.
             .bind(next.unwrap_or(i64::MAX))
             .bind(due)
-            .bind(came.ok().map(str::to_owned))
+            .bind(result.ok().map(str::to_owned))
             .bind(trouble)
             .bind(name.clone())
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await
             .map_err(|error| self.database.failed(error))?;
-        step.commit(&self.database).await
+        tx.commit(&self.database).await
     }
 
     /// A warning if no node has the target label. The job runs nevertheless: nodes with that label

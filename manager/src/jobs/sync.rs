@@ -18,12 +18,12 @@ const TICK: Duration = Duration::from_secs(1);
 impl Jobs {
     /// Keeps board and database in step until the process drains, with a last round at the end.
     pub async fn run(self, shutdown: ProcessShutdown) {
-        let trouble = "jobs cannot be stored; nodes continue with their orders and report the results until they are stored";
+        let error_message = "jobs cannot be stored; nodes continue with their orders and report the results until they are stored";
         let database = &self.shared.database;
-        poll_every(database, TICK, &shutdown, trouble, || self.step()).await;
-        if let Err(error) = database.answered(self.step()).await {
+        poll_every(database, TICK, &shutdown, error_message, || self.step()).await;
+        if let Err(error) = database.with_timeout(self.step()).await {
             let error = with_causes(&error);
-            tracing::error!(error, "{trouble}");
+            tracing::error!(error, "{error_message}");
         }
     }
 
@@ -55,8 +55,8 @@ impl Jobs {
     /// own changes.
     pub(super) async fn step(&self) -> Result<(), DatabaseError> {
         let database = &self.shared.database;
-        let looked_ms = now();
-        if !self.shared.board.lock().has_looked() || database.is_shared() {
+        let synced_ms = now();
+        if !self.shared.board.lock().has_synced() || database.is_shared() {
             let mut jobs = rows::running(database).await?;
             let found: BTreeSet<_> = jobs.iter().map(|job| job.id.clone()).collect();
             let known = self.shared.board.lock().ids();
@@ -78,7 +78,7 @@ impl Jobs {
         let jobs = self.shared.board.lock().count();
         let present = (jobs > 0).then(|| self.nodes(&TargetNodes::Nodes));
         let present = present.into_iter().flatten().map(|(id, _)| id).collect();
-        self.apply(BoardEvent::Tick { present, looked_ms });
+        self.apply(BoardEvent::Tick { present, synced_ms });
         self.write().await
     }
 
@@ -91,11 +91,11 @@ impl Jobs {
         };
         let mut ended = Ok(());
         for id in unwritten {
-            let remembered = self.store(&id).await;
-            if remembered.is_ok() {
+            let stored = self.store(&id).await;
+            if stored.is_ok() {
                 self.shared.unwritten.lock().remove(&id);
             }
-            ended = ended.and(remembered);
+            ended = ended.and(stored);
         }
         ended
     }

@@ -9,7 +9,7 @@ use darner_proto::preheat::{
 };
 use proptest::prelude::*;
 
-use super::board::{ABSENT_MS, AT_ONCE, PAUSE_MS, SILENT_MS};
+use super::board::{ABSENT_MS, DEFAULT_CONCURRENCY, BACKOFF_MS, SILENT_MS};
 use super::job::{ATTEMPTS, ItemState, JobLimits, MIN_RATE};
 use super::*;
 use crate::database::testing::{TestDatabase, wait_for_blocked_statement};
@@ -46,7 +46,7 @@ fn board(job: Job) -> JobBoard {
     board
 }
 
-fn heard(board: &mut JobBoard, now: u64, node: &str, reports: Vec<OrderReport>) -> Vec<OrderId> {
+fn send_keep_alive(board: &mut JobBoard, now: u64, node: &str, reports: Vec<OrderReport>) -> Vec<OrderId> {
     let node = node.to_owned();
     let actions = board.apply(now, BoardEvent::KeepAlive { node, reports });
     let orders = actions.into_iter().find_map(|action| match action {
@@ -94,24 +94,24 @@ fn state(board: &JobBoard, index: usize) -> ItemState {
 #[test]
 fn seeds_go_first_and_an_order_is_repeated_until_it_ends() {
     let mut board = board(job(&[("seed", true), ("mirror", false)]));
-    assert_eq!(heard(&mut board, 0, "mirror", vec![]), []);
-    let given = heard(&mut board, 0, "seed", vec![]);
-    assert_eq!(heard(&mut board, 1, "seed", vec![]), given);
+    assert_eq!(send_keep_alive(&mut board, 0, "mirror", vec![]), []);
+    let given = send_keep_alive(&mut board, 0, "seed", vec![]);
+    assert_eq!(send_keep_alive(&mut board, 1, "seed", vec![]), given);
     let running = report(&given[0], 4, OrderOutcome::Running);
-    assert_eq!(heard(&mut board, 2, "seed", vec![running]), given);
+    assert_eq!(send_keep_alive(&mut board, 2, "seed", vec![running]), given);
     let less = report(&given[0], 3, OrderOutcome::Running);
-    heard(&mut board, 3, "seed", vec![less]);
+    send_keep_alive(&mut board, 3, "seed", vec![less]);
     assert_eq!(board.get("1a").unwrap().items[0].held.bytes, 4);
     assert_eq!(board.get("1a").unwrap().items[0].coming[0].bytes, 4);
-    assert_eq!(heard(&mut board, 4, "mirror", vec![]), []);
+    assert_eq!(send_keep_alive(&mut board, 4, "mirror", vec![]), []);
     let done = report(&given[0], 10, OrderOutcome::Done);
-    assert_eq!(heard(&mut board, 5, "seed", vec![done.clone()]), given);
-    assert_eq!(heard(&mut board, 5, "seed", vec![done.clone()]), given);
+    assert_eq!(send_keep_alive(&mut board, 5, "seed", vec![done.clone()]), given);
+    assert_eq!(send_keep_alive(&mut board, 5, "seed", vec![done.clone()]), given);
     written(&mut board);
-    assert_eq!(heard(&mut board, 5, "seed", vec![done]), []);
-    let given = heard(&mut board, 0, "mirror", vec![]);
+    assert_eq!(send_keep_alive(&mut board, 5, "seed", vec![done]), []);
+    let given = send_keep_alive(&mut board, 0, "mirror", vec![]);
     let done = report(&given[0], 10, OrderOutcome::Done);
-    heard(&mut board, 7, "mirror", vec![done]);
+    send_keep_alive(&mut board, 7, "mirror", vec![done]);
     assert_eq!(board.get("1a").unwrap().phase(), JobPhase::Done);
     board.forget_ended("1a");
     assert_eq!(board.count(), 0);
@@ -122,18 +122,18 @@ fn a_failure_is_retried_a_few_times_and_then_reported() {
     let mut board = board(job(&[("mirror", false)]));
     let mut now = 0;
     for attempt in 1..=ATTEMPTS {
-        let given = heard(&mut board, now, "mirror", vec![]);
+        let given = send_keep_alive(&mut board, now, "mirror", vec![]);
         assert_eq!(given[0].attempt, attempt);
         let failed = failed(&given[0], false);
-        let standing = heard(&mut board, now, "mirror", vec![failed.clone()]);
-        assert_eq!(standing, given);
-        let later = now + 2 * PAUSE_MS;
-        assert_eq!(heard(&mut board, later, "mirror", vec![failed]), given);
+        let repeated = send_keep_alive(&mut board, now, "mirror", vec![failed.clone()]);
+        assert_eq!(repeated, given);
+        let later = now + 2 * BACKOFF_MS;
+        assert_eq!(send_keep_alive(&mut board, later, "mirror", vec![failed]), given);
         written(&mut board);
         // Reports on a finished attempt are ignored.
         let late = report(&given[0], 10, OrderOutcome::Done);
-        assert_eq!(heard(&mut board, now, "mirror", vec![late]), []);
-        now += 2 * PAUSE_MS;
+        assert_eq!(send_keep_alive(&mut board, now, "mirror", vec![late]), []);
+        now += 2 * BACKOFF_MS;
     }
     let ItemState::Failed { why, .. } = state(&board, 0) else {
         panic!("{:?}", state(&board, 0));
@@ -142,18 +142,18 @@ fn a_failure_is_retried_a_few_times_and_then_reported() {
     let mut again = board.get("1a").unwrap().clone();
     again.retry();
     board.apply(now, BoardEvent::Take(again));
-    let given = heard(&mut board, now, "mirror", vec![]);
+    let given = send_keep_alive(&mut board, now, "mirror", vec![]);
     assert_eq!(given[0].attempt, ATTEMPTS + 1);
 }
 
 #[test]
 fn mirrors_get_no_order_for_an_image_that_failed_on_all_seeds() {
     let mut board = board(job(&[("a", true), ("b", true), ("mirror", false)]));
-    let given = heard(&mut board, 0, "a", vec![]);
-    heard(&mut board, 0, "a", vec![failed(&given[0], true)]);
+    let given = send_keep_alive(&mut board, 0, "a", vec![]);
+    send_keep_alive(&mut board, 0, "a", vec![failed(&given[0], true)]);
     assert!(!state(&board, 2).is_ended(), "the other seed may have it");
-    let given = heard(&mut board, 0, "b", vec![]);
-    heard(&mut board, 0, "b", vec![failed(&given[0], true)]);
+    let given = send_keep_alive(&mut board, 0, "b", vec![]);
+    send_keep_alive(&mut board, 0, "b", vec![failed(&given[0], true)]);
     let expected = ItemState::Failed {
         why: "it rains".to_owned(),
         for_good: true,
@@ -163,14 +163,14 @@ fn mirrors_get_no_order_for_an_image_that_failed_on_all_seeds() {
 }
 
 #[test]
-fn a_node_that_stays_away_is_not_waited_for() {
+fn items_of_an_absent_node_fail_after_a_timeout() {
     let mut board = board(job(&[("seed", true), ("mirror", false)]));
-    heard(&mut board, 0, "seed", vec![]);
+    send_keep_alive(&mut board, 0, "seed", vec![]);
     let present = BTreeSet::from(["mirror".to_owned()]);
     let tick = |board: &mut JobBoard, now| {
         let present = present.clone();
-        let looked_ms = now;
-        board.apply(now, BoardEvent::Tick { present, looked_ms })
+        let synced_ms = now;
+        board.apply(now, BoardEvent::Tick { present, synced_ms })
     };
     assert_eq!(tick(&mut board, ABSENT_MS - 1), []);
     assert_eq!(
@@ -178,26 +178,26 @@ fn a_node_that_stays_away_is_not_waited_for() {
         [BoardAction::Store("1a".to_owned())]
     );
     assert!(state(&board, 0).is_ended());
-    assert_eq!(heard(&mut board, ABSENT_MS, "mirror", vec![]).len(), 1);
+    assert_eq!(send_keep_alive(&mut board, ABSENT_MS, "mirror", vec![]).len(), 1);
 }
 
 #[test]
 fn concurrent_nodes_are_limited() {
-    let names: Vec<_> = (0..AT_ONCE + 1).map(|n| format!("m{n:03}")).collect();
+    let names: Vec<_> = (0..DEFAULT_CONCURRENCY + 1).map(|n| format!("m{n:03}")).collect();
     let nodes: Vec<_> = names.iter().map(|name| (name.as_str(), false)).collect();
     let mut board = board(job(&nodes));
-    for name in &names[..AT_ONCE] {
-        assert_eq!(heard(&mut board, 0, name, vec![]).len(), 1);
+    for name in &names[..DEFAULT_CONCURRENCY] {
+        assert_eq!(send_keep_alive(&mut board, 0, name, vec![]).len(), 1);
     }
-    assert_eq!(heard(&mut board, 0, &names[AT_ONCE], vec![]), []);
+    assert_eq!(send_keep_alive(&mut board, 0, &names[DEFAULT_CONCURRENCY], vec![]), []);
     let id = OrderId {
         job: "1a".to_owned(),
         image: 0,
         attempt: 1,
     };
     let done = report(&id, 10, OrderOutcome::Done);
-    heard(&mut board, 0, &names[0], vec![done]);
-    assert_eq!(heard(&mut board, 0, &names[AT_ONCE], vec![]).len(), 1);
+    send_keep_alive(&mut board, 0, &names[0], vec![done]);
+    assert_eq!(send_keep_alive(&mut board, 0, &names[DEFAULT_CONCURRENCY], vec![]).len(), 1);
 }
 
 /// Two managers over one database; the first one can die at any moment.
@@ -217,15 +217,15 @@ fn orders_of_a_dead_manager_continue_and_take_precedence() {
     for job in &all {
         other.apply(0, BoardEvent::Take(job.clone()));
     }
-    let given = heard(&mut one, 0, "seed", vec![]);
+    let given = send_keep_alive(&mut one, 0, "seed", vec![]);
     assert_eq!(given.len(), MAX_ORDERS);
     let mut reports: Vec<_> = given
         .iter()
         .map(|id| report(id, 1, OrderOutcome::Running))
         .collect();
-    assert_eq!(heard(&mut other, 1, "seed", reports.clone()), given);
+    assert_eq!(send_keep_alive(&mut other, 1, "seed", reports.clone()), given);
     reports[0].outcome = OrderOutcome::Done;
-    let mut next = heard(&mut other, 2, "seed", reports.clone());
+    let mut next = send_keep_alive(&mut other, 2, "seed", reports.clone());
     next.sort();
     let mut same = given.clone();
     same.sort();
@@ -234,10 +234,10 @@ fn orders_of_a_dead_manager_continue_and_take_precedence() {
     other.apply(2, BoardEvent::Take(job));
     let tick = BoardEvent::Tick {
         present: ["seed".to_owned()].into(),
-        looked_ms: 2,
+        synced_ms: 2,
     };
     other.apply(2, tick);
-    let next = heard(&mut other, 2, "seed", reports);
+    let next = send_keep_alive(&mut other, 2, "seed", reports);
     assert_eq!(next.len(), MAX_ORDERS);
     assert!(given[1..].iter().all(|id| next.contains(id)), "{next:?}");
     assert!(!next.contains(&given[0]));
@@ -247,50 +247,50 @@ fn orders_of_a_dead_manager_continue_and_take_precedence() {
 #[test]
 fn a_node_that_comes_from_another_manager_begins_nothing_before_its_jobs_were_read() {
     let mut board = board(job(&[("mirror", false)]));
-    let tick = |looked_ms| BoardEvent::Tick {
+    let tick = |synced_ms| BoardEvent::Tick {
         present: ["mirror".to_owned()].into(),
-        looked_ms,
+        synced_ms,
     };
     board.apply(10, tick(10));
-    assert_eq!(heard(&mut board, 20, "mirror", vec![]), []);
+    assert_eq!(send_keep_alive(&mut board, 20, "mirror", vec![]), []);
     board.apply(30, tick(19));
-    assert_eq!(heard(&mut board, 31, "mirror", vec![]), []);
+    assert_eq!(send_keep_alive(&mut board, 31, "mirror", vec![]), []);
     let mut done = board.get("1a").unwrap().clone();
     done.items[0].state = ItemState::Done;
     board.apply(40, BoardEvent::Take(done));
     board.apply(40, tick(32));
-    assert_eq!(heard(&mut board, 41, "mirror", vec![]), []);
+    assert_eq!(send_keep_alive(&mut board, 41, "mirror", vec![]), []);
     let other = Job {
         id: "2b".to_owned(),
         ..job(&[("mirror", false)])
     };
     board.apply(42, BoardEvent::Take(other));
-    assert_eq!(heard(&mut board, 43, "mirror", vec![]).len(), 1);
+    assert_eq!(send_keep_alive(&mut board, 43, "mirror", vec![]).len(), 1);
     // It has been with another manager in the meantime.
     let third = Job {
         id: "3c".to_owned(),
         ..job(&[("mirror", false)])
     };
     board.apply(44, BoardEvent::Take(third));
-    assert_eq!(heard(&mut board, 43 + SILENT_MS, "mirror", vec![]).len(), 1);
+    assert_eq!(send_keep_alive(&mut board, 43 + SILENT_MS, "mirror", vec![]).len(), 1);
     board.apply(44 + SILENT_MS, tick(44 + SILENT_MS));
-    assert_eq!(heard(&mut board, 45 + SILENT_MS, "mirror", vec![]).len(), 2);
+    assert_eq!(send_keep_alive(&mut board, 45 + SILENT_MS, "mirror", vec![]).len(), 2);
 }
 
 #[test]
-fn a_clock_that_is_set_back_holds_no_job_up() {
+fn a_clock_set_back_does_not_delay_jobs() {
     let mut board = board(job(&[("mirror", false)]));
-    let tick = |looked_ms| BoardEvent::Tick {
+    let tick = |synced_ms| BoardEvent::Tick {
         present: ["mirror".to_owned()].into(),
-        looked_ms,
+        synced_ms,
     };
     let hour = 3_600_000;
     board.apply(hour, tick(hour));
-    assert_eq!(heard(&mut board, hour + 1, "mirror", vec![]), []);
+    assert_eq!(send_keep_alive(&mut board, hour + 1, "mirror", vec![]), []);
     board.apply(20, tick(20));
-    assert_eq!(heard(&mut board, 21, "mirror", vec![]), []);
+    assert_eq!(send_keep_alive(&mut board, 21, "mirror", vec![]), []);
     board.apply(30, tick(30));
-    assert_eq!(heard(&mut board, 31, "mirror", vec![]).len(), 1);
+    assert_eq!(send_keep_alive(&mut board, 31, "mirror", vec![]).len(), 1);
 }
 
 #[test]
@@ -301,17 +301,17 @@ fn a_job_limits_concurrency_and_bandwidth() {
         bytes_per_second: Some(MIN_RATE),
     };
     let mut board = board(limited);
-    let heard = BoardEvent::KeepAlive {
+    let event = BoardEvent::KeepAlive {
         node: "a".to_owned(),
         reports: vec![],
     };
-    let actions = board.apply(0, heard);
+    let actions = board.apply(0, event);
     let Some(BoardAction::Order(orders)) = actions.first() else {
         panic!("{actions:?}");
     };
     let rate = orders[0].bytes_per_second.unwrap();
     assert_eq!(rate.get(), MIN_RATE);
-    let other = self::heard(&mut board, 0, "b", vec![]);
+    let other = send_keep_alive(&mut board, 0, "b", vec![]);
     assert_eq!(other, []);
 }
 

@@ -47,8 +47,8 @@ pub enum MembershipAction {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipRefusal {
     /// The limit of hosts in this role is reached.
-    #[error("the cluster has {most} hosts of role {role} already, which is the maximum")]
-    Full { role: Role, most: usize },
+    #[error("the cluster has {max} hosts of role {role} already, which is the maximum")]
+    Full { role: Role, max: usize },
     /// No manager can have published this version.
     #[error("known_version: {0} cannot have been published by a manager")]
     Version(u64),

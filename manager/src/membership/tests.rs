@@ -29,7 +29,7 @@ fn key(id: &str, role: Role) -> MemberKey {
     MemberKey { role, id }
 }
 
-fn remembered(version: u64, hosts: &[Host]) -> MembershipSnapshot {
+fn stored(version: u64, hosts: &[Host]) -> MembershipSnapshot {
     let record = |host: &Host| MemberRecord {
         host: Arc::new(host.clone()),
         last_seen: 1,
@@ -62,9 +62,9 @@ fn ids(hosts: &[Host]) -> Vec<&str> {
 fn a_change_is_published_once_with_the_clock_as_version() {
     let mut members = started(MembershipSnapshot::default());
     let seed = host("seed", Role::Seed);
-    let told = published(&members.apply(at(1.0), MembershipEvent::Register(seed.clone()))).unwrap();
-    assert_eq!(told.version, NOW_MS + 1000);
-    assert_eq!(ids(&told.seeds), ["seed"]);
+    let config = published(&members.apply(at(1.0), MembershipEvent::Register(seed.clone()))).unwrap();
+    assert_eq!(config.version, NOW_MS + 1000);
+    assert_eq!(ids(&config.seeds), ["seed"]);
 
     let again = members.apply(at(2.0), MembershipEvent::Register(seed.clone()));
     assert_eq!(again, [MembershipAction::Store], "nothing is new");
@@ -81,9 +81,9 @@ fn a_change_is_published_once_with_the_clock_as_version() {
         address: "10.0.0.9:7422".into(),
         ..seed
     };
-    let told = published(&members.apply(at(3.0), MembershipEvent::Register(moved))).unwrap();
-    assert_eq!(told.seeds[0].address, "10.0.0.9:7422", "the later counts");
-    assert_eq!(told.seeds.len(), 1);
+    let config = published(&members.apply(at(3.0), MembershipEvent::Register(moved))).unwrap();
+    assert_eq!(config.seeds[0].address, "10.0.0.9:7422", "the later counts");
+    assert_eq!(config.seeds.len(), 1);
 }
 
 #[test]
@@ -98,9 +98,9 @@ fn one_id_in_two_roles_is_two_members() {
         at(0.1),
         MembershipEvent::Deregister(key("node", Role::Seed)),
     );
-    let told = published(&gone).unwrap();
-    assert_eq!(ids(&told.schedulers), ["node"]);
-    assert!(told.seeds.is_empty());
+    let config = published(&gone).unwrap();
+    assert_eq!(ids(&config.schedulers), ["node"]);
+    assert!(config.seeds.is_empty());
 }
 
 #[test]
@@ -122,8 +122,8 @@ fn a_host_is_dropped_after_three_missed_keep_alives() {
             "at {second}"
         );
     }
-    let told = published(&members.apply(at(8.0), MembershipEvent::Tick)).unwrap();
-    assert!(told.schedulers.is_empty());
+    let config = published(&members.apply(at(8.0), MembershipEvent::Tick)).unwrap();
+    assert!(config.schedulers.is_empty());
     let late = members.apply(
         at(8.1),
         MembershipEvent::KeepAlive(key("s", Role::Scheduler)),
@@ -140,7 +140,7 @@ fn a_host_is_dropped_after_three_missed_keep_alives() {
 fn remote_members_event(hosts: &[Host]) -> MembershipEvent {
     MembershipEvent::RemoteMembers(RemoteMembers {
         version: 0,
-        hosts: Arc::new(remembered(0, hosts).hosts),
+        hosts: Arc::new(stored(0, hosts).hosts),
     })
 }
 
@@ -149,14 +149,14 @@ fn a_host_that_moved_to_another_manager_is_not_dropped() {
     let mut members = started(MembershipSnapshot::default());
     let seed = host("seed", Role::Seed);
     members.apply(at(0.0), MembershipEvent::Register(seed.clone()));
-    let told = members.published().clone();
+    let config = members.published().clone();
     for second in 1..30 {
         members.apply(
             at(f64::from(second)),
             remote_members_event(std::slice::from_ref(&seed)),
         );
         members.apply(at(f64::from(second)), MembershipEvent::Tick);
-        assert_eq!(members.published(), &told, "at {second}");
+        assert_eq!(members.published(), &config, "at {second}");
     }
     assert_eq!(members.snapshot().hosts.len(), 0, "it is the other's");
     let alive = members.apply(
@@ -172,7 +172,7 @@ fn a_host_that_moved_to_another_manager_is_not_dropped() {
         members.apply(at(f64::from(second)), remote_members_event(&[]));
         members.apply(at(f64::from(second)), MembershipEvent::Tick);
     }
-    assert_eq!(members.count(Role::Seed), 0, "nobody hears it any more");
+    assert_eq!(members.count(Role::Seed), 0, "no manager receives its keep-alives");
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn a_suspended_manager_does_not_drop_its_members() {
 #[test]
 fn after_a_restart_the_remembered_members_have_time_to_report() {
     let old = [host("seed-1", Role::Seed), host("seed-2", Role::Seed)];
-    let mut members = started(remembered(77, &old));
+    let mut members = started(stored(77, &old));
     let answer = members.apply(at(0.1), MembershipEvent::Watch { known_version: 77 });
     assert_eq!(answer, [], "answered at once");
     assert_eq!(members.published().version, 77);
@@ -240,19 +240,19 @@ fn after_a_restart_the_remembered_members_have_time_to_report() {
         );
     }
     let actions = members.apply(at(10.0), MembershipEvent::Tick);
-    let told = published(&actions).unwrap();
-    assert_eq!(ids(&told.seeds), ["seed-1"], "the other did not report");
+    let config = published(&actions).unwrap();
+    assert_eq!(ids(&config.seeds), ["seed-1"], "the other did not report");
     assert_eq!(actions.last(), Some(&MembershipAction::Settled));
 }
 
 #[test]
 fn after_a_database_loss_members_with_newer_versions_wait() {
     // Empty, or a backup older than the member's configuration.
-    for remembered in [MembershipSnapshot::default(), remembered(50, &[])] {
-        let mut members = started(remembered);
-        let ask = MembershipEvent::Watch { known_version: 60 };
+    for stored in [MembershipSnapshot::default(), stored(50, &[])] {
+        let mut members = started(stored);
+        let watch = MembershipEvent::Watch { known_version: 60 };
         assert_eq!(
-            members.apply(at(0.1), ask.clone()),
+            members.apply(at(0.1), watch.clone()),
             [MembershipAction::Wait]
         );
         let first = members.apply(
@@ -262,13 +262,13 @@ fn after_a_database_loss_members_with_newer_versions_wait() {
         let first = published(&first).unwrap();
         assert!(first.version > 60);
         // A second member holds the same old version, which is below the published one by now.
-        assert_eq!(members.apply(at(0.3), ask), [MembershipAction::Wait]);
+        assert_eq!(members.apply(at(0.3), watch), [MembershipAction::Wait]);
         // A member that has a version of this process is answered at once.
         let known_version = first.version;
         assert_eq!(
             members.apply(at(0.3), MembershipEvent::Watch { known_version }),
             [],
-            "told by this process"
+            "published by this process"
         );
         members.apply(
             at(9.0),
@@ -285,7 +285,7 @@ fn after_a_database_loss_members_with_newer_versions_wait() {
         assert_eq!(
             actions,
             [MembershipAction::Settled],
-            "what was told is above already"
+            "the published version is higher already"
         );
         assert_eq!(ids(&members.published().seeds), ["seed-1", "seed-2"]);
     }
@@ -328,12 +328,12 @@ fn an_impossible_version_is_refused() {
             ))]
         );
     }
-    let told = members.apply(at(0.0), MembershipEvent::Register(host("seed", Role::Seed)));
-    assert_eq!(published(&told).unwrap().version, NOW_MS);
+    let config = members.apply(at(0.0), MembershipEvent::Register(host("seed", Role::Seed)));
+    assert_eq!(published(&config).unwrap().version, NOW_MS);
 }
 
 #[test]
-fn a_role_that_is_full_is_refused_but_its_members_may_come_again() {
+fn a_full_role_refuses_new_hosts_but_lets_members_register_again() {
     let mut members = started(MembershipSnapshot::default());
     for number in 0..MAX_SCHEDULERS {
         let host = host(&format!("s{number}"), Role::Scheduler);
@@ -343,13 +343,13 @@ fn a_role_that_is_full_is_refused_but_its_members_may_come_again() {
         at(0.0),
         MembershipEvent::Register(host("more", Role::Scheduler)),
     );
-    let most = MAX_SCHEDULERS;
+    let max = MAX_SCHEDULERS;
     let role = Role::Scheduler;
     assert_eq!(
         more,
         [MembershipAction::Refuse(MembershipRefusal::Full {
             role,
-            most
+            max
         })]
     );
     let again = members.apply(
@@ -399,13 +399,13 @@ proptest! {
     fn versions_only_grow_and_differ_only_with_the_lists(steps in steps()) {
         let mut time = at(0.0);
         let mut members = started(MembershipSnapshot::default());
-        let mut asked = 0;
+        let mut max_known_version = 0;
         for step in steps {
             let before = members.published().clone();
             let actions = match step {
                 MembershipTestStep::MembershipEvent(event) => {
                     if let MembershipEvent::Watch { known_version } = &event {
-                        asked = asked.max(*known_version);
+                        max_known_version = max_known_version.max(*known_version);
                     }
                     members.apply(time, event)
                 }
@@ -416,8 +416,8 @@ proptest! {
                 }
                 MembershipTestStep::Restart => {
                     members = MembershipState::new(members.snapshot(), false, Timing::default(), time);
-                    asked = 0;
-                    prop_assert_eq!(&before, members.published(), "a restart tells the same");
+                    max_known_version = 0;
+                    prop_assert_eq!(&before, members.published(), "a restart publishes the same");
                     continue;
                 }
                 MembershipTestStep::ClockBack(to) => {
@@ -425,20 +425,20 @@ proptest! {
                     Vec::new()
                 }
             };
-            let told = members.published();
+            let config = members.published();
             match published(&actions) {
                 Some(new) => {
                     prop_assert!(new.version > before.version);
-                    prop_assert!(new.version > asked, "above what anybody holds");
-                    prop_assert_eq!(&new, told);
+                    prop_assert!(new.version > max_known_version, "above what anybody holds");
+                    prop_assert_eq!(&new, config);
                 }
-                None => prop_assert_eq!(&before, told),
+                None => prop_assert_eq!(&before, config),
             }
             if actions.contains(&MembershipAction::Settled) {
-                prop_assert!(told.version >= asked);
+                prop_assert!(config.version >= max_known_version);
             }
-            let lists = members.configuration(told.version);
-            prop_assert_eq!(&lists, &**told, "what is told is what is");
+            let lists = members.configuration(config.version);
+            prop_assert_eq!(&lists, &**config, "the published lists match the members");
         }
     }
 }
@@ -455,14 +455,14 @@ fn in_a_large_cluster_only_mirrors_get_longer_deadlines() {
         membership.apply(at(0.0), MembershipEvent::KeepAlive(key));
     }
     membership.apply(at(1.0), MembershipEvent::Register(host("seed", Role::Seed)));
-    let heard = key("m-7", Role::Mirror);
-    membership.apply(at(1.0), MembershipEvent::KeepAlive(heard.clone()));
+    let alive = key("m-7", Role::Mirror);
+    membership.apply(at(1.0), MembershipEvent::KeepAlive(alive.clone()));
     let mut tick_until = |from: u32, to: u32| {
         for second in from..to {
             membership.apply(at(f64::from(second)), MembershipEvent::Tick);
         }
         let seed = membership.has(&key("seed", Role::Seed));
-        (membership.has(&heard), seed, membership.count(Role::Mirror))
+        (membership.has(&alive), seed, membership.count(Role::Mirror))
     };
     assert_eq!(tick_until(2, 7), (true, true, 5000));
     assert!(!tick_until(7, 12).1, "six seconds after it was heard");

@@ -17,7 +17,7 @@ pub const REPORT_TIME: Duration = Duration::from_secs(10);
 const KEEP_ALIVES_PER_SECOND: u32 = 1250;
 /// The longest interval, as a multiple of [`Timing::keep_alive`]: after a longer silence, jobs
 /// assume that the node was with another manager ([`crate::jobs::board::SILENT_MS`]).
-const SLOWEST: u32 = 2;
+const MAX_INTERVAL_FACTOR: u32 = 2;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
@@ -42,13 +42,13 @@ impl Default for Timing {
 impl Timing {
     /// The keep-alive interval for one of `count` members of `role`. Schedulers and seeds are few
     /// and part of the configuration, so theirs does not grow.
-    pub(super) fn keep_alive_of(&self, role: Role, count: usize) -> Duration {
+    pub(super) fn keep_alive_interval(&self, role: Role, count: usize) -> Duration {
         if role != Role::Mirror {
             return self.keep_alive;
         }
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let crowd = Duration::from_secs(1) * count / KEEP_ALIVES_PER_SECOND;
-        crowd.clamp(self.keep_alive, self.keep_alive * SLOWEST)
+        let scaled = Duration::from_secs(1) * count / KEEP_ALIVES_PER_SECOND;
+        scaled.clamp(self.keep_alive, self.keep_alive * MAX_INTERVAL_FACTOR)
     }
 }
 
@@ -60,13 +60,13 @@ mod tests {
     #[test]
     fn the_keep_alive_interval_grows_with_mirrors_but_stays_below_the_silence_limit() {
         let timing = Timing::default();
-        let of = |count| timing.keep_alive_of(Role::Mirror, count);
+        let of = |count| timing.keep_alive_interval(Role::Mirror, count);
         assert_eq!(of(0), KEEP_ALIVE);
         assert_eq!(of(2500), KEEP_ALIVE);
         assert_eq!(of(3750), Duration::from_secs(3));
         assert_eq!(of(5000), Duration::from_secs(4));
         assert_eq!(of(usize::MAX), Duration::from_secs(4));
         assert!(of(usize::MAX) < Duration::from_millis(SILENT_MS));
-        assert_eq!(timing.keep_alive_of(Role::Seed, 5000), KEEP_ALIVE);
+        assert_eq!(timing.keep_alive_interval(Role::Seed, 5000), KEEP_ALIVE);
     }
 }

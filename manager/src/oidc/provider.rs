@@ -17,7 +17,7 @@ use url::Url;
 /// Timeout of a request: a user is waiting for the page.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response.
-const MAX_ANSWER: usize = 1 << 20;
+const MAX_RESPONSE: usize = 1 << 20;
 /// How long metadata and keys are cached.
 const CACHE_TIME: Duration = Duration::from_secs(600);
 /// A token with an unknown key reloads the keys, but no more often than this.
@@ -36,7 +36,7 @@ pub(super) struct Provider {
 #[derive(Debug, Clone)]
 struct CachedProvider {
     when: Instant,
-    about: ProviderEndpoints,
+    endpoints: ProviderEndpoints,
     keys: JwkSet,
 }
 
@@ -115,7 +115,7 @@ impl Provider {
 
     /// The URL where users log in.
     pub(super) async fn authorization_endpoint(&self) -> Result<Url, ProviderError> {
-        Ok(self.known(CACHE_TIME).await?.about.authorization_endpoint)
+        Ok(self.known(CACHE_TIME).await?.endpoints.authorization_endpoint)
     }
 
     /// The cached signing keys.
@@ -133,12 +133,12 @@ impl Provider {
         &self,
         tokens: &TokenResponse,
     ) -> Result<Option<Value>, ProviderError> {
-        let about = self.known(CACHE_TIME).await?.about;
-        let (Some(url), Some(token)) = (about.userinfo_endpoint, &tokens.access_token) else {
+        let endpoints = self.known(CACHE_TIME).await?.endpoints;
+        let (Some(url), Some(token)) = (endpoints.userinfo_endpoint, &tokens.access_token) else {
             return Ok(None);
         };
         let request = self.http.get(url).bearer_auth(token);
-        answer("its UserInfo endpoint", request).await.map(Some)
+        fetch_json("its UserInfo endpoint", request).await.map(Some)
     }
 
     /// Exchanges a code for tokens.
@@ -148,8 +148,8 @@ impl Provider {
         verifier: &str,
         redirect: &str,
     ) -> Result<TokenResponse, ProviderError> {
-        let about = self.known(CACHE_TIME).await?.about;
-        let mut request = self.http.post(about.token_endpoint);
+        let endpoints = self.known(CACHE_TIME).await?.endpoints;
+        let mut request = self.http.post(endpoints.token_endpoint);
         let mut fields = vec![
             ("grant_type", "authorization_code"),
             ("code", code),
@@ -158,7 +158,7 @@ impl Provider {
             ("client_id", &self.client_id),
         ];
         if let Some(secret) = &self.client_secret {
-            match about.secret_in_form {
+            match endpoints.secret_in_form {
                 true => fields.push(("client_secret", secret.reveal())),
                 // Both parts are form-encoded first (RFC 6749, section 2.3.1).
                 false => {
@@ -169,29 +169,29 @@ impl Provider {
         }
         let kind = "application/x-www-form-urlencoded";
         let request = request.header("content-type", kind).body(form(&fields));
-        answer("its token endpoint", request).await
+        fetch_json("its token endpoint", request).await
     }
 
-    async fn known(&self, keeps: Duration) -> Result<CachedProvider, ProviderError> {
+    async fn known(&self, max_age: Duration) -> Result<CachedProvider, ProviderError> {
         let known = self.known.lock().clone();
-        if let Some(known) = known.filter(|known| known.when.elapsed() < keeps) {
+        if let Some(known) = known.filter(|known| known.when.elapsed() < max_age) {
             return Ok(known);
         }
-        let about = self.about().await?;
-        let keys = self.http.get(about.jwks_uri.clone());
+        let endpoints = self.endpoints().await?;
+        let keys = self.http.get(endpoints.jwks_uri.clone());
         let known = CachedProvider {
             when: Instant::now(),
-            keys: answer("its keys", keys).await?,
-            about,
+            keys: fetch_json("its keys", keys).await?,
+            endpoints,
         };
         *self.known.lock() = Some(known.clone());
         Ok(known)
     }
 
-    async fn about(&self) -> Result<ProviderEndpoints, ProviderError> {
+    async fn endpoints(&self) -> Result<ProviderEndpoints, ProviderError> {
         let what = "/.well-known/openid-configuration";
         let url = format!("{}{what}", self.issuer.trim_end_matches('/'));
-        let document: DiscoveryDocument = answer(what, self.http.get(url)).await?;
+        let document: DiscoveryDocument = fetch_json(what, self.http.get(url)).await?;
         let invalid = |why: String| ProviderError::Invalid { what, why };
         if document.issuer != self.issuer {
             let issuer = &document.issuer;
@@ -200,22 +200,22 @@ impl Provider {
         }
         // If the issuer uses TLS, so must the endpoints.
         let secure = self.issuer.starts_with("https:");
-        let place = |text: &str| match Url::parse(text) {
+        let parse_url = |text: &str| match Url::parse(text) {
             Ok(url) if url.scheme() == "https" || !secure => Ok(url),
             _ => Err(invalid(format!("{text:?} is no https URL"))),
         };
         let methods = &document.token_endpoint_auth_methods_supported;
-        let takes = |wanted: &str| methods.iter().any(|method| method == wanted);
+        let supports = |wanted: &str| methods.iter().any(|method| method == wanted);
         Ok(ProviderEndpoints {
-            authorization_endpoint: place(&document.authorization_endpoint)?,
-            token_endpoint: place(&document.token_endpoint)?,
-            jwks_uri: place(&document.jwks_uri)?,
+            authorization_endpoint: parse_url(&document.authorization_endpoint)?,
+            token_endpoint: parse_url(&document.token_endpoint)?,
+            jwks_uri: parse_url(&document.jwks_uri)?,
             userinfo_endpoint: document
                 .userinfo_endpoint
                 .as_deref()
-                .map(place)
+                .map(parse_url)
                 .transpose()?,
-            secret_in_form: takes("client_secret_post") && !takes("client_secret_basic"),
+            secret_in_form: supports("client_secret_post") && !supports("client_secret_basic"),
         })
     }
 }
@@ -230,27 +230,27 @@ fn encoded(text: &str) -> String {
     url::form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
 
-async fn answer<T: DeserializeOwned>(
+async fn fetch_json<T: DeserializeOwned>(
     what: &'static str,
     request: RequestBuilder,
 ) -> Result<T, ProviderError> {
     // The URL may contain a secret.
     let unreachable = |error: reqwest::Error| ProviderError::Unreachable(what, error.without_url());
-    let mut answer = request
+    let mut response = request
         .header(ACCEPT, "application/json")
         .send()
         .await
         .map_err(unreachable)?;
-    let status = answer.status();
+    let status = response.status();
     if !status.is_success() {
         let status = status.as_u16();
         return Err(ProviderError::Refused { what, status });
     }
     let mut body = Vec::new();
-    while let Some(chunk) = answer.chunk().await.map_err(unreachable)? {
+    while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
         body.extend_from_slice(&chunk);
-        if body.len() > MAX_ANSWER {
-            let why = format!("it is longer than {MAX_ANSWER} bytes");
+        if body.len() > MAX_RESPONSE {
+            let why = format!("it is longer than {MAX_RESPONSE} bytes");
             return Err(ProviderError::Invalid { what, why });
         }
     }

@@ -28,7 +28,7 @@ struct MockOidcState {
     issuer: String,
     signer: Mutex<Arc<Signer>>,
     /// The claims of the next token.
-    says: Mutex<Value>,
+    token_claims: Mutex<Value>,
     /// The claims at the UserInfo endpoint, if there is one.
     info: Mutex<Option<Value>>,
     /// The PKCE challenge of each code.
@@ -37,17 +37,17 @@ struct MockOidcState {
 
 impl MockOidcProvider {
     async fn start(shutdown: &ProcessShutdown) -> Self {
-        let anywhere = "127.0.0.1:0".parse().unwrap();
-        let listener = Listener::bind(anywhere, 16).await.unwrap();
+        let any_port = "127.0.0.1:0".parse().unwrap();
+        let listener = Listener::bind(any_port, 16).await.unwrap();
         let fake = Self(Arc::new(MockOidcState {
             issuer: format!("http://{}", listener.address()),
             signer: Mutex::new(Arc::new(Signer::new())),
-            says: Mutex::default(),
+            token_claims: Mutex::default(),
             info: Mutex::default(),
             codes: Mutex::default(),
         }));
         let routes = Router::new()
-            .route("/.well-known/openid-configuration", get(about))
+            .route("/.well-known/openid-configuration", get(discovery))
             .route("/keys", get(keys))
             .route("/token", post(grant))
             .route("/userinfo", get(user_info))
@@ -57,35 +57,35 @@ impl MockOidcProvider {
     }
 
     /// Logs in at `url` and returns what the browser comes back with.
-    fn log_in(&self, url: &str, who: &str, groups: &[&str]) -> (String, String) {
+    fn log_in(&self, url: &str, user: &str, groups: &[&str]) -> (String, String) {
         let url: Url = url.parse().unwrap();
-        let asked: BTreeMap<_, _> = url.query_pairs().into_owned().collect();
-        assert_eq!(asked["response_type"], "code");
-        assert_eq!(asked["code_challenge_method"], "S256");
-        assert_eq!(asked["redirect_uri"], "https://darner.test/oidc/callback");
+        let params: BTreeMap<_, _> = url.query_pairs().into_owned().collect();
+        assert_eq!(params["response_type"], "code");
+        assert_eq!(params["code_challenge_method"], "S256");
+        assert_eq!(params["redirect_uri"], "https://darner.test/oidc/callback");
         let now = now() / 1000;
-        *self.0.says.lock() = json!({
-            "iss": self.0.issuer, "aud": "darner", "sub": format!("id of {who}"),
-            "preferred_username": who, "groups": groups, "nonce": asked["nonce"],
+        *self.0.token_claims.lock() = json!({
+            "iss": self.0.issuer, "aud": "darner", "sub": format!("id of {user}"),
+            "preferred_username": user, "groups": groups, "nonce": params["nonce"],
             "iat": now, "exp": now + 60,
         });
         let code = random::hexadecimal::<8>();
-        let challenge = asked["code_challenge"].clone();
+        let challenge = params["code_challenge"].clone();
         self.0.codes.lock().insert(code.clone(), challenge);
-        (code, asked["state"].clone())
+        (code, params["state"].clone())
     }
 }
 
-async fn about(State(fake): State<MockOidcProvider>) -> Json<Value> {
+async fn discovery(State(fake): State<MockOidcProvider>) -> Json<Value> {
     let issuer = &fake.0.issuer;
-    let mut told = json!({
+    let mut document = json!({
         "issuer": issuer, "authorization_endpoint": format!("{issuer}/login?tenant=1"),
         "token_endpoint": format!("{issuer}/token"), "jwks_uri": format!("{issuer}/keys"),
     });
     if fake.0.info.lock().is_some() {
-        told["userinfo_endpoint"] = json!(format!("{issuer}/userinfo"));
+        document["userinfo_endpoint"] = json!(format!("{issuer}/userinfo"));
     }
-    Json(told)
+    Json(document)
 }
 
 async fn user_info(
@@ -111,17 +111,17 @@ async fn grant(
     let form = url::form_urlencoded::parse(body.as_bytes());
     let form: BTreeMap<_, _> = form.into_owned().collect();
     // `darner:pass%2Bword`: both parts are form-encoded.
-    let knows = headers
+    let authenticated = headers
         .get("authorization")
         .is_some_and(|given| given == "Basic ZGFybmVyOnBhc3MlMkJ3b3Jk");
     let challenge = fake.0.codes.lock().remove(&form["code"]);
     let verifier = Sha256::digest(form["code_verifier"].as_bytes());
-    if !knows || challenge != Some(URL_SAFE_NO_PAD.encode(verifier)) {
+    if !authenticated || challenge != Some(URL_SAFE_NO_PAD.encode(verifier)) {
         return StatusCode::BAD_REQUEST.into_response();
     }
-    let says = fake.0.says.lock().clone();
+    let token_claims = fake.0.token_claims.lock().clone();
     let signer = fake.0.signer.lock().clone();
-    let token = signer.sign(&json!({ "alg": "ES256", "kid": "one" }), &says);
+    let token = signer.sign(&json!({ "alg": "ES256", "kid": "one" }), &token_claims);
     Json(json!({ "access_token": "x", "token_type": "Bearer", "id_token": token })).into_response()
 }
 
@@ -147,17 +147,17 @@ async fn logged_in(
     oidc: &OidcLogin,
     fake: &MockOidcProvider,
     database: &ManagerDatabase,
-    who: &str,
+    user: &str,
     groups: &[&str],
 ) -> Result<(String, Role), OidcError> {
-    let begun = oidc.begin("/jobs").await?;
-    let (code, state) = fake.log_in(&begun.url, who, groups);
-    let answer = LoginCallback {
+    let login = oidc.begin("/jobs").await?;
+    let (code, state) = fake.log_in(&login.url, user, groups);
+    let callback = LoginCallback {
         code: &code,
         state: &state,
-        browser: &begun.browser,
+        browser: &login.browser,
     };
-    let (session, to) = oidc.end(&answer).await?;
+    let (session, to) = oidc.end(&callback).await?;
     assert_eq!(to, "/jobs");
     let caller = by_session(database, session.secret.reveal()).await.unwrap();
     let caller = caller.unwrap();
@@ -166,13 +166,13 @@ async fn logged_in(
 
 #[tokio::test]
 async fn a_users_role_follows_its_current_groups() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let shutdown = ProcessShutdown::default();
         let fake = MockOidcProvider::start(&shutdown).await;
         let oidc = oidc(&fake, &database);
-        let log_in = async |who: &str, groups: &[&str]| {
-            logged_in(&oidc, &fake, &database, who, groups).await
+        let log_in = async |user: &str, groups: &[&str]| {
+            logged_in(&oidc, &fake, &database, user, groups).await
         };
         for (groups, role) in [
             (&["staff"][..], Role::Viewer),
@@ -182,20 +182,20 @@ async fn a_users_role_follows_its_current_groups() {
             let (name, has) = log_in("eve", groups).await.unwrap();
             assert_eq!((name.as_str(), has), ("eve", role));
         }
-        let nobody = log_in("mallory", &["other"]).await;
-        assert!(matches!(nobody, Err(OidcError::NoRole(_))), "{nobody:?}");
+        let no_role = log_in("mallory", &["other"]).await;
+        assert!(matches!(no_role, Err(OidcError::NoRole(_))), "{no_role:?}");
         let unnamed = log_in("e v e", &["staff"]).await;
         assert!(matches!(unnamed, Err(OidcError::Name(_))), "{unnamed:?}");
 
         // The user has lost its groups: its sessions and tokens end.
-        let begun = oidc.begin("").await.unwrap();
-        let (code, state) = fake.log_in(&begun.url, "eve", &["staff"]);
-        let answer = LoginCallback {
+        let login = oidc.begin("").await.unwrap();
+        let (code, state) = fake.log_in(&login.url, "eve", &["staff"]);
+        let callback = LoginCallback {
             code: &code,
             state: &state,
-            browser: &begun.browser,
+            browser: &login.browser,
         };
-        let (session, _) = oidc.end(&answer).await.unwrap();
+        let (session, _) = oidc.end(&callback).await.unwrap();
         let gone = log_in("eve", &[]).await;
         assert!(matches!(gone, Err(OidcError::NoRole(_))), "{gone:?}");
         let caller = by_session(&database, session.secret.reveal()).await;
@@ -214,8 +214,8 @@ async fn a_users_role_follows_its_current_groups() {
 /// As Authelia and GitLab do it.
 #[tokio::test]
 async fn groups_and_names_may_come_from_the_userinfo_endpoint_only() {
-    let place = TestDatabase::file();
-    let database = place.open().await;
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
     let shutdown = ProcessShutdown::default();
     let fake = MockOidcProvider::start(&shutdown).await;
     let info = |sub: &str| {
@@ -225,19 +225,19 @@ async fn groups_and_names_may_come_from_the_userinfo_endpoint_only() {
     info("id of eve");
     let oidc = oidc(&fake, &database);
     let log_in = async |lacking: &[&str]| {
-        let begun = oidc.begin("").await.unwrap();
-        let (code, state) = fake.log_in(&begun.url, "eve", &["staff"]);
+        let login = oidc.begin("").await.unwrap();
+        let (code, state) = fake.log_in(&login.url, "eve", &["staff"]);
         for claim in lacking {
-            let mut says = fake.0.says.lock();
-            says.as_object_mut().unwrap().remove(*claim);
+            let mut token_claims = fake.0.token_claims.lock();
+            token_claims.as_object_mut().unwrap().remove(*claim);
         }
-        let browser = &*begun.browser;
-        let answer = LoginCallback {
+        let browser = &*login.browser;
+        let callback = LoginCallback {
             code: &code,
             state: &state,
             browser,
         };
-        let (session, _) = oidc.end(&answer).await?;
+        let (session, _) = oidc.end(&callback).await?;
         let caller = by_session(&database, session.secret.reveal()).await;
         Ok::<_, OidcError>(caller.unwrap().unwrap().role)
     };
@@ -257,14 +257,14 @@ async fn groups_and_names_may_come_from_the_userinfo_endpoint_only() {
 
 #[tokio::test]
 async fn a_provider_login_cannot_take_over_a_local_account() {
-    let place = TestDatabase::file();
-    let database = place.open().await;
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
     let shutdown = ProcessShutdown::default();
     let fake = MockOidcProvider::start(&shutdown).await;
     let oidc = oidc(&fake, &database);
     let ann: Name = "ann".parse().unwrap();
-    let made = crate::users::accounts::create(&database, "test", &ann, Role::Admin, "hash");
-    made.await.unwrap();
+    let created = crate::users::accounts::create(&database, "test", &ann, Role::Admin, "hash");
+    created.await.unwrap();
     let taken = logged_in(&oidc, &fake, &database, "ann", &["admins"]).await;
     assert!(matches!(taken, Err(OidcError::Taken(_))), "{taken:?}");
     // An account of the provider has no password.
@@ -275,49 +275,49 @@ async fn a_provider_login_cannot_take_over_a_local_account() {
     let found = crate::users::accounts::with_password(&database, &eve).await;
     assert!(found.unwrap().is_none());
     // Another user with the same name at the provider is refused.
-    let begun = oidc.begin("").await.unwrap();
-    let (code, state) = fake.log_in(&begun.url, "eve", &["admins"]);
-    fake.0.says.lock()["sub"] = json!("another");
-    let answer = LoginCallback {
+    let login = oidc.begin("").await.unwrap();
+    let (code, state) = fake.log_in(&login.url, "eve", &["admins"]);
+    fake.0.token_claims.lock()["sub"] = json!("another");
+    let callback = LoginCallback {
         code: &code,
         state: &state,
-        browser: &begun.browser,
+        browser: &login.browser,
     };
-    let other = oidc.end(&answer).await;
+    let other = oidc.end(&callback).await;
     assert!(matches!(other, Err(OidcError::Taken(_))), "{other:?}");
 }
 
 #[tokio::test]
 async fn a_login_completes_once_and_only_in_the_browser_that_started_it() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let shutdown = ProcessShutdown::default();
         let fake = MockOidcProvider::start(&shutdown).await;
         let oidc = oidc(&fake, &database);
-        let begun = oidc.begin("").await.unwrap();
-        let (code, state) = fake.log_in(&begun.url, "eve", &["staff"]);
+        let login = oidc.begin("").await.unwrap();
+        let (code, state) = fake.log_in(&login.url, "eve", &["staff"]);
         let end = async |code: &str, state: &str, browser: &str| {
-            let answer = LoginCallback {
+            let callback = LoginCallback {
                 code,
                 state,
                 browser,
             };
-            oidc.end(&answer).await.map(drop)
+            oidc.end(&callback).await.map(drop)
         };
-        for (state, browser) in [(&*state, "another"), (&*state, ""), ("", &*begun.browser)] {
+        for (state, browser) in [(&*state, "another"), (&*state, ""), ("", &*login.browser)] {
             let refused = end(&code, state, browser).await;
             assert!(matches!(refused, Err(OidcError::Unknown)), "{refused:?}");
         }
-        end(&code, &state, &begun.browser).await.unwrap();
-        let again = end(&code, &state, &begun.browser).await;
+        end(&code, &state, &login.browser).await.unwrap();
+        let again = end(&code, &state, &login.browser).await;
         assert!(matches!(again, Err(OidcError::Unknown)), "{again:?}");
 
         // A token of another login has the wrong nonce.
         let (one, other) = (oidc.begin("").await.unwrap(), oidc.begin("").await.unwrap());
         let (code, state) = fake.log_in(&one.url, "eve", &["staff"]);
-        let says = fake.0.says.lock().clone();
+        let token_claims = fake.0.token_claims.lock().clone();
         let _ = fake.log_in(&other.url, "eve", &["staff"]);
-        fake.0.says.lock()["sub"] = says["sub"].clone();
+        fake.0.token_claims.lock()["sub"] = token_claims["sub"].clone();
         let mixed = end(&code, &state, &one.browser).await;
         assert!(
             matches!(mixed, Err(OidcError::Token(TokenError::Claim("nonce")))),
@@ -333,8 +333,8 @@ async fn a_login_completes_once_and_only_in_the_browser_that_started_it() {
 
 #[tokio::test]
 async fn login_fails_with_a_wrong_or_unreachable_provider() {
-    let place = TestDatabase::file();
-    let database = place.open().await;
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
     let shutdown = ProcessShutdown::default();
     let fake = MockOidcProvider::start(&shutdown).await;
     let mut other = oidc(&fake, &database).shared.settings.clone();

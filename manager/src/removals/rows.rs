@@ -15,42 +15,42 @@ use crate::users::audit;
 /// Another manager has taken the number ([`DatabaseError::is_duplicate`]), or the database cannot be used.
 pub(super) async fn add(
     database: &ManagerDatabase,
-    wanted: &RemovalRequest,
+    request: &RemovalRequest,
     actor: &str,
     (now, above): (i64, u64),
 ) -> Result<RequestedRemoval, DatabaseError> {
     let failed = |error| database.failed(error);
-    let mut step = database.begin().await?;
-    let made = async {
+    let mut tx = database.begin().await?;
+    let work = async {
         // The last one stays, so that numbers never repeat.
         let sql = "DELETE FROM removal WHERE asked_ms <= $1
             AND number < (SELECT MAX(number) FROM removal)";
-        let over = now.saturating_sub(life_ms());
-        sqlx::query(sql).bind(over).execute(&mut *step).await?;
+        let expired_before = now.saturating_sub(retention_ms());
+        sqlx::query(sql).bind(expired_before).execute(&mut *tx).await?;
         let sql = "SELECT COALESCE(MAX(number), 0) + 1 AS next FROM removal";
-        let row = sqlx::query(sql).fetch_one(&mut *step).await?;
+        let row = sqlx::query(sql).fetch_one(&mut *tx).await?;
         let next: i64 = row.try_get("next")?;
         let number = next.max(i64::try_from(above).unwrap_or(0) + 1);
         let sql = "INSERT INTO removal (number, content, name, actor, asked_ms)
             VALUES ($1, $2, $3, $4, $5)";
         sqlx::query(sql)
             .bind(number)
-            .bind(wanted.key.to_string())
-            .bind(wanted.name.clone())
+            .bind(request.key.to_string())
+            .bind(request.name.clone())
             .bind(actor.to_owned())
             .bind(now)
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await?;
-        let content = wanted.key.to_string();
-        audit::add(&mut step, actor, "image.remove", &content, &wanted.name).await?;
+        let content = request.key.to_string();
+        audit::add(&mut tx, actor, "image.remove", &content, &request.name).await?;
         Ok(number)
     };
-    let number: i64 = made.await.map_err(failed)?;
-    step.commit(database).await?;
+    let number: i64 = work.await.map_err(failed)?;
+    tx.commit(database).await?;
     Ok(RequestedRemoval {
         number: number.unsigned_abs(),
-        key: wanted.key,
-        name: wanted.name.clone(),
+        key: request.key,
+        name: request.name.clone(),
         actor: actor.to_owned(),
         asked_ms: now,
     })
@@ -71,17 +71,17 @@ pub(super) async fn read(
         .await
         .map_err(failed)?;
     rows.iter()
-        .map(asked)
+        .map(parse_removal)
         .collect::<Result<_, _>>()
         .map_err(failed)
 }
 
 /// [`RETENTION`] in ms.
-pub(super) fn life_ms() -> i64 {
+pub(super) fn retention_ms() -> i64 {
     i64::try_from(RETENTION.as_millis()).unwrap_or(i64::MAX)
 }
 
-fn asked(row: &AnyRow) -> Result<RequestedRemoval, sqlx::Error> {
+fn parse_removal(row: &AnyRow) -> Result<RequestedRemoval, sqlx::Error> {
     let content: String = row.try_get("content")?;
     let number: i64 = row.try_get("number")?;
     Ok(RequestedRemoval {

@@ -32,7 +32,7 @@ fn node(id: &str) -> MemberKey {
     }
 }
 
-fn wanted(name: &str) -> RemovalRequest {
+fn request(name: &str) -> RemovalRequest {
     RemovalRequest {
         key: Digest::sha256(name.as_bytes()),
         name: name.to_owned(),
@@ -41,19 +41,19 @@ fn wanted(name: &str) -> RemovalRequest {
 
 #[tokio::test]
 async fn a_removal_is_repeated_until_each_node_has_carried_it_out() {
-    for place in TestDatabase::each() {
-        let removals = Removals::new(place.open().await, members(&["a", "b"]));
-        let first = removals.ask(&wanted("x"), "ann").await.unwrap();
-        let second = removals.ask(&wanted("y"), "ann").await.unwrap();
+    for test_db in TestDatabase::each() {
+        let removals = Removals::new(test_db.open().await, members(&["a", "b"]));
+        let first = removals.create(&request("x"), "ann").await.unwrap();
+        let second = removals.create(&request("y"), "ann").await.unwrap();
         assert_eq!(second.number, first.number + 1);
-        let told: Vec<_> = removals
+        let pending: Vec<_> = removals
             .keep_alive(&node("a"), 0)
             .iter()
             .map(|one| one.number)
             .collect();
-        assert_eq!(told, [first.number, second.number]);
-        let told = removals.keep_alive(&node("a"), first.number);
-        assert_eq!(told[0].key, wanted("y").key);
+        assert_eq!(pending, [first.number, second.number]);
+        let pending = removals.keep_alive(&node("a"), first.number);
+        assert_eq!(pending[0].key, request("y").key);
         assert!(removals.keep_alive(&node("a"), second.number).is_empty());
 
         let (_, progress) = removals.get(first.number).unwrap();
@@ -62,38 +62,38 @@ async fn a_removal_is_repeated_until_each_node_has_carried_it_out() {
         // The node was away or has restarted.
         assert_eq!(removals.keep_alive(&node("b"), 0).len(), 2);
         removals.keep_alive(&node("b"), second.number);
-        let standing = removals.standing();
-        assert_eq!(standing[0].0, second, "the latest first");
-        assert!(standing.iter().all(|(_, progress)| progress.done == 2));
+        let active = removals.active();
+        assert_eq!(active[0].0, second, "the latest first");
+        assert!(active.iter().all(|(_, progress)| progress.done == 2));
         assert!(removals.get(second.number + 1).is_none());
     }
 }
 
 #[tokio::test]
 async fn removals_are_shared_between_managers_and_numbers_are_unique() {
-    let place = TestDatabase::file();
-    let database = place.open().await;
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
     let one = Removals::new(database.clone(), members(&["a"]));
     let other = Removals::new(database, members(&["a"]));
-    let first = one.ask(&wanted("x"), "ann").await.unwrap();
+    let first = one.create(&request("x"), "ann").await.unwrap();
     assert!(
         other.keep_alive(&node("a"), 0).is_empty(),
         "it has not looked"
     );
-    other.look().await.unwrap();
+    other.reload().await.unwrap();
     assert_eq!(other.keep_alive(&node("a"), 0).len(), 1);
-    let second = other.ask(&wanted("y"), "bob").await.unwrap();
+    let second = other.create(&request("y"), "bob").await.unwrap();
     assert!(second.number > first.number);
     // As after restoring an older database.
     other.keep_alive(&node("a"), 70);
     other.keep_alive(&node("liar"), u64::MAX);
-    let third = other.ask(&wanted("z"), "bob").await.unwrap();
+    let third = other.create(&request("z"), "bob").await.unwrap();
     assert_eq!(third.number, 71);
 }
 
 #[test]
 fn removals_are_sent_in_batches_with_their_age() {
-    let asked = |number| RequestedRemoval {
+    let removal = |number| RequestedRemoval {
         number,
         key: Digest::sha256(b"x"),
         name: String::new(),
@@ -101,11 +101,11 @@ fn removals_are_sent_in_batches_with_their_age() {
         asked_ms: 1000,
     };
     let mut board = RemovalBoard {
-        standing: (1..100).map(asked).collect(),
+        active: (1..100).map(removal).collect(),
         done: BTreeMap::new(),
     };
-    let told = board.keep_alive(&node("a"), 0, 1500);
-    assert_eq!(told.len(), MAX_REMOVALS);
-    assert_eq!(told[0].age, Duration::from_millis(500));
+    let pending = board.keep_alive(&node("a"), 0, 1500);
+    assert_eq!(pending.len(), MAX_REMOVALS);
+    assert_eq!(pending[0].age, Duration::from_millis(500));
     assert_eq!(board.keep_alive(&node("a"), 90, 0)[0].age, Duration::ZERO);
 }

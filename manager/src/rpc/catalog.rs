@@ -37,7 +37,7 @@ impl Catalog for CatalogService {
         if key.role == Role::Scheduler {
             return Err(Status::permission_denied("a scheduler holds no images"));
         }
-        if !self.members.look(|members| members.has(&key)) {
+        if !self.members.with_state(|members| members.has(&key)) {
             return Err(Status::failed_precondition(
                 "the host is not a member: it has to register first",
             ));

@@ -81,13 +81,13 @@ impl RunningManager {
         let link = manager.setup_link();
         let clusters = manager.served.clusters.clone();
         manager.serve();
-        let kept = data_dir.join("cookie");
+        let saved = data_dir.join("cookie");
         if let Some(link) = link {
             let (_, secret) = link.reveal().split_once('#').unwrap();
-            std::fs::write(&kept, first_administrator(api, secret).await).unwrap();
+            std::fs::write(&saved, first_administrator(api, secret).await).unwrap();
         }
         Self {
-            cookie: std::fs::read_to_string(&kept).unwrap(),
+            cookie: std::fs::read_to_string(&saved).unwrap(),
             grpc,
             api,
             health,
@@ -97,7 +97,7 @@ impl RunningManager {
         }
     }
 
-    fn measures(&self, line: &str) -> bool {
+    fn has_metric(&self, line: &str) -> bool {
         let mut text = String::new();
         self.metrics.register(|registry| {
             prometheus_client::encoding::text::encode(&mut text, registry).unwrap();
@@ -121,9 +121,9 @@ impl RunningManager {
 
     async fn get(&self, path: &str) -> serde_json::Value {
         let cookie = format!("Cookie: {}\r\n", self.cookie);
-        let answer = http(self.api, &format!("GET {path}"), &cookie, "").await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        let (_, body) = answer.split_once("\r\n\r\n").unwrap();
+        let response = http(self.api, &format!("GET {path}"), &cookie, "").await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        let (_, body) = response.split_once("\r\n\r\n").unwrap();
         serde_json::from_str(body).unwrap()
     }
 }
@@ -135,9 +135,9 @@ async fn http(api: SocketAddr, request: &str, headers: &str, body: &str) -> Stri
         "{request} HTTP/1.1\r\nHost: m\r\nConnection: close\r\nContent-Length: {size}\r\n{headers}\r\n{body}"
     );
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 /// Creates the first administrator and returns the session's cookie.
@@ -146,12 +146,12 @@ async fn first_administrator(api: SocketAddr, secret: &str) -> String {
         "token": secret, "name": "root", "password": "correct horse battery",
     });
     let kind = "Content-Type: application/json\r\n";
-    let answer = http(api, "POST /api/v1/setup", kind, &body.to_string()).await;
-    let cookie = answer.lines().find_map(|line| {
+    let response = http(api, "POST /api/v1/setup", kind, &body.to_string()).await;
+    let cookie = response.lines().find_map(|line| {
         let (_, cookie) = line.split_once("set-cookie: ")?;
         cookie.split(';').next()
     });
-    cookie.unwrap_or_else(|| panic!("{answer}")).to_owned()
+    cookie.unwrap_or_else(|| panic!("{response}")).to_owned()
 }
 
 /// A member process: its configuration, and its shutdown.
@@ -182,8 +182,8 @@ impl TestMemberProcess {
         }
     }
 
-    async fn sees(&mut self, what: impl Fn(&ClusterView) -> bool) -> Arc<ClusterView> {
-        let seen = self.known.wait_for(|known| what(known));
+    async fn wait_for_view(&mut self, condition: impl Fn(&ClusterView) -> bool) -> Arc<ClusterView> {
+        let seen = self.known.wait_for(|known| condition(known));
         let seen = timeout(STEP_TIMEOUT, seen)
             .await
             .map(|seen| seen.unwrap().clone());
@@ -193,8 +193,8 @@ impl TestMemberProcess {
         panic!("still {:?}", self.known.borrow());
     }
 
-    async fn sees_members(&mut self, schedulers: &[&str], seeds: &[&str]) -> Arc<ClusterView> {
-        self.sees(|known| scheduler_ids(known) == schedulers && seed_ids(known) == seeds)
+    async fn wait_for_members(&mut self, schedulers: &[&str], seeds: &[&str]) -> Arc<ClusterView> {
+        self.wait_for_view(|known| scheduler_ids(known) == schedulers && seed_ids(known) == seeds)
             .await
     }
 
@@ -235,7 +235,7 @@ async fn members_find_each_other_and_deregister() {
     let scheduler = TestMemberProcess::join(&manager.url(), "s", Role::Scheduler);
     let seed = TestMemberProcess::join(&manager.url(), "seed", Role::Seed);
     let mut mirror = TestMemberProcess::join(&manager.url(), "m", Role::Mirror);
-    let both = mirror.sees_members(&["s"], &["seed"]).await;
+    let both = mirror.wait_for_members(&["s"], &["seed"]).await;
     assert_eq!(both.schedulers[0].url, "http://s.example:7421");
     assert_eq!(both.seeds[0], host("seed", Role::Seed));
 
@@ -243,7 +243,7 @@ async fn members_find_each_other_and_deregister() {
     let nodes = timeout(STEP_TIMEOUT, async {
         loop {
             let nodes = manager.get("/api/v1/nodes").await;
-            if item_ids(&nodes).len() == 2 && manager.measures("darner_manager_watchers 3") {
+            if item_ids(&nodes).len() == 2 && manager.has_metric("darner_manager_watchers 3") {
                 break nodes;
             }
             tokio::task::yield_now().await;
@@ -252,8 +252,8 @@ async fn members_find_each_other_and_deregister() {
     assert_eq!(item_ids(&nodes.await.unwrap()), ["m", "seed"]);
     let schedulers = manager.get("/api/v1/schedulers").await;
     assert_eq!(item_ids(&schedulers), ["s"]);
-    let told = manager.get("/api/v1/configuration").await;
-    assert_eq!(told["version"], both.version);
+    let configuration = manager.get("/api/v1/configuration").await;
+    assert_eq!(configuration["version"], both.version);
     for line in [
         r#"darner_manager_hosts{role="mirror"} 1"#,
         r#"darner_manager_hosts{role="seed"} 1"#,
@@ -262,15 +262,15 @@ async fn members_find_each_other_and_deregister() {
         "darner_manager_registrations_total 3",
         "darner_manager_database_errors_total 0",
     ] {
-        assert!(manager.measures(line), "{line}");
+        assert!(manager.has_metric(line), "{line}");
     }
 
     seed.leave().await;
-    let without = mirror.sees(|known| known.seeds.is_empty()).await;
+    let without = mirror.wait_for_view(|known| known.seeds.is_empty()).await;
     assert!(without.version > both.version);
     scheduler.leave().await;
-    let kept = mirror.sees(|known| known.version > without.version).await;
-    assert_eq!(scheduler_ids(&kept), ["s"], "kept by the member");
+    let saved = mirror.wait_for_view(|known| known.version > without.version).await;
+    assert_eq!(scheduler_ids(&saved), ["s"], "kept by the member");
     manager.stop().await;
 }
 
@@ -288,7 +288,7 @@ async fn hosts_receive_their_cluster_as_soon_as_it_exists() {
     let (mut east, mut west) = (join("m-e", Role::Mirror), join("m-w", Role::Mirror));
     let all = (["s-e", "s-w"], ["seed-e", "seed-w"]);
     for member in [&mut east, &mut west] {
-        member.sees_members(&all.0, &all.1).await;
+        member.wait_for_members(&all.0, &all.1).await;
     }
     let name = "west".parse().unwrap();
     let change = NamedChange {
@@ -304,16 +304,16 @@ async fn hosts_receive_their_cluster_as_soon_as_it_exists() {
         ..ClusterSettings::default()
     };
     let clusters = &manager.clusters;
-    let made = clusters.create(change, &settings, RegistryPasswords::default());
-    made.await.unwrap();
-    west.sees_members(&["s-w"], &["seed-w"]).await;
-    east.sees_members(&["s-e"], &["seed-e"]).await;
+    let created = clusters.create(change, &settings, RegistryPasswords::default());
+    created.await.unwrap();
+    west.wait_for_members(&["s-w"], &["seed-w"]).await;
+    east.wait_for_members(&["s-e"], &["seed-e"]).await;
     // Members that join later receive the same.
     let mut late = join("late-w", Role::Mirror);
-    late.sees_members(&["s-w"], &["seed-w"]).await;
+    late.wait_for_members(&["s-w"], &["seed-w"]).await;
     clusters.remove(change).await.unwrap();
     for member in [&mut east, &mut west] {
-        member.sees_members(&all.0, &all.1).await;
+        member.wait_for_members(&all.0, &all.1).await;
     }
     drop(servers);
     manager.stop().await;
@@ -343,17 +343,17 @@ async fn nodes_receive_their_rules_and_every_change() {
     let blocks = |pattern: &'static str| {
         move |known: &ClusterView| known.rules.blocked == [pattern.parse().unwrap()]
     };
-    let before = early.sees(blocks("docker.io/evil/*")).await;
+    let before = early.wait_for_view(blocks("docker.io/evil/*")).await;
     let mut late = TestMemberProcess::join(&manager.url(), "late", Role::Seed);
-    late.sees(blocks("docker.io/evil/*")).await;
+    late.wait_for_view(blocks("docker.io/evil/*")).await;
     let other = blocking("quay.io/*");
     clusters.change(change, &other, none).await.unwrap();
     for member in [&mut early, &mut late] {
-        let after = member.sees(blocks("quay.io/*")).await;
+        let after = member.wait_for_view(blocks("quay.io/*")).await;
         assert!(after.version > before.version);
     }
     clusters.remove(change).await.unwrap();
-    early.sees(|known| known.rules.blocked.is_empty()).await;
+    early.wait_for_view(|known| known.rules.blocked.is_empty()).await;
     manager.stop().await;
 }
 
@@ -369,8 +369,8 @@ async fn a_silent_host_is_dropped_and_has_to_register_again() {
     };
     let reply = client.register(register).await.unwrap().into_inner();
     assert_eq!((reply.protocol, reply.keep_alive_ms), (PROTOCOL, 2000));
-    mirror.sees_members(&[], &["silent"]).await;
-    mirror.sees_members(&[], &[]).await;
+    mirror.wait_for_members(&[], &["silent"]).await;
+    mirror.wait_for_members(&[], &[]).await;
     let alive = KeepAliveRequest {
         removed: 0,
         id: "silent".into(),
@@ -422,7 +422,7 @@ async fn invalid_requests_are_refused() {
         let refused = client.watch(request).await.unwrap_err();
         assert_eq!(refused.code(), code, "{refused:?}");
     }
-    let nobody = KeepAliveRequest {
+    let invalid_role = KeepAliveRequest {
         removed: 0,
         id: "m".into(),
         role: 77,
@@ -430,7 +430,7 @@ async fn invalid_requests_are_refused() {
         figures: None,
         shortcomings: Vec::new(),
     };
-    let refused = client.keep_alive(nobody).await.unwrap_err();
+    let refused = client.keep_alive(invalid_role).await.unwrap_err();
     assert_eq!(refused.code(), InvalidArgument);
     manager.stop().await;
 }
@@ -443,19 +443,19 @@ async fn a_restart_with_its_database_is_not_noticed() {
     let _scheduler = TestMemberProcess::join(&url, "s", Role::Scheduler);
     let _seed = TestMemberProcess::join(&url, "seed", Role::Seed);
     let mut mirror = TestMemberProcess::join(&url, "m", Role::Mirror);
-    let before = mirror.sees_members(&["s"], &["seed"]).await;
+    let before = mirror.wait_for_members(&["s"], &["seed"]).await;
     let listen = manager.grpc;
     manager.stop().await;
 
     let manager = RunningManager::start(dir.path(), listen).await;
     // After a restart the configuration is the same, also for new members.
     let mut late = TestMemberProcess::join(&url, "late", Role::Mirror);
-    let known = late.sees(|known| known.version > 0).await;
+    let known = late.wait_for_view(|known| known.version > 0).await;
     assert_eq!(known, before);
     assert_eq!(*mirror.known.borrow(), before);
 
     let _more = TestMemberProcess::join(&url, "seed-2", Role::Seed);
-    let after = mirror.sees_members(&["s"], &["seed", "seed-2"]).await;
+    let after = mirror.wait_for_members(&["s"], &["seed", "seed-2"]).await;
     assert!(after.version > before.version);
     manager.stop().await;
 }
@@ -471,7 +471,7 @@ async fn members_keep_their_configuration_after_a_database_loss() {
         TestMemberProcess::join(&url, "seed-2", Role::Seed),
     ];
     let mut mirror = TestMemberProcess::join(&url, "m", Role::Mirror);
-    let before = mirror.sees_members(&["s"], &["seed-1", "seed-2"]).await;
+    let before = mirror.wait_for_members(&["s"], &["seed-1", "seed-2"]).await;
     let listen = manager.grpc;
     manager.stop().await;
     for file in std::fs::read_dir(dir.path()).unwrap() {
@@ -504,7 +504,7 @@ async fn a_failing_database_blocks_no_member_and_catches_up() {
 
     let _seed = TestMemberProcess::join(&manager.url(), "seed", Role::Seed);
     let mut mirror = TestMemberProcess::join(&manager.url(), "m", Role::Mirror);
-    let told = mirror.sees_members(&[], &["seed"]).await;
+    let configuration = mirror.wait_for_members(&[], &["seed"]).await;
     degrades_to(
         &manager.health,
         |parts| matches!(parts, [("database", why)] if why.contains("manager.db")),
@@ -516,24 +516,24 @@ async fn a_failing_database_blocks_no_member_and_catches_up() {
 
     let sql = "SELECT version FROM configuration";
     let stored: i64 = sqlx::query_scalar(sql).fetch_one(&mut other).await.unwrap();
-    assert_eq!(u64::try_from(stored).unwrap(), told.version);
+    assert_eq!(u64::try_from(stored).unwrap(), configuration.version);
     other.close().await.unwrap();
 
     // The file is deleted while in use: it is written again completely.
     std::fs::remove_file(&path).unwrap();
     let _more = TestMemberProcess::join(&manager.url(), "seed-2", Role::Seed);
-    let told = mirror.sees_members(&[], &["seed", "seed-2"]).await;
+    let configuration = mirror.wait_for_members(&[], &["seed", "seed-2"]).await;
     let listen = manager.grpc;
     manager.stop().await;
     let manager = RunningManager::start(dir.path(), listen).await;
     let version = manager.get("/api/v1/configuration").await["version"].clone();
-    assert_eq!(version, told.version);
+    assert_eq!(version, configuration.version);
     manager.stop().await;
 }
 
-async fn degrades_to(health: &ProcessHealth, what: impl Fn(&[(&'static str, String)]) -> bool) {
+async fn degrades_to(health: &ProcessHealth, condition: impl Fn(&[(&'static str, String)]) -> bool) {
     let reached = timeout(STEP_TIMEOUT, async {
-        while !what(&health.degraded()) {
+        while !condition(&health.degraded()) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });

@@ -51,7 +51,7 @@ pub struct Copies {
 }
 
 impl SwarmsView {
-    /// Merges the answers `told`. `before` is an earlier view and its age.
+    /// Merges the `replies`. `before` is an earlier view and its age.
     pub fn of(
         schedulers: usize,
         replies: Vec<SchedulerReply>,
@@ -125,10 +125,10 @@ impl RunningTaskDetails {
         let pieces = Geometry::of(self.view.size).pieces();
         let full = self.view.parts.iter().filter(|part| part.held.is_full());
         // Holders that also take part are counted once.
-        let beside = self.view.holders.saturating_sub(count(full.count()));
+        let other_holders = self.view.holders.saturating_sub(count(full.count()));
         let each = (0..pieces).map(|piece| {
             let held = |part: &&PartView| part.held.contains(piece);
-            count(self.view.parts.iter().filter(held).count()) + beside
+            count(self.view.parts.iter().filter(held).count()) + other_holders
         });
         let each: Vec<_> = each.collect();
         let sum: f64 = each.iter().map(|copies| f64::from(*copies)).sum();

@@ -25,9 +25,9 @@ pub struct Account {
 /// The result of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccountOutcome {
-    Yes,
+    Applied,
     /// There is no such account.
-    Absent,
+    NotFound,
     /// The account has another version than expected.
     Stale,
     /// No administrator would be left.
@@ -53,14 +53,14 @@ pub async fn create(
     role: Role,
     password: &str,
 ) -> Result<(), DatabaseError> {
-    let mut step = database.begin().await?;
-    let added = add(&mut step, actor, name, role, password).await;
+    let mut tx = database.begin().await?;
+    let added = add(&mut tx, actor, name, role, password).await;
     added.map_err(|error| database.failed(error))?;
-    step.commit(database).await
+    tx.commit(database).await
 }
 
 pub(super) async fn add(
-    step: &mut WriteTransaction,
+    tx: &mut WriteTransaction,
     actor: &str,
     name: &Name,
     role: Role,
@@ -73,9 +73,9 @@ pub(super) async fn add(
         .bind(role.as_str())
         .bind(password.to_owned())
         .bind(super::now())
-        .execute(&mut **step)
+        .execute(&mut **tx)
         .await?;
-    audit::add(step, actor, "user.create", name.as_str(), role.as_str()).await
+    audit::add(tx, actor, "user.create", name.as_str(), role.as_str()).await
 }
 
 /// Whether any account exists.
@@ -102,7 +102,7 @@ pub async fn list(
     database: &ManagerDatabase,
     role: Option<Role>,
     after: &str,
-    most: i64,
+    limit: i64,
 ) -> Result<Vec<Account>, DatabaseError> {
     let failed = |error| database.failed(error);
     let mut connection = database.read().await?;
@@ -113,7 +113,7 @@ pub async fn list(
             &mut connection,
             "SELECT * FROM account",
             "ORDER BY name",
-            most,
+            limit,
         )
         .await
         .map_err(failed)?;
@@ -176,40 +176,40 @@ pub async fn change(
     change: AccountChange,
 ) -> Result<AccountOutcome, DatabaseError> {
     let failed = |error| database.failed(error);
-    let mut step = database.begin().await?;
-    let checked = check(&mut step, database, name, expected, change.role).await;
+    let mut tx = database.begin().await?;
+    let checked = check(&mut tx, database, name, expected, change.role).await;
     let checked = checked.map_err(failed)?;
-    if checked != AccountOutcome::Yes {
+    if checked != AccountOutcome::Applied {
         return Ok(checked);
     }
-    let made = async {
+    let work = async {
         let sql = "UPDATE account SET role = COALESCE($2, role),
             password = COALESCE($3, password), version = version + 1 WHERE name = $1";
         sqlx::query(sql)
             .bind(name.as_str().to_owned())
             .bind(change.role.map(|role| role.as_str().to_owned()))
             .bind(change.password.clone())
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await?;
         sqlx::query("DELETE FROM session WHERE account = $1")
             .bind(name.as_str().to_owned())
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await?;
         let role = change.role.map(|role| format!("role {}", role.as_str()));
         let password = change.password.as_ref().map(|_| "password".to_owned());
-        let what: Vec<_> = role.into_iter().chain(password).collect();
+        let detail: Vec<_> = role.into_iter().chain(password).collect();
         audit::add(
-            &mut step,
+            &mut tx,
             actor,
             "user.change",
             name.as_str(),
-            &what.join(", "),
+            &detail.join(", "),
         )
         .await
     };
-    made.await.map_err(failed)?;
-    step.commit(database).await?;
-    Ok(AccountOutcome::Yes)
+    work.await.map_err(failed)?;
+    tx.commit(database).await?;
+    Ok(AccountOutcome::Applied)
 }
 
 /// Removes an account, its tokens and its sessions, if it has the expected version.
@@ -223,27 +223,27 @@ pub async fn remove(
     expected: Option<i64>,
 ) -> Result<AccountOutcome, DatabaseError> {
     let failed = |error| database.failed(error);
-    let mut step = database.begin().await?;
-    let checked = check(&mut step, database, name, expected, Some(Role::Viewer)).await;
+    let mut tx = database.begin().await?;
+    let checked = check(&mut tx, database, name, expected, Some(Role::Viewer)).await;
     let checked = checked.map_err(failed)?;
-    if checked != AccountOutcome::Yes {
+    if checked != AccountOutcome::Applied {
         return Ok(checked);
     }
-    let made = async {
+    let work = async {
         sqlx::query("DELETE FROM account WHERE name = $1")
             .bind(name.as_str().to_owned())
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await?;
-        audit::add(&mut step, actor, "user.remove", name.as_str(), "").await
+        audit::add(&mut tx, actor, "user.remove", name.as_str(), "").await
     };
-    made.await.map_err(failed)?;
-    step.commit(database).await?;
-    Ok(AccountOutcome::Yes)
+    work.await.map_err(failed)?;
+    tx.commit(database).await?;
+    Ok(AccountOutcome::Applied)
 }
 
 /// Checks the expected version, and that an administrator remains if the account gets `role`.
 async fn check(
-    step: &mut WriteTransaction,
+    tx: &mut WriteTransaction,
     database: &ManagerDatabase,
     name: &Name,
     expected: Option<i64>,
@@ -252,11 +252,11 @@ async fn check(
     if database.is_shared() {
         // Otherwise two administrators could remove each other at the same time.
         sqlx::query("LOCK TABLE account IN SHARE ROW EXCLUSIVE MODE")
-            .execute(&mut **step)
+            .execute(&mut **tx)
             .await?;
     }
-    let Some(row) = row(step, name).await? else {
-        return Ok(AccountOutcome::Absent);
+    let Some(row) = row(tx, name).await? else {
+        return Ok(AccountOutcome::NotFound);
     };
     let account = account(&row)?;
     if expected.is_some_and(|expected| expected != account.version) {
@@ -264,11 +264,11 @@ async fn check(
     }
     let loses = account.role == Role::Admin && role.is_some_and(|role| role < Role::Admin);
     let admins: i64 = sqlx::query_scalar("SELECT count(*) FROM account WHERE role = 'admin'")
-        .fetch_one(&mut **step)
+        .fetch_one(&mut **tx)
         .await?;
     Ok(match loses && admins <= 1 {
         true => AccountOutcome::LastAdmin,
-        false => AccountOutcome::Yes,
+        false => AccountOutcome::Applied,
     })
 }
 

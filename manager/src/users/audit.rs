@@ -54,13 +54,13 @@ pub struct AuditFilter<'a> {
 
 /// Adds a line within the transaction of its change.
 pub(crate) async fn add(
-    step: &mut WriteTransaction,
+    tx: &mut WriteTransaction,
     actor: &str,
     action: &str,
     object: &str,
     detail: &str,
 ) -> Result<(), sqlx::Error> {
-    let connection: &mut AnyConnection = step;
+    let connection: &mut AnyConnection = tx;
     let sql = "INSERT INTO audit (at, actor, action, object, detail) VALUES ($1, $2, $3, $4, $5)";
     sqlx::query(sql)
         .bind(super::now())
@@ -81,7 +81,7 @@ pub async fn read(
     database: &ManagerDatabase,
     filter: AuditFilter<'_>,
     before: Option<i64>,
-    most: i64,
+    limit: i64,
 ) -> Result<Vec<AuditLine>, DatabaseError> {
     let failed = |error| database.failed(error);
     let mut connection = database.read().await?;
@@ -93,7 +93,7 @@ pub async fn read(
         .and("object =", filter.object)
         .and("at >=", filter.since)
         .and("at <", filter.until)
-        .rows(&mut connection, select, "ORDER BY seq DESC", most)
+        .rows(&mut connection, select, "ORDER BY seq DESC", limit)
         .await
         .map_err(failed)?;
     let line = |row: &sqlx::any::AnyRow| {

@@ -81,12 +81,12 @@ pub async fn by_token(
 ) -> Result<Option<ApiCaller>, DatabaseError> {
     let sql = "SELECT account.name, account.role, token.id, token.role AS most FROM token
         JOIN account ON account.name = token.account WHERE token.hash = $1 AND token.expires > $2";
-    let found = shown(database, sql, token).await?;
+    let found = find_by_secret(database, sql, token).await?;
     let caller = |row: &AnyRow| {
-        let most: Role = text(row, "most")?.parse().map_err(decode)?;
+        let token_role: Role = text(row, "most")?.parse().map_err(decode)?;
         let id = text(row, "id")?;
         let mut caller = caller(row, ApiCredential::Token(id))?;
-        caller.role = caller.role.min(most);
+        caller.role = caller.role.min(token_role);
         Ok(caller)
     };
     let found = found.as_ref().map(caller).transpose();
@@ -104,7 +104,7 @@ pub async fn by_session(
     let sql = "SELECT account.name, account.role, session.csrf FROM session
         JOIN account ON account.name = session.account
         WHERE session.hash = $1 AND session.expires > $2";
-    let found = shown(database, sql, secret).await?;
+    let found = find_by_secret(database, sql, secret).await?;
     let caller = |row: &AnyRow| {
         let csrf = text(row, "csrf")?;
         caller(row, ApiCredential::Session { csrf })
@@ -113,7 +113,7 @@ pub async fn by_session(
     found.map_err(|error| database.failed(error))
 }
 
-async fn shown(
+async fn find_by_secret(
     database: &ManagerDatabase,
     sql: &'static str,
     secret: &str,
@@ -148,7 +148,7 @@ pub async fn create_token(
     caller: &ApiCaller,
     label: &str,
     role: Role,
-    life: Duration,
+    lifetime: Duration,
 ) -> Result<Option<(TokenInfo, Secret)>, DatabaseError> {
     let secret = format!("{TOKEN_PREFIX}{}", random::hexadecimal::<32>());
     let info = TokenInfo {
@@ -157,14 +157,14 @@ pub async fn create_token(
         label: label.to_owned(),
         role,
         created_ms: now(),
-        expires_ms: now().saturating_add(milliseconds(life)),
+        expires_ms: now().saturating_add(milliseconds(lifetime)),
     };
     let failed = |error| database.failed(error);
-    let mut step = database.begin().await?;
-    let made = async {
+    let mut tx = database.begin().await?;
+    let work = async {
         let has: i64 = sqlx::query_scalar("SELECT count(*) FROM token WHERE account = $1")
             .bind(info.user.clone())
-            .fetch_one(&mut *step)
+            .fetch_one(&mut *tx)
             .await?;
         if has >= MAX_TOKENS {
             return Ok(false);
@@ -179,11 +179,11 @@ pub async fn create_token(
             .bind(hash_of(&secret))
             .bind(info.created_ms)
             .bind(info.expires_ms)
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await?;
         let detail = format!("{label:?}, {}", role.as_str());
         audit::add(
-            &mut step,
+            &mut tx,
             &caller.actor(),
             "token.create",
             &info.id,
@@ -192,10 +192,10 @@ pub async fn create_token(
         .await?;
         Ok(true)
     };
-    if !made.await.map_err(failed)? {
+    if !work.await.map_err(failed)? {
         return Ok(None);
     }
-    step.commit(database).await?;
+    tx.commit(database).await?;
     Ok(Some((info, Secret::new(secret))))
 }
 
@@ -207,7 +207,7 @@ pub async fn tokens(
     database: &ManagerDatabase,
     of: Option<&Name>,
     after: &str,
-    most: i64,
+    limit: i64,
 ) -> Result<Vec<TokenInfo>, DatabaseError> {
     let failed = |error| database.failed(error);
     let mut connection = database.read().await?;
@@ -216,7 +216,7 @@ pub async fn tokens(
     let rows = sqlx::query(sql)
         .bind(after.to_owned())
         .bind(of.map(|name| name.as_str()).unwrap_or_default().to_owned())
-        .bind(most)
+        .bind(limit)
         .fetch_all(&mut *connection)
         .await
         .map_err(failed)?;
@@ -251,20 +251,20 @@ pub async fn revoke(
         Role::Admin => String::new(),
         Role::Viewer | Role::Operator => caller.account.to_string(),
     };
-    let mut step = database.begin().await?;
+    let mut tx = database.begin().await?;
     let sql = "DELETE FROM token WHERE id = $1 AND ($2 = '' OR account = $2)";
     let removed = sqlx::query(sql)
         .bind(id.to_owned())
         .bind(own)
-        .execute(&mut *step)
+        .execute(&mut *tx)
         .await
         .map_err(failed)?;
     if removed.rows_affected() == 0 {
         return Ok(false);
     }
-    let noted = audit::add(&mut step, &caller.actor(), "token.revoke", id, "").await;
+    let noted = audit::add(&mut tx, &caller.actor(), "token.revoke", id, "").await;
     noted.map_err(failed)?;
-    step.commit(database).await?;
+    tx.commit(database).await?;
     Ok(true)
 }
 
@@ -276,10 +276,10 @@ pub async fn begin(
     database: &ManagerDatabase,
     account: &Name,
 ) -> Result<NewSession, DatabaseError> {
-    let mut step = database.begin().await?;
-    let started = insert_session(&mut step, account).await;
+    let mut tx = database.begin().await?;
+    let started = insert_session(&mut tx, account).await;
     let session = started.map_err(|error| database.failed(error))?;
-    step.commit(database).await?;
+    tx.commit(database).await?;
     Ok(session)
 }
 
@@ -311,13 +311,13 @@ pub(super) async fn insert_session(
 /// # Errors
 /// The database fails, and the session stays valid.
 pub async fn end(database: &ManagerDatabase, secret: &str) -> Result<(), DatabaseError> {
-    let mut step = database.begin().await?;
+    let mut tx = database.begin().await?;
     let ended = sqlx::query("DELETE FROM session WHERE hash = $1")
         .bind(hash_of(secret))
-        .execute(&mut *step)
+        .execute(&mut *tx)
         .await;
     ended.map_err(|error| database.failed(error))?;
-    step.commit(database).await
+    tx.commit(database).await
 }
 
 /// Creates the secret of a setup link if there is no account.
@@ -330,19 +330,19 @@ pub async fn invite(database: &ManagerDatabase) -> Result<Option<Secret>, Databa
     }
     let failed = |error| database.failed(error);
     let secret = random::hexadecimal::<32>();
-    let mut step = database.begin().await?;
+    let mut tx = database.begin().await?;
     sqlx::query("DELETE FROM invitation WHERE expires < $1")
         .bind(now())
-        .execute(&mut *step)
+        .execute(&mut *tx)
         .await
         .map_err(failed)?;
     sqlx::query("INSERT INTO invitation (hash, expires) VALUES ($1, $2)")
         .bind(hash_of(&secret))
         .bind(now().saturating_add(milliseconds(INVITATION)))
-        .execute(&mut *step)
+        .execute(&mut *tx)
         .await
         .map_err(failed)?;
-    step.commit(database).await?;
+    tx.commit(database).await?;
     Ok(Some(Secret::new(secret)))
 }
 
@@ -358,27 +358,27 @@ pub async fn accept(
     password: &str,
 ) -> Result<Option<NewSession>, DatabaseError> {
     let failed = |error| database.failed(error);
-    let mut step = database.begin().await?;
-    let made = async {
+    let mut tx = database.begin().await?;
+    let work = async {
         // Deleting the row locks it: of two concurrent requests, the second finds it gone.
         let sql = "DELETE FROM invitation WHERE hash = $1 AND expires > $2";
         let used = sqlx::query(sql)
             .bind(hash_of(secret))
             .bind(now())
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await?;
-        if used.rows_affected() == 0 || accounts::count(&mut step).await? > 0 {
+        if used.rows_affected() == 0 || accounts::count(&mut tx).await? > 0 {
             return Ok(None);
         }
         sqlx::query("DELETE FROM invitation")
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await?;
-        accounts::add(&mut step, "setup-link", name, Role::Admin, password).await?;
-        insert_session(&mut step, name).await.map(Some)
+        accounts::add(&mut tx, "setup-link", name, Role::Admin, password).await?;
+        insert_session(&mut tx, name).await.map(Some)
     };
-    let made = made.await.map_err(failed)?;
-    if made.is_some() {
-        step.commit(database).await?;
+    let work = work.await.map_err(failed)?;
+    if work.is_some() {
+        tx.commit(database).await?;
     }
-    Ok(made)
+    Ok(work)
 }

@@ -57,16 +57,16 @@ pub async fn begin(
     browser: &str,
     pending: &PendingLogin,
 ) -> Result<(), DatabaseError> {
-    let mut step = database.begin().await?;
+    let mut tx = database.begin().await?;
     let started = async {
         let sql = "DELETE FROM oidc_login WHERE expires < $1 OR state NOT IN
             (SELECT state FROM oidc_login ORDER BY expires DESC LIMIT $2)";
         sqlx::query(sql)
             .bind(now())
             .bind(MAX_PENDING - 1)
-            .execute(&mut *step)
+            .execute(&mut *tx)
             .await?;
-        let document = serde_json::to_string(pending).map_err(not_one)?;
+        let document = serde_json::to_string(pending).map_err(invalid_login)?;
         let expires = now().saturating_add(milliseconds(crate::oidc::LOGIN_TIMEOUT));
         sqlx::query(
             "INSERT INTO oidc_login (state, browser, document, expires) VALUES ($1, $2, $3, $4)",
@@ -75,11 +75,11 @@ pub async fn begin(
         .bind(hash_of(browser))
         .bind(document)
         .bind(expires)
-        .execute(&mut *step)
+        .execute(&mut *tx)
         .await
     };
     started.await.map_err(|error| database.failed(error))?;
-    step.commit(database).await
+    tx.commit(database).await
 }
 
 /// Takes the login of that state, if it was started in the same browser and has not expired. It can
@@ -92,22 +92,22 @@ pub async fn end(
     state: &str,
     browser: &str,
 ) -> Result<Option<PendingLogin>, DatabaseError> {
-    let mut step = database.begin().await?;
+    let mut tx = database.begin().await?;
     let sql = "DELETE FROM oidc_login WHERE state = $1 AND browser = $2 AND expires > $3
         RETURNING document";
     let found = sqlx::query(sql)
         .bind(hash_of(state))
         .bind(hash_of(browser))
         .bind(now())
-        .fetch_optional(&mut *step)
+        .fetch_optional(&mut *tx)
         .await;
     let pending = found.and_then(|row| {
         let document: Option<String> = row.map(|row| row.try_get("document")).transpose()?;
         let pending = document.map(|document| serde_json::from_str(&document));
-        pending.transpose().map_err(not_one)
+        pending.transpose().map_err(invalid_login)
     });
     let pending = pending.map_err(|error| database.failed(error))?;
-    step.commit(database).await?;
+    tx.commit(database).await?;
     Ok(pending)
 }
 
@@ -117,22 +117,22 @@ pub async fn end(
 /// The database fails, and nothing is changed.
 pub async fn log_in(
     database: &ManagerDatabase,
-    person: &ExternalUser,
+    external_user: &ExternalUser,
     role: Role,
 ) -> Result<LoginOutcome, DatabaseError> {
-    let mut step = database.begin().await?;
-    let came = async {
-        let Some(name) = account(&mut step, person, role).await? else {
+    let mut tx = database.begin().await?;
+    let outcome = async {
+        let Some(name) = account(&mut tx, external_user, role).await? else {
             return Ok(LoginOutcome::NameTaken);
         };
         Ok(LoginOutcome::LoggedIn(
-            insert_session(&mut step, &name).await?,
+            insert_session(&mut tx, &name).await?,
         ))
     };
-    let came = came.await.map_err(|error| database.failed(error));
-    match came {
+    let outcome = outcome.await.map_err(|error| database.failed(error));
+    match outcome {
         Ok(LoginOutcome::LoggedIn(session)) => {
-            step.commit(database).await?;
+            tx.commit(database).await?;
             Ok(LoginOutcome::LoggedIn(session))
         }
         // Another request created an account of that name at the same time.
@@ -143,37 +143,37 @@ pub async fn log_in(
 
 /// Finds or creates the account of a user; `None` if its name belongs to another account.
 async fn account(
-    step: &mut WriteTransaction,
-    person: &ExternalUser,
+    tx: &mut WriteTransaction,
+    external_user: &ExternalUser,
     role: Role,
 ) -> Result<Option<Name>, sqlx::Error> {
-    if let Some((name, had)) = known(step, &person.subject).await? {
+    if let Some((name, had)) = known(tx, &external_user.subject).await? {
         if had != role {
             let sql = "UPDATE account SET role = $1, version = version + 1 WHERE name = $2";
             sqlx::query(sql)
                 .bind(role.as_str())
                 .bind(name.as_str().to_owned())
-                .execute(&mut **step)
+                .execute(&mut **tx)
                 .await?;
             let what = format!("role {}", role.as_str());
-            audit::add(step, ACTOR, "user.change", name.as_str(), &what).await?;
+            audit::add(tx, ACTOR, "user.change", name.as_str(), &what).await?;
         }
         return Ok(Some(name));
     }
     let taken: i64 = sqlx::query_scalar("SELECT count(*) FROM account WHERE name = $1")
-        .bind(person.name.as_str().to_owned())
-        .fetch_one(&mut **step)
+        .bind(external_user.name.as_str().to_owned())
+        .fetch_one(&mut **tx)
         .await?;
     if taken > 0 {
         return Ok(None);
     }
-    super::accounts::add(step, ACTOR, &person.name, role, NO_PASSWORD).await?;
+    super::accounts::add(tx, ACTOR, &external_user.name, role, NO_PASSWORD).await?;
     sqlx::query("UPDATE account SET subject = $1 WHERE name = $2")
-        .bind(person.subject.clone())
-        .bind(person.name.as_str().to_owned())
-        .execute(&mut **step)
+        .bind(external_user.subject.clone())
+        .bind(external_user.name.as_str().to_owned())
+        .execute(&mut **tx)
         .await?;
-    Ok(Some(person.name.clone()))
+    Ok(Some(external_user.name.clone()))
 }
 
 /// Ends the sessions and revokes the tokens of a user who has lost access.
@@ -182,11 +182,11 @@ async fn account(
 /// The database fails, and they stay valid.
 pub async fn revoke_access(
     database: &ManagerDatabase,
-    person: &ExternalUser,
+    external_user: &ExternalUser,
 ) -> Result<(), DatabaseError> {
-    let mut step = database.begin().await?;
+    let mut tx = database.begin().await?;
     let gone = async {
-        let Some((name, _)) = known(&mut step, &person.subject).await? else {
+        let Some((name, _)) = known(&mut tx, &external_user.subject).await? else {
             return Ok(());
         };
         for sql in [
@@ -194,14 +194,14 @@ pub async fn revoke_access(
             "DELETE FROM token WHERE account = $1",
         ] {
             let query = sqlx::query(sql).bind(name.as_str().to_owned());
-            query.execute(&mut *step).await?;
+            query.execute(&mut *tx).await?;
         }
         let what = "is in no group that is let in: sessions and tokens end";
-        audit::add(&mut step, ACTOR, "user.change", name.as_str(), what).await
+        audit::add(&mut tx, ACTOR, "user.change", name.as_str(), what).await
     };
     let gone: Result<(), sqlx::Error> = gone.await;
     gone.map_err(|error| database.failed(error))?;
-    step.commit(database).await
+    tx.commit(database).await
 }
 
 async fn known(
@@ -220,7 +220,7 @@ async fn known(
     )))
 }
 
-fn not_one(error: serde_json::Error) -> sqlx::Error {
+fn invalid_login(error: serde_json::Error) -> sqlx::Error {
     decode(darner_proto::invalid::Invalid::new(
         "login",
         error.to_string(),

@@ -10,7 +10,7 @@ use darner_service::secret::Secret;
 use tokio::sync::Semaphore;
 
 /// Concurrent hashes; others queue. Each takes 19 MiB and a core for some ten milliseconds.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_HASHES: usize = 2;
 /// NIST SP 800-63B requires at least eight; without rules on characters, twelve is usual.
 pub const MIN_LENGTH: usize = 12;
 /// Longer passwords only cost time.
@@ -29,14 +29,14 @@ pub enum PasswordError {
 /// Hashes and verifies passwords. Clones share the limit on concurrency.
 #[derive(Debug, Clone)]
 pub struct PasswordHasher {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// The hash of a random password, verified for unknown names so that they take as long as known
     /// ones.
-    nobody: Arc<str>,
+    dummy_hash: Arc<str>,
 }
 
 /// The length in characters, whatever the script.
-fn letters(password: &Secret) -> usize {
+fn char_count(password: &Secret) -> usize {
     password.reveal().chars().count()
 }
 
@@ -46,10 +46,10 @@ impl PasswordHasher {
     /// # Errors
     /// The library refuses the parameters.
     pub fn new() -> Result<Self, PasswordError> {
-        let nobody = hash(&crate::random::hexadecimal::<16>())?;
+        let dummy_hash = hash(&crate::random::hexadecimal::<16>())?;
         Ok(Self {
-            places: Arc::new(Semaphore::new(AT_ONCE)),
-            nobody: nobody.into(),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
+            dummy_hash: dummy_hash.into(),
         })
     }
 
@@ -58,20 +58,20 @@ impl PasswordHasher {
     /// # Errors
     /// The password is too short or too long.
     pub async fn hash(&self, password: &Secret) -> Result<String, PasswordError> {
-        if !(MIN_LENGTH..=MAX_LENGTH).contains(&letters(password)) {
+        if !(MIN_LENGTH..=MAX_LENGTH).contains(&char_count(password)) {
             return Err(PasswordError::Length);
         }
         let password = password.clone();
         self.work(move || hash(password.reveal())).await?
     }
 
-    /// Whether `password` matches the hash `kept`. Without a hash the answer is `false` after the
+    /// Whether `password` matches the `stored` hash. Without a hash the answer is `false` after the
     /// same time.
     pub async fn verify(&self, password: &Secret, stored: Option<String>) -> bool {
         let exists = stored.is_some();
-        let stored = stored.unwrap_or_else(|| self.nobody.to_string());
+        let stored = stored.unwrap_or_else(|| self.dummy_hash.to_string());
         let password = password.clone();
-        if letters(&password) > MAX_LENGTH {
+        if char_count(&password) > MAX_LENGTH {
             return false;
         }
         let matches = self.work(move || match PasswordHash::new(&stored) {
@@ -89,11 +89,11 @@ impl PasswordHasher {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
         let failed = |error: &dyn std::fmt::Display| PasswordError::Hash(error.to_string());
-        let place = self.places.clone().acquire_owned().await;
-        let place = place.map_err(|closed| failed(&closed))?;
+        let permit = self.permits.clone().acquire_owned().await;
+        let permit = permit.map_err(|closed| failed(&closed))?;
         let worked = tokio::task::spawn_blocking(move || {
             let done = work();
-            drop(place);
+            drop(permit);
             done
         });
         worked.await.map_err(|lost| failed(&lost))

@@ -38,24 +38,24 @@ fn reported_figures(store: u64, upstream: u64) -> Figures {
     }
 }
 
-async fn get(scene: &ApiFixture, uri: &str) -> Value {
-    let (head, told) = ask(scene, "GET", uri).await;
-    assert_eq!(head.status(), StatusCode::OK, "{uri}: {told}");
-    told
+async fn get(fixture: &ApiFixture, uri: &str) -> Value {
+    let (head, body) = request(fixture, "GET", uri).await;
+    assert_eq!(head.status(), StatusCode::OK, "{uri}: {body}");
+    body
 }
 
 #[tokio::test]
 async fn the_overview_adds_up_what_nodes_count() {
-    let scene = ApiFixture::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
-    let counters = &scene.api.counters;
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
+    let counters = &fixture.api.counters;
     counters.report(key("m", MemberRole::Mirror), reported_figures(60, 0));
     counters.report(key("seed", MemberRole::Seed), reported_figures(20, 20));
-    let lacking = Shortcoming {
+    let shortcoming = Shortcoming {
         part: "runtime".to_owned(),
         reason: "no host file".to_owned(),
     };
-    counters.report_shortcomings(key("m", MemberRole::Mirror), vec![lacking]);
-    let overview = get(&scene, "/api/v1/overview").await;
+    counters.report_shortcomings(key("m", MemberRole::Mirror), vec![shortcoming]);
+    let overview = get(&fixture, "/api/v1/overview").await;
     let part = |key: &str| overview[key].clone();
     assert_eq!((part("mirrors"), part("seeds")), (json!(1), json!(1)));
     assert_eq!(part("served_bytes")["store"], 80);
@@ -82,7 +82,7 @@ async fn the_overview_adds_up_what_nodes_count() {
     ] {
         assert!(remarks.contains(remark), "{remark}: {remarks}");
     }
-    let upstreams = get(&scene, "/api/v1/upstreams").await;
+    let upstreams = get(&fixture, "/api/v1/upstreams").await;
     let expected = json!([{
         "registry": "docker.io", "nodes": 2, "requests": 4, "bytes": 20, "errors": 0,
         "limit": 100, "remaining": 0, "quiet_until": null, "failing": null,
@@ -90,17 +90,17 @@ async fn the_overview_adds_up_what_nodes_count() {
     }]);
     assert_eq!(upstreams["items"], expected);
 
-    let lacking = json!([{ "part": "runtime", "reason": "no host file" }]);
-    assert_eq!(get(&scene, "/api/v1/nodes/m").await["degraded"], lacking);
-    let node = get(&scene, "/api/v1/nodes/seed").await;
+    let shortcoming = json!([{ "part": "runtime", "reason": "no host file" }]);
+    assert_eq!(get(&fixture, "/api/v1/nodes/m").await["degraded"], shortcoming);
+    let node = get(&fixture, "/api/v1/nodes/seed").await;
     assert_eq!(
         (&node["role"], &node["counted"]["upstream_bytes"]),
         (&json!("seed"), &json!(20))
     );
-    let seeds = get(&scene, "/api/v1/seeds").await;
+    let seeds = get(&fixture, "/api/v1/seeds").await;
     assert_eq!(seeds["items"][0]["version"], "0.1.0");
-    scene.api.members.deregister(key("m", MemberRole::Mirror));
-    let (head, _) = ask(&scene, "GET", "/api/v1/nodes/m").await;
+    fixture.api.members.deregister(key("m", MemberRole::Mirror));
+    let (head, _) = request(&fixture, "GET", "/api/v1/nodes/m").await;
     assert_eq!(head.status(), StatusCode::NOT_FOUND);
 }
 
@@ -123,27 +123,27 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
         ("n", MemberRole::Seed),
         ("s", MemberRole::Scheduler),
     ];
-    let scene = ApiFixture::with(&hosts).await;
+    let fixture = ApiFixture::with(&hosts).await;
     let (m, n) = (key("m", MemberRole::Mirror), key("n", MemberRole::Seed));
     let s = key("s", MemberRole::Scheduler);
     let step = |at: i64| {
-        let members = scene.api.members.clone();
-        scene.api.counters.step(at, &members);
+        let members = fixture.api.members.clone();
+        fixture.api.counters.step(at, &members);
     };
     for member in [&m, &n, &s] {
-        scene.api.counters.report(member.clone(), failing(0));
+        fixture.api.counters.report(member.clone(), failing(0));
     }
     let now = crate::users::now();
     step(now);
-    let overview = async || get(&scene, "/api/v1/overview").await;
-    let well = overview().await;
-    assert_eq!((&well["health"], &well["gone"]), (&json!("ok"), &json!([])));
+    let overview = async || get(&fixture, "/api/v1/overview").await;
+    let healthy = overview().await;
+    assert_eq!((&healthy["health"], &healthy["gone"]), (&json!("ok"), &json!([])));
 
-    scene.api.counters.report(m.clone(), failing(3));
+    fixture.api.counters.report(m.clone(), failing(3));
     step(now);
-    let told = overview().await;
-    assert_eq!(told["health"], "degraded");
-    let problem = &told["problems"][0];
+    let body = overview().await;
+    assert_eq!(body["health"], "degraded");
+    let problem = &body["problems"][0];
     assert!(
         problem["what"]
             .as_str()
@@ -155,50 +155,50 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
         "run darner doctor on m, which reports: it rains"
     );
     assert_eq!(problem["page"], "/upstreams");
-    let upstreams = get(&scene, "/api/v1/upstreams").await;
+    let upstreams = get(&fixture, "/api/v1/upstreams").await;
     assert_eq!(upstreams["items"][0]["failing"]["reads"], 3);
     let error = &upstreams["items"][0]["last_error"];
     assert!(error["message"] == "it rains" && error["node"] == "m");
 
     // One node shuts down, the other vanishes.
-    scene.api.counters.stops(&n);
-    scene.api.members.deregister(n);
-    scene.api.members.deregister(m);
+    fixture.api.counters.mark_stopped(&n);
+    fixture.api.members.deregister(n);
+    fixture.api.members.deregister(m);
     step(now);
-    let told = overview().await;
-    assert_eq!(told["health"], "down");
-    assert_eq!(told["problems"][0]["what"], "no node is up");
-    assert_eq!((&told["nodes_up"], &told["nodes"]), (&json!(0), &json!(1)));
+    let body = overview().await;
+    assert_eq!(body["health"], "down");
+    assert_eq!(body["problems"][0]["what"], "no node is up");
+    assert_eq!((&body["nodes_up"], &body["nodes"]), (&json!(0), &json!(1)));
 }
 
 #[tokio::test]
 async fn the_history_covers_the_requested_span() {
-    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     for (query, status) in [
         ("", StatusCode::OK),
         ("?span=24h", StatusCode::OK),
         ("?span=1y", StatusCode::BAD_REQUEST),
     ] {
         let uri = format!("/api/v1/overview/past{query}");
-        assert_eq!(ask(&scene, "GET", &uri).await.0.status(), status, "{uri}");
+        assert_eq!(request(&fixture, "GET", &uri).await.0.status(), status, "{uri}");
     }
 }
 
 #[tokio::test]
 async fn a_cluster_with_nodes_and_no_scheduler_is_reported() {
     let hosts = [("m", MemberRole::Mirror), ("s", MemberRole::Scheduler)];
-    let scene = ApiFixture::with(&hosts).await;
-    let remarked = async || {
-        let overview = get(&scene, "/api/v1/overview").await;
+    let fixture = ApiFixture::with(&hosts).await;
+    let unscheduled = async || {
+        let overview = get(&fixture, "/api/v1/overview").await;
         let remarks = overview["remarks"].to_string();
-        let said = remarks.contains("cluster west has no scheduler of its own");
-        (overview["unscheduled"].clone(), said)
+        let reported = remarks.contains("cluster west has no scheduler of its own");
+        (overview["unscheduled"].clone(), reported)
     };
-    assert_eq!(remarked().await, (json!([]), false));
+    assert_eq!(unscheduled().await, (json!([]), false));
     let west = json!({ "name": "west", "members": { "hosts": ["m"] } });
-    let made = scene.ask_as(Role::Admin, "POST", "/api/v1/clusters", west);
-    assert_eq!(made.await.0.status(), StatusCode::CREATED);
-    assert_eq!(remarked().await, (json!(["west"]), true));
+    let created = fixture.request_as(Role::Admin, "POST", "/api/v1/clusters", west);
+    assert_eq!(created.await.0.status(), StatusCode::CREATED);
+    assert_eq!(unscheduled().await, (json!(["west"]), true));
 }
 
 /// The events of a stream.
@@ -216,10 +216,10 @@ impl ReceivedEvents {
                     let line = lines.find_map(|line| line.strip_prefix(name));
                     line.unwrap_or_default().trim().to_owned()
                 };
-                let told = (field("event:"), field("data:"));
+                let body = (field("event:"), field("data:"));
                 self.text = rest.to_owned();
-                let data = serde_json::from_str(&told.1).unwrap_or(Value::Null);
-                return Some((told.0, data));
+                let data = serde_json::from_str(&body.1).unwrap_or(Value::Null);
+                return Some((body.0, data));
             }
             let more = self.body.next().await?.unwrap();
             self.text.push_str(std::str::from_utf8(&more).unwrap());
@@ -227,64 +227,64 @@ impl ReceivedEvents {
     }
 }
 
-async fn follow(scene: &ApiFixture, uri: &str) -> ReceivedEvents {
-    let token = format!("Bearer {}", scene.token(Role::Viewer));
+async fn follow(fixture: &ApiFixture, uri: &str) -> ReceivedEvents {
+    let token = format!("Bearer {}", fixture.token(Role::Viewer));
     let request = Request::get(uri).header("authorization", token);
     let request = request.body(Body::empty()).unwrap();
-    let answered = routes(scene.api.clone()).oneshot(request).await.unwrap();
-    assert_eq!(answered.status(), StatusCode::OK);
+    let response = routes(fixture.api.clone()).oneshot(request).await.unwrap();
+    assert_eq!(response.status(), StatusCode::OK);
     assert_eq!(
-        answered.headers()[header::CONTENT_TYPE],
+        response.headers()[header::CONTENT_TYPE],
         "text/event-stream"
     );
     ReceivedEvents {
-        body: answered.into_body().into_data_stream(),
+        body: response.into_body().into_data_stream(),
         text: String::new(),
     }
 }
 
 #[tokio::test]
 async fn changes_are_streamed_and_streams_are_limited() {
-    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
-    let mut heard = follow(&scene, "/api/v1/overview/events").await;
-    let (name, first) = heard.next().await.unwrap();
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
+    let mut events = follow(&fixture, "/api/v1/overview/events").await;
+    let (name, first) = events.next().await.unwrap();
     assert_eq!((name.as_str(), &first["running"]), ("overview", &json!(0)));
-    scene
+    fixture
         .api
         .counters
         .report(key("m", MemberRole::Mirror), reported_figures(1, 0));
-    let (_, second) = heard.next().await.unwrap();
+    let (_, second) = events.next().await.unwrap();
     assert_eq!(second["running"], 1);
 
     let mut others = Vec::new();
     for _ in 1..MAX_CONNECTIONS / 2 {
-        others.push(follow(&scene, "/api/v1/overview/events").await);
+        others.push(follow(&fixture, "/api/v1/overview/events").await);
     }
-    let (head, _) = ask(&scene, "GET", "/api/v1/overview/events").await;
+    let (head, _) = request(&fixture, "GET", "/api/v1/overview/events").await;
     assert_eq!(head.status(), StatusCode::SERVICE_UNAVAILABLE);
     drop(others);
-    follow(&scene, "/api/v1/overview/events").await;
+    follow(&fixture, "/api/v1/overview/events").await;
 }
 
 #[tokio::test]
 async fn a_job_is_followed_to_its_end() {
-    let scene = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
+    let fixture = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
     let new = json!({ "images": ["r.test/a:b"], "to": "seeds" });
-    let token = format!("Bearer {}", scene.token(Role::Operator));
+    let token = format!("Bearer {}", fixture.token(Role::Operator));
     let create = async |key: &str, body: &Value| {
         let headers = [("authorization", token.as_str()), ("idempotency-key", key)];
-        scene
-            .ask("POST", "/api/v1/jobs", &headers, body.clone())
+        fixture
+            .request("POST", "/api/v1/jobs", &headers, body.clone())
             .await
     };
     let (head, job) = create("one", &new).await;
     assert_eq!(head.status(), StatusCode::CREATED);
-    let place = head.headers()[header::LOCATION]
+    let location = head.headers()[header::LOCATION]
         .to_str()
         .unwrap()
         .to_owned();
     assert_eq!(
-        place,
+        location,
         format!("/api/v1/jobs/{}", job["id"].as_str().unwrap())
     );
     let (head, again) = create("one", &new).await;
@@ -293,74 +293,74 @@ async fn a_job_is_followed_to_its_end() {
     assert_eq!(create("one", &other).await.0.status(), 422);
     assert_eq!(create("", &new).await.0.status(), 400);
 
-    let mut heard = follow(&scene, &format!("{place}/events")).await;
-    let (name, now) = heard.next().await.unwrap();
+    let mut events = follow(&fixture, &format!("{location}/events")).await;
+    let (name, now) = events.next().await.unwrap();
     assert_eq!((name.as_str(), &now["phase"]), ("job", &json!("running")));
-    let (head, _) = scene
-        .ask_as(
+    let (head, _) = fixture
+        .request_as(
             Role::Operator,
             "POST",
-            &format!("{place}/cancel"),
+            &format!("{location}/cancel"),
             Value::Null,
         )
         .await;
     assert_eq!(head.status(), StatusCode::OK);
-    assert_eq!(heard.next().await.unwrap().1["phase"], "cancelled");
-    assert_eq!(heard.next().await.unwrap().0, "end");
-    assert_eq!(heard.next().await, None);
-    let (head, _) = ask(&scene, "GET", "/api/v1/jobs/none/events").await;
+    assert_eq!(events.next().await.unwrap().1["phase"], "cancelled");
+    assert_eq!(events.next().await.unwrap().0, "end");
+    assert_eq!(events.next().await, None);
+    let (head, _) = request(&fixture, "GET", "/api/v1/jobs/none/events").await;
     assert_eq!(head.status(), StatusCode::NOT_FOUND);
 }
 
 #[tokio::test]
 async fn join_tokens_are_made_listed_and_revoked_and_that_is_audited() {
-    for place in TestDatabase::each() {
-        let mut scene = ApiFixture::over(place).await;
-        let ask = async |scene: &ApiFixture, method: &str, uri: &str, body: Value| {
-            scene.ask_as(Role::Admin, method, uri, body).await
+    for test_db in TestDatabase::each() {
+        let mut fixture = ApiFixture::with_database(test_db).await;
+        let request = async |fixture: &ApiFixture, method: &str, uri: &str, body: Value| {
+            fixture.request_as(Role::Admin, method, uri, body).await
         };
         let uri = "/api/v1/join-tokens";
-        let (head, _) = ask(&scene, "GET", uri, Value::Null).await;
+        let (head, _) = request(&fixture, "GET", uri, Value::Null).await;
         assert_eq!(head.status(), StatusCode::CONFLICT, "in plain text");
-        let database = scene.api.database.clone();
-        let authority = crate::authority::tests::over(database).await;
-        scene.api.authority = Some(authority);
+        let database = fixture.api.database.clone();
+        let authority = crate::authority::tests::open_authority(database).await;
+        fixture.api.authority = Some(authority);
         let new = |uses: u64, life: u64| json!({ "role": "seed", "uses": uses, "expires_in_seconds": life });
         for (uses, life) in [(0, 60), (10_001, 60), (1, 59), (1, u64::MAX)] {
-            let (head, _) = ask(&scene, "POST", uri, new(uses, life)).await;
+            let (head, _) = request(&fixture, "POST", uri, new(uses, life)).await;
             assert_eq!(head.status(), StatusCode::BAD_REQUEST, "{uses} {life}");
         }
-        let (head, made) = ask(&scene, "POST", uri, new(2, 3600)).await;
+        let (head, created) = request(&fixture, "POST", uri, new(2, 3600)).await;
         assert_eq!(head.status(), StatusCode::CREATED);
-        let token = made["token"].as_str().unwrap();
-        let id = made["id"].as_str().unwrap();
+        let token = created["token"].as_str().unwrap();
+        let id = created["id"].as_str().unwrap();
         assert!(token.contains(id));
-        let (_, list) = ask(&scene, "GET", uri, Value::Null).await;
-        let mut shown = made.clone();
+        let (_, list) = request(&fixture, "GET", uri, Value::Null).await;
+        let mut shown = created.clone();
         shown.as_object_mut().unwrap().remove("token");
         assert_eq!(list["items"], json!([shown]));
         assert!(!list.to_string().contains(token));
         let revoke = format!("{uri}/{id}");
         assert_eq!(
-            ask(&scene, "DELETE", &revoke, Value::Null).await.0.status(),
+            request(&fixture, "DELETE", &revoke, Value::Null).await.0.status(),
             204
         );
         assert_eq!(
-            ask(&scene, "DELETE", &revoke, Value::Null).await.0.status(),
+            request(&fixture, "DELETE", &revoke, Value::Null).await.0.status(),
             404
         );
-        let (head, told) = ask(&scene, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
-        assert_eq!(head.status(), StatusCode::NOT_FOUND, "{told}");
-        let authority = scene.api.authority.as_ref().unwrap();
+        let (head, response_body) = request(&fixture, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
+        assert_eq!(head.status(), StatusCode::NOT_FOUND, "{response_body}");
+        let authority = fixture.api.authority.as_ref().unwrap();
         crate::authority::tests::admit(authority, "n").await;
-        let (head, told) = ask(&scene, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
+        let (head, response_body) = request(&fixture, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
         assert_eq!(
-            (head.status(), told),
+            (head.status(), response_body),
             (StatusCode::OK, json!({ "id": "n", "known": true }))
         );
 
-        let (_, lines) = ask(
-            &scene,
+        let (_, lines) = request(
+            &fixture,
             "GET",
             "/api/v1/audit?actor=admin&limit=3",
             Value::Null,
@@ -391,16 +391,16 @@ fn names(list: &Value) -> Vec<&str> {
 
 #[tokio::test]
 async fn clusters_are_made_changed_and_removed_by_administrators() {
-    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     let all = "/api/v1/clusters";
     let new = json!({ "name": "west", "members": { "labels": { "zone": "a" } } });
-    let (head, _) = scene.ask_as(Role::Operator, "POST", all, new.clone()).await;
+    let (head, _) = fixture.request_as(Role::Operator, "POST", all, new.clone()).await;
     assert_eq!(head.status(), StatusCode::FORBIDDEN);
-    let (head, made) = scene.ask_as(Role::Admin, "POST", all, new.clone()).await;
-    assert_eq!(head.status(), StatusCode::CREATED, "{made}");
+    let (head, created) = fixture.request_as(Role::Admin, "POST", all, new.clone()).await;
+    assert_eq!(head.status(), StatusCode::CREATED, "{created}");
     assert_eq!(head.headers()[header::ETAG], "\"1\"");
-    assert_eq!(made["members"]["labels"], json!({ "zone": "a" }));
-    let (head, _) = scene.ask_as(Role::Admin, "POST", all, new).await;
+    assert_eq!(created["members"]["labels"], json!({ "zone": "a" }));
+    let (head, _) = fixture.request_as(Role::Admin, "POST", all, new).await;
     assert_eq!(head.status(), StatusCode::CONFLICT);
     for bad in [
         json!({ "name": "east", "members": {} }),
@@ -411,46 +411,46 @@ async fn clusters_are_made_changed_and_removed_by_administrators() {
         json!({ "name": "default", "rules": { "upstreams": [{ "registry": "r.example" }] } }),
         json!({ "name": "default", "passwords": { "r.example": "canary" } }),
     ] {
-        let (head, told) = scene.ask_as(Role::Admin, "POST", all, bad).await;
-        assert_eq!(head.status(), StatusCode::BAD_REQUEST, "{told}");
+        let (head, body) = fixture.request_as(Role::Admin, "POST", all, bad).await;
+        assert_eq!(head.status(), StatusCode::BAD_REQUEST, "{body}");
     }
-    let nodes = get(&scene, "/api/v1/nodes").await;
+    let nodes = get(&fixture, "/api/v1/nodes").await;
     assert_eq!(nodes["items"][0]["cluster"], "west");
 
     let one = "/api/v1/clusters/west";
-    let token = format!("Bearer {}", scene.token(Role::Admin));
+    let token = format!("Bearer {}", fixture.token(Role::Admin));
     let with = |tag: &'static str| [("authorization", token.as_str()), ("if-match", tag)];
     let other = json!({ "position": 3, "members": { "hosts": ["x-*"] } });
     let put = async |tag| {
-        let (head, _) = scene.ask("PUT", one, &with(tag), other.clone()).await;
+        let (head, _) = fixture.request("PUT", one, &with(tag), other.clone()).await;
         head
     };
     assert_eq!(put("\"7\"").await.status(), StatusCode::PRECONDITION_FAILED);
     assert_eq!(put("\"1\"").await.headers()[header::ETAG], "\"2\"");
-    assert_eq!(get(&scene, one).await["position"], 3);
-    let node = get(&scene, "/api/v1/nodes/m").await;
+    assert_eq!(get(&fixture, one).await["position"], 3);
+    let node = get(&fixture, "/api/v1/nodes/m").await;
     assert_eq!(node["cluster"], "default");
-    let (head, _) = scene.ask("DELETE", one, &with("\"1\""), Value::Null).await;
+    let (head, _) = fixture.request("DELETE", one, &with("\"1\""), Value::Null).await;
     assert_eq!(head.status(), StatusCode::PRECONDITION_FAILED);
-    let (head, _) = scene.ask("DELETE", one, &with("\"2\""), Value::Null).await;
+    let (head, _) = fixture.request("DELETE", one, &with("\"2\""), Value::Null).await;
     assert_eq!(head.status(), StatusCode::NO_CONTENT);
-    assert_eq!(names(&get(&scene, all).await), ["default"]);
+    assert_eq!(names(&get(&fixture, all).await), ["default"]);
 }
 
 #[tokio::test]
 async fn the_default_cluster_always_exists() {
-    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     let (all, one) = ("/api/v1/clusters", "/api/v1/clusters/default");
-    let token = format!("Bearer {}", scene.token(Role::Admin));
+    let token = format!("Bearer {}", fixture.token(Role::Admin));
     let with = |tag: &'static str| [("authorization", token.as_str()), ("if-match", tag)];
-    let (head, new) = scene.ask("GET", one, &with("*"), Value::Null).await;
+    let (head, new) = fixture.request("GET", one, &with("*"), Value::Null).await;
     assert_eq!(
         (head.status(), &new["name"]),
         (StatusCode::OK, &json!("default"))
     );
-    assert_eq!(get(&scene, all).await["items"], json!([new]));
+    assert_eq!(get(&fixture, all).await["items"], json!([new]));
     let again = json!({ "name": "default" });
-    let (head, _) = scene.ask_as(Role::Admin, "POST", all, again).await;
+    let (head, _) = fixture.request_as(Role::Admin, "POST", all, again).await;
     assert_eq!(head.status(), StatusCode::CONFLICT);
 
     let rules = json!({
@@ -458,54 +458,54 @@ async fn the_default_cluster_always_exists() {
         "limits": { "upload": 1000 }, "blocked": ["docker.io/evil/*"],
     });
     let set = json!({ "rules": rules });
-    let (head, made) = scene.ask("PUT", one, &with("\"1\""), set).await;
-    assert_eq!(head.status(), StatusCode::OK, "{made}");
-    assert_eq!(made["rules"], rules);
+    let (head, created) = fixture.request("PUT", one, &with("\"1\""), set).await;
+    assert_eq!(head.status(), StatusCode::OK, "{created}");
+    assert_eq!(created["rules"], rules);
     // Without a key to encrypt them, passwords are refused.
     let user = json!({
         "rules": { "upstreams": [{ "registry": "docker.io", "username": "ann" }] },
         "passwords": { "docker.io": "canary" },
     });
-    let (head, told) = scene.ask("PUT", one, &with("*"), user).await;
+    let (head, body) = fixture.request("PUT", one, &with("*"), user).await;
     assert_eq!(head.status(), StatusCode::BAD_REQUEST);
-    let told = told.to_string();
+    let body = body.to_string();
     assert!(
-        told.contains("seal_key_file") && !told.contains("canary"),
-        "{told}"
+        body.contains("seal_key_file") && !body.contains("canary"),
+        "{body}"
     );
     // Removing `default` resets its settings.
-    let (head, _) = scene.ask("DELETE", one, &with("\"1\""), Value::Null).await;
+    let (head, _) = fixture.request("DELETE", one, &with("\"1\""), Value::Null).await;
     assert_eq!(head.status(), StatusCode::PRECONDITION_FAILED);
-    let (head, _) = scene.ask("DELETE", one, &with("\"2\""), Value::Null).await;
+    let (head, _) = fixture.request("DELETE", one, &with("\"2\""), Value::Null).await;
     assert_eq!(head.status(), StatusCode::NO_CONTENT);
-    assert_eq!(get(&scene, one).await, new);
+    assert_eq!(get(&fixture, one).await, new);
 }
 
 #[tokio::test]
 async fn unchanged_responses_are_not_sent_again() {
-    let scene = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
-    let token = format!("Bearer {}", scene.token(Role::Admin));
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
+    let token = format!("Bearer {}", fixture.token(Role::Admin));
     let bare = [("authorization", token.as_str())];
     for path in [
         "/api/v1/nodes",
         "/api/v1/configuration",
         "/api/openapi.json",
     ] {
-        let (head, told) = scene.ask("GET", path, &bare, Value::Null).await;
+        let (head, body) = fixture.request("GET", path, &bare, Value::Null).await;
         let tag = head.headers()[header::ETAG].to_str().unwrap().to_owned();
         let again = [bare[0], ("if-none-match", tag.as_str())];
-        let (same, nothing) = scene.ask("GET", path, &again, Value::Null).await;
-        assert_eq!(same.status(), StatusCode::NOT_MODIFIED, "{path}: {told}");
+        let (same, nothing) = fixture.request("GET", path, &again, Value::Null).await;
+        assert_eq!(same.status(), StatusCode::NOT_MODIFIED, "{path}: {body}");
         assert_eq!(
             (&same.headers()[header::ETAG], nothing),
             (&tag.parse::<header::HeaderValue>().unwrap(), Value::Null)
         );
         let other = [bare[0], ("if-none-match", "\"other\"")];
-        let (head, _) = scene.ask("GET", path, &other, Value::Null).await;
+        let (head, _) = fixture.request("GET", path, &other, Value::Null).await;
         assert_eq!(head.status(), StatusCode::OK);
     }
     // A conditional request needs authentication too.
     let any = [("if-none-match", "*")];
-    let (head, _) = scene.ask("GET", "/api/v1/nodes", &any, Value::Null).await;
+    let (head, _) = fixture.request("GET", "/api/v1/nodes", &any, Value::Null).await;
     assert_eq!(head.status(), StatusCode::UNAUTHORIZED);
 }

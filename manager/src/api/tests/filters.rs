@@ -9,20 +9,20 @@ use crate::api::tasks::{self, TaskQuery};
 use crate::swarms::view::{RunningTask, SwarmsView};
 
 /// Reads a list page by page and returns the values at `key`; each page but the last is full.
-async fn walk(scene: &ApiFixture, uri: &str, key: &str) -> Vec<String> {
-    let joint = if uri.contains('?') { "&" } else { "?" };
+async fn read_all_pages(fixture: &ApiFixture, uri: &str, key: &str) -> Vec<String> {
+    let separator = if uri.contains('?') { "&" } else { "?" };
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
-        let page = format!("{uri}{joint}limit=2{after}");
-        let (head, told) = scene.ask_as(Role::Admin, "GET", &page, Value::Null).await;
-        assert_eq!(head.status(), StatusCode::OK, "{page}: {told}");
-        let items = told["items"].as_array().unwrap();
+        let page = format!("{uri}{separator}limit=2{after}");
+        let (head, body) = fixture.request_as(Role::Admin, "GET", &page, Value::Null).await;
+        assert_eq!(head.status(), StatusCode::OK, "{page}: {body}");
+        let items = body["items"].as_array().unwrap();
         found.extend(
             items
                 .iter()
                 .map(|item| item[key].as_str().unwrap().to_owned()),
         );
-        let Some(next) = told["next"].as_str() else {
+        let Some(next) = body["next"].as_str() else {
             return found;
         };
         assert_eq!(items.len(), 2, "{page}");
@@ -31,10 +31,10 @@ async fn walk(scene: &ApiFixture, uri: &str, key: &str) -> Vec<String> {
 }
 
 /// Each is refused with an error that names the parameter.
-async fn refused(scene: &ApiFixture, path: &str, queries: &[&str]) {
+async fn refused(fixture: &ApiFixture, path: &str, queries: &[&str]) {
     for query in queries {
         let uri = format!("{path}?{query}");
-        let (head, problem) = scene.ask_as(Role::Admin, "GET", &uri, Value::Null).await;
+        let (head, problem) = fixture.request_as(Role::Admin, "GET", &uri, Value::Null).await;
         assert_eq!(head.status(), StatusCode::BAD_REQUEST, "{uri}: {problem}");
         let kind = &head.headers()[header::CONTENT_TYPE];
         assert_eq!(kind, "application/problem+json", "{uri}");
@@ -44,7 +44,7 @@ async fn refused(scene: &ApiFixture, path: &str, queries: &[&str]) {
     }
 }
 
-fn register(scene: &ApiFixture, id: &str, role: MemberRole, labels: &[(&str, &str)]) {
+fn register(fixture: &ApiFixture, id: &str, role: MemberRole, labels: &[(&str, &str)]) {
     let labels = labels.iter();
     let host = Host {
         id: id.parse().unwrap(),
@@ -56,31 +56,31 @@ fn register(scene: &ApiFixture, id: &str, role: MemberRole, labels: &[(&str, &st
         signing_key: None,
         upload_slots: 16,
     };
-    scene.api.members.register(host).unwrap();
+    fixture.api.members.register(host).unwrap();
 }
 
 #[tokio::test]
 async fn members_are_filtered_by_their_descriptions() {
-    let scene = ApiFixture::with(&[]).await;
+    let fixture = ApiFixture::with(&[]).await;
     for at in 0..5 {
         let id = format!("a-{at}");
         register(
-            &scene,
+            &fixture,
             &id,
             MemberRole::Mirror,
             &[("zone", "a"), ("disk", "fast")],
         );
         let id = format!("b-{at}");
-        register(&scene, &id, MemberRole::Mirror, &[("zone", "b")]);
+        register(&fixture, &id, MemberRole::Mirror, &[("zone", "b")]);
     }
-    register(&scene, "a-seed", MemberRole::Seed, &[("zone", "a")]);
-    register(&scene, "a-sched", MemberRole::Scheduler, &[("zone", "a")]);
-    register(&scene, "b-sched", MemberRole::Scheduler, &[("zone", "b")]);
+    register(&fixture, "a-seed", MemberRole::Seed, &[("zone", "a")]);
+    register(&fixture, "a-sched", MemberRole::Scheduler, &[("zone", "a")]);
+    register(&fixture, "b-sched", MemberRole::Scheduler, &[("zone", "b")]);
     let west = json!({ "name": "west", "members": { "labels": { "zone": "b" } } });
-    let (head, told) = scene
-        .ask_as(Role::Admin, "POST", "/api/v1/clusters", west)
+    let (head, body) = fixture
+        .request_as(Role::Admin, "POST", "/api/v1/clusters", west)
         .await;
-    assert_eq!(head.status(), StatusCode::CREATED, "{told}");
+    assert_eq!(head.status(), StatusCode::CREATED, "{body}");
     for (query, expected) in [
         ("", 11),
         ("role=seed", 1),
@@ -98,14 +98,14 @@ async fn members_are_filtered_by_their_descriptions() {
         ("cluster=west&id=b-&label=zone=b&role=mirror", 5),
         ("cluster=west&label=zone=a", 0),
     ] {
-        let found = walk(&scene, &format!("/api/v1/nodes?{query}"), "id").await;
+        let found = read_all_pages(&fixture, &format!("/api/v1/nodes?{query}"), "id").await;
         assert_eq!(found.len(), expected, "{query}: {found:?}");
         let once: BTreeSet<_> = found.iter().collect();
         assert_eq!(once.len(), expected, "{query}: {found:?}");
     }
-    let schedulers = walk(&scene, "/api/v1/schedulers?cluster=west", "id").await;
+    let schedulers = read_all_pages(&fixture, "/api/v1/schedulers?cluster=west", "id").await;
     assert_eq!(schedulers, ["b-sched"]);
-    let seeds = walk(&scene, "/api/v1/seeds?label=zone=a&id=a-s", "id").await;
+    let seeds = read_all_pages(&fixture, "/api/v1/seeds?label=zone=a&id=a-s", "id").await;
     assert_eq!(seeds, ["a-seed"]);
 
     let long = format!("id={}", "x".repeat(513));
@@ -124,9 +124,9 @@ async fn members_are_filtered_by_their_descriptions() {
         &many,
         "state=up",
     ];
-    refused(&scene, "/api/v1/nodes", &nodes).await;
-    refused(&scene, "/api/v1/nodes", &["after=mirror:a&role=seed"]).await;
-    refused(&scene, "/api/v1/seeds", &["role=seed", "cluster=wets"]).await;
+    refused(&fixture, "/api/v1/nodes", &nodes).await;
+    refused(&fixture, "/api/v1/nodes", &["after=mirror:a&role=seed"]).await;
+    refused(&fixture, "/api/v1/seeds", &["role=seed", "cluster=wets"]).await;
 }
 
 /// Each of these created and changed an account.
@@ -139,13 +139,13 @@ const ACTORS: [&str; 6] = [
     "ann.b",
 ];
 
-async fn audited(place: TestDatabase) -> ApiFixture {
-    let scene = ApiFixture::over(place).await;
-    let database = &scene.api.database;
+async fn audited(test_db: TestDatabase) -> ApiFixture {
+    let fixture = ApiFixture::with_database(test_db).await;
+    let database = &fixture.api.database;
     for (at, actor) in ACTORS.into_iter().enumerate() {
         let name = format!("u{at}").parse().unwrap();
-        let made = accounts::create(database, actor, &name, Role::Viewer, "-");
-        made.await.unwrap();
+        let created = accounts::create(database, actor, &name, Role::Viewer, "-");
+        created.await.unwrap();
         let change = AccountChange {
             role: Some(Role::Operator),
             password: None,
@@ -153,13 +153,13 @@ async fn audited(place: TestDatabase) -> ApiFixture {
         let changed = accounts::change(database, actor, &name, None, change);
         changed.await.unwrap();
     }
-    scene
+    fixture
 }
 
 #[tokio::test]
 async fn the_audit_log_is_filtered_by_actor_action_and_time() {
-    for place in TestDatabase::each() {
-        let scene = audited(place).await;
+    for test_db in TestDatabase::each() {
+        let fixture = audited(test_db).await;
         let uri = |query: &str| format!("/api/v1/audit?{query}");
         for (query, expected) in [
             ("actor=ann", 6),
@@ -178,23 +178,23 @@ async fn the_audit_log_is_filtered_by_actor_action_and_time() {
             ("since=2100-01-01T00:00:00.5Z", 0),
             ("action=nothing", 0),
         ] {
-            let found = walk(&scene, &uri(query), "action").await;
+            let found = read_all_pages(&fixture, &uri(query), "action").await;
             assert_eq!(found.len(), expected, "{query}: {found:?}");
         }
-        let newest = walk(&scene, &uri("actor=ann"), "object").await;
+        let newest = read_all_pages(&fixture, &uri("actor=ann"), "object").await;
         assert_eq!(newest, ["u4", "u4", "u1", "u1", "u0", "u0"]);
 
         // The start is included, the end is not.
         let one = uri("object=u1&action=user.create");
-        let (_, told) = scene.ask_as(Role::Admin, "GET", &one, Value::Null).await;
-        let at = told["items"][0]["at_ms"].as_i64().unwrap();
+        let (_, body) = fixture.request_as(Role::Admin, "GET", &one, Value::Null).await;
+        let at = body["items"][0]["at_ms"].as_i64().unwrap();
         for (query, expected) in [
             (format!("{one}&since={at}"), 1),
             (format!("{one}&since={}", at + 1), 0),
             (format!("{one}&until={at}"), 0),
             (format!("{one}&until={}", at + 1), 1),
         ] {
-            let found = walk(&scene, &query, "object").await;
+            let found = read_all_pages(&fixture, &query, "object").await;
             assert_eq!(found.len(), expected, "{query}");
         }
         let audit = [
@@ -206,38 +206,38 @@ async fn the_audit_log_is_filtered_by_actor_action_and_time() {
             "object=",
             "who=ann",
         ];
-        refused(&scene, "/api/v1/audit", &audit).await;
+        refused(&fixture, "/api/v1/audit", &audit).await;
     }
 }
 
 #[tokio::test]
 async fn accounts_are_filtered_by_role() {
-    for place in TestDatabase::each() {
-        let scene = audited(place).await;
-        refused(&scene, "/api/v1/users", &["after=%00", "role=root"]).await;
-        let operators = walk(&scene, "/api/v1/users?role=operator", "name").await;
+    for test_db in TestDatabase::each() {
+        let fixture = audited(test_db).await;
+        refused(&fixture, "/api/v1/users", &["after=%00", "role=root"]).await;
+        let operators = read_all_pages(&fixture, "/api/v1/users?role=operator", "name").await;
         assert_eq!(operators, ["operator", "u0", "u1", "u2", "u3", "u4", "u5"]);
-        let admins = walk(&scene, "/api/v1/users?role=admin", "name").await;
+        let admins = read_all_pages(&fixture, "/api/v1/users?role=admin", "name").await;
         assert_eq!(admins, ["admin"]);
     }
 }
 
 #[tokio::test]
 async fn jobs_are_filtered_by_phase_and_actor() {
-    for place in TestDatabase::each() {
-        let scene = ApiFixture::over(place).await;
-        register(&scene, "seed", MemberRole::Seed, &[]);
+    for test_db in TestDatabase::each() {
+        let fixture = ApiFixture::with_database(test_db).await;
+        register(&fixture, "seed", MemberRole::Seed, &[]);
         let all = "/api/v1/jobs";
         let mut ids = Vec::new();
         for role in [Role::Operator, Role::Admin, Role::Operator, Role::Operator] {
             let new = json!({ "images": ["r.test/a:b"], "to": "seeds" });
-            let (head, job) = scene.ask_as(role, "POST", all, new).await;
+            let (head, job) = fixture.request_as(role, "POST", all, new).await;
             assert_eq!(head.status(), StatusCode::CREATED, "{job}");
             ids.push(job["id"].as_str().unwrap().to_owned());
         }
         let cancel = format!("{all}/{}/cancel", ids[0]);
-        let (head, _) = scene
-            .ask_as(Role::Admin, "POST", &cancel, Value::Null)
+        let (head, _) = fixture
+            .request_as(Role::Admin, "POST", &cancel, Value::Null)
             .await;
         assert_eq!(head.status(), StatusCode::OK);
         for (query, expected) in [
@@ -250,7 +250,7 @@ async fn jobs_are_filtered_by_phase_and_actor() {
             ("by=operator&phase=running", &[2, 3]),
             ("by=admin&phase=cancelled", &[]),
         ] {
-            let found: BTreeSet<_> = walk(&scene, &format!("{all}?{query}"), "id")
+            let found: BTreeSet<_> = read_all_pages(&fixture, &format!("{all}?{query}"), "id")
                 .await
                 .into_iter()
                 .collect();
@@ -259,11 +259,11 @@ async fn jobs_are_filtered_by_phase_and_actor() {
             assert_eq!(found, expected, "{query}");
         }
         let retry = format!("{all}/{}/retry", ids[0]);
-        let (head, _) = scene.ask_as(Role::Admin, "POST", &retry, Value::Null).await;
+        let (head, _) = fixture.request_as(Role::Admin, "POST", &retry, Value::Null).await;
         assert_eq!(head.status(), StatusCode::OK);
-        let running = walk(&scene, &format!("{all}?phase=running"), "id").await;
+        let running = read_all_pages(&fixture, &format!("{all}?phase=running"), "id").await;
         assert_eq!(running.len(), 4);
-        refused(&scene, all, &["phase=over", "by=", "by=a%00", "kind=image"]).await;
+        refused(&fixture, all, &["phase=over", "by=", "by=a%00", "kind=image"]).await;
     }
 }
 
@@ -319,8 +319,8 @@ async fn tasks_are_filtered_by_source() {
         (json!({ "kind": "layer", "registry": "quay.io" }), &[2]),
         (json!({ "kind": "file", "registry": "quay.io" }), &[]),
     ] {
-        let which: TaskQuery = serde_json::from_value(query.clone()).unwrap();
-        let filter = which.filter().unwrap();
+        let task_query: TaskQuery = serde_json::from_value(query.clone()).unwrap();
+        let filter = task_query.filter().unwrap();
         let (mut found, mut from) = (Vec::new(), Some(0));
         while let Some(at) = from {
             let list = tasks::listed(&seen, &filter, at, 2);
@@ -337,7 +337,7 @@ async fn tasks_are_filtered_by_source() {
         1000,
     );
     assert!(past.items.is_empty() && past.next.is_none());
-    let scene = ApiFixture::with(&[]).await;
+    let fixture = ApiFixture::with(&[]).await;
     let bad = [
         "registry=",
         "registry=a%20b",
@@ -345,5 +345,5 @@ async fn tasks_are_filtered_by_source() {
         "kind=image",
         "node=m-1",
     ];
-    refused(&scene, "/api/v1/tasks", &bad).await;
+    refused(&fixture, "/api/v1/tasks", &bad).await;
 }

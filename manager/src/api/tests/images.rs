@@ -1,36 +1,36 @@
 //! Images, and their visibility by role.
 
 use super::*;
-use crate::images::tests::{anew, digest, facts, held, node};
+use crate::images::tests::{full_report, digest, facts, held, node};
 
 /// Two nodes: one holds all public images and a private one, the other two thirds of the public
 /// ones.
-async fn scene() -> ApiFixture {
-    let scene = ApiFixture::with(&[("m-1", MemberRole::Mirror), ("m-2", MemberRole::Mirror)]).await;
+async fn fixture() -> ApiFixture {
+    let fixture = ApiFixture::with(&[("m-1", MemberRole::Mirror), ("m-2", MemberRole::Mirror)]).await;
     let all = vec![
         held("open", "a/open", false, &[]),
         held("mine", "b/mine", true, &[]),
     ];
     let facts = vec![facts("open"), facts("mine")];
-    scene.api.images.report(&node("m-1"), anew(all, facts));
+    fixture.api.images.report(&node("m-1"), full_report(all, facts));
     let part = vec![held("open", "a/open", false, &[true, true, false])];
-    scene
+    fixture
         .api
         .images
-        .report(&node("m-2"), anew(part, Vec::new()));
-    scene
+        .report(&node("m-2"), full_report(part, Vec::new()));
+    fixture
 }
 
-async fn get(scene: &ApiFixture, role: Role, uri: &str) -> Value {
-    let (head, told) = scene.ask_as(role, "GET", uri, Value::Null).await;
-    assert_eq!(head.status(), StatusCode::OK, "{uri}: {told}");
-    told
+async fn get(fixture: &ApiFixture, role: Role, uri: &str) -> Value {
+    let (head, body) = fixture.request_as(role, "GET", uri, Value::Null).await;
+    assert_eq!(head.status(), StatusCode::OK, "{uri}: {body}");
+    body
 }
 
 #[tokio::test]
 async fn images_are_shown_with_layers_and_holders() {
-    let scene = scene().await;
-    let list = get(&scene, Role::Viewer, "/api/v1/images?limit=1").await;
+    let fixture = fixture().await;
+    let list = get(&fixture, Role::Viewer, "/api/v1/images?limit=1").await;
     let open = digest("open").to_string();
     let expected = json!([{
         "repository": "docker.io/a/open", "tags": ["latest"], "digest": open, "private": false,
@@ -42,7 +42,7 @@ async fn images_are_shown_with_layers_and_holders() {
         (&Value::Null, &json!(2))
     );
 
-    let image = get(&scene, Role::Viewer, &format!("/api/v1/images/{open}")).await;
+    let image = get(&fixture, Role::Viewer, &format!("/api/v1/images/{open}")).await;
     assert_eq!(
         (&image["size_bytes"], &image["held_bytes"]),
         (&json!(600), &json!(900))
@@ -57,11 +57,11 @@ async fn images_are_shown_with_layers_and_holders() {
     assert_eq!(image["blobs"][0]["config"], true);
 
     let uri = format!("/api/v1/images/{open}/nodes");
-    let first = get(&scene, Role::Viewer, &format!("{uri}?limit=1")).await;
+    let first = get(&fixture, Role::Viewer, &format!("{uri}?limit=1")).await;
     assert_eq!(first["items"][0]["node"], "m-1");
     let after = first["next"].as_str().unwrap();
     let second = get(
-        &scene,
+        &fixture,
         Role::Viewer,
         &format!("{uri}?limit=1&after={after}"),
     )
@@ -76,7 +76,7 @@ async fn images_are_shown_with_layers_and_holders() {
 
 #[tokio::test]
 async fn image_lists_are_filtered_and_paged() {
-    let scene = scene().await;
+    let fixture = fixture().await;
     let layer = digest("mine-2");
     for (query, expected) in [
         ("name=a/open:la".to_owned(), 1),
@@ -86,13 +86,13 @@ async fn image_lists_are_filtered_and_paged() {
         (format!("digest={layer}"), 1),
         (format!("digest={layer}&node=m-2"), 0),
     ] {
-        let list = get(&scene, Role::Operator, &format!("/api/v1/images?{query}")).await;
+        let list = get(&fixture, Role::Operator, &format!("/api/v1/images?{query}")).await;
         assert_eq!(list["items"].as_array().unwrap().len(), expected, "{query}");
     }
-    let first = get(&scene, Role::Operator, "/api/v1/images?limit=1").await;
+    let first = get(&fixture, Role::Operator, "/api/v1/images?limit=1").await;
     let after = first["next"].as_str().unwrap();
     let second = get(
-        &scene,
+        &fixture,
         Role::Operator,
         &format!("/api/v1/images?limit=1&after={after}"),
     )
@@ -101,7 +101,7 @@ async fn image_lists_are_filtered_and_paged() {
     assert_eq!(second["next"], Value::Null);
     for bad in ["limit=0", "after=x", "digest=x", "node=%20", "other=x"] {
         let uri = format!("/api/v1/images?{bad}");
-        let (head, _) = scene.ask_as(Role::Viewer, "GET", &uri, Value::Null).await;
+        let (head, _) = fixture.request_as(Role::Viewer, "GET", &uri, Value::Null).await;
         assert_eq!(head.status(), StatusCode::BAD_REQUEST, "{bad}");
     }
 }
@@ -109,15 +109,15 @@ async fn image_lists_are_filtered_and_paged() {
 /// `kubectl` and `crictl` show the digest of the index, with a tag that may have moved.
 #[tokio::test]
 async fn an_image_is_found_by_its_index_digest() {
-    let scene = scene().await;
+    let fixture = fixture().await;
     let index = digest("an index");
     let listed = |image: &str| {
         let mut held = (*held(image, "a/many", false, &[])).clone();
         held.names[0].indexes = vec![index];
         std::sync::Arc::new(held)
     };
-    let amd = anew(vec![listed("amd")], vec![facts("amd")]);
-    scene.api.images.report(&node("m-1"), amd);
+    let amd = full_report(vec![listed("amd")], vec![facts("amd")]);
+    fixture.api.images.report(&node("m-1"), amd);
     for (name, expected) in [
         (format!("docker.io/a/many@{index}"), 1),
         (format!("docker.io/a/many:of-before@{index}"), 1),
@@ -125,22 +125,22 @@ async fn an_image_is_found_by_its_index_digest() {
         (format!("docker.io/a/many@{}", digest("another")), 0),
     ] {
         let uri = format!("/api/v1/images?name={name}");
-        let list = get(&scene, Role::Viewer, &uri).await;
+        let list = get(&fixture, Role::Viewer, &uri).await;
         assert_eq!(list["items"].as_array().unwrap().len(), expected, "{name}");
     }
     let uri = format!("/api/v1/images/{index}");
-    let image = get(&scene, Role::Viewer, &uri).await;
+    let image = get(&fixture, Role::Viewer, &uri).await;
     assert_eq!(image["digest"], digest("amd").to_string());
-    let nodes = get(&scene, Role::Viewer, &format!("{uri}/nodes")).await;
+    let nodes = get(&fixture, Role::Viewer, &format!("{uri}/nodes")).await;
     assert_eq!(nodes["items"][0]["node"], "m-1");
 
     // An index with several images on nodes is ambiguous.
-    let arm = anew(vec![listed("arm")], vec![facts("arm")]);
-    scene.api.images.report(&node("m-2"), arm);
+    let arm = full_report(vec![listed("arm")], vec![facts("arm")]);
+    fixture.api.images.report(&node("m-2"), arm);
     for uri in [uri.clone(), format!("{uri}/nodes")] {
-        let (head, told) = scene.ask_as(Role::Viewer, "GET", &uri, Value::Null).await;
-        assert_eq!(head.status(), StatusCode::CONFLICT, "{told}");
-        let detail = told["detail"].as_str().unwrap();
+        let (head, body) = fixture.request_as(Role::Viewer, "GET", &uri, Value::Null).await;
+        assert_eq!(head.status(), StatusCode::CONFLICT, "{body}");
+        let detail = body["detail"].as_str().unwrap();
         for image in ["amd", "arm"] {
             let named = format!("{} (linux/amd64)", digest(image));
             assert!(detail.contains(&named), "{detail}");
@@ -150,34 +150,34 @@ async fn an_image_is_found_by_its_index_digest() {
 
 #[tokio::test]
 async fn viewers_do_not_see_private_images() {
-    let scene = scene().await;
+    let fixture = fixture().await;
     let mine = digest("mine");
     for (role, seen) in [
         (Role::Viewer, false),
         (Role::Operator, true),
         (Role::Admin, true),
     ] {
-        let list = get(&scene, role, "/api/v1/images").await;
+        let list = get(&fixture, role, "/api/v1/images").await;
         assert_eq!(list.to_string().contains("mine"), seen, "{role:?}");
         for path in [format!("{mine}"), format!("{mine}/nodes")] {
             let uri = format!("/api/v1/images/{path}");
-            let (head, told) = scene.ask_as(role, "GET", &uri, Value::Null).await;
+            let (head, body) = fixture.request_as(role, "GET", &uri, Value::Null).await;
             assert_eq!(head.status() == StatusCode::OK, seen, "{role:?} {path}");
-            assert!(seen || head.status() == StatusCode::NOT_FOUND, "{told}");
+            assert!(seen || head.status() == StatusCode::NOT_FOUND, "{body}");
         }
     }
 }
 
 #[tokio::test]
 async fn an_operator_has_an_image_removed_and_follows_it() {
-    let scene = scene().await;
+    let fixture = fixture().await;
     let open = digest("open").to_string();
     let uri = format!("/api/v1/images/{open}");
-    let (head, removal) = scene
-        .ask_as(Role::Operator, "DELETE", &uri, Value::Null)
+    let (head, removal) = fixture
+        .request_as(Role::Operator, "DELETE", &uri, Value::Null)
         .await;
     assert_eq!(head.status(), StatusCode::ACCEPTED, "{removal}");
-    let place = head.headers()[header::LOCATION]
+    let location = head.headers()[header::LOCATION]
         .to_str()
         .unwrap()
         .to_owned();
@@ -192,36 +192,36 @@ async fn an_operator_has_an_image_removed_and_follows_it() {
     let number = removal["number"].as_u64().unwrap();
     for id in ["m-1", "m-2"] {
         assert_eq!(
-            scene.api.removals.keep_alive(&node(id), 0)[0].number,
+            fixture.api.removals.keep_alive(&node(id), 0)[0].number,
             number
         );
-        scene.api.removals.keep_alive(&node(id), number);
+        fixture.api.removals.keep_alive(&node(id), number);
     }
-    let shown = get(&scene, Role::Operator, &place).await;
+    let shown = get(&fixture, Role::Operator, &location).await;
     assert_eq!((&shown["done"], &shown["waiting"]), (&json!(2), &json!([])));
-    let list = get(&scene, Role::Operator, "/api/v1/removals?limit=1").await;
+    let list = get(&fixture, Role::Operator, "/api/v1/removals?limit=1").await;
     assert_eq!((&list["items"][0], &list["next"]), (&shown, &Value::Null));
-    let audit = get(&scene, Role::Admin, "/api/v1/audit?limit=1").await;
+    let audit = get(&fixture, Role::Admin, "/api/v1/audit?limit=1").await;
     assert_eq!(audit["items"][0]["action"], "image.remove");
     let layer = digest("a layer").to_string();
     let uri = format!("/api/v1/tasks/{layer}");
-    let (head, removal) = scene
-        .ask_as(Role::Operator, "DELETE", &uri, Value::Null)
+    let (head, removal) = fixture
+        .request_as(Role::Operator, "DELETE", &uri, Value::Null)
         .await;
     assert_eq!(head.status(), StatusCode::ACCEPTED, "{removal}");
-    let ordered = scene.api.removals.keep_alive(&node("m-1"), number);
+    let ordered = fixture.api.removals.keep_alive(&node("m-1"), number);
     assert_eq!(ordered[0].key.to_string(), layer);
-    let (head, _) = scene
-        .ask_as(Role::Operator, "DELETE", "/api/v1/tasks/none", Value::Null)
+    let (head, _) = fixture
+        .request_as(Role::Operator, "DELETE", "/api/v1/tasks/none", Value::Null)
         .await;
     assert_eq!(head.status(), StatusCode::NOT_FOUND);
     let absent = format!("/api/v1/images/{}", digest("nothing"));
-    let (head, _) = scene
-        .ask_as(Role::Operator, "DELETE", &absent, Value::Null)
+    let (head, _) = fixture
+        .request_as(Role::Operator, "DELETE", &absent, Value::Null)
         .await;
     assert_eq!(head.status(), StatusCode::NOT_FOUND);
-    let (head, _) = scene
-        .ask_as(
+    let (head, _) = fixture
+        .request_as(
             Role::Operator,
             "GET",
             "/api/v1/removals?after=x",
@@ -233,14 +233,14 @@ async fn an_operator_has_an_image_removed_and_follows_it() {
 
 #[tokio::test]
 async fn without_schedulers_no_downloads_are_listed() {
-    let scene = scene().await;
-    let list = get(&scene, Role::Viewer, "/api/v1/tasks").await;
+    let fixture = fixture().await;
+    let list = get(&fixture, Role::Viewer, "/api/v1/tasks").await;
     let expected =
         json!({ "items": [], "next": null, "tasks": 0, "schedulers": 0, "answering": 0 });
     assert_eq!(list, expected);
-    let swarm = get(&scene, Role::Viewer, "/api/v1/swarm").await;
+    let swarm = get(&fixture, Role::Viewer, "/api/v1/swarm").await;
     assert_eq!(swarm, json!({ "nodes": [], "links": [] }));
     let uri = format!("/api/v1/tasks/{}", digest("x"));
-    let (head, _) = scene.ask_as(Role::Viewer, "GET", &uri, Value::Null).await;
+    let (head, _) = fixture.request_as(Role::Viewer, "GET", &uri, Value::Null).await;
     assert_eq!(head.status(), StatusCode::NOT_FOUND);
 }

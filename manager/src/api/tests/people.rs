@@ -4,8 +4,8 @@ use super::*;
 
 #[tokio::test]
 async fn the_first_administrator_is_made_by_a_link_that_works_once() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let link = credentials::invite(&database).await.unwrap().unwrap();
         let link = link.reveal();
         let other = credentials::invite(&database).await.unwrap().unwrap();
@@ -16,39 +16,39 @@ async fn the_first_administrator_is_made_by_a_link_that_works_once() {
             ManagerMetrics::default(),
         );
         let passwords = PasswordHasher::new().unwrap();
-        let scene = ApiFixture {
+        let fixture = ApiFixture {
             api: api(members, database, passwords),
             tokens: Vec::new(),
-            _place: place,
+            _database: test_db,
         };
         let set_up = async |token: &str, password: &str| {
             let body = json!({ "token": token, "name": "root", "password": password });
-            scene.ask("POST", "/api/v1/setup", &[], body).await
+            fixture.request("POST", "/api/v1/setup", &[], body).await
         };
         assert_eq!(set_up("guess", PASSWORD).await.0.status(), 403);
         assert_eq!(set_up(link, "short").await.0.status(), 400);
-        let (head, begun) = set_up(link, PASSWORD).await;
+        let (head, session) = set_up(link, PASSWORD).await;
         assert_eq!(
-            (head.status(), &begun["role"]),
+            (head.status(), &session["role"]),
             (StatusCode::CREATED, &json!("admin"))
         );
         for used in [link, other.reveal()] {
             assert_eq!(set_up(used, PASSWORD).await.0.status(), 403);
         }
         assert!(
-            credentials::invite(&scene.api.database)
+            credentials::invite(&fixture.api.database)
                 .await
                 .unwrap()
                 .is_none()
         );
-        assert_eq!(scene.log_in("root", PASSWORD).await.0.status(), 201);
+        assert_eq!(fixture.log_in("root", PASSWORD).await.0.status(), 201);
     }
 }
 
 #[tokio::test]
 async fn a_session_changes_things_only_from_its_own_pages() {
-    let scene = ApiFixture::with(&[]).await;
-    let (head, begun) = scene.log_in("admin", PASSWORD).await;
+    let fixture = ApiFixture::with(&[]).await;
+    let (head, session) = fixture.log_in("admin", PASSWORD).await;
     assert_eq!(head.status(), StatusCode::CREATED);
     let set = head.headers()[header::SET_COOKIE].to_str().unwrap();
     for part in ["Path=/", "Secure", "HttpOnly", "SameSite=Strict"] {
@@ -56,11 +56,11 @@ async fn a_session_changes_things_only_from_its_own_pages() {
     }
     let cookie = set.split(';').next().unwrap();
     assert!(cookie.starts_with(COOKIE));
-    let csrf = begun["csrf"].as_str().unwrap();
+    let csrf = session["csrf"].as_str().unwrap();
     let label = json!({ "label": "ci", "role": "viewer", "expires_in_seconds": 60 });
     let make = async |headers: &[(&str, &str)]| {
-        let (head, _) = scene
-            .ask("POST", "/api/v1/tokens", headers, label.clone())
+        let (head, _) = fixture
+            .request("POST", "/api/v1/tokens", headers, label.clone())
             .await;
         head.status().as_u16()
     };
@@ -83,14 +83,14 @@ async fn a_session_changes_things_only_from_its_own_pages() {
     assert_eq!(make(&ours).await, 201);
 
     let me = async || {
-        let (head, me) = scene
-            .ask("GET", "/api/v1/me", &[("cookie", cookie)], Value::Null)
+        let (head, me) = fixture
+            .request("GET", "/api/v1/me", &[("cookie", cookie)], Value::Null)
             .await;
         (head.status().as_u16(), me["user"].clone())
     };
     assert_eq!(me().await, (200, json!("admin")));
-    let (head, _) = scene
-        .ask("DELETE", "/api/v1/session", &ours, Value::Null)
+    let (head, _) = fixture
+        .request("DELETE", "/api/v1/session", &ours, Value::Null)
         .await;
     assert_eq!(head.status(), StatusCode::NO_CONTENT);
     assert_eq!(me().await.0, 401);
@@ -98,30 +98,30 @@ async fn a_session_changes_things_only_from_its_own_pages() {
 
 #[tokio::test]
 async fn guessing_passwords_becomes_slow_for_names_that_exist_or_not() {
-    let scene = ApiFixture::with(&[]).await;
+    let fixture = ApiFixture::with(&[]).await;
     for name in ["viewer", "nobody"] {
         // However slow the machine is, at some point the wait is longer than the next guess takes.
         let mut guesses = 0;
-        while scene.log_in(name, "wrong").await.0.status() == StatusCode::UNAUTHORIZED {
+        while fixture.log_in(name, "wrong").await.0.status() == StatusCode::UNAUTHORIZED {
             guesses += 1;
             assert!(guesses < 16, "{name} can be guessed as fast as one likes");
         }
         assert!(guesses >= 5, "{name}: {guesses}");
-        let (head, _) = scene.log_in(name, PASSWORD).await;
+        let (head, _) = fixture.log_in(name, PASSWORD).await;
         assert_eq!(head.status(), StatusCode::TOO_MANY_REQUESTS, "{name}");
         assert!(head.headers().contains_key(header::RETRY_AFTER));
     }
-    assert_eq!(scene.log_in("operator", PASSWORD).await.0.status(), 201);
+    assert_eq!(fixture.log_in("operator", PASSWORD).await.0.status(), 201);
     let in_order = json!(["operator", PASSWORD]);
-    let (head, _) = scene.ask("POST", "/api/v1/session", &[], in_order).await;
+    let (head, _) = fixture.request("POST", "/api/v1/session", &[], in_order).await;
     assert_eq!(head.status(), StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test]
 async fn a_token_grants_its_role_until_it_is_revoked() {
-    for place in TestDatabase::each() {
-        let scene = ApiFixture::over(place).await;
-        let (head, begun) = scene.log_in("operator", PASSWORD).await;
+    for test_db in TestDatabase::each() {
+        let fixture = ApiFixture::with_database(test_db).await;
+        let (head, begun) = fixture.log_in("operator", PASSWORD).await;
         let set = head.headers()[header::SET_COOKIE].to_str().unwrap();
         let cookie = set.split(';').next().unwrap();
         let session = [
@@ -130,25 +130,25 @@ async fn a_token_grants_its_role_until_it_is_revoked() {
         ];
         let make = async |role: &str, life: u64| {
             let body = json!({ "label": "ci", "role": role, "expires_in_seconds": life });
-            scene.ask("POST", "/api/v1/tokens", &session, body).await
+            fixture.request("POST", "/api/v1/tokens", &session, body).await
         };
         assert_eq!(make("admin", 60).await.0.status(), 403, "above one's own");
         assert_eq!(make("viewer", 1).await.0.status(), 400);
         assert_eq!(make("viewer", u64::MAX).await.0.status(), 400);
-        let (head, made) = make("viewer", 3600).await;
+        let (head, created) = make("viewer", 3600).await;
         assert_eq!(head.status(), StatusCode::CREATED);
-        let bearer = format!("Bearer {}", made["token"].as_str().unwrap());
+        let bearer = format!("Bearer {}", created["token"].as_str().unwrap());
         let show = [("authorization", bearer.as_str())];
-        let (_, me) = scene.ask("GET", "/api/v1/me", &show, Value::Null).await;
+        let (_, me) = fixture.request("GET", "/api/v1/me", &show, Value::Null).await;
         assert_eq!(me, json!({ "user": "operator", "role": "viewer" }));
         let in_url = format!(
             "/api/v1/me?access_token={}",
-            made["token"].as_str().unwrap()
+            created["token"].as_str().unwrap()
         );
-        let (head, _) = scene.ask("GET", &in_url, &[], Value::Null).await;
+        let (head, _) = fixture.request("GET", &in_url, &[], Value::Null).await;
         assert_eq!(head.status(), StatusCode::UNAUTHORIZED);
         let renews = json!({ "label": "x", "role": "viewer", "expires_in_seconds": 60 });
-        let (head, _) = scene.ask("POST", "/api/v1/tokens", &show, renews).await;
+        let (head, _) = fixture.request("POST", "/api/v1/tokens", &show, renews).await;
         assert_eq!(
             head.status(),
             StatusCode::FORBIDDEN,
@@ -156,51 +156,51 @@ async fn a_token_grants_its_role_until_it_is_revoked() {
         );
 
         // The list has no secrets, and no tokens of other accounts.
-        let (_, list) = scene
-            .ask_as(Role::Operator, "GET", "/api/v1/tokens", Value::Null)
+        let (_, list) = fixture
+            .request_as(Role::Operator, "GET", "/api/v1/tokens", Value::Null)
             .await;
         assert_eq!(list["items"].as_array().unwrap().len(), 2);
         assert!(!list.to_string().contains("darner_pat_"));
-        let revoke = format!("/api/v1/tokens/{}", made["id"].as_str().unwrap());
-        let (head, _) = scene
-            .ask_as(Role::Viewer, "DELETE", &revoke, Value::Null)
+        let revoke = format!("/api/v1/tokens/{}", created["id"].as_str().unwrap());
+        let (head, _) = fixture
+            .request_as(Role::Viewer, "DELETE", &revoke, Value::Null)
             .await;
         assert_eq!(head.status(), StatusCode::NOT_FOUND, "somebody else's");
-        let (head, _) = scene
-            .ask_as(Role::Operator, "DELETE", &revoke, Value::Null)
+        let (head, _) = fixture
+            .request_as(Role::Operator, "DELETE", &revoke, Value::Null)
             .await;
         assert_eq!(head.status(), StatusCode::NO_CONTENT);
-        let (head, _) = scene.ask("GET", "/api/v1/me", &show, Value::Null).await;
+        let (head, _) = fixture.request("GET", "/api/v1/me", &show, Value::Null).await;
         assert_eq!(head.status(), StatusCode::UNAUTHORIZED);
     }
 }
 
 #[tokio::test]
 async fn account_changes_are_validated() {
-    for place in TestDatabase::each() {
-        let scene = ApiFixture::over(place).await;
+    for test_db in TestDatabase::each() {
+        let fixture = ApiFixture::with_database(test_db).await;
         let new = json!({ "name": "ann", "role": "viewer", "password": PASSWORD });
         let create = async || {
-            scene
-                .ask_as(Role::Admin, "POST", "/api/v1/users", new.clone())
+            fixture
+                .request_as(Role::Admin, "POST", "/api/v1/users", new.clone())
                 .await
         };
         assert_eq!(create().await.0.status(), StatusCode::CREATED);
         assert_eq!(create().await.0.status(), StatusCode::CONFLICT);
-        let (head, ann) = scene
-            .ask_as(Role::Admin, "GET", "/api/v1/users/ann", Value::Null)
+        let (head, ann) = fixture
+            .request_as(Role::Admin, "GET", "/api/v1/users/ann", Value::Null)
             .await;
         let tag = head.headers()[header::ETAG].to_str().unwrap().to_owned();
         assert_eq!(ann["role"], "viewer");
-        let token = format!("Bearer {}", scene.token(Role::Admin));
+        let token = format!("Bearer {}", fixture.token(Role::Admin));
         let patch = async |tag: Option<&str>| {
             let mut headers = vec![("authorization", token.as_str())];
             headers.extend(tag.map(|tag| ("if-match", tag)));
             let body = json!({ "role": "operator" });
-            let told = scene
-                .ask("PATCH", "/api/v1/users/ann", &headers, body)
+            let response_body = fixture
+                .request("PATCH", "/api/v1/users/ann", &headers, body)
                 .await;
-            told.0.status().as_u16()
+            response_body.0.status().as_u16()
         };
         assert_eq!(patch(None).await, 428);
         assert_eq!(patch(Some("\"77\"")).await, 412);
@@ -208,7 +208,7 @@ async fn account_changes_are_validated() {
         assert_eq!(patch(Some(&tag)).await, 412, "changed meanwhile");
         let remove = async |name: &str| {
             let uri = format!("/api/v1/users/{name}");
-            let (head, _) = scene.ask_as(Role::Admin, "DELETE", &uri, Value::Null).await;
+            let (head, _) = fixture.request_as(Role::Admin, "DELETE", &uri, Value::Null).await;
             head.status().as_u16()
         };
         assert_eq!(remove("admin").await, 409, "the last one");
@@ -216,7 +216,7 @@ async fn account_changes_are_validated() {
         assert_eq!(remove("ann").await, 404);
 
         let uri = "/api/v1/audit?limit=3";
-        let (_, lines) = scene.ask_as(Role::Admin, "GET", uri, Value::Null).await;
+        let (_, lines) = fixture.request_as(Role::Admin, "GET", uri, Value::Null).await;
         let actions: Vec<_> = lines["items"]
             .as_array()
             .unwrap()
@@ -246,12 +246,12 @@ async fn account_changes_are_validated() {
 
 #[tokio::test]
 async fn the_audit_log_is_append_only() {
-    for place in TestDatabase::each() {
-        let scene = ApiFixture::over(place).await;
-        let database = &scene.api.database;
+    for test_db in TestDatabase::each() {
+        let fixture = ApiFixture::with_database(test_db).await;
+        let database = &fixture.api.database;
         for sql in ["DELETE FROM audit", "UPDATE audit SET actor = 'somebody'"] {
-            let mut step = database.begin().await.unwrap();
-            let refused = sqlx::query(sql).execute(&mut *step).await.unwrap_err();
+            let mut tx = database.begin().await.unwrap();
+            let refused = sqlx::query(sql).execute(&mut *tx).await.unwrap_err();
             assert!(refused.to_string().contains("only added to"), "{refused}");
         }
     }
@@ -259,8 +259,8 @@ async fn the_audit_log_is_append_only() {
 
 #[tokio::test]
 async fn a_demotion_applies_to_tokens_and_sessions() {
-    let scene = ApiFixture::with(&[]).await;
-    let (head, _) = scene.log_in("operator", PASSWORD).await;
+    let fixture = ApiFixture::with(&[]).await;
+    let (head, _) = fixture.log_in("operator", PASSWORD).await;
     let set = head.headers()[header::SET_COOKIE].to_str().unwrap();
     let cookie = set.split(';').next().unwrap().to_owned();
     let change = AccountChange {
@@ -268,34 +268,34 @@ async fn a_demotion_applies_to_tokens_and_sessions() {
         password: None,
     };
     let operator: Name = "operator".parse().unwrap();
-    accounts::change(&scene.api.database, "test", &operator, Some(1), change)
+    accounts::change(&fixture.api.database, "test", &operator, Some(1), change)
         .await
         .unwrap();
-    let (_, me) = scene
-        .ask_as(Role::Operator, "GET", "/api/v1/me", Value::Null)
+    let (_, me) = fixture
+        .request_as(Role::Operator, "GET", "/api/v1/me", Value::Null)
         .await;
     assert_eq!(me["role"], "viewer");
-    let (head, _) = scene
-        .ask("GET", "/api/v1/me", &[("cookie", &cookie)], Value::Null)
+    let (head, _) = fixture
+        .request("GET", "/api/v1/me", &[("cookie", &cookie)], Value::Null)
         .await;
     assert_eq!(head.status(), StatusCode::UNAUTHORIZED);
 }
 
 #[tokio::test]
 async fn people_change_their_own_passwords() {
-    let scene = ApiFixture::with(&[]).await;
+    let fixture = ApiFixture::with(&[]).await;
     let change = async |current: &str, new: &str| {
         let body = json!({ "current": current, "new": new });
         let uri = "/api/v1/me/password";
-        let (head, _) = scene.ask_as(Role::Viewer, "PUT", uri, body).await;
+        let (head, _) = fixture.request_as(Role::Viewer, "PUT", uri, body).await;
         head.status().as_u16()
     };
     let new = "another good password";
     assert_eq!(change("a wrong guess", new).await, 403);
     assert_eq!(change(PASSWORD, "short").await, 400);
-    assert_eq!(scene.log_in("viewer", PASSWORD).await.0.status(), 201);
+    assert_eq!(fixture.log_in("viewer", PASSWORD).await.0.status(), 201);
     assert_eq!(change(PASSWORD, new).await, 201);
-    assert_eq!(scene.log_in("viewer", PASSWORD).await.0.status(), 401);
-    assert_eq!(scene.log_in("viewer", new).await.0.status(), 201);
-    assert_eq!(scene.log_in("operator", PASSWORD).await.0.status(), 201);
+    assert_eq!(fixture.log_in("viewer", PASSWORD).await.0.status(), 401);
+    assert_eq!(fixture.log_in("viewer", new).await.0.status(), 201);
+    assert_eq!(fixture.log_in("operator", PASSWORD).await.0.status(), 201);
 }

@@ -4,13 +4,13 @@ use super::*;
 
 #[tokio::test]
 async fn members_are_listed_by_role() {
-    let scene = ApiFixture::with(&[
+    let fixture = ApiFixture::with(&[
         ("m", MemberRole::Mirror),
         ("seed", MemberRole::Seed),
         ("s", MemberRole::Scheduler),
     ])
     .await;
-    let (head, nodes) = ask(&scene, "GET", "/api/v1/nodes").await;
+    let (head, nodes) = request(&fixture, "GET", "/api/v1/nodes").await;
     assert_eq!(head.status(), StatusCode::OK);
     assert_eq!(head.headers()[header::CONTENT_TYPE], "application/json");
     assert_eq!(ids(&nodes), ["m", "seed"]);
@@ -25,22 +25,22 @@ async fn members_are_listed_by_role() {
     });
     assert_eq!(seed, expected);
 
-    let (_, schedulers) = ask(&scene, "GET", "/api/v1/schedulers").await;
+    let (_, schedulers) = request(&fixture, "GET", "/api/v1/schedulers").await;
     assert_eq!(ids(&schedulers), ["s"]);
-    let (_, told) = ask(&scene, "GET", "/api/v1/configuration").await;
-    let version = scene
+    let (_, body) = request(&fixture, "GET", "/api/v1/configuration").await;
+    let version = fixture
         .api
         .members
-        .look(|membership| membership.published().version);
+        .with_state(|membership| membership.published().version);
     assert_eq!(
-        told,
+        body,
         json!({ "version": version, "schedulers": 1, "seeds": 1, "insecure": true })
     );
 }
 
 #[tokio::test]
 async fn pages_list_every_member_once() {
-    let scene = ApiFixture::with(&[
+    let fixture = ApiFixture::with(&[
         ("b", MemberRole::Seed),
         ("b", MemberRole::Mirror),
         ("c", MemberRole::Mirror),
@@ -51,7 +51,7 @@ async fn pages_list_every_member_once() {
     let mut seen = Vec::new();
     let mut uri = "/api/v1/nodes?limit=2".to_owned();
     loop {
-        let (_, page) = ask(&scene, "GET", &uri).await;
+        let (_, page) = request(&fixture, "GET", &uri).await;
         assert!(ids(&page).len() <= 2);
         for item in page["items"].as_array().unwrap() {
             seen.push(format!("{}:{}", item["role"], item["id"]).replace('"', ""));
@@ -69,7 +69,7 @@ async fn pages_list_every_member_once() {
 
 #[tokio::test]
 async fn errors_are_problem_documents() {
-    let scene = ApiFixture::with(&[("s", MemberRole::Scheduler)]).await;
+    let fixture = ApiFixture::with(&[("s", MemberRole::Scheduler)]).await;
     for (method, uri, status) in [
         ("GET", "/api", 404),
         ("GET", "/api/v1/nodes/m", 404),
@@ -85,7 +85,7 @@ async fn errors_are_problem_documents() {
         ("GET", "/api/v1/nodes?after=mirror:..%2F", 400),
         ("GET", "/api/v1/nodes?after=mirror", 400),
     ] {
-        let (head, problem) = ask(&scene, method, uri).await;
+        let (head, problem) = request(&fixture, method, uri).await;
         assert_eq!(head.status(), status, "{method} {uri}");
         assert_eq!(
             head.headers()[header::CONTENT_TYPE],
@@ -101,11 +101,11 @@ async fn errors_are_problem_documents() {
         let allow = head.headers().get(header::ALLOW);
         assert_eq!(allow.is_some(), status == 405, "{method} {uri}");
     }
-    let (head, _) = ask(&scene, "HEAD", "/api/v1/nodes").await;
+    let (head, _) = request(&fixture, "HEAD", "/api/v1/nodes").await;
     assert_eq!(head.status(), StatusCode::OK);
     let long = json!({ "name": " ".repeat(crate::api::MAX_BODY) });
-    let (head, problem) = scene
-        .ask_as(Role::Admin, "POST", "/api/v1/users", long)
+    let (head, problem) = fixture
+        .request_as(Role::Admin, "POST", "/api/v1/users", long)
         .await;
     assert_eq!(head.status(), StatusCode::PAYLOAD_TOO_LARGE);
     assert_eq!(problem["detail"], "the request is longer than 64 KiB");
@@ -127,22 +127,22 @@ fn operations() -> Vec<(String, String, AccessRequirement, Value)> {
 /// Every route accepts the roles that it is for and refuses the others, whatever the request.
 #[tokio::test]
 async fn every_route_refuses_unauthorised_callers() {
-    let scene = ApiFixture::with(&[]).await;
+    let fixture = ApiFixture::with(&[]).await;
     for (method, path, need, _) in &operations() {
         let uri = path
             .replace("{name}", "nobody")
             .replace("{id}", "none")
             .replace("{digest}", "none")
             .replace("{number}", "none");
-        let (head, _) = scene.ask(method, &uri, &[], Value::Null).await;
+        let (head, _) = fixture.request(method, &uri, &[], Value::Null).await;
         let anonymous = head.status() != StatusCode::UNAUTHORIZED;
         assert_eq!(
             anonymous,
-            *need == AccessRequirement::Nothing,
+            *need == AccessRequirement::Public,
             "{method} {uri}"
         );
         for role in Role::ALL {
-            let (head, problem) = scene.ask_as(role, method, &uri, Value::Null).await;
+            let (head, problem) = fixture.request_as(role, method, &uri, Value::Null).await;
             // A role is not enough for a route with a secret of its own.
             let unknown = head.status() == StatusCode::UNAUTHORIZED;
             assert_eq!(
@@ -150,16 +150,16 @@ async fn every_route_refuses_unauthorised_callers() {
                 *need == AccessRequirement::Secret,
                 "{method} {uri}"
             );
-            let may = match need {
-                AccessRequirement::Nothing | AccessRequirement::Secret => true,
-                AccessRequirement::Role(least) => role >= *least,
+            let allowed = match need {
+                AccessRequirement::Public | AccessRequirement::Secret => true,
+                AccessRequirement::Role(required) => role >= *required,
             };
             let refused = head.status() == StatusCode::FORBIDDEN
                 && problem["detail"]
                     .as_str()
                     .unwrap()
                     .contains("needs the role");
-            assert_eq!(refused, !may, "{method} {uri} as {role:?}: {problem}");
+            assert_eq!(refused, !allowed, "{method} {uri} as {role:?}: {problem}");
         }
     }
 }
@@ -172,7 +172,7 @@ fn public_routes_are_described_so_and_viewers_change_only_their_own_access() {
         let public = operation["security"] == json!([{}]);
         assert_eq!(
             public,
-            need == AccessRequirement::Nothing,
+            need == AccessRequirement::Public,
             "{method} {path}"
         );
         if method != "GET" && need == AccessRequirement::Role(Role::Viewer) {
@@ -185,9 +185,9 @@ fn public_routes_are_described_so_and_viewers_change_only_their_own_access() {
 
 #[tokio::test]
 async fn the_description_is_public() {
-    let scene = ApiFixture::with(&[]).await;
-    let (_, served) = scene
-        .ask("GET", "/api/openapi.json", &[], Value::Null)
+    let fixture = ApiFixture::with(&[]).await;
+    let (_, served) = fixture
+        .request("GET", "/api/openapi.json", &[], Value::Null)
         .await;
     assert_eq!(served, json!(document()));
 }
@@ -213,13 +213,13 @@ fn the_description_is_the_committed_one() {
 
 #[tokio::test]
 async fn the_api_reports_an_unavailable_database() {
-    let scene = ApiFixture::with(&[]).await;
-    scene.api.database.close().await;
+    let fixture = ApiFixture::with(&[]).await;
+    fixture.api.database.close().await;
     for uri in ["/api/v1/nodes", "/api/v1/me"] {
-        let (head, problem) = ask(&scene, "GET", uri).await;
+        let (head, problem) = request(&fixture, "GET", uri).await;
         assert_eq!(head.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert!(head.headers().contains_key(header::RETRY_AFTER));
         assert!(problem["detail"].as_str().unwrap().contains("pulls go on"));
     }
-    assert_eq!(scene.log_in("admin", PASSWORD).await.0.status(), 503);
+    assert_eq!(fixture.log_in("admin", PASSWORD).await.0.status(), 503);
 }

@@ -8,10 +8,10 @@ fn schedule(cron: &str) -> Value {
 
 #[tokio::test]
 async fn a_schedule_is_made_changed_and_removed() {
-    let scene = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
+    let fixture = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
     let all = "/api/v1/schedules";
     let as_operator =
-        async |method, uri, body| scene.ask_as(Role::Operator, method, uri, body).await;
+        async |method, uri, body| fixture.request_as(Role::Operator, method, uri, body).await;
     for bad in [
         schedule("every day"),
         json!({ "name": "nightly", "cron": "0 3 * * *", "job": { "images": [], "to": "seeds" } }),
@@ -21,21 +21,21 @@ async fn a_schedule_is_made_changed_and_removed() {
         let (head, problem) = as_operator("POST", all, bad).await;
         assert!(head.status().is_client_error(), "{problem}");
     }
-    let (head, made) = as_operator("POST", all, schedule("0 3 * * *")).await;
-    assert_eq!(head.status(), StatusCode::CREATED, "{made}");
-    assert_eq!(made["job"], schedule("")["job"]);
-    assert!(made["next_ms"].as_i64() > Some(crate::users::now()));
+    let (head, created) = as_operator("POST", all, schedule("0 3 * * *")).await;
+    assert_eq!(head.status(), StatusCode::CREATED, "{created}");
+    assert_eq!(created["job"], schedule("")["job"]);
+    assert!(created["next_ms"].as_i64() > Some(crate::users::now()));
     let (head, _) = as_operator("POST", all, schedule("0 4 * * *")).await;
     assert_eq!(head.status(), StatusCode::CONFLICT);
 
     let one = "/api/v1/schedules/nightly";
     let changed =
         json!({ "cron": "30 4 * * *", "job": { "images": ["r.test/a:c"], "to": "nodes" } });
-    let token = format!("Bearer {}", scene.token(Role::Operator));
+    let token = format!("Bearer {}", fixture.token(Role::Operator));
     let put = async |tag: Option<&str>| {
         let mut headers = vec![("authorization", token.as_str())];
         headers.extend(tag.map(|tag| ("if-match", tag)));
-        let (head, _) = scene.ask("PUT", one, &headers, changed.clone()).await;
+        let (head, _) = fixture.request("PUT", one, &headers, changed.clone()).await;
         head
     };
     assert_eq!(put(None).await.status(), StatusCode::PRECONDITION_REQUIRED);
@@ -51,7 +51,7 @@ async fn a_schedule_is_made_changed_and_removed() {
     assert_eq!(shown["cron"], "30 4 * * *");
 
     let headers = [("authorization", token.as_str()), ("if-match", "\"1\"")];
-    let (head, _) = scene.ask("DELETE", one, &headers, Value::Null).await;
+    let (head, _) = fixture.request("DELETE", one, &headers, Value::Null).await;
     assert_eq!(head.status(), StatusCode::PRECONDITION_FAILED);
     let (head, _) = as_operator("DELETE", one, Value::Null).await;
     assert_eq!(head.status(), StatusCode::NO_CONTENT);
@@ -61,16 +61,16 @@ async fn a_schedule_is_made_changed_and_removed() {
 
 #[tokio::test]
 async fn a_push_notification_needs_only_the_webhook_secret() {
-    let scene = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
+    let fixture = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
     let hook = json!({ "kind": "distribution", "registry": "r.test", "repositories": ["team/*"], "to": "seeds" });
     let new = json!({ "name": "push", "hook": hook });
-    let (head, made) = scene
-        .ask_as(Role::Admin, "POST", "/api/v1/webhooks", new)
+    let (head, created) = fixture
+        .request_as(Role::Admin, "POST", "/api/v1/webhooks", new)
         .await;
-    assert_eq!(head.status(), StatusCode::CREATED, "{made}");
+    assert_eq!(head.status(), StatusCode::CREATED, "{created}");
     let (path, secret) = (
-        made["path"].as_str().unwrap(),
-        made["secret"].as_str().unwrap(),
+        created["path"].as_str().unwrap(),
+        created["secret"].as_str().unwrap(),
     );
     let envelope = json!({ "events": [{ "action": "push",
         "target": { "repository": "team/app", "tag": "v1" } }] });
@@ -80,22 +80,22 @@ async fn a_push_notification_needs_only_the_webhook_secret() {
             ("authorization", given),
             ("content-type", "application/x-whatever"),
         ];
-        let (head, told) = scene.send("POST", path, &headers, body).await;
+        let (head, response_body) = fixture.send("POST", path, &headers, body).await;
         (
             head.status(),
-            serde_json::from_str(&told).unwrap_or(Value::Null),
+            serde_json::from_str(&response_body).unwrap_or(Value::Null),
         )
     };
-    let admin = format!("Bearer {}", scene.token(Role::Admin));
+    let admin = format!("Bearer {}", fixture.token(Role::Admin));
     for stranger in ["Bearer x", &*admin] {
         let (status, _) = send(stranger, envelope.to_string()).await;
         assert_eq!(status, StatusCode::UNAUTHORIZED);
     }
-    let (status, told) = send(&bearer, envelope.to_string()).await;
-    assert_eq!(status, StatusCode::OK, "{told}");
-    assert_eq!(told["ignored"], 0);
-    let id = told["jobs"][0].as_str().unwrap();
-    let (_, job) = ask(&scene, "GET", &format!("/api/v1/jobs/{id}")).await;
+    let (status, response_body) = send(&bearer, envelope.to_string()).await;
+    assert_eq!(status, StatusCode::OK, "{response_body}");
+    assert_eq!(response_body["ignored"], 0);
+    let id = response_body["jobs"][0].as_str().unwrap();
+    let (_, job) = request(&fixture, "GET", &format!("/api/v1/jobs/{id}")).await;
     assert_eq!(job["images"], json!(["r.test/team/app:v1"]));
     assert_eq!(job["by"], "webhook/push");
     let (_, again) = send(&bearer, envelope.to_string()).await;
@@ -105,18 +105,18 @@ async fn a_push_notification_needs_only_the_webhook_secret() {
     let (status, _) = send(&bearer, "{}".to_owned()).await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
 
-    let (_, listed) = ask(&scene, "GET", "/api/v1/webhooks").await;
+    let (_, listed) = request(&fixture, "GET", "/api/v1/webhooks").await;
     assert_eq!(listed["items"][0]["repositories"], json!(["team/*"]));
     assert!(!listed.to_string().contains(secret));
-    let token = format!("Bearer {}", scene.token(Role::Admin));
+    let token = format!("Bearer {}", fixture.token(Role::Admin));
     let headers = [("authorization", token.as_str()), ("if-match", "\"1\"")];
     let other =
         json!({ "kind": "harbor", "registry": "r.test", "repositories": ["*"], "to": "seeds" });
     let one = "/api/v1/webhooks/push";
-    let (head, _) = scene.ask("PUT", one, &headers, other).await;
+    let (head, _) = fixture.request("PUT", one, &headers, other).await;
     assert_eq!(head.status(), StatusCode::BAD_REQUEST, "its kind stays");
     let wider = json!({ "kind": "distribution", "registry": "r.test", "repositories": ["*"], "to": "seeds" });
-    let (head, _) = scene.ask("PUT", one, &headers, wider).await;
+    let (head, _) = fixture.request("PUT", one, &headers, wider).await;
     assert_eq!(head.status(), StatusCode::OK);
     assert_eq!(head.headers()[header::ETAG], "\"2\"");
 }

@@ -37,12 +37,12 @@ pub(in crate::console) fn heat(name: &str, columns: &[String], rows: &[HeatRow])
         }
     }
     let whole = rows.iter().filter(|row| row.has.iter().all(|has| *has));
-    let said = format!("{name}: {} of {} have all of it", whole.count(), rows.len());
+    let description = format!("{name}: {} of {} have all of it", whole.count(), rows.len());
     html! {
         figure {
             figcaption { (name) }
             div.scroll role="region" aria-label={ (name) ", picture" } tabindex="0" {
-                svg.heat role="img" aria-label=(said) width=(width) height=(height)
+                svg.heat role="img" aria-label=(description) width=(width) height=(height)
                     viewBox={ "0 0 " (width) " " (height) } {
                     @for (across, _) in columns.iter().enumerate() {
                         text.column x=(NAMES + across * PITCH + SIDE / 2) y=(SIDE - 2) { (across) }

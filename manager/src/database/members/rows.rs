@@ -27,12 +27,12 @@ impl ClockOffset {
         Ok(Self(seconds * 1000))
     }
 
-    fn theirs(self, own: u64) -> i64 {
+    fn to_database_time(self, own: u64) -> i64 {
         let own = i64::try_from(own).unwrap_or(i64::MAX);
         own.saturating_sub(self.0)
     }
 
-    fn ours(self, theirs: i64) -> u64 {
+    fn to_local_time(self, theirs: i64) -> u64 {
         u64::try_from(theirs.saturating_add(self.0)).unwrap_or(0)
     }
 }
@@ -50,7 +50,7 @@ pub(super) async fn hosts(
     connection: &mut AnyConnection,
     sql: &'static str,
     bound: &[&str],
-    ahead: ClockOffset,
+    clock_offset: ClockOffset,
 ) -> Result<BTreeMap<MemberKey, MemberRecord>, sqlx::Error> {
     let mut query = sqlx::query(sql);
     for value in bound {
@@ -58,16 +58,16 @@ pub(super) async fn hosts(
     }
     let mut hosts = BTreeMap::new();
     for row in query.fetch_all(connection).await? {
-        hosts.extend(parse_member(&row, ahead)?);
+        hosts.extend(parse_member(&row, clock_offset)?);
     }
     Ok(hosts)
 }
 
 pub(super) fn parse_member(
     row: &AnyRow,
-    ahead: ClockOffset,
+    clock_offset: ClockOffset,
 ) -> Result<Option<(MemberKey, MemberRecord)>, sqlx::Error> {
-    match record(row, ahead)? {
+    match record(row, clock_offset)? {
         Ok(record) => Ok(Some((MemberKey::of(&record.host), record))),
         Err(error) => {
             tracing::warn!(%error, "a host in the database cannot be read and is skipped");
@@ -81,7 +81,7 @@ pub(super) async fn put(
     connection: &mut AnyConnection,
     replica: &Replica,
     record: &MemberRecord,
-    ahead: ClockOffset,
+    clock_offset: ClockOffset,
 ) -> Result<bool, sqlx::Error> {
     let host = &record.host;
     let labels = serde_json::to_string(&host.labels);
@@ -100,7 +100,7 @@ pub(super) async fn put(
         .bind(labels.map_err(|error| sqlx::Error::Encode(error.into()))?)
         .bind(host.signing_key.map(|key| key.0.to_vec()))
         .bind(i64::from(host.upload_slots))
-        .bind(ahead.theirs(record.last_seen))
+        .bind(clock_offset.to_database_time(record.last_seen))
         .bind(replica.as_str())
         .execute(connection)
         .await?;
@@ -134,7 +134,7 @@ pub(super) async fn put_version(
     Ok(())
 }
 
-fn record(row: &AnyRow, ahead: ClockOffset) -> Result<Result<MemberRecord, Invalid>, sqlx::Error> {
+fn record(row: &AnyRow, clock_offset: ClockOffset) -> Result<Result<MemberRecord, Invalid>, sqlx::Error> {
     let (role, id): (String, String) = (row.try_get("role")?, row.try_get("id")?);
     let labels: String = row.try_get("labels")?;
     let key: Option<Vec<u8>> = row.try_get("signing_key")?;
@@ -155,7 +155,7 @@ fn record(row: &AnyRow, ahead: ClockOffset) -> Result<Result<MemberRecord, Inval
     };
     Ok(host().map(|host| MemberRecord {
         host: Arc::new(host),
-        last_seen: ahead.ours(last_seen),
+        last_seen: clock_offset.to_local_time(last_seen),
     }))
 }
 
@@ -164,7 +164,7 @@ fn parse_role(text: &str) -> Result<Role, Invalid> {
         "mirror" => Ok(Role::Mirror),
         "seed" => Ok(Role::Seed),
         "scheduler" => Ok(Role::Scheduler),
-        _ => Err(Invalid::new("role", format!("{text:?} is none"))),
+        _ => Err(Invalid::new("role", format!("{text:?} is not known"))),
     }
 }
 

@@ -11,15 +11,15 @@ use crate::metrics::ManagerMetrics;
 /// Members change rarely, so other statements notice a failing database first.
 #[tokio::test]
 async fn a_failure_in_another_task_degrades_health_at_once() {
-    let place = TestDatabase::file();
-    let database = place.open().await;
-    let (remembered, known) = StoredMembers::read(&database).await.unwrap();
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
+    let (stored_members, known) = StoredMembers::read(&database).await.unwrap();
     let members = Members::new(known, false, Timing::default(), ManagerMetrics::default());
     let health = ProcessHealth::default();
-    let mut keeper = MembersWriter::new(database.clone(), remembered, health.part("database"));
-    assert!(keeper.write(&members).await);
+    let mut writer = MembersWriter::new(database.clone(), stored_members, health.part("database"));
+    assert!(writer.write(&members).await);
 
-    let DatabaseLocation::File(path) = &place.location else {
+    let DatabaseLocation::File(path) = &test_db.location else {
         panic!("not a file");
     };
     let options = SqliteConnectOptions::new().filename(path);
@@ -27,19 +27,19 @@ async fn a_failure_in_another_task_degrades_health_at_once() {
     let locked = other.begin_with("BEGIN IMMEDIATE").await.unwrap();
     let others = async {
         database.begin().await.unwrap_err();
-        reaches(|| !health.degraded().is_empty()).await;
+        wait_until(|| !health.degraded().is_empty()).await;
         locked.rollback().await.unwrap();
-        reaches(|| health.degraded().is_empty()).await;
+        wait_until(|| health.degraded().is_empty()).await;
     };
     tokio::select! {
-        () = keeper.follow(&members) => {}
+        () = writer.follow(&members) => {}
         () = others => {}
     }
 }
 
-async fn reaches(what: impl Fn() -> bool) {
+async fn wait_until(condition: impl Fn() -> bool) {
     let reached = timeout(LAST_SEEN_STEP / 2, async {
-        while !what() {
+        while !condition() {
             sleep(Duration::from_millis(10)).await;
         }
     });

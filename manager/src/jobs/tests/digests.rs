@@ -6,27 +6,27 @@ use super::*;
 fn all_nodes_get_the_digest_that_the_first_node_resolved() {
     let mut board = board(job(&[("a", true), ("b", true), ("mirror", false)]));
     let digests = [b"first", b"later"].map(|content| Digest::sha256(content));
-    let says = |id: &OrderId, digest, outcome| {
+    let report_with_digest = |id: &OrderId, digest, outcome| {
         let mut report = report(id, 10, outcome);
         report.progress.manifest = Some(digest);
         report
     };
     let (a, b) = (
-        heard(&mut board, 0, "a", vec![]),
-        heard(&mut board, 0, "b", vec![]),
+        send_keep_alive(&mut board, 0, "a", vec![]),
+        send_keep_alive(&mut board, 0, "b", vec![]),
     );
-    let running = says(&a[0], digests[0], OrderOutcome::Running);
-    heard(&mut board, 1, "a", vec![running]);
+    let running = report_with_digest(&a[0], digests[0], OrderOutcome::Running);
+    send_keep_alive(&mut board, 1, "a", vec![running]);
     // The tag moved between the two nodes' requests.
-    let done = says(&b[0], digests[1], OrderOutcome::Done);
-    heard(&mut board, 1, "b", vec![done]);
+    let done = report_with_digest(&b[0], digests[1], OrderOutcome::Done);
+    send_keep_alive(&mut board, 1, "b", vec![done]);
     assert!(matches!(state(&board, 1), ItemState::Waiting { .. }));
     written(&mut board);
     let event = |node: &str, reports| BoardEvent::KeepAlive {
         node: node.to_owned(),
         reports,
     };
-    let actions = board.apply(2 * PAUSE_MS, event("b", vec![]));
+    let actions = board.apply(2 * BACKOFF_MS, event("b", vec![]));
     let Some(BoardAction::Order(orders)) = actions.first() else {
         panic!("{actions:?}");
     };
@@ -37,8 +37,8 @@ fn all_nodes_get_the_digest_that_the_first_node_resolved() {
         tag: Some("b".parse().unwrap()),
     };
     assert_eq!(orders[0].target, expected);
-    let done = says(&orders[0].id, digests[0], OrderOutcome::Done);
-    heard(&mut board, 2 * PAUSE_MS, "b", vec![done]);
+    let done = report_with_digest(&orders[0].id, digests[0], OrderOutcome::Done);
+    send_keep_alive(&mut board, 2 * BACKOFF_MS, "b", vec![done]);
     assert_eq!(state(&board, 1), ItemState::Done);
     let digest = digests[0].to_string();
     assert_eq!(board.get("1a").unwrap().summary().digests, [Some(digest)]);

@@ -15,20 +15,20 @@ const SINCE: &[&str] = &[
 
 #[tokio::test]
 async fn jobs_of_an_earlier_version_match_filters() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let jobs = Jobs::new(database.clone(), members());
-        let one = jobs.create(wanted("seeds"), ANN).await.unwrap().job();
-        let other = jobs.create(wanted("seeds"), ANN).await.unwrap().job();
+        let one = jobs.create(job_request("seeds"), ANN).await.unwrap().job();
+        let other = jobs.create(job_request("seeds"), ANN).await.unwrap().job();
         jobs.cancel(&one.id, "bob").await.unwrap();
-        let mut step = database.begin().await.unwrap();
+        let mut tx = database.begin().await.unwrap();
         for sql in SINCE {
-            sqlx::query(*sql).execute(&mut *step).await.unwrap();
+            sqlx::query(*sql).execute(&mut *tx).await.unwrap();
         }
-        step.commit(&database).await.unwrap();
+        tx.commit(&database).await.unwrap();
         database.close().await;
 
-        let database = place.open().await;
+        let database = test_db.open().await;
         let jobs = Jobs::new(database, members());
         let found = async |phase, by| {
             let filter = JobFilter { phase, by };

@@ -32,10 +32,10 @@ pub(super) fn members() -> Members {
 pub(super) const ANN: Requester<'_> = Requester {
     actor: "ann",
     request: None,
-    in_person: true,
+    interactive: true,
 };
 
-pub(super) fn wanted(to: &str) -> JobRequest {
+pub(super) fn job_request(to: &str) -> JobRequest {
     JobRequest {
         images: vec!["r.test/a:b".parse().unwrap()],
         files: Vec::new(),
@@ -59,10 +59,10 @@ pub(super) fn key(role: Role, id: &str) -> MemberKey {
 
 #[tokio::test]
 async fn another_manager_resumes_a_job_and_both_see_its_end() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let one = Jobs::new(database.clone(), members());
-        let job = one.create(wanted("zone=a"), ANN).await.unwrap().job();
+        let job = one.create(job_request("zone=a"), ANN).await.unwrap().job();
         let nodes: Vec<_> = job.items.iter().map(|item| item.node.as_str()).collect();
         assert_eq!(nodes, ["m1", "seed"]);
         let given = orders(&one, &key(Role::Seed, "seed")).await;
@@ -73,12 +73,12 @@ async fn another_manager_resumes_a_job_and_both_see_its_end() {
         // The other manager has not read the database yet: a node that reports on the job continues
         // with it.
         let other = Jobs::new(database.clone(), members());
-        let at_it = orders(&one, &key(Role::Mirror, "m1")).await;
-        let running = report(&at_it[0].id, 4, OrderOutcome::Running);
+        let running_orders = orders(&one, &key(Role::Mirror, "m1")).await;
+        let running = report(&running_orders[0].id, 4, OrderOutcome::Running);
         let given = other
             .keep_alive(&key(Role::Mirror, "m1"), vec![running])
             .await;
-        assert_eq!(given, at_it);
+        assert_eq!(given, running_orders);
         other.step().await.unwrap();
         let given = other.keep_alive(&key(Role::Mirror, "m1"), vec![]).await;
         assert_eq!(given.len(), 1, "the seed is done");
@@ -99,16 +99,16 @@ async fn another_manager_resumes_a_job_and_both_see_its_end() {
 
 #[tokio::test]
 async fn a_job_shown_as_ended_is_listed_so_at_every_manager() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let jobs = Jobs::new(database.clone(), members());
-        let job = jobs.create(wanted("seeds"), ANN).await.unwrap().job();
+        let job = jobs.create(job_request("seeds"), ANN).await.unwrap().job();
         let given = orders(&jobs, &key(Role::Seed, "seed")).await;
         let done = report(&given[0].id, 10, OrderOutcome::Done);
         jobs.keep_alive(&key(Role::Seed, "seed"), vec![done]).await;
         // No time passes in between.
-        let told = jobs.get(&job.id).await.unwrap().unwrap();
-        assert_eq!(told.phase(), JobPhase::Done);
+        let result = jobs.get(&job.id).await.unwrap().unwrap();
+        assert_eq!(result.phase(), JobPhase::Done);
         let other = Jobs::new(database, members());
         for manager in [&jobs, &other] {
             let done = JobFilter {
@@ -116,7 +116,7 @@ async fn a_job_shown_as_ended_is_listed_so_at_every_manager() {
                 by: None,
             };
             let listed = manager.list(done, None, 10).await.unwrap();
-            assert_eq!(listed, [told.summary()]);
+            assert_eq!(listed, [result.summary()]);
         }
         // The node need not report on its order any more.
         assert_eq!(jobs.keep_alive(&key(Role::Seed, "seed"), vec![]).await, []);
@@ -126,18 +126,18 @@ async fn a_job_shown_as_ended_is_listed_so_at_every_manager() {
 /// Otherwise the same one might be too late every second.
 #[tokio::test]
 async fn concurrent_writes_of_a_job_are_both_stored() {
-    let place = TestDatabase::postgres();
-    let database = place.open().await;
+    let test_db = TestDatabase::postgres();
+    let database = test_db.open().await;
     let jobs = Jobs::new(database.clone(), members());
-    let mut job = jobs.create(wanted("seeds"), ANN).await.unwrap().job();
-    let mut step = database.begin().await.unwrap();
+    let mut job = jobs.create(job_request("seeds"), ANN).await.unwrap().job();
+    let mut tx = database.begin().await.unwrap();
     let sql = "UPDATE job SET version = version + 1";
-    sqlx::query(sql).execute(&mut *step).await.unwrap();
+    sqlx::query(sql).execute(&mut *tx).await.unwrap();
     job.items[0].state = ItemState::Done;
     let writing = rows::write(&database, &job.id, Some(&job), None);
     let letting_it_wait = async {
         wait_for_blocked_statement(&mut database.read().await.unwrap()).await;
-        step.commit(&database).await.unwrap();
+        tx.commit(&database).await.unwrap();
     };
     let (written, ()) = tokio::join!(writing, letting_it_wait);
     assert_eq!(written.unwrap().unwrap().phase(), JobPhase::Done);
@@ -146,15 +146,15 @@ async fn concurrent_writes_of_a_job_are_both_stored() {
 /// As after a restored backup, or a failover to a replica that lagged behind.
 #[tokio::test]
 async fn a_job_lost_from_the_database_is_dropped() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let jobs = Jobs::new(database.clone(), members());
-        jobs.create(wanted("seeds"), ANN).await.unwrap();
+        jobs.create(job_request("seeds"), ANN).await.unwrap();
         assert_eq!(orders(&jobs, &key(Role::Seed, "seed")).await.len(), 1);
-        let mut step = database.begin().await.unwrap();
-        let lost = sqlx::query("DELETE FROM job").execute(&mut *step).await;
+        let mut tx = database.begin().await.unwrap();
+        let lost = sqlx::query("DELETE FROM job").execute(&mut *tx).await;
         assert_eq!(lost.unwrap().rows_affected(), 1);
-        step.commit(&database).await.unwrap();
+        tx.commit(&database).await.unwrap();
         jobs.step().await.unwrap();
         assert_eq!(jobs.running(), 0);
         assert_eq!(jobs.keep_alive(&key(Role::Seed, "seed"), vec![]).await, []);
@@ -163,10 +163,10 @@ async fn a_job_lost_from_the_database_is_dropped() {
 
 #[tokio::test]
 async fn cancel_and_retry_are_remembered_and_audited() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let jobs = Jobs::new(database.clone(), members());
-        let job = jobs.create(wanted("seeds"), ANN).await.unwrap().job();
+        let job = jobs.create(job_request("seeds"), ANN).await.unwrap().job();
         assert_eq!(orders(&jobs, &key(Role::Seed, "seed")).await.len(), 1);
         let job = jobs.cancel(&job.id, "bob").await.unwrap();
         assert_eq!(job.phase(), JobPhase::Cancelled);
@@ -190,22 +190,22 @@ async fn cancel_and_retry_are_remembered_and_audited() {
         ];
         assert_eq!(lines, expected);
         let absent = jobs.cancel("none", "bob").await;
-        assert!(matches!(absent, Err(JobError::Absent)));
+        assert!(matches!(absent, Err(JobError::NotFound)));
     }
 }
 
 #[tokio::test]
 async fn an_unknown_label_is_refused_for_users_and_targets_seeds_for_automatic_jobs() {
     let jobs = Jobs::new(TestDatabase::file().open().await, members());
-    let mistyped = jobs.create(wanted("zone=z"), ANN).await;
-    let told = mistyped.unwrap_err().to_string();
-    assert!(told.contains("zone=z") && told.contains("seeds"), "{told}");
-    let by_itself = Requester {
-        in_person: false,
+    let mistyped = jobs.create(job_request("zone=z"), ANN).await;
+    let result = mistyped.unwrap_err().to_string();
+    assert!(result.contains("zone=z") && result.contains("seeds"), "{result}");
+    let automatic = Requester {
+        interactive: false,
         ..ANN
     };
-    let begun = jobs.create(wanted("zone=z"), by_itself).await.unwrap();
-    let nodes: Vec<_> = begun
+    let created = jobs.create(job_request("zone=z"), automatic).await.unwrap();
+    let nodes: Vec<_> = created
         .job()
         .items
         .into_iter()
@@ -216,35 +216,35 @@ async fn an_unknown_label_is_refused_for_users_and_targets_seeds_for_automatic_j
 
 #[tokio::test]
 async fn a_repeated_request_returns_the_same_job() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let jobs = Jobs::new(database.clone(), members());
         let (ann, bob): (Name, Name) = ("ann".parse().unwrap(), "bob".parse().unwrap());
         let key = IdempotencyKey::new(&ann, "deploy 7");
         let by = Requester {
             actor: "ann",
             request: Some(&key),
-            in_person: true,
+            interactive: true,
         };
-        let many = (0..8).map(|_| jobs.create(wanted("seeds"), by));
-        let begun = futures_util::future::join_all(many).await;
+        let many = (0..8).map(|_| jobs.create(job_request("seeds"), by));
+        let created = futures_util::future::join_all(many).await;
         let mut new = 0;
         let mut ids = std::collections::BTreeSet::new();
-        for begun in begun {
-            let begun = begun.unwrap();
-            new += usize::from(matches!(begun, CreatedJob::New(_)));
-            ids.insert(begun.job().id);
+        for created in created {
+            let created = created.unwrap();
+            new += usize::from(matches!(created, CreatedJob::New(_)));
+            ids.insert(created.job().id);
         }
         assert_eq!((new, ids.len()), (1, 1), "{ids:?}");
-        let other = jobs.create(wanted("nodes"), by).await;
+        let other = jobs.create(job_request("nodes"), by).await;
         assert!(matches!(other, Err(JobError::OtherRequest)));
         let key = IdempotencyKey::new(&bob, "deploy 7");
         let by = Requester {
             actor: "bob",
             request: Some(&key),
-            in_person: true,
+            interactive: true,
         };
-        let bobs = jobs.create(wanted("seeds"), by).await.unwrap();
+        let bobs = jobs.create(job_request("seeds"), by).await.unwrap();
         assert!(
             matches!(bobs, CreatedJob::New(_)),
             "keys are each account's own"
@@ -255,14 +255,14 @@ async fn a_repeated_request_returns_the_same_job() {
 
 #[tokio::test]
 async fn files_come_after_images_and_url_signatures_are_hidden() {
-    let [place, _] = TestDatabase::each();
-    let jobs = Jobs::new(place.open().await, members());
+    let [test_db, _] = TestDatabase::each();
+    let jobs = Jobs::new(test_db.open().await, members());
     let url = "https://f.test/model.bin?sig=secret";
-    let wanted = JobRequest {
+    let job_request = JobRequest {
         files: vec![url.parse().unwrap()],
-        ..wanted("seeds")
+        ..job_request("seeds")
     };
-    let job = jobs.create(wanted, ANN).await.unwrap().job();
+    let job = jobs.create(job_request, ANN).await.unwrap().job();
     let given = orders(&jobs, &key(Role::Seed, "seed")).await;
     let targets: Vec<_> = given.iter().map(|order| &order.target).collect();
     let [OrderTarget::Image { .. }, OrderTarget::File(file)] = targets[..] else {
@@ -281,6 +281,6 @@ async fn files_come_after_images_and_url_signatures_are_hidden() {
     )
     .await
     .unwrap();
-    let told = format!("{lines:?}");
-    assert!(told.contains(shown) && !told.contains("secret"), "{told}");
+    let result = format!("{lines:?}");
+    assert!(result.contains(shown) && !result.contains("secret"), "{result}");
 }

@@ -13,7 +13,7 @@ fn change(name: &Name) -> NamedChange<'_> {
     }
 }
 
-fn timed(cron: &str) -> ScheduleSettings {
+fn schedule_settings(cron: &str) -> ScheduleSettings {
     let plan = JobPlan {
         images: vec!["r.test/a:b".to_owned()],
         files: Vec::new(),
@@ -32,11 +32,11 @@ const DAY: i64 = 24 * 3_600_000;
 
 #[tokio::test]
 async fn the_database_is_read_only_until_nothing_is_due_in_this_minute() {
-    let place = TestDatabase::file();
-    let database = place.open().await;
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
     let schedules = Schedules::new(database.clone(), Jobs::new(database.clone(), members()));
     let name: Name = "often".parse().unwrap();
-    let often = timed("* * * * *");
+    let often = schedule_settings("* * * * *");
     schedules.create(change(&name), &often).await.unwrap();
     let stored = async || schedules.get(&name).await.unwrap().unwrap();
     let (due, finished) = (stored().await.next_ms, Default::default());
@@ -51,17 +51,17 @@ async fn the_database_is_read_only_until_nothing_is_due_in_this_minute() {
 
 /// Two managers over one database, and one that died between its two steps.
 #[tokio::test]
-async fn a_schedule_fires_once_for_all_managers_and_once_for_all_it_missed() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+async fn a_schedule_fires_once_across_managers_and_missed_runs() {
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let open = || Jobs::new(database.clone(), members());
         let (one, other) = (open(), open());
         let managers = [&one, &other].map(|jobs| Schedules::new(database.clone(), jobs.clone()));
         let name: Name = "nightly".parse().unwrap();
-        let made = managers[0].create(change(&name), &timed("0 3 * * *")).await;
-        assert_eq!(made.unwrap(), ChangeOutcome::Yes);
-        let made = managers[1].create(change(&name), &timed("0 4 * * *")).await;
-        assert_eq!(made.unwrap(), ChangeOutcome::Taken);
+        let created = managers[0].create(change(&name), &schedule_settings("0 3 * * *")).await;
+        assert_eq!(created.unwrap(), ChangeOutcome::Applied);
+        let created = managers[1].create(change(&name), &schedule_settings("0 4 * * *")).await;
+        assert_eq!(created.unwrap(), ChangeOutcome::AlreadyExists);
         let due = managers[0].get(&name).await.unwrap().unwrap().next_ms;
         managers[0].fire(due - 1).await.unwrap();
         assert_eq!(
@@ -92,9 +92,9 @@ async fn a_schedule_fires_once_for_all_managers_and_once_for_all_it_missed() {
 
         // While that job is running no other is created, and the schedule says so.
         managers[0].fire(after.next_ms).await.unwrap();
-        let told = managers[0].get(&name).await.unwrap().unwrap();
-        assert!(told.trouble.unwrap().contains("has not ended"));
-        assert_eq!(told.next_ms, due + 7 * DAY);
+        let result = managers[0].get(&name).await.unwrap().unwrap();
+        assert!(result.trouble.unwrap().contains("has not ended"));
+        assert_eq!(result.next_ms, due + 7 * DAY);
         assert_eq!(
             one.list(JobFilter::default(), None, 10)
                 .await
@@ -103,7 +103,7 @@ async fn a_schedule_fires_once_for_all_managers_and_once_for_all_it_missed() {
             1
         );
         one.cancel(&jobs[0].id, "ann").await.unwrap();
-        managers[1].fire(told.next_ms).await.unwrap();
+        managers[1].fire(result.next_ms).await.unwrap();
         assert_eq!(
             one.list(JobFilter::default(), None, 10)
                 .await
@@ -116,25 +116,25 @@ async fn a_schedule_fires_once_for_all_managers_and_once_for_all_it_missed() {
 
 #[tokio::test]
 async fn a_crash_before_setting_the_next_due_time_does_not_fire_twice() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let jobs = Jobs::new(database.clone(), members());
         let schedules = Schedules::new(database.clone(), jobs.clone());
         let name: Name = "a".parse().unwrap();
-        let timed = timed("* * * * *");
-        schedules.create(change(&name), &timed).await.unwrap();
+        let schedule_settings = schedule_settings("* * * * *");
+        schedules.create(change(&name), &schedule_settings).await.unwrap();
         let due = schedules.get(&name).await.unwrap().unwrap().next_ms;
         // The job was created, but the next due time was not set.
         let request = IdempotencyKey::of("schedule", "a", due);
         let by = Requester {
             actor: "schedule/a",
             request: Some(&request),
-            in_person: false,
+            interactive: false,
         };
-        let begun = jobs.create(wanted("seeds"), by).await.unwrap().job();
+        let created = jobs.create(job_request("seeds"), by).await.unwrap().job();
         schedules.fire(due).await.unwrap();
-        let told = schedules.get(&name).await.unwrap().unwrap();
-        assert_eq!(told.last_job, Some(begun.id));
+        let result = schedules.get(&name).await.unwrap().unwrap();
+        assert_eq!(result.last_job, Some(created.id));
         assert_eq!(
             jobs.list(JobFilter::default(), None, 10)
                 .await
@@ -147,12 +147,12 @@ async fn a_crash_before_setting_the_next_due_time_does_not_fire_twice() {
 
 #[tokio::test]
 async fn a_schedule_is_changed_by_its_version_and_audited() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let schedules = Schedules::new(database.clone(), Jobs::new(database.clone(), members()));
         let name: Name = "a".parse().unwrap();
         schedules
-            .create(change(&name), &timed("* * * * *"))
+            .create(change(&name), &schedule_settings("* * * * *"))
             .await
             .unwrap();
         let version = schedules.get(&name).await.unwrap().unwrap().version;
@@ -160,20 +160,20 @@ async fn a_schedule_is_changed_by_its_version_and_audited() {
             expected: Some(expected),
             ..change(&name)
         };
-        let later = timed("0 0 1 1 *");
-        for (expected, came) in [
-            (version, ChangeOutcome::Yes),
+        let later = schedule_settings("0 0 1 1 *");
+        for (expected, outcome) in [
+            (version, ChangeOutcome::Applied),
             (version, ChangeOutcome::Stale),
         ] {
             let changed = schedules.change(expecting(expected), &later).await;
-            assert_eq!(changed.unwrap(), came);
+            assert_eq!(changed.unwrap(), outcome);
         }
         let stale = schedules.remove(expecting(version)).await.unwrap();
         assert_eq!(stale, ChangeOutcome::Stale);
         let removed = schedules.remove(expecting(version + 1)).await.unwrap();
-        assert_eq!(removed, ChangeOutcome::Yes);
+        assert_eq!(removed, ChangeOutcome::Applied);
         let absent = schedules.change(change(&name), &later).await.unwrap();
-        assert_eq!(absent, ChangeOutcome::Absent);
+        assert_eq!(absent, ChangeOutcome::NotFound);
         let lines = audit::read(&database, audit::AuditFilter::default(), None, 10)
             .await
             .unwrap();
@@ -188,21 +188,21 @@ async fn a_schedule_is_changed_by_its_version_and_audited() {
 /// A URL's query, which may hold a signature, is sent to nodes but never shown.
 #[tokio::test]
 async fn file_urls_of_a_schedule_are_sent_in_full_and_shown_without_queries() {
-    let [place, _] = TestDatabase::each();
-    let database = place.open().await;
+    let [test_db, _] = TestDatabase::each();
+    let database = test_db.open().await;
     let jobs = Jobs::new(database.clone(), members());
     let schedules = Schedules::new(database.clone(), jobs.clone());
-    let mut timed = timed("0 3 * * *");
+    let mut schedule_settings = schedule_settings("0 3 * * *");
     let url = "https://f.test/model.bin?sig=secret";
-    timed.plan.files.push(url.to_owned());
+    schedule_settings.plan.files.push(url.to_owned());
     let name: Name = "nightly".parse().unwrap();
-    schedules.create(change(&name), &timed).await.unwrap();
+    schedules.create(change(&name), &schedule_settings).await.unwrap();
     let shown = schedules.get(&name).await.unwrap().unwrap();
     assert_eq!(shown.job.files, ["https://f.test/model.bin"]);
     assert_eq!(schedules.list("", 10).await.unwrap()[0], shown);
     schedules.fire(shown.next_ms).await.unwrap();
-    let begun = jobs.list(JobFilter::default(), None, 10).await.unwrap();
-    let job = jobs.get(&begun[0].id).await.unwrap().unwrap();
+    let created = jobs.list(JobFilter::default(), None, 10).await.unwrap();
+    let job = jobs.get(&created[0].id).await.unwrap().unwrap();
     assert_eq!(job.files, [url]);
     let lines = audit::read(&database, audit::AuditFilter::default(), None, 10)
         .await
@@ -212,21 +212,21 @@ async fn file_urls_of_a_schedule_are_sent_in_full_and_shown_without_queries() {
 
 #[tokio::test]
 async fn a_schedule_warns_of_an_unknown_label() {
-    for place in TestDatabase::each() {
-        let database = place.open().await;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
         let schedules = Schedules::new(database.clone(), Jobs::new(database.clone(), members()));
         let name: Name = "a".parse().unwrap();
-        let mut timed = timed("* * * * *");
-        timed.plan.to = "zone=z".to_owned();
-        schedules.create(change(&name), &timed).await.unwrap();
-        let made = schedules.get(&name).await.unwrap().unwrap();
-        assert!(made.trouble.unwrap().contains("zone=z"));
+        let mut schedule_settings = schedule_settings("* * * * *");
+        schedule_settings.plan.to = "zone=z".to_owned();
+        schedules.create(change(&name), &schedule_settings).await.unwrap();
+        let created = schedules.get(&name).await.unwrap().unwrap();
+        assert!(created.trouble.unwrap().contains("zone=z"));
         // The seeds hold it for nodes that join with that label.
-        schedules.fire(made.next_ms).await.unwrap();
+        schedules.fire(created.next_ms).await.unwrap();
         let fired = schedules.get(&name).await.unwrap().unwrap();
         assert!(fired.last_job.is_some() && fired.trouble.unwrap().contains("zone=z"));
-        timed.plan.to = "zone=a".to_owned();
-        schedules.change(change(&name), &timed).await.unwrap();
+        schedule_settings.plan.to = "zone=a".to_owned();
+        schedules.change(change(&name), &schedule_settings).await.unwrap();
         assert_eq!(schedules.get(&name).await.unwrap().unwrap().trouble, None);
     }
 }
