@@ -116,7 +116,11 @@ fn make_directory() -> anyhow::Result<TempDir> {
     })
 }
 
-async fn run_demo(args: &DemoArgs, dir: &Path, cluster: &mut DemoCluster) -> anyhow::Result<ExitCode> {
+async fn run_demo(
+    args: &DemoArgs,
+    dir: &Path,
+    cluster: &mut DemoCluster,
+) -> anyhow::Result<ExitCode> {
     let start_time = Instant::now();
     let size = args.size;
     let image = tokio::task::spawn_blocking(move || DemoImage::generate(size)).await?;

@@ -107,7 +107,8 @@ async fn ping(settings: &Settings, mirror: &str) -> Result<(), MirrorProbeError>
 
 /// Whether the image's registry is not configured in the mirror.
 async fn is_unconfigured(mirror: &str, image: &PullImageName) -> bool {
-    let known = prove::has_registry(prove::MirrorEndpoint::plain(mirror), &image.source.registry).await;
+    let known =
+        prove::has_registry(prove::MirrorEndpoint::plain(mirror), &image.source.registry).await;
     matches!(known, Ok(false))
 }
 

@@ -12,10 +12,10 @@ use clap::{Parser, Subcommand};
 mod cluster;
 mod completion;
 mod config;
+mod created;
 mod demo;
 mod doctor;
 mod get;
-mod created;
 mod manager;
 mod manual;
 mod mirror;
@@ -128,7 +128,9 @@ pub fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            run::say(format_args!("error: the async runtime cannot start: {error}"));
+            run::say(format_args!(
+                "error: the async runtime cannot start: {error}"
+            ));
             return ExitCode::FAILURE;
         }
     };

@@ -29,7 +29,7 @@ pub(crate) async fn run(args: RoleArgs) -> ExitCode {
         if settings.gossip.enabled {
             let own = identity.clone();
             let scheduler =
-                BoundScheduler::beside(settings, metrics, health, own, shutdown).await?;
+                BoundScheduler::bind_embedded(settings, metrics, health, own, shutdown).await?;
             bound.extend(scheduler.addresses());
             scheduler.serve();
             // Gossip advertises the port that was actually bound.

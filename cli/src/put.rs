@@ -98,7 +98,10 @@ async fn put(args: &PutArgs) -> Result<Digest, GetError> {
     let server_name = format!("the mirror at {}", shown(&args.via));
     let response = request.send().await.map_err(|source| {
         let server_name = server_name.clone();
-        GetError::Unreachable { server_name, source }
+        GetError::Unreachable {
+            server_name,
+            source,
+        }
     })?;
     let status = response.status();
     if status != StatusCode::CREATED {

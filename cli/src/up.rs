@@ -78,8 +78,10 @@ async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddre
         }
         None => Ok(ProcessIdentity::insecure(identity)),
     };
-    let (scheduler_identity, mirror_identity) = (of(Role::Scheduler).await?, of(settings.mirror.role).await?);
-    let scheduler = BoundScheduler::bind(settings, metrics, health, scheduler_identity, shutdown).await?;
+    let (scheduler_identity, mirror_identity) =
+        (of(Role::Scheduler).await?, of(settings.mirror.role).await?);
+    let scheduler =
+        BoundScheduler::bind(settings, metrics, health, scheduler_identity, shutdown).await?;
     bound.extend(scheduler.addresses());
     scheduler.serve();
     let mirror = MirrorServer::bind(settings, metrics, health, mirror_identity, shutdown).await?;

@@ -217,8 +217,10 @@ impl VerifyReport {
             let response = response.error_for_status().ok()?;
             serde_json::from_slice(&response.bytes().await.ok()?).ok()
         });
-        let held: Vec<Option<VerifiedBlobHolders>> =
-            stream::iter(requests).buffered(MAX_CONCURRENT_BLOBS).collect().await;
+        let held: Vec<Option<VerifiedBlobHolders>> = stream::iter(requests)
+            .buffered(MAX_CONCURRENT_BLOBS)
+            .collect()
+            .await;
         for (blob, held) in self.blobs.iter_mut().zip(held) {
             blob.held = held;
         }

@@ -5,8 +5,6 @@
 //! from the kernel's accounting. This process is the client; it discards what it reads unless a part says that it
 //! verifies.
 
-#[path = "datapath/standalone.rs"]
-mod standalone;
 #[path = "datapath/caches.rs"]
 mod caches;
 #[path = "datapath/content.rs"]
@@ -35,6 +33,8 @@ mod servers;
 mod shaped;
 #[path = "datapath/small.rs"]
 mod small;
+#[path = "datapath/standalone.rs"]
+mod standalone;
 #[path = "datapath/swarm.rs"]
 mod swarm;
 

@@ -47,8 +47,14 @@ impl Browser {
         command.env("LOG", scene.path("browser.log"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn()?;
-        let stdin = child.stdin.take().context("the browser has no stdin pipe")?;
-        let stdout = child.stdout.take().context("the browser has no stdout pipe")?;
+        let stdin = child
+            .stdin
+            .take()
+            .context("the browser has no stdin pipe")?;
+        let stdout = child
+            .stdout
+            .take()
+            .context("the browser has no stdout pipe")?;
         let mut browser = Self {
             child,
             stdin,
@@ -114,7 +120,9 @@ impl Browser {
         let event_parameters = &reply["params"];
         match reply["method"].as_str() {
             Some("Network.requestWillBeSent") => {
-                let url = event_parameters["request"]["url"].as_str().unwrap_or_default();
+                let url = event_parameters["request"]["url"]
+                    .as_str()
+                    .unwrap_or_default();
                 self.requests.push(url.to_owned());
             }
             Some("Runtime.exceptionThrown") => self.errors.push(event_parameters.to_string()),
@@ -136,14 +144,19 @@ impl Browser {
         self.call("Page.navigate", json!({ "url": "about:blank" }))
             .await?;
         let navigation = self.call("Page.navigate", json!({ "url": url })).await?;
-        ensure!(navigation["errorText"].is_null(), "{url}: {}", navigation["errorText"]);
+        ensure!(
+            navigation["errorText"].is_null(),
+            "{url}: {}",
+            navigation["errorText"]
+        );
         let loaded = "document.readyState === 'complete' && location.href !== 'about:blank'";
         self.until("the page", loaded).await.map(drop)
     }
 
     /// The value of a script.
     pub async fn evaluate(&mut self, script: &str) -> Result<Value> {
-        let parameters = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
+        let parameters =
+            json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
         let reply = self.call("Runtime.evaluate", parameters).await?;
         let failed = &reply["exceptionDetails"];
         ensure!(failed.is_null(), "{script}: {failed}");
@@ -190,6 +203,8 @@ impl Browser {
             self.call("Input.dispatchKeyEvent", key).await?;
         }
         let next_page_loaded = "!window.pressed && document.readyState === 'complete'";
-        self.until("the page that follows", next_page_loaded).await.map(drop)
+        self.until("the page that follows", next_page_loaded)
+            .await
+            .map(drop)
     }
 }

@@ -20,7 +20,7 @@ use crate::image::TestImage;
 use crate::process::{self, TestProcess};
 use crate::scene::Scene;
 use crate::system::{Release, System, has_overlay};
-use crate::{netns, machine, wait};
+use crate::{machine, netns, wait};
 
 #[derive(Debug)]
 pub struct Dockerd {
@@ -79,7 +79,12 @@ fn flags(command: &mut Command, data: &Path, directory: &Path) {
     }
     let path_of = |name: &str| directory.join(name).display().to_string();
     command.arg("--data-root").arg(data.join("data"));
-    command.args(["--exec-root", &path_of("exec"), "--pidfile", &path_of("pid")]);
+    command.args([
+        "--exec-root",
+        &path_of("exec"),
+        "--pidfile",
+        &path_of("pid"),
+    ]);
     command.arg(format!("--host=unix://{}", path_of("socket")));
 }
 
@@ -116,7 +121,8 @@ impl Dockerd {
              --host \"unix://$2/socket\"",
         );
         command.arg("sh").arg(root).arg(directory.path());
-        let process = TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.graceful();
+        let process =
+            TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.graceful();
         Self::wait_until_ready(process, directory, None).await
     }
 
@@ -187,7 +193,8 @@ impl Dockerd {
         flags(&mut command, &data, directory.path());
         // Where the host's programs expect it.
         command.arg("--host=unix:///run/docker.sock");
-        let process = TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.graceful();
+        let process =
+            TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.graceful();
         Self::wait_until_ready(process, directory, blobs(store, &data)).await
     }
 

@@ -144,9 +144,13 @@ impl ModelHub {
             storage: format!("http://{}", storage.local_addr()?),
             ..HubState::default()
         });
-        let router = Router::new().fallback(hub_handler).with_state(state.clone());
+        let router = Router::new()
+            .fallback(hub_handler)
+            .with_state(state.clone());
         runtime.spawn(async move { axum::serve(TcpListener::from_std(hub)?, router).await });
-        let router = Router::new().fallback(storage_handler).with_state(state.clone());
+        let router = Router::new()
+            .fallback(storage_handler)
+            .with_state(state.clone());
         runtime.spawn(async move { axum::serve(TcpListener::from_std(storage)?, router).await });
         Ok(Self {
             address,
@@ -254,7 +258,8 @@ impl ModelHub {
         for (role, count) in [("seed", shape.seeds), ("mirror", shape.mirrors)] {
             for number in 1..=count {
                 let name = format!("{role}-{number}");
-                let settings = self.add_as_upstream(cluster::settings_without_upstream(scene, &name)?);
+                let settings =
+                    self.add_as_upstream(cluster::settings_without_upstream(scene, &name)?);
                 let manager = (&cluster.manager, shape.plain);
                 let node = cluster::join_by(scene, manager, settings, (role, &name)).await?;
                 match role {

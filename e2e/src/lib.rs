@@ -7,7 +7,6 @@
 //! ([`wait`]), never for a fixed time.
 
 pub mod after_setup;
-pub mod netns;
 pub mod authority;
 pub mod balancer;
 pub mod browser;
@@ -24,11 +23,12 @@ pub mod hub;
 pub mod image;
 pub mod interrupted_pull;
 pub mod lookup;
+pub mod machine;
 pub mod members;
+pub mod netns;
 pub mod nginx;
 pub mod objects;
 pub mod operator;
-pub mod machine;
 pub mod podman;
 pub mod postgres;
 pub mod preheating;

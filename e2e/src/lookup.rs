@@ -88,7 +88,10 @@ impl MemberQueries {
     pub async fn live(&self, number: usize) -> Result<BTreeSet<HostId>> {
         let port = &self.targets[number].pieces;
         let request = Request::get(gossip::PATH).header(header::HOST, "member");
-        let (status, body) = self.guest.send_request(port, request.body(Bytes::new())?).await?;
+        let (status, body) = self
+            .guest
+            .send_request(port, request.body(Bytes::new())?)
+            .await?;
         ensure!(status == 200, "{} answered {status}", port.name);
         let members = gossip::members(wire::GossipMembers::decode(body)?)?;
         Ok(members.into_iter().map(|member| member.id).collect())

@@ -40,7 +40,11 @@ impl SimulatedNode {
     }
 
     /// As [`SimulatedNode::open_session`], on an existing connection.
-    pub async fn open_session_over(channel: Channel, name: &str, address: SocketAddr) -> Result<Self> {
+    pub async fn open_session_over(
+        channel: Channel,
+        name: &str,
+        address: SocketAddr,
+    ) -> Result<Self> {
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         sender
             .send(NodeMessage::Hello(host(name, address)?))

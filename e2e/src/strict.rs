@@ -9,8 +9,8 @@ use anyhow::Result;
 
 use crate::authority::{Pair, TestAuthority};
 use crate::darner::TestSettings;
-use crate::nginx::{Nginx, NginxRequest};
 use crate::machine;
+use crate::nginx::{Nginx, NginxRequest};
 use crate::registry::{DistributionRegistry, RegistryAccess};
 use crate::scene::Scene;
 

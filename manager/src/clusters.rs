@@ -210,9 +210,13 @@ impl Clusters {
             return;
         }
         let error_message = "clusters cannot be read; the known ones stay in use";
-        poll_every(&self.database, POLL_INTERVAL, &shutdown, error_message, || {
-            self.reload()
-        })
+        poll_every(
+            &self.database,
+            POLL_INTERVAL,
+            &shutdown,
+            error_message,
+            || self.reload(),
+        )
         .await;
     }
 

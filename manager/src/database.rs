@@ -291,7 +291,9 @@ impl ManagerDatabase {
         open.pool.close().await;
         let generation = open.generation + 1;
         *open = self::open(&self.shared.location, generation).await?;
-        self.shared.reopen_count.store(generation, Ordering::Release);
+        self.shared
+            .reopen_count
+            .store(generation, Ordering::Release);
         Ok(())
     }
 }

@@ -191,7 +191,8 @@ impl CounterBoard {
         self.keep_last_errors(&key.id, &figures);
         let mut traffic = [0; 3];
         if let Some(node) = &known {
-            self.totals_since_first_report.add(key.role, before, &figures);
+            self.totals_since_first_report
+                .add(key.role, before, &figures);
             let mut own = CounterTotals::default();
             own.add(key.role, before, &figures);
             let more = [own.served.total(), own.uploaded_bytes, own.upstream_bytes()];
@@ -247,7 +248,9 @@ impl CounterBoard {
 
     /// The shortcomings of a member.
     pub fn shortcomings(&self, key: &MemberKey) -> &[Shortcoming] {
-        self.shortcomings_by_member.get(key).map_or(&[], Vec::as_slice)
+        self.shortcomings_by_member
+            .get(key)
+            .map_or(&[], Vec::as_slice)
     }
 
     /// All shortcomings with the members that report them.
@@ -255,7 +258,10 @@ impl CounterBoard {
         let mut shortcomings_by_member: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (key, shortcomings) in &self.shortcomings_by_member {
             for shortcoming in shortcomings {
-                shortcomings_by_member.entry(shortcoming).or_default().push(key);
+                shortcomings_by_member
+                    .entry(shortcoming)
+                    .or_default()
+                    .push(key);
             }
         }
         shortcomings_by_member
@@ -279,7 +285,10 @@ impl CounterBoard {
             seed,
             upstream,
         } = self.totals_since_first_report.served;
-        let read = [self.totals_since_first_report.upstream_bytes(), self.totals_since_first_report.upstream_requests()];
+        let read = [
+            self.totals_since_first_report.upstream_bytes(),
+            self.totals_since_first_report.upstream_requests(),
+        ];
         let point = [store, peer, seed, upstream, read[0], read[1]];
         self.series.push(now, point);
         for (registry, totals) in &self.totals_since_first_report.upstreams {
@@ -447,7 +456,10 @@ impl CounterTotals {
         );
         grow(&mut self.requests, increment(|node| node.requests));
         grow(&mut self.errors, increment(|node| node.errors));
-        grow(&mut self.uploaded_bytes, increment(|node| node.uploaded_bytes));
+        grow(
+            &mut self.uploaded_bytes,
+            increment(|node| node.uploaded_bytes),
+        );
         for reported in &now.upstreams {
             let before = before.and_then(|before| {
                 let mut upstreams = before.upstreams.iter();
@@ -584,7 +596,11 @@ mod tests {
             "a departure does not reduce the totals"
         );
         assert_eq!(board.gauges().nodes, 1);
-        let gone: Vec<_> = board.former_members().into_iter().map(|gone| gone.key).collect();
+        let gone: Vec<_> = board
+            .former_members()
+            .into_iter()
+            .map(|gone| gone.key)
+            .collect();
         assert_eq!(gone, [key("a")]);
         board.report(key("a"), reported_figures(1, 1, None));
         assert_eq!(board.former_members().len(), 0, "it is back");
@@ -666,7 +682,10 @@ mod tests {
         board.report_shortcomings(key("a"), vec![lack("no host file")]);
         board.report_shortcomings(key("b"), vec![lack("no host file"), lack("another")]);
         let (a, b) = (key("a"), key("b"));
-        assert_eq!(board.shortcomings_by_kind()[&lack("no host file")], [&a, &b]);
+        assert_eq!(
+            board.shortcomings_by_kind()[&lack("no host file")],
+            [&a, &b]
+        );
         board.report_shortcomings(key("a"), Vec::new());
         assert_eq!(board.shortcomings(&a), []);
         assert_eq!(board.shortcomings(&b).len(), 2);
@@ -765,7 +784,10 @@ mod tests {
         board.report(key("a"), restarted);
         board.step(10_000, |_| true);
         let series = board.node_history(&key("a"), ChartSpan::HalfHour);
-        let served: Vec<_> = series.iter().map(|(_, traffic)| (traffic[0], traffic[2])).collect();
+        let served: Vec<_> = series
+            .iter()
+            .map(|(_, traffic)| (traffic[0], traffic[2]))
+            .collect();
         assert_eq!(served.last(), Some(&(37, 1)));
         let registry = "docker.io".parse().unwrap();
         let series = board.registry_history(&registry, ChartSpan::HalfHour);

@@ -219,7 +219,8 @@ impl Hooks {
             Some(seal) => {
                 let associated_data = associated_data(change.name);
                 (
-                    seal.seal(&associated_data, &stored_secret).map_err(HookError::Seal)?,
+                    seal.seal(&associated_data, &stored_secret)
+                        .map_err(HookError::Seal)?,
                     1,
                 )
             }
@@ -289,7 +290,9 @@ impl Hooks {
         }
         let pushes = settings.kind.pushes(body)?;
         let all = pushes.len();
-        let wanted = pushes.iter().filter(|push| settings.is_for(&push.repository));
+        let wanted = pushes
+            .iter()
+            .filter(|push| settings.is_for(&push.repository));
         let images: Vec<_> = wanted.map(|push| settings.image(push)).collect();
         let received = random::hex(&Sha256::digest(body));
         let mut jobs = Vec::new();

@@ -138,7 +138,10 @@ impl Jobs {
         job_request: JobRequest,
         by: Requester<'_>,
     ) -> Result<CreatedJob, JobError> {
-        if let Some(before) = self.find_by_idempotency_key(&job_request, by.request).await? {
+        if let Some(before) = self
+            .find_by_idempotency_key(&job_request, by.request)
+            .await?
+        {
             return Ok(CreatedJob::Existing(before));
         }
         if !self.is_known(&job_request.to) {
@@ -157,7 +160,9 @@ impl Jobs {
         match rows::create(&self.shared.database, &job, request, audited).await {
             // The same request arrived twice at once.
             Err(error) if error.is_duplicate() => {
-                let before = self.find_by_idempotency_key(&job_request, by.request).await?;
+                let before = self
+                    .find_by_idempotency_key(&job_request, by.request)
+                    .await?;
                 return Ok(CreatedJob::Existing(before.ok_or(JobError::Busy)?));
             }
             created => created?,
@@ -290,7 +295,9 @@ impl Jobs {
             return true;
         };
         let has = |host: &Arc<Host>| host.labels.get(key) == Some(value);
-        self.shared.members.with_state(|members| hosts(members).any(has))
+        self.shared
+            .members
+            .with_state(|members| hosts(members).any(has))
     }
 
     /// The current target nodes: names, and whether each is a seed.

@@ -207,7 +207,10 @@ impl Removals {
     pub fn get(&self, number: u64) -> Option<(RequestedRemoval, RemovalProgress)> {
         let present = self.present();
         let board = self.shared.board.lock();
-        let removal = board.active.iter().find(|removal| removal.number == number)?;
+        let removal = board
+            .active
+            .iter()
+            .find(|removal| removal.number == number)?;
         Some((removal.clone(), board.progress(number, &present)))
     }
 
@@ -219,7 +222,10 @@ impl Removals {
             true => POLL_INTERVAL,
             false => SOLE_POLL_INTERVAL,
         };
-        poll_every(database, interval, &shutdown, error_message, || self.reload()).await;
+        poll_every(database, interval, &shutdown, error_message, || {
+            self.reload()
+        })
+        .await;
     }
 
     async fn reload(&self) -> Result<(), DatabaseError> {

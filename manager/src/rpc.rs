@@ -311,7 +311,9 @@ impl Watcher {
         self.first = false;
         // Read after the configuration, so the clusters are never older: changed clusters publish a
         // new configuration.
-        let clusters = self.members.with_state(|members| members.clusters().clone());
+        let clusters = self
+            .members
+            .with_state(|members| members.clusters().clone());
         Some(clusters.configuration_for(&configuration?, self.host.as_ref(), self.is_seed))
     }
 }

@@ -114,9 +114,15 @@ impl SwarmsCache {
     }
 
     /// Asks all schedulers; returns their number and the answers.
-    async fn query_schedulers(&self, state: &mut SwarmsState, task: Vec<u8>) -> (usize, Vec<SchedulerReply>) {
+    async fn query_schedulers(
+        &self,
+        state: &mut SwarmsState,
+        task: Vec<u8>,
+    ) -> (usize, Vec<SchedulerReply>) {
         let schedulers: Vec<_> = self.shared.members.with_state(|members| {
-            let records = members.of_role(Role::Scheduler, None).take(MAX_QUERIED_SCHEDULERS);
+            let records = members
+                .of_role(Role::Scheduler, None)
+                .take(MAX_QUERIED_SCHEDULERS);
             records.map(|record| record.host.clone()).collect()
         });
         state.clients.retain(|id, scheduler_client| {
@@ -156,7 +162,10 @@ impl SwarmsCache {
     }
 }
 
-async fn query_scheduler(mut scheduler_client: SchedulerClient, task: Vec<u8>) -> Option<SchedulerReply> {
+async fn query_scheduler(
+    mut scheduler_client: SchedulerClient,
+    task: Vec<u8>,
+) -> Option<SchedulerReply> {
     let request = wire::SwarmsRequest { task: task.into() };
     let replies = match timeout(SCHEDULER_TIMEOUT, scheduler_client.client.look(request)).await {
         Ok(Ok(reply)) => {

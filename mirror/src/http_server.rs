@@ -229,7 +229,7 @@ async fn connection<F: Front>(
     }
     let stream = PlainConnection::new(stream);
     let outlet = stream.outlet();
-    let client = (PeerCaller::Unproved, address);
+    let client = (PeerCaller::PlainText, address);
     serve(stream, (outlet, client), front, shutdown).await;
 }
 
@@ -240,7 +240,7 @@ pub(crate) async fn serve_within<F: Front>(
     shutdown: ProcessShutdown,
 ) {
     let outlet = BodyOutlet::of_bytes(copied::BufferPool::default());
-    let client = (PeerCaller::Unproved, ClientAddress(None));
+    let client = (PeerCaller::PlainText, ClientAddress(None));
     serve(stream, (outlet, client), front, shutdown).await;
 }
 
@@ -265,7 +265,8 @@ async fn serve<F: Front>(
             span.status(response.status());
             let until_sent = response.extensions_mut().remove::<UntilSent>();
             Ok::<_, Infallible>(response.map(|body| TrackedBody {
-                _hold_until_sent: until_sent.map(|UntilSent(held)| HoldUntilSent { held, activity }),
+                _hold_until_sent:
+                    until_sent.map(|UntilSent(held)| HoldUntilSent { held, activity }),
                 body: Box::pin(body),
                 _answering: answering,
                 span,

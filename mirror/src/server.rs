@@ -335,7 +335,7 @@ fn upstreams(
     shutdown: &ProcessShutdown,
 ) -> Result<Upstreams, MirrorStartError> {
     let mut patterns = settings.upstreams.iter().map(|upstream| &upstream.name);
-    if !patterns.any(RegistryPattern::is_every) {
+    if !patterns.any(RegistryPattern::matches_all) {
         tracing::info!(
             "images of registries without an [[upstream]] are not mirrored; add one with name = \"*\" to mirror every registry"
         );

@@ -215,7 +215,7 @@ impl Hasher {
     }
 
     /// A new hasher of the same algorithm.
-    pub fn anew(&self) -> Self {
+    pub fn fresh(&self) -> Self {
         Self::new(Context::new(self.context.algorithm()), self.git_size)
     }
 }

@@ -80,7 +80,7 @@ impl FromStr for FileUrl {
 /// Omits the query, which may contain a secret.
 impl fmt::Display for FileUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(shown(self.0.as_str()))
+        f.write_str(without_query(self.0.as_str()))
     }
 }
 
@@ -91,7 +91,7 @@ impl fmt::Debug for FileUrl {
 }
 
 /// The URL without its query and fragment, which may contain secrets: for logs and messages.
-pub fn shown(url: &str) -> &str {
+pub fn without_query(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or_default()
 }
 
@@ -113,7 +113,7 @@ impl ContentOrigin {
 /// Omits the query, which may contain a secret.
 impl fmt::Display for FileLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(shown(&self.url))
+        f.write_str(without_query(&self.url))
     }
 }
 

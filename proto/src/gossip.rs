@@ -26,7 +26,7 @@ pub struct Member {
     /// processes.
     pub generation: u64,
     /// `None` if only the id is meant.
-    pub place: Option<MemberDetails>,
+    pub details: Option<MemberDetails>,
 }
 
 /// A member's address, role and labels.
@@ -65,7 +65,7 @@ impl From<&Member> for wire::GossipMember {
             generation: member.generation,
             ..Self::default()
         };
-        if let Some(place) = &member.place {
+        if let Some(place) = &member.details {
             wire.address.clone_from(&place.address);
             wire.scheduler_port = place.scheduler_port.into();
             wire.role = wire::Role::from(place.role).into();
@@ -83,12 +83,17 @@ impl TryFrom<wire::GossipMember> for Member {
         let id = wire.id.parse()?;
         let place = match wire.address.is_empty() {
             true => None,
-            false => Some(parse_details(wire.address, wire.scheduler_port, role, wire.labels)?),
+            false => Some(parse_details(
+                wire.address,
+                wire.scheduler_port,
+                role,
+                wire.labels,
+            )?),
         };
         Ok(Self {
             id,
             generation: wire.generation,
-            place,
+            details: place,
         })
     }
 }
@@ -138,7 +143,7 @@ mod tests {
         Member {
             id: "node-1".parse().expect("valid"),
             generation: 1_764_000_000_000,
-            place: Some(MemberDetails {
+            details: Some(MemberDetails {
                 address: "10.0.0.1:7421".to_owned(),
                 scheduler_port: 7422,
                 role: Role::Mirror,
@@ -150,7 +155,7 @@ mod tests {
     #[test]
     fn members_survive_the_wire() {
         let named = Member {
-            place: None,
+            details: None,
             ..member()
         };
         for member in [member(), named] {
@@ -161,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_scheduler_is_at_the_host_of_the_pieces() {
-        let mut place = member().place.expect("has one");
+        let mut place = member().details.expect("has one");
         assert_eq!(place.scheduler(), "10.0.0.1:7422");
         place.address = "[fd00::1]:7421".to_owned();
         assert_eq!(place.scheduler(), "[fd00::1]:7422");

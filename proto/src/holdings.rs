@@ -101,22 +101,22 @@ pub struct HoldingsReport {
     /// Grows by one with each report.
     pub sequence: u64,
     /// The manager must forget the earlier reports.
-    pub anew: bool,
+    pub is_full_report: bool,
     /// Images that are new or have changed.
     pub held: Vec<Arc<HeldImage>>,
     /// Images that are no longer held.
-    pub gone: Vec<ImageKey>,
+    pub removed: Vec<ImageKey>,
     /// The contents of images that the manager requested.
     pub facts: Vec<Arc<ImageFacts>>,
     /// How many images above [`MAX_IMAGES`] were left out.
-    pub left_off: u32,
+    pub omitted: u32,
 }
 
 /// The manager's reply to a report.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HoldingsReply {
     /// The node must send everything again.
-    pub again: bool,
+    pub needs_full_report: bool,
     /// Images whose contents the manager needs.
     pub unknown: Vec<Digest>,
 }
@@ -173,11 +173,11 @@ impl From<&HoldingsReport> for wire::HoldingsReport {
             id: String::new(),
             role: 0,
             sequence: report.sequence,
-            anew: report.anew,
+            anew: report.is_full_report,
             held: report.held.iter().map(|held| (&**held).into()).collect(),
-            gone: report.gone.iter().map(Into::into).collect(),
+            gone: report.removed.iter().map(Into::into).collect(),
             facts: report.facts.iter().map(|facts| (&**facts).into()).collect(),
-            left_off: report.left_off,
+            left_off: report.omitted,
         }
     }
 }
@@ -188,11 +188,11 @@ impl TryFrom<wire::HoldingsReport> for HoldingsReport {
     fn try_from(report: wire::HoldingsReport) -> Result<Self, Invalid> {
         Ok(Self {
             sequence: report.sequence,
-            anew: report.anew,
+            is_full_report: report.anew,
             held: shared(all(report.held, MAX_HELD)?),
-            gone: all(report.gone, MAX_GONE)?,
+            removed: all(report.gone, MAX_GONE)?,
             facts: shared(all(report.facts, MAX_FACTS)?),
-            left_off: report.left_off,
+            omitted: report.left_off,
         })
     }
 }
@@ -212,7 +212,7 @@ fn shared<T>(all: Vec<T>) -> Vec<Arc<T>> {
 impl From<&HoldingsReply> for wire::HoldingsReply {
     fn from(reply: &HoldingsReply) -> Self {
         Self {
-            again: reply.again,
+            again: reply.needs_full_report,
             unknown: reply.unknown.iter().map(digest).collect(),
         }
     }
@@ -223,7 +223,7 @@ impl TryFrom<wire::HoldingsReply> for HoldingsReply {
 
     fn try_from(reply: wire::HoldingsReply) -> Result<Self, Invalid> {
         Ok(Self {
-            again: reply.again,
+            needs_full_report: reply.again,
             unknown: digests(&reply.unknown, MAX_FACTS)?,
         })
     }

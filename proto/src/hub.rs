@@ -98,7 +98,10 @@ impl Revision {
     /// A path of the hub's API: `endpoint` is `revision` for its description, `tree` for its files.
     pub fn api(&self, endpoint: &str) -> String {
         let (kind, repository) = (self.kind.plural(), &self.repository);
-        format!("api/{kind}/{repository}/{endpoint}/{}", encoded(&self.revision))
+        format!(
+            "api/{kind}/{repository}/{endpoint}/{}",
+            encoded(&self.revision)
+        )
     }
 
     #[must_use]

@@ -23,11 +23,11 @@ impl RegistryPattern {
     }
 
     /// The registry, unless this is a pattern for several.
-    pub fn one(&self) -> Option<RegistryName> {
+    pub fn single_registry(&self) -> Option<RegistryName> {
         self.0.parse().ok()
     }
 
-    pub fn is_every(&self) -> bool {
+    pub fn matches_all(&self) -> bool {
         self.0 == MATCH_ALL
     }
 
@@ -37,7 +37,7 @@ impl RegistryPattern {
 
     /// The number of labels without wildcard: of several patterns that cover a name, the highest
     /// wins.
-    pub fn closeness(&self) -> usize {
+    pub fn specificity(&self) -> usize {
         self.0.split('.').filter(|label| *label != "*").count()
     }
 }
@@ -186,10 +186,10 @@ mod tests {
         ] {
             assert!(bad.parse::<RegistryPattern>().is_err(), "{bad}");
         }
-        let closeness = |text: &str| text.parse::<RegistryPattern>().unwrap().closeness();
-        assert!(closeness("*.b.r.test") > closeness("*.r.test"));
-        assert!(closeness("a.b.r.test") > closeness("*.b.r.test"));
-        assert!(closeness("*.r.test") > closeness("*"));
+        let specificity = |text: &str| text.parse::<RegistryPattern>().unwrap().specificity();
+        assert!(specificity("*.b.r.test") > specificity("*.r.test"));
+        assert!(specificity("a.b.r.test") > specificity("*.b.r.test"));
+        assert!(specificity("*.r.test") > specificity("*"));
     }
 
     proptest! {

@@ -83,7 +83,7 @@ impl Wait {
 }
 
 /// The longest back-off from a registry that one node can impose on other nodes.
-pub const MAX_QUIET: Duration = Duration::from_secs(60);
+pub const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// What has become available at a peer since the last frame.
 #[derive(Debug, Clone, PartialEq)]
@@ -112,25 +112,25 @@ pub const WAITING_REPORT_LIFETIME: Duration = Duration::from_secs(4);
 pub enum Waiting {
     /// A slot for the registry, behind other reads, or the hashing of content on disk: it will have
     /// the pieces.
-    Turn,
+    Slot,
     /// The registry's response, which may be a refusal.
     Answer,
 }
 
 /// A node answers a [`ResolveRequest`] within this time, if only to say that upstream has not
 /// answered yet.
-pub const ANSWERS_WITHIN: Duration = Duration::from_millis(5500);
+pub const RESOLVE_DEADLINE: Duration = Duration::from_millis(5500);
 /// A node that has not answered after this time is skipped.
-pub const SILENT_AFTER: Duration = Duration::from_secs(6);
+pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A request to an owner of a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolveRequest {
     pub source: Source,
     pub target: ResolveTarget,
-    pub ask: ResolveMode,
+    pub mode: ResolveMode,
     /// How long the registry told the sender to back off.
-    pub quiet: Duration,
+    pub backoff: Duration,
 }
 
 /// How the receiver of a [`ResolveRequest`] finds the answer.
@@ -165,7 +165,7 @@ pub enum ResolveReply {
         /// The reason, for the log and the client.
         detail: String,
         /// How long the registry told the node to back off.
-        quiet: Duration,
+        backoff: Duration,
     },
     /// Upstream has not answered yet: retry the same request.
     Pending,
@@ -219,7 +219,7 @@ fn millis(time: Duration) -> u32 {
 }
 
 fn quiet(ms: u32) -> Duration {
-    Duration::from_millis(ms.into()).min(MAX_QUIET)
+    Duration::from_millis(ms.into()).min(MAX_BACKOFF)
 }
 
 impl From<&Availability> for wire::Availability {
@@ -233,7 +233,7 @@ impl From<&Availability> for wire::Availability {
             received_bytes: frame.received_bytes,
             waiting: match frame.waiting {
                 None => wire::Waiting::Unspecified,
-                Some(Waiting::Turn) => wire::Waiting::ForTurn,
+                Some(Waiting::Slot) => wire::Waiting::ForTurn,
                 Some(Waiting::Answer) => wire::Waiting::ForAnswer,
             }
             .into(),
@@ -252,7 +252,7 @@ impl TryFrom<wire::Availability> for Availability {
         }
         let waiting = match frame.waiting() {
             wire::Waiting::Unspecified => None,
-            wire::Waiting::ForTurn => Some(Waiting::Turn),
+            wire::Waiting::ForTurn => Some(Waiting::Slot),
             wire::Waiting::ForAnswer => Some(Waiting::Answer),
         };
         let runs = frame
@@ -284,10 +284,10 @@ impl From<&ResolveRequest> for wire::ResolveRequest {
         Self {
             repository: Some((&request.source).into()),
             reference: Some(reference),
-            held_only: request.ask != ResolveMode::Owner,
-            removed: request.ask == ResolveMode::Removed,
-            learn: request.ask == ResolveMode::Learn,
-            quiet_ms: millis(request.quiet),
+            held_only: request.mode != ResolveMode::Owner,
+            removed: request.mode == ResolveMode::Removed,
+            learn: request.mode == ResolveMode::Learn,
+            quiet_ms: millis(request.backoff),
         }
     }
 }
@@ -311,13 +311,13 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
                 .ok_or_else(|| missing("repository"))?
                 .try_into()?,
             target,
-            ask: match (request.held_only, request.removed, request.learn) {
+            mode: match (request.held_only, request.removed, request.learn) {
                 (false, ..) => ResolveMode::Owner,
                 (true, _, true) => ResolveMode::Learn,
                 (true, true, false) => ResolveMode::Removed,
                 (true, false, false) => ResolveMode::Held,
             },
-            quiet: quiet(request.quiet_ms),
+            backoff: quiet(request.quiet_ms),
         })
     }
 }
@@ -341,7 +341,10 @@ impl From<&ResolveReply> for wire::ResolveReply {
             },
             ResolveReply::NotPublic => outcome(wire::ResolveOutcome::NotPublic),
             ResolveReply::NotFound => outcome(wire::ResolveOutcome::NotFound),
-            ResolveReply::Unavailable { detail, quiet } => Self {
+            ResolveReply::Unavailable {
+                detail,
+                backoff: quiet,
+            } => Self {
                 detail: detail.clone(),
                 quiet_ms: millis(*quiet),
                 ..outcome(wire::ResolveOutcome::Unavailable)
@@ -387,7 +390,7 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
             wire::ResolveOutcome::Unavailable if reply.pending => Ok(Self::Pending),
             wire::ResolveOutcome::Unavailable => Ok(Self::Unavailable {
                 detail: reply.detail,
-                quiet: quiet(reply.quiet_ms),
+                backoff: quiet(reply.quiet_ms),
             }),
             wire::ResolveOutcome::Unspecified => Err(Invalid::new("outcome", "is missing")),
         }

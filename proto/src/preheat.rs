@@ -19,7 +19,7 @@ pub const MAX_ORDERS: usize = 8;
 /// Longer reasons are cut.
 pub const MAX_WHY: usize = 256;
 /// Blobs in transfer that a report lists: as many as a node downloads at the same time.
-pub const MAX_COMING: usize = 3;
+pub const MAX_IN_TRANSFER: usize = 3;
 const MAX_JOB: usize = 32;
 /// The registry of image names that have none.
 const DEFAULT_REGISTRY: &str = "docker.io";
@@ -93,8 +93,8 @@ pub struct OrderProgress {
     /// Complete blobs.
     pub blobs: u32,
     pub total_blobs: u32,
-    /// Blobs in transfer, at most [`MAX_COMING`].
-    pub coming: Vec<BlobInTransfer>,
+    /// Blobs in transfer, at most [`MAX_IN_TRANSFER`].
+    pub in_transfer: Vec<BlobInTransfer>,
     /// The digest of the image's manifest; `None` until it is known, for files, and from nodes of
     /// earlier versions.
     pub manifest: Option<Digest>,
@@ -117,7 +117,7 @@ pub enum OrderOutcome {
     Failed {
         why: String,
         /// A retry would not help.
-        for_good: bool,
+        permanent: bool,
     },
 }
 
@@ -287,15 +287,15 @@ impl From<&OrderReport> for wire::OrderReport {
             OrderOutcome::Done => (wire::OrderOutcome::Done, ""),
             OrderOutcome::Failed {
                 why,
-                for_good: false,
+                permanent: false,
             } => (wire::OrderOutcome::Failed, why.as_str()),
             OrderOutcome::Failed {
                 why,
-                for_good: true,
+                permanent: true,
             } => (wire::OrderOutcome::FailedForGood, why.as_str()),
         };
         let progress = &report.progress;
-        let coming = progress.coming.iter().take(MAX_COMING);
+        let coming = progress.in_transfer.iter().take(MAX_IN_TRANSFER);
         let manifest = progress.manifest.as_ref().map(Digest::to_wire);
         Self {
             coming: coming.map(Into::into).collect(),
@@ -321,14 +321,14 @@ impl TryFrom<wire::OrderReport> for OrderReport {
             wire::OrderOutcome::Done => OrderOutcome::Done,
             wire::OrderOutcome::Failed => OrderOutcome::Failed {
                 why,
-                for_good: false,
+                permanent: false,
             },
             wire::OrderOutcome::FailedForGood => OrderOutcome::Failed {
                 why,
-                for_good: true,
+                permanent: true,
             },
         };
-        let coming = report.coming.into_iter().take(MAX_COMING);
+        let coming = report.coming.into_iter().take(MAX_IN_TRANSFER);
         let manifest = Some(report.manifest).filter(|digest| !digest.is_empty());
         let manifest = manifest.map(|digest| Digest::from_wire(&digest));
         Ok(Self {
@@ -337,7 +337,7 @@ impl TryFrom<wire::OrderReport> for OrderReport {
                 total_bytes: report.total_bytes,
                 blobs: report.blobs.min(report.total_blobs),
                 total_blobs: report.total_blobs,
-                coming: coming.map(TryInto::try_into).collect::<Result<_, _>>()?,
+                in_transfer: coming.map(TryInto::try_into).collect::<Result<_, _>>()?,
                 manifest: manifest.transpose()?,
             },
             id: report.id.try_into()?,
@@ -447,7 +447,7 @@ mod tests {
                 total_bytes: 2,
                 blobs: 0,
                 total_blobs: 1,
-                coming: vec![BlobInTransfer {
+                in_transfer: vec![BlobInTransfer {
                     digest: Digest::sha256(b"a"),
                     bytes: 3,
                     total_bytes: 4,
@@ -456,14 +456,14 @@ mod tests {
             },
             outcome: OrderOutcome::Failed {
                 why,
-                for_good: true,
+                permanent: true,
             },
         };
         let converted = OrderReport::try_from(wire::OrderReport::from(&report)).unwrap();
         let why = "é".repeat(MAX_WHY / 2);
         report.outcome = OrderOutcome::Failed {
             why,
-            for_good: true,
+            permanent: true,
         };
         assert_eq!(converted, report);
         let without_id = wire::OrderReport::default();

@@ -212,11 +212,12 @@ impl TryFrom<wire::UpstreamRule> for UpstreamRule {
             MAX_CONNECTIONS as usize,
         )?;
         let registry: RegistryPattern = rule.registry.parse()?;
-        if registry.one().is_none() && !(rule.url.is_empty() && rule.mirrors.is_empty()) {
+        if registry.single_registry().is_none() && !(rule.url.is_empty() && rule.mirrors.is_empty())
+        {
             let why = format!("of {registry} means nothing: each is at https:// and its own name");
             return Err(Invalid::new("url", why));
         }
-        if registry.is_every() && (rule.login.is_some() || !rule.token_service.is_empty()) {
+        if registry.matches_all() && (rule.login.is_some() || !rule.token_service.is_empty()) {
             let why = "for every registry would be sent to any host that a client names";
             return Err(Invalid::new("username or token_service", why));
         }
@@ -261,7 +262,7 @@ fn registry_url(what: &'static str, text: &str) -> Result<String, Invalid> {
     let bad = |why: &str| {
         Err(Invalid::new(
             what,
-            format!("{:?} {why}", crate::file::shown(text)),
+            format!("{:?} {why}", crate::file::without_query(text)),
         ))
     };
     let Ok(url) = Url::parse(text) else {

@@ -101,8 +101,8 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
     let request = ResolveRequest {
         source: source().unwrap(),
         target: ResolveTarget::Blob(digest),
-        ask: ResolveMode::Held,
-        quiet: Duration::from_secs(1),
+        mode: ResolveMode::Held,
+        backoff: Duration::from_secs(1),
     };
     let found = ResolveReply::Found(Resolved {
         digest,
@@ -127,7 +127,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         runs: vec![signer.sign(&digest, 3 << 20, 0, vec![[7; 32]; 3])],
         complete: false,
         received_bytes: 9,
-        waiting: Some(Waiting::Turn),
+        waiting: Some(Waiting::Slot),
         waiting_age: std::time::Duration::from_millis(1500),
     };
     let good = [

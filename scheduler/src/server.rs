@@ -78,11 +78,12 @@ impl BoundScheduler {
         identity: ProcessIdentity,
         shutdown: &ProcessShutdown,
     ) -> Result<Self, SchedulerStartError> {
-        let mut scheduler = Self::beside(settings, metrics, health, identity, shutdown).await?;
+        let mut scheduler =
+            Self::bind_embedded(settings, metrics, health, identity, shutdown).await?;
         let bound = scheduler.listener.address();
         scheduler.directory = directory(settings, bound, &scheduler.identity, shutdown)?;
         if let Some(directory) = scheduler.directory.clone() {
-            directory.orders().tell_health(health);
+            directory.orders().report_health(health);
             health.add_check("membership", move || directory.problem());
         }
         Ok(scheduler)
@@ -90,7 +91,7 @@ impl BoundScheduler {
 
     /// Binds the listener of a scheduler that runs beside a mirror and shares its identity. Nodes
     /// find it through membership, so it does not register with a manager.
-    pub async fn beside(
+    pub async fn bind_embedded(
         settings: &Settings,
         metrics: &MetricsRegistry,
         health: &ProcessHealth,

@@ -68,7 +68,7 @@ pub struct GossipOptions {
     /// The node id of this process.
     pub id: HostId,
     /// The address of its pieces listener, and its role.
-    pub place: MemberDetails,
+    pub details: MemberDetails,
     /// `host:port` of pieces listeners to join through; a name may have many addresses.
     pub join: Vec<String>,
     /// A Kubernetes service of which all members are endpoints.
@@ -88,7 +88,7 @@ impl GossipHandle {
         let me = Member {
             id: options.id,
             generation: epoch,
-            place: Some(options.place),
+            details: Some(options.details),
         };
         let members = SwimMembers::new(Duration::ZERO, me, epoch, random());
         metrics.members(members.count());

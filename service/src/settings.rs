@@ -516,7 +516,7 @@ impl UpstreamSettings {
     pub fn of(&self, registry: &RegistryName) -> Self {
         Self {
             name: registry.clone().into(),
-            url: match self.name.one() {
+            url: match self.name.single_registry() {
                 Some(_) => self.url.clone(),
                 None => self.url.replace('*', registry.as_str()),
             },

@@ -121,7 +121,11 @@ impl World {
                     let seed = self.plan.rng.below(seeds.max(1) as u64);
                     let seed = u32::try_from(seed).unwrap_or(0);
                     if seeds > 0 {
-                        self.fault_at(pulls_start, at, SimFaultEvent::Host(seed, SimDeparture::Died));
+                        self.fault_at(
+                            pulls_start,
+                            at,
+                            SimFaultEvent::Host(seed, SimDeparture::Died),
+                        );
                     }
                 }
             }
@@ -131,7 +135,8 @@ impl World {
     }
 
     fn fault_at(&mut self, pulls_start: Time, at: Duration, failing: SimFaultEvent) {
-        self.queue.at(pulls_start + nanos(at), SimEvent::Fault(failing));
+        self.queue
+            .at(pulls_start + nanos(at), SimEvent::Fault(failing));
     }
 
     fn set_behaviour(&mut self, share: f64, behaviour: SimBehaviour) {
@@ -172,7 +177,8 @@ impl World {
                 spread.max(pull_at.saturating_sub(MIN_CONNECT_LEAD + CONNECT_SPREAD))
             };
             for scheduler in self.control_plane.numbers() {
-                self.queue.at(connect_at, SimEvent::OpenSession(host, scheduler));
+                self.queue
+                    .at(connect_at, SimEvent::OpenSession(host, scheduler));
             }
             let phase = self.plan.rng.below(Self::TICK);
             self.queue.at(connect_at + phase, SimEvent::Tick(host));

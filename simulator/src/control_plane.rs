@@ -225,7 +225,8 @@ impl World {
             self.counts.sessions_closed += 1;
             let down = SessionInput::Down(self.control_plane.id(number));
             self.todo.push_back(SimPendingWork::Input(host, down));
-            self.queue.after(REDIAL, SimEvent::OpenSession(host, number));
+            self.queue
+                .after(REDIAL, SimEvent::OpenSession(host, number));
         }
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct SimCounters {
     /// Downloads whose whole digest did not match.
     pub(crate) mismatches: u64,
     pub(crate) corruption_reports: u64,
-    pub(crate) unvouched: u64,
+    pub(crate) untrusted: u64,
     pub(crate) sessions_closed: u64,
     pub(crate) seeds_lost: u64,
 }

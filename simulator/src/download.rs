@@ -33,7 +33,11 @@ impl World {
     /// Starts the host's next layers, up to the number that it pulls concurrently.
     fn pull_next_layers(&mut self, host: u32) {
         let wanted = &self.nodes[host as usize].wanted;
-        let next_layers: Vec<_> = wanted.iter().take(self.plan.layers_in_parallel).copied().collect();
+        let next_layers: Vec<_> = wanted
+            .iter()
+            .take(self.plan.layers_in_parallel)
+            .copied()
+            .collect();
         for content in next_layers {
             let downloads = &self.nodes[host as usize].downloads;
             if !downloads.contains_key(&content) {
@@ -208,7 +212,7 @@ impl World {
             }
             // The model only counts doubts: a liar would not check its copy.
             DownloadAction::ReportCorrupt(_) => self.counts.corruption_reports += 1,
-            DownloadAction::Unvouch => self.counts.unvouched += 1,
+            DownloadAction::MarkUntrusted => self.counts.untrusted += 1,
             DownloadAction::Complete => self.complete(host, content),
             DownloadAction::Fail(_) => self.download_failed(host, content),
         }
@@ -244,7 +248,11 @@ impl World {
         let downloads = &self.nodes[host as usize].downloads;
         let count = u32::try_from(downloads.len()).unwrap_or(u32::MAX);
         for content in downloads.keys().copied().collect::<Vec<_>>() {
-            self.task_event(host, content, TaskEvent::Beside { downloads: count });
+            self.task_event(
+                host,
+                content,
+                TaskEvent::RunningDownloads { downloads: count },
+            );
         }
     }
 

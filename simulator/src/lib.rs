@@ -7,8 +7,8 @@
 //!
 //! All randomness comes from `--seed`: the same flags give the same result, bit for bit.
 
-mod control_plane;
 mod build;
+mod control_plane;
 mod count;
 mod download;
 mod exchange;

@@ -182,7 +182,8 @@ impl World {
                 common.clone()
             } else {
                 follower.unannounced.extend(&fresh);
-                let (announced, unannounced, until) = split_withheld(follower.unannounced, withheld);
+                let (announced, unannounced, until) =
+                    split_withheld(follower.unannounced, withheld);
                 follower.unannounced = unannounced;
                 next = next.min(until);
                 let complete = full && follower.unannounced.is_empty();
@@ -269,7 +270,11 @@ impl World {
         for (at, frame) in announced.drain(..) {
             self.process_frame(at, child, content, &frame);
         }
-        debug_assert_eq!(self.todo.len(), decided, "a deferred frame caused an action");
+        debug_assert_eq!(
+            self.todo.len(),
+            decided,
+            "a deferred frame caused an action"
+        );
         self.contents[usize::from(content)].inboxes[child as usize].deferred = announced;
     }
 
@@ -420,7 +425,10 @@ impl World {
 }
 
 /// Splits `pieces` into those to announce now and those withheld, with the time of their release.
-fn split_withheld(mut pieces: Vec<u32>, withheld: Option<(PieceSet, Time)>) -> (Vec<u32>, Vec<u32>, Time) {
+fn split_withheld(
+    mut pieces: Vec<u32>,
+    withheld: Option<(PieceSet, Time)>,
+) -> (Vec<u32>, Vec<u32>, Time) {
     pieces.sort_unstable();
     pieces.dedup();
     let Some((withheld, until)) = withheld else {
@@ -429,7 +437,11 @@ fn split_withheld(mut pieces: Vec<u32>, withheld: Option<(PieceSet, Time)>) -> (
     let (unannounced, announced): (Vec<_>, Vec<_>) = pieces
         .into_iter()
         .partition(|index| withheld.contains(*index));
-    let until = if unannounced.is_empty() { Time::MAX } else { until };
+    let until = if unannounced.is_empty() {
+        Time::MAX
+    } else {
+        until
+    };
     (announced, unannounced, until)
 }
 

@@ -165,7 +165,8 @@ impl SimReport {
             events_per_s: world.queue.taken as f64 / wall_s,
             scheduler_events: control_plane.events,
             scheduler_events_per_s: control_plane.events as f64 / control_plane.spent.as_secs_f64(),
-            model_s: Duration::from_nanos(world.queue.now.saturating_sub(pulls_start)).as_secs_f64(),
+            model_s: Duration::from_nanos(world.queue.now.saturating_sub(pulls_start))
+                .as_secs_f64(),
             wall_s,
             peak_memory_bytes: peak_memory(),
             completions,

@@ -282,7 +282,7 @@ impl World {
         let transfer = self.network.send(&mut self.queue, ends, bytes, 0);
         self.exchanges.carry(id, transfer);
         self.counts.upstream_requests += 1;
-        self.task_event(child, content, TaskEvent::ReadBegun { read, ranged });
+        self.task_event(child, content, TaskEvent::ReadAnswered { read, ranged });
     }
 
     /// The link of upstream comes after those of the hosts.
@@ -360,7 +360,7 @@ impl World {
         }
         slow.dedup();
         for content in slow {
-            self.task_event(host, content, TaskEvent::Coming);
+            self.task_event(host, content, TaskEvent::PartialPiece);
         }
         let contents = self.nodes[host as usize].downloads.keys().copied();
         let waiting = contents.filter(|content| self.waits_for_upstream(host, *content));

@@ -45,7 +45,11 @@ impl LoginArgs {
     async fn log_in(self) -> Result<ExitCode, ClientError> {
         let link = self.setup.as_deref().map(parse_link).transpose()?;
         let link_manager = link.map(|(manager, _)| manager);
-        let manager = self.manager.as_deref().or(link_manager).unwrap_or(DEFAULT_MANAGER);
+        let manager = self
+            .manager
+            .as_deref()
+            .or(link_manager)
+            .unwrap_or(DEFAULT_MANAGER);
         let manager = &with_scheme(manager);
         let path = login_file(self.login_file.as_deref())?;
         let client = ManagerApiClient::anonymous(manager)?;

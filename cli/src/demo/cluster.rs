@@ -232,7 +232,10 @@ fn name_of_registry() -> anyhow::Result<darner_proto::name::RegistryName> {
 }
 
 /// Where `what` listens.
-fn address_of(listener: &str, bound: Vec<(&'static str, SocketAddr)>) -> anyhow::Result<SocketAddr> {
+fn address_of(
+    listener: &str,
+    bound: Vec<(&'static str, SocketAddr)>,
+) -> anyhow::Result<SocketAddr> {
     let found = bound.into_iter().find(|(name, _)| *name == listener);
     let (_, address) = found.with_context(|| format!("{listener} does not listen"))?;
     Ok(address)

@@ -20,11 +20,19 @@ pub(super) fn run_checks(view: HostView<'_>, found: &FoundRuntime, mirror: &str)
         RuntimeFamily::Containers => tables(view, mirror),
         RuntimeFamily::K3s => registries_yaml(view, mirror),
     };
-    let FallbackCheck { named, broken, description } = checked;
+    let FallbackCheck {
+        named,
+        broken,
+        description,
+    } = checked;
     if named == 0 || !broken.is_empty() {
         return broken;
     }
-    vec![Finding::ok("fall-back", found.runtime.to_string(), description)]
+    vec![Finding::ok(
+        "fall-back",
+        found.runtime.to_string(),
+        description,
+    )]
 }
 
 /// The result for one runtime.
@@ -58,7 +66,8 @@ fn host_files(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Fallbac
         checked.named += usize::from(names);
         if let Some((found, fix)) = misconfiguration {
             let path = path.display().to_string();
-            checked.broken
+            checked
+                .broken
                 .push(Finding::failure("hosts.toml", path, found).fix(fix));
         }
     }

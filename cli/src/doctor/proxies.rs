@@ -28,7 +28,11 @@ struct Environment {
 }
 
 /// Checks whether a runtime's daemons would reach the URLs in `mirrors` through a proxy.
-pub(super) fn run_checks(host: &HostRoot, runtime: RuntimeFamily, mirrors: &[&str]) -> Vec<Finding> {
+pub(super) fn run_checks(
+    host: &HostRoot,
+    runtime: RuntimeFamily,
+    mirrors: &[&str],
+) -> Vec<Finding> {
     let daemons: &[(&str, &str)] = match runtime {
         RuntimeFamily::Containerd => &[("containerd", "containerd.service")],
         RuntimeFamily::Docker => &[("dockerd", "docker.service")],

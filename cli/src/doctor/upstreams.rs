@@ -67,7 +67,9 @@ fn merge_unreachable(findings: &mut Vec<Finding>) {
     let offline: Vec<_> = findings
         .extract_if(.., |finding| is_unreachable(finding))
         .collect();
-    let names = offline.iter().map(|finding| finding.subject.split(' ').next());
+    let names = offline
+        .iter()
+        .map(|finding| finding.subject.split(' ').next());
     let names: Vec<_> = names.flatten().collect();
     findings.extend(match &offline[..] {
         [] | [_] => offline.first().cloned(),
@@ -94,12 +96,12 @@ fn named(
     let is_set =
         |given: &&settings::UpstreamSettings| (given.name.as_str(), given.url.as_str()) != HUB;
     let listed = upstreams.iter().filter(is_set);
-    let listed = listed.filter_map(|given| given.name.one());
+    let listed = listed.filter_map(|given| given.name.single_registry());
     let names = listed.chain(images.iter().map(|image| image.source.registry.clone()));
     let given = |name: &RegistryName| {
         let covering = upstreams.iter();
         let covering = covering.filter(|given| given.name.covers(name));
-        let closest = covering.max_by_key(|given| given.name.closeness())?;
+        let closest = covering.max_by_key(|given| given.name.specificity())?;
         Some(closest.of(name))
     };
     names
@@ -327,21 +329,23 @@ fn unconfigured(
 /// The registries' remaining rate limits, read from the upstream client's metrics.
 fn left(metrics: &str) -> Vec<Finding> {
     let lines = metrics.lines();
-    let reported = lines.filter_map(|line| line.strip_prefix("darner_upstream_rate_limit_remaining{"));
-    reported.filter_map(|line| {
-        let (labels, value) = line.split_once("} ")?;
-        let left: u64 = value.trim().parse().ok()?;
-        let registry = labels.split('"').nth(1)?;
-        let found = format!("{left} requests left");
-        Some(if left == 0 {
-            Finding::failure("rate-limit", registry, found).fix(RATE_LIMIT_FIX)
-        } else if left < LOW_RATE_LIMIT {
-            Finding::warning("rate-limit", registry, found).fix(RATE_LIMIT_FIX)
-        } else {
-            Finding::ok("rate-limit", registry, found)
+    let reported =
+        lines.filter_map(|line| line.strip_prefix("darner_upstream_rate_limit_remaining{"));
+    reported
+        .filter_map(|line| {
+            let (labels, value) = line.split_once("} ")?;
+            let left: u64 = value.trim().parse().ok()?;
+            let registry = labels.split('"').nth(1)?;
+            let found = format!("{left} requests left");
+            Some(if left == 0 {
+                Finding::failure("rate-limit", registry, found).fix(RATE_LIMIT_FIX)
+            } else if left < LOW_RATE_LIMIT {
+                Finding::warning("rate-limit", registry, found).fix(RATE_LIMIT_FIX)
+            } else {
+                Finding::ok("rate-limit", registry, found)
+            })
         })
-    })
-    .collect()
+        .collect()
 }
 
 const RATE_LIMIT_FIX: &str = "give the [[upstream]] credentials of an account with a higher limit, or wait; \

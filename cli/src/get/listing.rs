@@ -127,12 +127,15 @@ fn after_script(rest: &str) -> &str {
 fn link(mut rest: &str) -> (Option<String>, &str) {
     let mut found = None;
     loop {
-        rest =
-            rest.trim_start_matches(|character: char| character.is_ascii_whitespace() || character == '/');
+        rest = rest.trim_start_matches(|character: char| {
+            character.is_ascii_whitespace() || character == '/'
+        });
         if rest.is_empty() || rest.starts_with('>') {
             return (found, rest);
         }
-        let ends = |character: char| character.is_ascii_whitespace() || matches!(character, '=' | '>' | '/');
+        let ends = |character: char| {
+            character.is_ascii_whitespace() || matches!(character, '=' | '>' | '/')
+        };
         // An attribute without a name is skipped like any other, by at least one letter.
         let end = rest
             .char_indices()

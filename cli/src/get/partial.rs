@@ -294,7 +294,7 @@ impl PartialGetFile {
         }
         self.length = 0;
         self.joined = false;
-        self.hasher = self.hasher.anew();
+        self.hasher = self.hasher.fresh();
         self.tag = tag.map(str::to_owned);
         self.update_keep();
         let Some(paths) = &self.paths else {

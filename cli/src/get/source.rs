@@ -131,11 +131,20 @@ impl GetClient {
     }
 
     /// How many consecutive retries without progress are allowed after `error`.
-    pub(super) fn max_retries(&self, route: GetSource, target: &GetTarget, error: &GetError) -> u32 {
+    pub(super) fn max_retries(
+        &self,
+        route: GetSource,
+        target: &GetTarget,
+        error: &GetError,
+    ) -> u32 {
         let last = self.next(route, target).is_none();
         match error {
             // A server that has never responded is unlikely to be restarting.
-            GetError::Unreachable { .. } if !self.endpoint(route).has_responded.load(Ordering::Relaxed) => 0,
+            GetError::Unreachable { .. }
+                if !self.endpoint(route).has_responded.load(Ordering::Relaxed) =>
+            {
+                0
+            }
             // A restarting mirror refuses connections. A timeout means that it hangs, so fall back.
             GetError::Unreachable { source, .. } if !last && source.is_timeout() => 0,
             GetError::Status { .. } if !last => 0,
@@ -153,9 +162,12 @@ impl GetClient {
         error: &GetError,
     ) -> Option<GetSource> {
         if error.is_unreachable() {
-            self.endpoint(route).has_responded.store(false, Ordering::Relaxed);
+            self.endpoint(route)
+                .has_responded
+                .store(false, Ordering::Relaxed);
         }
-        self.next(route, target).filter(|_| error.is_request_error())
+        self.next(route, target)
+            .filter(|_| error.is_request_error())
     }
 
     fn next(&self, route: GetSource, target: &GetTarget) -> Option<GetSource> {
@@ -186,7 +198,10 @@ impl GetClient {
         let tag = format!("\"{digest}\"");
         let from = part.from.map(|(at, _)| (at, tag.as_str()));
         let part = GetConditions { from, ..part };
-        match self.send_request(route, &GetTarget::Digest(digest), part).await {
+        match self
+            .send_request(route, &GetTarget::Digest(digest), part)
+            .await
+        {
             Ok(held) => {
                 say(format_args!("{error}; the cluster holds it by its digest"));
                 Ok(held)
@@ -232,9 +247,12 @@ impl GetClient {
                 server_name: server_name.clone(),
                 source: source.without_url(),
             })?;
-            self.endpoint(route).has_responded.store(true, Ordering::Relaxed);
+            self.endpoint(route)
+                .has_responded
+                .store(true, Ordering::Relaxed);
             // The mirror passes on redirects for files that it does not share.
-            if let Some(next) = redirected(&current, &response).filter(|_| route == GetSource::Mirror)
+            if let Some(next) =
+                redirected(&current, &response).filter(|_| route == GetSource::Mirror)
             {
                 current = next;
                 continue;
@@ -432,7 +450,8 @@ async fn refused(mut response: Response, server_name: String) -> GetError {
     let line = words.lines().next().unwrap_or_default();
     let line = line.trim().trim_start_matches("darner: ");
     let is_page = line.starts_with('<');
-    let is_unprintable = |letter: char| letter.is_control() || letter == char::REPLACEMENT_CHARACTER;
+    let is_unprintable =
+        |letter: char| letter.is_control() || letter == char::REPLACEMENT_CHARACTER;
     let is_text = !line.contains(is_unprintable);
     let line: String = line.chars().take(MAX_DETAIL).collect();
     let detail = match line.is_empty() || is_page || !is_text {

@@ -114,11 +114,13 @@ pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
             with_authority(settings, async |authority| list(authority, &output).await).await
         }
         ManagerTokenSubcommand::Remove { settings, number } => {
-            let remove =
-                async |authority: Authority| match authority.remove_token(&number, AUDIT_ACTOR).await? {
-                    true => Ok(()),
-                    false => anyhow::bail!("there is no token {number}"),
-                };
+            let remove = async |authority: Authority| match authority
+                .remove_token(&number, AUDIT_ACTOR)
+                .await?
+            {
+                true => Ok(()),
+                false => anyhow::bail!("there is no token {number}"),
+            };
             with_authority(settings, remove).await
         }
     }
@@ -171,7 +173,10 @@ async fn list(authority: Authority, output: &OutputFlags) -> anyhow::Result<()> 
 }
 
 /// Runs `act` with the certificate authority of the manager that `args` configure.
-async fn with_authority(args: RoleArgs, act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>) -> ExitCode {
+async fn with_authority(
+    args: RoleArgs,
+    act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>,
+) -> ExitCode {
     let settings = match run::settings(ProcessCommand::Manager, args) {
         Ok(settings) => settings,
         Err(exit_code) => return exit_code,

@@ -238,7 +238,8 @@ impl PartialLayoutBlob {
 
 fn open(root: PathBuf) -> Result<Layout, PullError> {
     let created = CreatedPaths::default();
-    created.directory(&root)
+    created
+        .directory(&root)
         .map_err(PullError::file(&root, "made"))?;
     let path = root.join(VERSION_FILE);
     let read = |error| PullError::file(&path, "read")(error);

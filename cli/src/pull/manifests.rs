@@ -78,11 +78,7 @@ pub(super) async fn fetch(
     match &request.choice {
         PlatformChoice::All => fetcher.all(image, top).await,
         PlatformChoice::Only(wanted) => fetcher.one(image, top, wanted, true).await,
-        PlatformChoice::Host => {
-            fetcher
-                .one(image, top, &PullPlatform::host(), false)
-                .await
-        }
+        PlatformChoice::Host => fetcher.one(image, top, &PullPlatform::host(), false).await,
     }
 }
 
@@ -172,7 +168,8 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
         }
         let top = RootDescriptor::of(&top, media_type, None);
         let digest = &top.digest;
-        self.observer.on_event(PullEvent::Resolved { image, digest });
+        self.observer
+            .on_event(PullEvent::Resolved { image, digest });
         Ok(PullImageContent {
             top,
             blobs: all.blobs.in_order,
@@ -395,7 +392,9 @@ fn parse(subject: &str, bytes: &Bytes) -> Result<Parsed, PullError> {
             .map(Parsed::Index)
             .map_err(bad),
         (false, true) => image(bytes).map(Parsed::Image).map_err(bad),
-        (true, true) => Err(malformed("it is a manifest and an index at once".to_owned())),
+        (true, true) => Err(malformed(
+            "it is a manifest and an index at once".to_owned(),
+        )),
         (false, false) => Err(malformed(
             "it is neither an image manifest nor an index (Docker's schema 1 is not supported)"
                 .to_owned(),
@@ -449,7 +448,11 @@ fn for_platform(
     index.manifests.into_iter().filter(is_index).collect()
 }
 
-fn no_platform_error(image: &super::PullImageName, wanted: &PullPlatform, offered: &[String]) -> PullError {
+fn no_platform_error(
+    image: &super::PullImageName,
+    wanted: &PullPlatform,
+    offered: &[String],
+) -> PullError {
     let subject = image.to_string();
     match offered.is_empty() {
         true => PullError::Malformed {

@@ -262,7 +262,10 @@ impl Lines {
 impl BlobLineProgress {
     fn line(&self, blob: &PullBlob) -> String {
         let name = short(&blob.digest);
-        let (there, size) = (BinaryBytes(self.at + self.received_bytes), BinaryBytes(blob.size));
+        let (there, size) = (
+            BinaryBytes(self.at + self.received_bytes),
+            BinaryBytes(blob.size),
+        );
         let seconds = self.started.elapsed().as_secs_f64();
         // Sums far below 2^53.
         let rate = BinaryBytes((self.received_bytes as f64 / seconds.max(0.001)) as u64);

@@ -278,7 +278,10 @@ async fn wrong_bytes_are_not_kept() {
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
-    assert!(matches!(failed, PullError::DigestMismatch { .. }), "{failed}");
+    assert!(
+        matches!(failed, PullError::DigestMismatch { .. }),
+        "{failed}"
+    );
     assert_eq!(failed.exit_status(), 1);
     assert_eq!(held(dir.path(), &layer), None);
     assert_eq!(
@@ -303,7 +306,10 @@ async fn wrong_bytes_are_not_kept() {
         .pull(&name, output().path(), PlatformChoice::Host)
         .await
         .unwrap_err();
-    assert!(matches!(failed, PullError::DigestMismatch { .. }), "{failed}");
+    assert!(
+        matches!(failed, PullError::DigestMismatch { .. }),
+        "{failed}"
+    );
 }
 
 #[tokio::test]

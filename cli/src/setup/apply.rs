@@ -113,7 +113,9 @@ impl HostEditor {
             let partial = FileStep::clear(&self.host.resolve_for_write(&change.path)?);
             self.perform(&[partial])?;
             let before = change.before.as_ref();
-            let before = before.map(|backup| self.records.restore(backup)).transpose()?;
+            let before = before
+                .map(|backup| self.records.restore(backup))
+                .transpose()?;
             if !self.is_old_or_new(change)? {
                 self.save_original(&change.path, before)?;
                 foreign.get_or_insert(ApplyError::Foreign(change.path.clone()));
@@ -138,7 +140,9 @@ impl HostEditor {
             }
             let mut steps = Vec::new();
             for directory in &entry.directories {
-                steps.push(FileStep::MakeDirectory(self.host.resolve_for_write(directory)?));
+                steps.push(FileStep::MakeDirectory(
+                    self.host.resolve_for_write(directory)?,
+                ));
             }
             steps.extend(FileStep::replace(self.host.resolve_for_write(path)?, file));
             self.perform(&steps)?;
@@ -190,14 +194,18 @@ impl HostEditor {
         let mut steps = Vec::new();
         let resolved = self.host.resolve_for_write(&change.path)?;
         for directory in makes {
-            steps.push(FileStep::MakeDirectory(self.host.resolve_for_write(directory)?));
+            steps.push(FileStep::MakeDirectory(
+                self.host.resolve_for_write(directory)?,
+            ));
         }
         match wanted {
             Some(file) => steps.extend(FileStep::replace(resolved, file)),
             None => steps.push(FileStep::Remove(resolved)),
         }
         for directory in drops.iter().rev() {
-            steps.push(FileStep::RemoveDirectory(self.host.resolve_for_write(directory)?));
+            steps.push(FileStep::RemoveDirectory(
+                self.host.resolve_for_write(directory)?,
+            ));
         }
         Ok(steps)
     }

@@ -165,7 +165,9 @@ impl HostView<'_> {
             }
         }
         let entries = self.journal.files.iter().rev();
-        let mut entries: Vec<_> = entries.filter(|(_, entry)| entry.runtime == runtime).collect();
+        let mut entries: Vec<_> = entries
+            .filter(|(_, entry)| entry.runtime == runtime)
+            .collect();
         // A runtime may read the files at any moment: remove settings before the host files that
         // they refer to, and the certificate authority last.
         entries.sort_by_key(|(path, _)| path.ends_with(CA_FILE));

@@ -284,10 +284,12 @@ struct MirrorClient<'a> {
 
 impl<'a> MirrorClient<'a> {
     fn new(mirror: MirrorEndpoint<'a>) -> Result<Self, MirrorProbeError> {
-        let local_error = |error: &dyn std::error::Error| MirrorProbeError::Local(with_causes(error));
+        let local_error =
+            |error: &dyn std::error::Error| MirrorProbeError::Local(with_causes(error));
         let mut builder = Client::builder().no_proxy().timeout(TIMEOUT);
         if let Some(ca) = mirror.ca {
-            let ca = Certificate::from_pem_bundle(ca.as_bytes()).map_err(|error| local_error(&error))?;
+            let ca =
+                Certificate::from_pem_bundle(ca.as_bytes()).map_err(|error| local_error(&error))?;
             builder = builder.tls_certs_only(ca);
         }
         let http = builder.build().map_err(|error| local_error(&error))?;

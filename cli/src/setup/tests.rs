@@ -17,10 +17,10 @@ use super::runtimes::{RuntimeFamily, SetupOptions};
 use super::session::{JOURNAL, SetupRun, plan_setup, plan_teardown};
 
 mod containerd;
-mod killed_runs;
 mod disk;
 mod fixtures;
 mod forms;
+mod killed_runs;
 mod registries;
 mod registries_conf;
 mod registries_yaml;
@@ -386,7 +386,11 @@ async fn uneditable_runtime_is_refused_and_the_rest_are_set_up() {
             .iter()
             .all(|change| change["runtime"] != refused[0]["name"]);
         assert!(is_left && !changes.is_empty(), "{report_json}");
-        assert_eq!(report_json["runtimes"].as_array().unwrap().len(), 3, "{report_json}");
+        assert_eq!(
+            report_json["runtimes"].as_array().unwrap().len(),
+            3,
+            "{report_json}"
+        );
         sandbox.tear_down().unwrap();
         assert_eq!(sandbox.snapshot(), before, "{path}");
     }

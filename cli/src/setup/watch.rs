@@ -127,7 +127,10 @@ impl RuntimeWatch {
             {
                 let images = node.status.as_ref().map(|status| &status.images[..]);
                 let found = unmirrored(&self.mirror, images.unwrap_or_default()).await;
-                if let Some(found) = found.as_ref().filter(|_| findings.lock().registries != found) {
+                if let Some(found) = found
+                    .as_ref()
+                    .filter(|_| findings.lock().registries != found)
+                {
                     tracing::warn!(found, "images are not mirrored");
                 }
                 findings.lock().registries = found;

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
+mod closed_output;
 mod docs;
 mod doctor;
 mod manual;
@@ -11,5 +12,4 @@ mod output;
 mod password;
 mod restart;
 mod settings;
-mod closed_output;
 mod up;

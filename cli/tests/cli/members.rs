@@ -107,7 +107,7 @@ fn member(name: u32) -> Arc<Member> {
     Arc::new(Member {
         id: id(name),
         generation: 1,
-        place: Some(MemberDetails {
+        details: Some(MemberDetails {
             address: format!("node-{name}:7421"),
             scheduler_port: 7422,
             role: Role::Mirror,
@@ -159,7 +159,10 @@ impl MembershipSimulation {
         let keeper_list = Arc::new(keepers.iter().map(|name| member(*name)).collect::<Vec<_>>());
         world.keepers = keepers;
         for name in names {
-            world.at(Duration::ZERO, SimEvent::LearnKeepers(name, keeper_list.clone()));
+            world.at(
+                Duration::ZERO,
+                SimEvent::LearnKeepers(name, keeper_list.clone()),
+            );
         }
         world
     }
@@ -272,7 +275,11 @@ impl MembershipSimulation {
                 holders.remove(&name);
             }
         }
-        let after = if end == End::Known { LATENCY } else { KEEPALIVE };
+        let after = if end == End::Known {
+            LATENCY
+        } else {
+            KEEPALIVE
+        };
         for (session, client) in node.node_by_session {
             self.at(after, SimEvent::Lost(client, name, session));
         }
@@ -406,7 +413,12 @@ impl MembershipSimulation {
         for action in actions {
             match action {
                 SchedulerAction::Send(session, message) => {
-                    sent.extend(keeper.node_by_session.get(&session).map(|to| (*to, message)));
+                    sent.extend(
+                        keeper
+                            .node_by_session
+                            .get(&session)
+                            .map(|to| (*to, message)),
+                    );
                 }
                 SchedulerAction::Close(session, _) => {
                     if let Some(client) = keeper.node_by_session.remove(&session) {
@@ -513,7 +525,11 @@ impl MembershipSimulation {
         };
         let latest = self.now.saturating_sub(MAX_STALENESS);
         for host in holders.iter().map(|host| number(&host.id)) {
-            if self.gone.get(&host).is_some_and(|left_at| *left_at < latest) {
+            if self
+                .gone
+                .get(&host)
+                .is_some_and(|left_at| *left_at < latest)
+            {
                 self.failed.push(format!("{key}: {host} is long gone"));
             }
         }
@@ -537,7 +553,11 @@ fn lookups_among_two_thousand_churning_members_find_live_holders_only() {
     world.at(CHURN_INTERVAL, SimEvent::Change);
     world.at(KEEPER_LEAVE_INTERVAL / 2, SimEvent::KeeperLeaves);
     world.run(Duration::from_secs(20));
-    println!("{} looked up, {} in vain", world.lookup_count, world.failed.len());
+    println!(
+        "{} looked up, {} in vain",
+        world.lookup_count,
+        world.failed.len()
+    );
     assert!(world.lookup_count > 500, "{}", world.lookup_count);
     assert!(world.failed.is_empty(), "{:#?}", world.failed);
 }

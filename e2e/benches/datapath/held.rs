@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use darner_proto::digest::Digest;
 
-use crate::standalone::{StandaloneNode, Node};
 use crate::content::Blob;
 use crate::load::{self, Load, Target};
 use crate::plot::Series;
 use crate::report::{Figure, Report, median};
 use crate::servers::Server;
+use crate::standalone::{Node, StandaloneNode};
 use crate::{GIB, MIB, scale, wait};
 
 /// The numbers of filler blobs in the stores, besides those that are requested.
@@ -79,7 +79,8 @@ fn node_with_blobs(directory: &Path, held: u32) -> Result<StandaloneNode> {
     let name = format!("held-{held}");
     let directory = directory.join(&name);
     fill(&directory.join(format!("data-{name}/store")), held)?;
-    let standalone = StandaloneNode::start(&directory, &name, Node::AllRoles, &[SERVED_SIZE; ROUNDS])?;
+    let standalone =
+        StandaloneNode::start(&directory, &name, Node::AllRoles, &[SERVED_SIZE; ROUNDS])?;
     wait("the store to index its blobs", || {
         Ok(standalone.metric("darner_store_blobs")? >= f64::from(held))
     })?;

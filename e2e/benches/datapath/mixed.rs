@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use darner_proto::digest::Digest;
 
-use crate::standalone::{StandaloneNode, Node};
 use crate::content::Blob;
 use crate::load::{self, Target};
 use crate::plot::Series;
 use crate::report::{Figure, Report};
+use crate::standalone::{Node, StandaloneNode};
 use crate::{MIB, scale};
 
 /// Sizes of blobs in KiB, and how many of each there are: 876 MiB in all.
@@ -41,15 +41,18 @@ pub(crate) fn run(directory: &Path, report: &mut Report) -> Result<()> {
         .flat_map(|_| SIZES_KIB)
         .map(|kib| kib << 10);
     let sizes: Vec<_> = sizes.collect();
-    let standalone = StandaloneNode::start_with(directory, "mixed", Node::Mirror, &sizes, |settings| {
-        settings.set("store.capacity", CAPACITY)
-    })?;
+    let standalone =
+        StandaloneNode::start_with(directory, "mixed", Node::Mirror, &sizes, |settings| {
+            settings.set("store.capacity", CAPACITY)
+        })?;
     let deadline = Instant::now() + duration;
     let (requests, failed) = (AtomicU64::new(0), AtomicBool::new(false));
     let samples = std::thread::scope(|scope| {
         let (standalone, requests, failed) = (&standalone, &requests, &failed);
         let clients: Vec<_> = (0..CLIENTS)
-            .map(|number| scope.spawn(move || client(standalone, number, deadline, (requests, failed))))
+            .map(|number| {
+                scope.spawn(move || client(standalone, number, deadline, (requests, failed)))
+            })
             .collect();
         let samples = sample_usage(standalone, deadline, failed);
         for client in clients {

@@ -39,7 +39,14 @@ struct Row {
 
 impl Report {
     /// Records Darner's result together with that of the program `other`.
-    pub(crate) fn add_comparison(&mut self, name: &str, other: &str, unit: &str, theirs: f64, ours: f64) {
+    pub(crate) fn add_comparison(
+        &mut self,
+        name: &str,
+        other: &str,
+        unit: &str,
+        theirs: f64,
+        ours: f64,
+    ) {
         self.push(Row {
             name: name.to_owned(),
             figure: Figure::new(unit, ours),

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use crate::standalone::{StandaloneNode, Node};
 use crate::load::{self, Target};
 use crate::report::{Report, median};
+use crate::standalone::{Node, StandaloneNode};
 
 /// Most layers of most images have some tens of kilobytes.
 const SIZE: u64 = 20_000;

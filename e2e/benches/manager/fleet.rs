@@ -63,7 +63,8 @@ impl Fleet {
         let seed = self.follow(Role::Seed, number, &identity)?;
         for node in &self.nodes {
             let mut view_updates = node.view_updates.clone();
-            let has_seed = view_updates.wait_for(|view| view.seeds.iter().any(|seed| seed.id.as_str() == id));
+            let has_seed =
+                view_updates.wait_for(|view| view.seeds.iter().any(|seed| seed.id.as_str() == id));
             let has_seed = tokio::time::timeout(WAIT_LIMIT, has_seed).await;
             has_seed.context("timed out waiting for a node to receive the change")??;
         }

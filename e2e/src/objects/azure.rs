@@ -35,7 +35,8 @@ impl CloudStorage for Azure {
 
     fn may_list(&self, request: &StorageRequest) -> bool {
         let expected = format!("SharedKey {ACCOUNT}:{}", sign(&signed_request(request)));
-        let is_list = request.query_parameter("restype") == "container" && request.query_parameter("comp") == "list";
+        let is_list = request.query_parameter("restype") == "container"
+            && request.query_parameter("comp") == "list";
         is_list && request.header(header::AUTHORIZATION) == Some(&expected)
     }
 

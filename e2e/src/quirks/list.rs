@@ -344,7 +344,11 @@ fn require_token(
 
 /// Refuses expired tokens in an unusual way: ECR Public (400), dhi.io (401 without a challenge).
 fn expired(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAnswer {
-    let valid_token = if request.tokens_expired { "second" } else { "first" };
+    let valid_token = if request.tokens_expired {
+        "second"
+    } else {
+        "first"
+    };
     if request.path == "/token" {
         let reply = format!(r#"{{"token":"{valid_token}","expires_in":3600}}"#);
         return QuirkAnswer::new(200, "application/json", reply);

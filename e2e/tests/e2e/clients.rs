@@ -25,8 +25,8 @@
 
 mod cases;
 mod fixture;
-mod versions;
 mod table;
+mod versions;
 
 use std::time::{Duration, Instant};
 
@@ -40,8 +40,8 @@ use rustix::process::Signal;
 
 use cases::{ALL_UP, HANGING, MIRROR_DOWN, TOKEN, UPSTREAM_DOWN};
 use fixture::ClientsFixture;
-use versions::{Client, Recovers, ClientGroup, clients_of};
 use table::{Report, Table};
+use versions::{Client, ClientGroup, Recovers, clients_of};
 
 /// In bytes per second; slow enough to interrupt a pull.
 const SLOW_RATE: u64 = 4 << 20;
@@ -75,7 +75,11 @@ async fn hang(fixture: &ClientsFixture, table: &Table<'_>, groups: &[ClientGroup
 }
 
 /// The mirror is killed while all clients pull.
-async fn kill(fixture: &mut ClientsFixture, table: &Table<'_>, groups: &[ClientGroup]) -> Result<()> {
+async fn kill(
+    fixture: &mut ClientsFixture,
+    table: &Table<'_>,
+    groups: &[ClientGroup],
+) -> Result<()> {
     let started = Instant::now();
     let image = &table.images.middle;
     let wanted = ImagePull {
@@ -177,9 +181,7 @@ fn every_client_pulls_only_what_it_is_authorised_for_in_every_scenario() {
         let bypassing_clients = all.filter(|client| !client.sends_credentials).count();
         check_read_once(&fixture, &images, bypassing_clients)?;
         fixture.off();
-        table
-            .run(&groups, &UPSTREAM_DOWN, "upstream down")
-            .await?;
+        table.run(&groups, &UPSTREAM_DOWN, "upstream down").await?;
         fixture.on().await?;
         hang(&fixture, &table, &groups).await?;
         let log = fixture.mirror.output();

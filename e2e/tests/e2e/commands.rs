@@ -10,7 +10,7 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{ClusterShape, TestCluster, start_up};
 use darner_e2e::image::TestImage;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
-use darner_e2e::{darner, operator, machine, process, scene, wait};
+use darner_e2e::{darner, machine, operator, process, scene, wait};
 
 /// Checks that `directory` is an OCI layout with everything of `image`.
 fn check_layout(directory: &Path, image: &TestImage) -> Result<()> {

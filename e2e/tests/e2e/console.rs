@@ -12,8 +12,8 @@ use darner_e2e::browser::Browser;
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::image::TestImage;
-use darner_e2e::operator::{PASSWORD, setup_link};
 use darner_e2e::machine;
+use darner_e2e::operator::{PASSWORD, setup_link};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
@@ -98,7 +98,12 @@ async fn resize(browser: &mut Browser, width: u64, height: u64) -> Result<()> {
 }
 
 /// Waits until the health line on the overview says `state`, and `cause` after it.
-async fn wait_for_health(browser: &mut Browser, site: &str, state: &str, cause: &str) -> Result<()> {
+async fn wait_for_health(
+    browser: &mut Browser,
+    site: &str,
+    state: &str,
+    cause: &str,
+) -> Result<()> {
     browser.open(site).await?;
     let line = format!(
         "document.querySelector('.health strong').textContent === '{state}' && document.querySelector('.health span').textContent.includes('{cause}')"
@@ -443,7 +448,10 @@ async fn check_accessibility(browser: &mut Browser, axe: &str, page: &str) -> Re
     browser.evaluate(axe).await?;
     let run = "axe.run(document).then((result) => [result.passes.length, result.violations.map((one) => `${one.id}: ${one.nodes.map((node) => node.html + ' ' + node.failureSummary).join(' | ')}`)])";
     let found = browser.evaluate(run).await?;
-    ensure!(found[0].as_u64() > Some(10), "{page}: axe ran too few checks");
+    ensure!(
+        found[0].as_u64() > Some(10),
+        "{page}: axe ran too few checks"
+    );
     let found = &found[1];
     ensure!(*found == json!([]), "{page}: {found:#}");
     Ok(())
@@ -470,7 +478,12 @@ async fn check_every_page(browser: &mut Browser, site: &str, others: &[&str]) ->
         set_colour_scheme(browser, colours).await?;
         for page in PAGES.iter().chain(others) {
             browser.open(&format!("{site}{page}")).await?;
-            too_wide.extend(check_no_overflow(browser, page).await.err().map(|why| why.to_string()));
+            too_wide.extend(
+                check_no_overflow(browser, page)
+                    .await
+                    .err()
+                    .map(|why| why.to_string()),
+            );
             check_accessibility(browser, &axe, &format!("{page} ({colours})")).await?;
             if colours == "light" {
                 let name = page.trim_matches('/').replace('/', "-");
@@ -574,7 +587,10 @@ fn the_console_works_end_to_end_in_a_browser() {
             browser.requests.len() > PAGES.len(),
             "the browser recorded too few requests"
         );
-        ensure!(elsewhere.is_empty(), "requests to other sites: {elsewhere:?}");
+        ensure!(
+            elsewhere.is_empty(),
+            "requests to other sites: {elsewhere:?}"
+        );
         ensure!(browser.errors.is_empty(), "{:#?}", browser.errors);
         Ok(())
     });

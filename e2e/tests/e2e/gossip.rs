@@ -131,7 +131,11 @@ mod timed {
             })
             .await?;
             let ratio = upstream.request_log().ratio(image);
-            ensure!(ratio <= 1.05, "{ratio}:\n{}", upstream.request_log().describe());
+            ensure!(
+                ratio <= 1.05,
+                "{ratio}:\n{}",
+                upstream.request_log().describe()
+            );
             // A pull that begins without any scheduler.
             upstream.throttle(None);
             wait_for_sessions(&all, SESSIONS).await?;
@@ -154,7 +158,7 @@ mod timed {
     }
 
     #[test]
-    fn members_that_have_nothing_to_do_cost_little() {
+    fn idle_members_use_little_cpu() {
         let (count, time) = match machine::setting("DARNER_MEMBERS") {
             Some(count) => (count.parse().expect("a number"), Duration::from_secs(40)),
             None => (IDLE_MEMBERS, IDLE_TIME),

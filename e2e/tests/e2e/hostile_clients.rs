@@ -10,7 +10,7 @@ use darner_e2e::cluster::{in_plain_text, mirror_settings, start_up, up_settings}
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{netns, machine, raw};
+use darner_e2e::{machine, netns, raw};
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

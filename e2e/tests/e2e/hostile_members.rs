@@ -14,7 +14,7 @@ use darner_proto::digest::Digest;
 use darner_proto::gossip::{self, Member, MemberDetails};
 use darner_proto::id::Role;
 use darner_proto::name::Source;
-use darner_proto::peer::{MAX_QUIET, PATH_PREFIX, ResolveMode, ResolveRequest, ResolveTarget};
+use darner_proto::peer::{MAX_BACKOFF, PATH_PREFIX, ResolveMode, ResolveRequest, ResolveTarget};
 use darner_proto::scheduler::NodeMessage;
 use darner_proto::wire;
 use darner_service::gossip::members::rank;
@@ -59,7 +59,11 @@ fn a_member_that_lies_about_its_content_blocks_no_pull() {
             started.elapsed()
         );
         let ratio = upstream.request_log().ratio(&image);
-        ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.request_log().describe());
+        ensure!(
+            ratio <= 1.01,
+            "{ratio}:\n{}",
+            upstream.request_log().describe()
+        );
         // The liar still claims the blobs, beside their real holders.
         upstream.off();
         let late = members::join(scene, &upstream, "member-4", Some(&members[0])).await?;
@@ -124,7 +128,7 @@ fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
             anyhow::Ok(Member {
                 id: id.parse()?,
                 generation: 1,
-                place: Some(MemberDetails {
+                details: Some(MemberDetails {
                     address: format!("127.0.0.1:{port}"),
                     scheduler_port: port,
                     role: Role::Mirror,
@@ -167,7 +171,11 @@ fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
             started.elapsed()
         );
         let ratio = upstream.request_log().ratio(image);
-        ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.request_log().describe());
+        ensure!(
+            ratio <= 1.01,
+            "{ratio}:\n{}",
+            upstream.request_log().describe()
+        );
         // The unreachable member is soon removed, and the rest stay.
         members::settled(&members.iter().collect::<Vec<_>>()).await
     });
@@ -176,7 +184,9 @@ fn a_member_that_claims_the_table_and_impersonates_members_changes_nothing() {
 async fn fetch_members(guest: &TestMember, member: &Darner) -> Result<Vec<Member>> {
     let request = Request::get(gossip::PATH).header(header::HOST, "member");
     let port = Port::of(member, "pieces")?;
-    let (_, body) = guest.send_request(&port, request.body(Bytes::new())?).await?;
+    let (_, body) = guest
+        .send_request(&port, request.body(Bytes::new())?)
+        .await?;
     Ok(gossip::members(wire::GossipMembers::decode(body)?)?)
 }
 
@@ -238,15 +248,17 @@ fn a_member_that_fakes_registry_responses_blocks_no_pull() {
                 repository: image.repository.parse()?,
             },
             target: ResolveTarget::Manifest(image.tag.parse()?),
-            ask: ResolveMode::Held,
-            quiet: MAX_QUIET,
+            mode: ResolveMode::Held,
+            backoff: MAX_BACKOFF,
         };
         let resolve = Bytes::from(wire::ResolveRequest::from(&resolve).encode_to_vec());
         for member in &members {
             let path = format!("{PATH_PREFIX}/resolve");
             let request = Request::post(path).header(header::HOST, "member");
             let port = Port::of(member, "pieces")?;
-            let (status, _) = liar.send_request(&port, request.body(resolve.clone())?).await?;
+            let (status, _) = liar
+                .send_request(&port, request.body(resolve.clone())?)
+                .await?;
             ensure!(status == 200, "{status}");
         }
         members::pull_everywhere(&members, image).await
@@ -281,7 +293,11 @@ mod timed {
             tokio::try_join!(floods, pulls)?;
             drop(guests);
             let ratio = upstream.request_log().ratio(image);
-            ensure!(ratio <= 1.01, "{ratio}:\n{}", upstream.request_log().describe());
+            ensure!(
+                ratio <= 1.01,
+                "{ratio}:\n{}",
+                upstream.request_log().describe()
+            );
             let mut refused = 0.0;
             for (member, before) in members.iter().zip(before) {
                 refused += metric_value(member, "darner_gossip_refused_packets").await?;

@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{TestCluster, wait_for_nodes, join_with, mirror_settings, seeds};
+use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds, wait_for_nodes};
 use darner_e2e::darner::Darner;
 use darner_e2e::operator::run_json;
-use darner_e2e::preheating::{name, log_in_and_wait_for_nodes, sum};
+use darner_e2e::preheating::{log_in_and_wait_for_nodes, name, sum};
 use darner_e2e::scene;
 use darner_e2e::upstream::{NAME, TestUpstream};
 use futures_util::future::try_join_all;

@@ -11,9 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, join_mirror, seeds};
 use darner_e2e::darner::{self, Darner, TestSettings};
-use darner_e2e::operator::{PASSWORD, run_darner, set_up, setup_link, start, run_json};
+use darner_e2e::operator::{PASSWORD, run_darner, run_json, set_up, setup_link, start};
 use darner_e2e::postgres::Postgres;
-use darner_e2e::preheating::{SLOW, name, log_in_and_wait_for_nodes};
+use darner_e2e::preheating::{SLOW, log_in_and_wait_for_nodes, name};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
@@ -82,7 +82,10 @@ fn the_first_administrator_logs_in_and_the_commands_answer() {
         let status = run_darner(scene, &["status", "-o", "json"], "")?;
         ensure!(code(&status) == Some(3), "no scheduler: {status:?}");
         let parsed: serde_json::Value = serde_json::from_slice(&status.stdout)?;
-        ensure!(parsed["healthy"] == false && parsed["mirrors"] == 0, "{parsed}");
+        ensure!(
+            parsed["healthy"] == false && parsed["mirrors"] == 0,
+            "{parsed}"
+        );
         let users = run_darner(
             scene,
             &["user", "create", "bob", "--role", "operator"],
@@ -109,7 +112,10 @@ fn the_first_administrator_logs_in_and_the_commands_answer() {
         }
         manager.stop().await?;
         let unreachable_output = run_darner(scene, &["nodes"], "")?;
-        ensure!(code(&unreachable_output) == Some(4), "{unreachable_output:?}");
+        ensure!(
+            code(&unreachable_output) == Some(4),
+            "{unreachable_output:?}"
+        );
         Ok(())
     });
 }
@@ -186,7 +192,11 @@ fn several_managers_share_a_database_and_go_on_without_it() {
             let (status, names) = nodes(&other, &token).await.ok()?;
             (status == 200 && names.is_empty()).then_some(())
         };
-        wait::until("the nodes of the killed manager to be dropped", lists_no_node).await?;
+        wait::until(
+            "the nodes of the killed manager to be dropped",
+            lists_no_node,
+        )
+        .await?;
         Ok(())
     });
 }

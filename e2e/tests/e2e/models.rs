@@ -407,7 +407,8 @@ fn all_files_of_a_model_come_without_the_hubs_own_tools() {
             ensure!(listed.contains(&line), "{listed}");
             hub.check_downloaded_to(&directory)?;
         }
-        let mut refused = file_commands::get(&node, &format!("hf://{GATED}"), &scene.path("refused"))?;
+        let mut refused =
+            file_commands::get(&node, &format!("hf://{GATED}"), &scene.path("refused"))?;
         refused.arg("--only-mirror").env("HF_TOKEN", "");
         refused.env("HF_HOME", scene.path("none"));
         let output = finish(refused).await?;

@@ -5,7 +5,7 @@ use darner_e2e::client::SOURCE;
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
 use darner_e2e::image::TestImage;
 use darner_e2e::operator::{run_darner, run_json};
-use darner_e2e::preheating::{SLOW, begin, name, log_in_and_wait_for_nodes, sum, until};
+use darner_e2e::preheating::{SLOW, begin, log_in_and_wait_for_nodes, name, sum, until};
 use darner_e2e::registry::{DistributionRegistry, Pusher};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};

@@ -8,9 +8,11 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::image::{TestImage, of_size};
-use darner_e2e::operator::run_json;
 use darner_e2e::machine;
-use darner_e2e::preheating::{SLOW, begin, begin_with, name, log_in_and_wait_for_nodes, sum, until};
+use darner_e2e::operator::run_json;
+use darner_e2e::preheating::{
+    SLOW, begin, begin_with, log_in_and_wait_for_nodes, name, sum, until,
+};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 use rustix::fs::SeekFrom;
@@ -137,7 +139,7 @@ async fn upstream_and_image(scene: &Scene) -> Result<(TestUpstream, TestImage)> 
 }
 
 #[test]
-fn what_a_job_says_of_eight_nodes_is_on_their_disks() {
+fn job_progress_matches_the_disks_of_eight_nodes() {
     scene::run("preheat_honest", async |scene| {
         let (upstream, image) = upstream_and_image(scene).await?;
         let image = &image;
@@ -164,7 +166,11 @@ fn what_a_job_says_of_eight_nodes_is_on_their_disks() {
         let ratio = upstream.request_log().ratio(image);
         let (mib, took) = (image.bytes() >> 20, started.elapsed());
         println!("{mib} MiB to 8 nodes in {took:.1?}, upstream {ratio:.3}, {polls} polls");
-        ensure!(ratio == 1.0, "{ratio}:\n{}", upstream.request_log().describe());
+        ensure!(
+            ratio == 1.0,
+            "{ratio}:\n{}",
+            upstream.request_log().describe()
+        );
         Ok(())
     });
 }

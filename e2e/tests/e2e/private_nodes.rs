@@ -115,8 +115,8 @@ impl SeedClient<'_> {
                     repository: image.repository.parse()?,
                 },
                 target,
-                ask: ResolveMode::Owner,
-                quiet: Duration::ZERO,
+                mode: ResolveMode::Owner,
+                backoff: Duration::ZERO,
             },
             authorization: credentials.to_owned(),
         };
@@ -143,7 +143,9 @@ impl SeedClient<'_> {
         if let Some(ticket) = ticket {
             request = request.header(TICKET, ticket);
         }
-        self.guest.send_request(self.port, request.body(Bytes::new())?).await
+        self.guest
+            .send_request(self.port, request.body(Bytes::new())?)
+            .await
     }
 }
 

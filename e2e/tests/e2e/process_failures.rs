@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{TestCluster, wait_for_nodes, join_with, mirror_settings, seeds};
+use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds, wait_for_nodes};
 use darner_e2e::darner::Darner;
 use darner_e2e::interrupted_pull::{pull_while, start, wait_for_partial_pull};
 use darner_e2e::registry::{DistributionRegistry, RegistryAccess};

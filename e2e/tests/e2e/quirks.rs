@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{add_scheduler, wait_for_nodes, join_with, manager_settings};
+use darner_e2e::cluster::{add_scheduler, join_with, manager_settings, wait_for_nodes};
 use darner_e2e::cluster::{settings_without_upstream, up_settings_at};
 use darner_e2e::containerd::Containerd;
 use darner_e2e::copier::{Copier, Tool};

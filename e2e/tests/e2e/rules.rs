@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{
-    add_scheduler, wait_for_nodes, join_with, manager_settings, settings_without_upstream,
+    add_scheduler, join_with, manager_settings, settings_without_upstream, wait_for_nodes,
 };
 use darner_e2e::darner::Darner;
 use darner_e2e::image::TestImage;

@@ -21,7 +21,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
 use darner_e2e::test_member::{Port, TestMember};
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{operator, machine, preheating, process, tree, wait};
+use darner_e2e::{machine, operator, preheating, process, tree, wait};
 use darner_proto::id::Role;
 use http::{Method, Request};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
@@ -121,7 +121,11 @@ impl<'a> RuntimeContentCluster<'a> {
         let request_log = self.upstream.request_log();
         let sent = request_log.blob_bytes(image);
         TestClient::new(mirror, NAME)?.pull(image).await?;
-        ensure!(request_log.blob_bytes(image) == sent, "{}", request_log.describe());
+        ensure!(
+            request_log.blob_bytes(image) == sent,
+            "{}",
+            request_log.describe()
+        );
         Ok(())
     }
 }
@@ -271,7 +275,9 @@ fn private_content_is_not_announced() {
             let request = Request::get(path)
                 .header("host", "warm")
                 .body(Bytes::new())?;
-            let (status, _) = member.send_request(&Port::of(&warm, "pieces")?, request).await?;
+            let (status, _) = member
+                .send_request(&Port::of(&warm, "pieces")?, request)
+                .await?;
             ensure!(status == expected, "{}: {status}", image.repository);
         }
         Ok(())

@@ -182,8 +182,14 @@ impl ContainerdSetupFixture<'_> {
         let printed = String::from_utf8_lossy(&done.stdout).into_owned();
         let is_refused = sample.is_refused(self.release);
         ensure!(done.status.success() != is_refused, "{done:?}");
-        ensure!(printed.contains("refused containerd") == is_refused, "{printed}");
-        ensure!((tree::read(&host.etc())? == files) == is_refused, "{printed}");
+        ensure!(
+            printed.contains("refused containerd") == is_refused,
+            "{printed}"
+        );
+        ensure!(
+            (tree::read(&host.etc())? == files) == is_refused,
+            "{printed}"
+        );
 
         let after = effective_config(&host).await?;
         let changed = after
@@ -205,7 +211,10 @@ impl ContainerdSetupFixture<'_> {
             "pull results differ with the mirror running"
         );
         let mirror_was_used = self.served().await? > served;
-        ensure!(mirror_was_used != is_refused, "the mirror was asked: {mirror_was_used}");
+        ensure!(
+            mirror_was_used != is_refused,
+            "the mirror was asked: {mirror_was_used}"
+        );
         Ok(ContainerdSetupAttempt {
             sample,
             host,
@@ -281,7 +290,10 @@ fn set_up_pulls_and_trusts_as_before(name: &str, release: Release) {
         let private_registry = PRIVATE_REGISTRY.split(':').next().unwrap_or_default();
         fs::write(
             &names,
-            format!("{}127.0.0.1 {private_registry}\n", fs::read_to_string(hub.hosts())?),
+            format!(
+                "{}127.0.0.1 {private_registry}\n",
+                fs::read_to_string(hub.hosts())?
+            ),
         )?;
         let settings = up_settings(scene, &upstream)?.upstream(HUB, &upstream.url());
         let mut fixture = ContainerdSetupFixture {
@@ -309,7 +321,13 @@ fn set_up_pulls_and_trusts_as_before(name: &str, release: Release) {
                 .await
                 .with_context(|| format!("{sample:?}, mirror stopped"))?;
         }
-        after_setup::record(&fixture.system, "containerd", "containerd", "every registry").await
+        after_setup::record(
+            &fixture.system,
+            "containerd",
+            "containerd",
+            "every registry",
+        )
+        .await
     });
 }
 

@@ -153,7 +153,10 @@ impl DockerHost {
         let hub_requests = self.impostor_hub.nginx.requests()?.split_off(before);
         self.route_hub_to(&self.hub);
         ensure!(pulled.is_err() && built.is_err(), "{pulled:?}, {built:?}");
-        ensure!(hub_requests.is_empty(), "the impostor got requests: {hub_requests:?}");
+        ensure!(
+            hub_requests.is_empty(),
+            "the impostor got requests: {hub_requests:?}"
+        );
         self.pull(image, &image.repository).await
     }
 
@@ -172,7 +175,10 @@ impl DockerHost {
         let (served, whole) = (served().await? - before, image.bytes() as f64);
         ensure!(served >= whole, "the mirror sent {served} bytes of {whole}");
         let hub_requests = self.hub.nginx.requests()?.split_off(hub_requests);
-        ensure!(hub_requests.is_empty(), "Docker Hub was asked: {hub_requests:?}");
+        ensure!(
+            hub_requests.is_empty(),
+            "Docker Hub was asked: {hub_requests:?}"
+        );
         Ok(())
     }
 }
@@ -195,7 +201,8 @@ fn pulls_and_trusts_as_before(name: &str, release: Release, store: ImageStore) {
             ImageStore::Layers => "Docker Hub",
             ImageStore::Containerd => {
                 let repository = format!("{OTHER}/{}", images.middle.repository);
-                host.check_pulls_from_mirror(&images.middle, &repository).await?;
+                host.check_pulls_from_mirror(&images.middle, &repository)
+                    .await?;
                 "registries that the mirror knows by itself, and those named"
             }
         };

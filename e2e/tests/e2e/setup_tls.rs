@@ -126,7 +126,10 @@ fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
         let other = &upstream.images.multi;
         containerd.pull(&other.reference(NAME)).await?;
         let (connections, deceived) = impostor.seen();
-        ensure!(connections > 0, "the runtime did not connect to the impostor");
+        ensure!(
+            connections > 0,
+            "the runtime did not connect to the impostor"
+        );
         ensure!(deceived == 0, "{deceived} of {connections} were deceived");
 
         let certificate = fs::read(etc.join("certs.d/darner-ca.crt"))?;
@@ -170,7 +173,10 @@ fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
         let failed = process::finish(copy("not-copied")?).await?;
         ensure!(!failed.status.success(), "{failed:?}");
         let (connections, deceived) = impostor.seen();
-        ensure!(connections > 0, "the runtime did not connect to the impostor");
+        ensure!(
+            connections > 0,
+            "the runtime did not connect to the impostor"
+        );
         ensure!(deceived == 0, "{deceived} of {connections} were deceived");
         let mut teardown = darner::command()?;
         teardown.args(["teardown", "podman", "--root"]).arg(&root);
@@ -218,7 +224,10 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
         let other = &upstream.images.multi;
         let _ = dockerd.pull(&other.repository, &other.tag).await;
         let (_, deceived) = impostor.seen();
-        ensure!(deceived > 0, "dockerd rejected the impostor, so the warning is out of date");
+        ensure!(
+            deceived > 0,
+            "dockerd rejected the impostor, so the warning is out of date"
+        );
 
         let mut teardown = dockerd.command_in_namespaces(&machine::darner()?)?;
         teardown.args(["teardown", "docker"]);

@@ -2,7 +2,9 @@
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::{SOURCE, TestClient};
-use darner_e2e::cluster::{ClusterShape, TestCluster, wait_for_nodes, join_with, mirror_settings, seeds};
+use darner_e2e::cluster::{
+    ClusterShape, TestCluster, join_with, mirror_settings, seeds, wait_for_nodes,
+};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};

@@ -16,7 +16,7 @@ use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
 use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH, USER};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::skopeo::Skopeo;
-use darner_e2e::strict::{HOST, SecondHost, StrictRegistry, with_client_certificate, with_ca_file};
+use darner_e2e::strict::{HOST, SecondHost, StrictRegistry, with_ca_file, with_client_certificate};
 use darner_e2e::tunnel::Tunnel;
 use darner_e2e::upstream::NAME;
 use darner_e2e::wait;
@@ -200,7 +200,10 @@ fn upstream_mirrors_are_tried_first_and_a_broken_one_is_skipped() {
             let mirrors = toml::Value::Array(mirrors.map(Into::into).collect());
             let settings = up_settings_at(scene, &strict.url())?.of_upstream("mirrors", mirrors);
             let up = start(scene, name, strict.with_client_tls(settings), &[]).await?;
-            let before = (strict.requests()?.len(), strict.second_host_requests()?.len());
+            let before = (
+                strict.requests()?.len(),
+                strict.second_host_requests()?.len(),
+            );
             let skopeo = skopeo(scene, &up)?;
             skopeo.copy(image, &image.reference(NAME)).await?;
             ensure!(
@@ -214,7 +217,11 @@ fn upstream_mirrors_are_tried_first_and_a_broken_one_is_skipped() {
                 continue;
             }
             check_sent_once(|| strict.second_host_requests(), image).await?;
-            ensure!(strict.requests()?.len() == before.0, "{:?}", strict.requests()?);
+            ensure!(
+                strict.requests()?.len() == before.0,
+                "{:?}",
+                strict.requests()?
+            );
             for request in strict.second_host_requests()? {
                 ensure!(
                     request.certificate == "NONE",
@@ -278,7 +285,10 @@ fn incomplete_settings_are_logged_and_nothing_is_served() {
         let url_of_registry = strict.url();
         let no_certificate = with_ca_file(settings(&url_of_registry)?, strict.authority());
         let forged_one = with_client_certificate(no_certificate.clone(), &forged);
-        let other_authority = with_ca_file(strict.with_client_tls(settings(&url_of_registry)?), stranger.file());
+        let other_authority = with_ca_file(
+            strict.with_client_tls(settings(&url_of_registry)?),
+            stranger.file(),
+        );
         let no_authority = with_client_certificate(settings(&url_of_registry)?, strict.pair());
         let other_name = strict.with_client_tls(settings(&strict.url_of("localhost"))?);
         let unknown = "invalid peer certificate: UnknownIssuer";

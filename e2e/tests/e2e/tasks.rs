@@ -62,10 +62,13 @@ async fn versions_are_listed(scene: &Scene) -> Result<()> {
 /// Without a scheduler, the state of downloads is unknown.
 async fn downloads_are_unknown(scene: &Scene) -> Result<()> {
     for command in [&["tasks"][..], &["top", "--times", "1"]] {
-        let output = wait::until("the command to report that downloads are unknown", async || {
-            let output = run_darner(scene, command, "").ok()?;
-            (output.status.code() == Some(4)).then_some(output)
-        });
+        let output = wait::until(
+            "the command to report that downloads are unknown",
+            async || {
+                let output = run_darner(scene, command, "").ok()?;
+                (output.status.code() == Some(4)).then_some(output)
+            },
+        );
         let stderr = String::from_utf8(output.await?.stderr)?;
         ensure!(stderr.contains("are not known"), "{stderr}");
     }

@@ -102,7 +102,11 @@ fn crictl_ctr_and_skopeo_pull_an_index_of_many_platforms() {
             skopeo.copy(image, &image.reference(NAME)).await?;
             skopeo.copy(image, &image.digest_reference(NAME)).await?;
             let ratio = upstream.request_log().ratio(image);
-            ensure!(ratio <= 1.0, "{ratio}:\n{}", upstream.request_log().describe());
+            ensure!(
+                ratio <= 1.0,
+                "{ratio}:\n{}",
+                upstream.request_log().describe()
+            );
         }
         Ok(())
     });

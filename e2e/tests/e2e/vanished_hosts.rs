@@ -62,7 +62,9 @@ impl SchedulerObserver {
     async fn look_up(&mut self) -> Result<()> {
         self.last_request += 1;
         let (request, key) = (self.last_request, self.blob.digest);
-        self.session.send(NodeMessage::Find { request, key }).await?;
+        self.session
+            .send(NodeMessage::Find { request, key })
+            .await?;
         loop {
             match self.session.receive().await? {
                 SchedulerMessage::Found {

@@ -144,7 +144,10 @@ pub(crate) fn problems(
     now: i64,
 ) -> Vec<HealthProblem> {
     let mut problems = member_problems(facts, now);
-    let shortcomings = board.shortcomings_by_kind().into_iter().take(MAX_SHORTCOMINGS);
+    let shortcomings = board
+        .shortcomings_by_kind()
+        .into_iter()
+        .take(MAX_SHORTCOMINGS);
     problems.extend(shortcomings.map(|(shortcoming, members)| {
         let what = format!("{}: {}", format_members(&members), shortcoming.reason);
         let page = match members[..] {
@@ -182,7 +185,9 @@ fn member_problems(facts: &HealthFacts<'_>, now: i64) -> Vec<HealthProblem> {
         };
         problems.push(problem(Severity::Down, what).next(next).page("/nodes"));
     } else {
-        let recent = down.iter().filter(|former| now - former.since_ms < ALARM_MS);
+        let recent = down
+            .iter()
+            .filter(|former| now - former.since_ms < ALARM_MS);
         let recent: Vec<_> = recent.map(|former| &former.key).collect();
         if !recent.is_empty() {
             let verb = if recent.len() == 1 { "is" } else { "are" };

@@ -155,7 +155,8 @@ pub(crate) async fn list(
         .as_deref()
         .map(str::parse::<ImageCursor>)
         .transpose();
-    let after = after.map_err(|()| Problem::bad_request("after: is not a `next` value of this list"))?;
+    let after =
+        after.map_err(|()| Problem::bad_request("after: is not a `next` value of this list"))?;
     let visibility = visibility_of(&caller);
     let list = api.images.with_state(|catalog| {
         let rows = catalog.list(visibility, &filter, after.as_ref(), limit + 1);

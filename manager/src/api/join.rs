@@ -83,7 +83,9 @@ pub(crate) async fn list(
     let after = page.after().to_owned();
     let tokens = tokens.into_iter().filter(|token| token.number > after);
     let found: Vec<_> = tokens.take(limit + 1).map(JoinTokenInfo::from).collect();
-    Ok(JsonResponse(List::of(found, limit, |token| token.id.clone())))
+    Ok(JsonResponse(List::of(found, limit, |token| {
+        token.id.clone()
+    })))
 }
 
 /// Create a join token

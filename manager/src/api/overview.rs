@@ -325,15 +325,16 @@ pub(crate) async fn node(
 fn build_overview(api: &Api) -> Overview {
     let now = crate::users::now();
     let jobs_running = api.jobs.running();
-    let (version, [mirrors, seeds, schedulers], unscheduled) = api.members.with_state(|membership| {
-        let roles = [Role::Mirror, Role::Seed, Role::Scheduler];
-        let counts = roles.map(|role| membership.count(role));
-        (
-            membership.published().version,
-            counts,
-            unscheduled(membership),
-        )
-    });
+    let (version, [mirrors, seeds, schedulers], unscheduled) =
+        api.members.with_state(|membership| {
+            let roles = [Role::Mirror, Role::Seed, Role::Scheduler];
+            let counts = roles.map(|role| membership.count(role));
+            (
+                membership.published().version,
+                counts,
+                unscheduled(membership),
+            )
+        });
     let nodes = nodes(api, now);
     api.counters.with_state(|board| {
         let (totals, gauges) = (board.totals(), board.gauges());

@@ -136,7 +136,8 @@ pub(crate) async fn list(
 ) -> Result<Json<List<ShownRemoval>>, Problem> {
     let limit = page.limit()?;
     let before = page.after.as_deref().map(str::parse::<u64>).transpose();
-    let before = before.map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?;
+    let before =
+        before.map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?;
     let active = api.removals.active().into_iter();
     let found = active.filter(|(removal, _)| before.is_none_or(|before| removal.number < before));
     let found = found.map(|(removal, progress)| shown(&removal, &progress));

@@ -132,7 +132,10 @@ pub(crate) async fn log_out(
         credentials::end(&api.database, secret).await?;
     }
     let expired_cookie = format!("{COOKIE}=; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age=0");
-    Ok(with_cookie(StatusCode::NO_CONTENT.into_response(), &expired_cookie))
+    Ok(with_cookie(
+        StatusCode::NO_CONTENT.into_response(),
+        &expired_cookie,
+    ))
 }
 
 /// The account that is logged in
@@ -208,7 +211,10 @@ fn session_response(session: NewSession, name: &Name, role: Role) -> Response {
         role,
     };
     let cookie = session_cookie(&session);
-    with_cookie((StatusCode::CREATED, JsonResponse(body)).into_response(), &cookie)
+    with_cookie(
+        (StatusCode::CREATED, JsonResponse(body)).into_response(),
+        &cookie,
+    )
 }
 
 fn with_cookie(mut response: Response, cookie: &str) -> Response {
@@ -221,7 +227,11 @@ fn with_cookie(mut response: Response, cookie: &str) -> Response {
 
 /// Counts a login attempt, or refuses it while the client has to wait. Attempts with the setup link
 /// count for the name "".
-fn check_attempt(api: &Api, name: &str, ApiClientAddress(from): ApiClientAddress) -> Result<(), Problem> {
+fn check_attempt(
+    api: &Api,
+    name: &str,
+    ApiClientAddress(from): ApiClientAddress,
+) -> Result<(), Problem> {
     let now = api.started_at.elapsed();
     let mut throttle = api.throttle.lock();
     if let Err(wait) = throttle.check_attempt(now, (name, from)) {

@@ -187,7 +187,8 @@ pub(crate) async fn list(
     };
     let limit = page.limit()?;
     let from = page.after.as_deref().map(str::parse::<usize>).transpose();
-    let from = from.map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?;
+    let from =
+        from.map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?;
     let snapshot = api.swarms.all().await;
     Ok(Json(listed(&snapshot, &filter, from.unwrap_or(0), limit)))
 }

@@ -119,7 +119,13 @@ impl ApiFixture {
     }
 
     /// Sends a request with the token of `role`.
-    async fn request_as(&self, role: Role, method: &str, uri: &str, body: Value) -> ApiTestResponse {
+    async fn request_as(
+        &self,
+        role: Role,
+        method: &str,
+        uri: &str,
+        body: Value,
+    ) -> ApiTestResponse {
         let token = format!("Bearer {}", self.token(role));
         self.request(method, uri, &[("authorization", &token)], body)
             .await
@@ -176,7 +182,9 @@ impl ApiFixture {
 
 /// Sends a `GET` as a viewer.
 async fn request(fixture: &ApiFixture, method: &str, uri: &str) -> ApiTestResponse {
-    fixture.request_as(Role::Viewer, method, uri, Value::Null).await
+    fixture
+        .request_as(Role::Viewer, method, uri, Value::Null)
+        .await
 }
 
 fn ids(list: &Value) -> Vec<&str> {

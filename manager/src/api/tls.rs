@@ -250,7 +250,9 @@ mod tests {
             Err(TlsError::Read { .. })
         ));
         let (one, other) = (new_certified_key(), new_certified_key());
-        let pem = |generated: &GeneratedKey<rcgen::KeyPair>| (generated.cert.pem(), generated.signing_key.serialize_pem());
+        let pem = |generated: &GeneratedKey<rcgen::KeyPair>| {
+            (generated.cert.pem(), generated.signing_key.serialize_pem())
+        };
         let ((certificate, key), (newer, newer_key)) = (pem(&one), pem(&other));
         write(&files, &key, &certificate);
         assert!(matches!(

@@ -64,7 +64,11 @@ pub(crate) async fn create(
     Ok(versioned(StatusCode::CREATED, created, version))
 }
 
-pub(crate) async fn create_webhook(api: &Api, caller: &ApiCaller, new: NewHook) -> Result<MadeHook, Problem> {
+pub(crate) async fn create_webhook(
+    api: &Api,
+    caller: &ApiCaller,
+    new: NewHook,
+) -> Result<MadeHook, Problem> {
     new.hook.check().map_err(refused)?;
     let change = ResourceChange::new(caller, new.name);
     let (outcome, secret) = api.hooks.create(change.for_database(), &new.hook).await?;

@@ -90,9 +90,7 @@ pub fn requested_key(request: &[u8]) -> Result<Vec<u8>, CertificateError> {
     let (rest, request) = X509CertificationRequest::from_der(request)
         .map_err(|error| CertificateError::Request(error.to_string()))?;
     if !rest.is_empty() {
-        return Err(CertificateError::Request(
-            "it has trailing data".to_owned(),
-        ));
+        return Err(CertificateError::Request("it has trailing data".to_owned()));
     }
     request
         .verify_signature()

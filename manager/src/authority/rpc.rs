@@ -105,7 +105,9 @@ impl Service for AuthorityService {
             ));
         };
         if peer.role == PeerRole::Manager {
-            return Err(Status::permission_denied("a manager issues its own certificate and cannot renew it here"));
+            return Err(Status::permission_denied(
+                "a manager issues its own certificate and cannot renew it here",
+            ));
         }
         let key = issue::requested_key(&request.into_inner().request);
         let key = key.map_err(|error| status(&error.into()))?;

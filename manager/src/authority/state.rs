@@ -269,7 +269,8 @@ impl AuthorityState {
 
     /// Whether a process of this id is known to have joined, even if it was revoked since.
     pub fn knows(&self, id: &HostId) -> bool {
-        self.revoked.contains_key(id.as_str()) || self.joined.keys().any(|name| belongs_to(name, id))
+        self.revoked.contains_key(id.as_str())
+            || self.joined.keys().any(|name| belongs_to(name, id))
     }
 
     /// The authority that signs new certificates.
@@ -304,8 +305,7 @@ impl AuthorityState {
         self.tokens.retain(|_, token| token.expires > now);
         self.authorities
             .retain(|authority| authority.retires.is_none_or(|retires| retires > now));
-        self.revoked
-            .retain(|_, until| *until + MAX_LIFETIME > now);
+        self.revoked.retain(|_, until| *until + MAX_LIFETIME > now);
     }
 
     /// The cross-signed certificates that lead from each older trusted authority to the signing

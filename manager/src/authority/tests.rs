@@ -366,7 +366,8 @@ async fn a_sealed_signing_key_needs_its_seal_key() {
         let key = crate::random::hex(before.signing().unwrap().key.as_ref().unwrap());
         let document = async || stored::read(&plain.shared.database).await.unwrap().1;
         assert!(document().await.contains(&key));
-        let open = async |settings: &Settings| Authority::open(test_db.open().await, settings).await;
+        let open =
+            async |settings: &Settings| Authority::open(test_db.open().await, settings).await;
         let sealed = open(&mine).await.unwrap();
         assert!(!document().await.contains(&key));
         assert_eq!(sealed.state().await.unwrap(), before);

@@ -93,7 +93,10 @@ impl RegistryPasswords {
         let mut sealed = BTreeMap::new();
         for (registry, password) in &self.0 {
             let seal = seal.ok_or(ClusterError::NoSeal)?;
-            let bytes = seal.seal(&associated_data(cluster, registry), password.reveal().as_bytes());
+            let bytes = seal.seal(
+                &associated_data(cluster, registry),
+                password.reveal().as_bytes(),
+            );
             let bytes = bytes.map_err(ClusterError::Seal)?;
             sealed.insert(registry, random::hex(&bytes));
         }
@@ -120,7 +123,8 @@ impl RegistryPasswords {
             };
             let seal = seal.ok_or(SealError::Sealed);
             let bytes = random::from_hex(&sealed).unwrap_or_default();
-            let opened = seal.and_then(|seal| seal.open(&associated_data(cluster, &registry), &bytes));
+            let opened =
+                seal.and_then(|seal| seal.open(&associated_data(cluster, &registry), &bytes));
             let opened = opened.map_err(sealed_by)?;
             let password = String::from_utf8_lossy(&opened).into_owned();
             passwords.insert(registry, Secret::new(password));

@@ -72,7 +72,9 @@ impl CompiledCluster {
         let matcher = MemberMatcher::new(&settings.members)?;
         let is_empty = matcher.rule == MemberRule::default();
         if name == DEFAULT && !is_empty {
-            let why = format!("of {DEFAULT:?} cannot be set: it has the hosts that match no other cluster");
+            let why = format!(
+                "of {DEFAULT:?} cannot be set: it has the hosts that match no other cluster"
+            );
             return Err(Invalid::new("members", why));
         }
         if name != DEFAULT && is_empty {
@@ -98,7 +100,9 @@ impl ClusterSet {
         let all = clusters.into_iter().map(Arc::new);
         let (default_rules, mut clusters): (Vec<_>, Vec<_>) =
             all.partition(|cluster| cluster.name == DEFAULT);
-        let default_rules = default_rules.first().map(|cluster| cluster.rule_set.clone());
+        let default_rules = default_rules
+            .first()
+            .map(|cluster| cluster.rule_set.clone());
         clusters.sort_by(|one, other| {
             let key = |cluster: &CompiledCluster| (cluster.position, cluster.name.clone());
             key(one).cmp(&key(other))
@@ -353,11 +357,15 @@ mod tests {
         assert_eq!(set.of(&host("a", "a:1", &[])), DEFAULT);
         let all = Arc::new(Configuration::default());
         let configuration = |labels: &[(&str, &str)], with_logins| {
-            let configuration = set.configuration_for(&all, Some(&host("a", "a:1", labels)), with_logins);
+            let configuration =
+                set.configuration_for(&all, Some(&host("a", "a:1", labels)), with_logins);
             let upstream = configuration.rules.upstreams[0].clone();
             (upstream.registry.to_string(), upstream.login.is_some())
         };
-        assert_eq!(configuration(&gpu, false), ("gpu.example".to_owned(), false));
+        assert_eq!(
+            configuration(&gpu, false),
+            ("gpu.example".to_owned(), false)
+        );
         assert_eq!(configuration(&gpu, true), ("gpu.example".to_owned(), true));
         assert_eq!(configuration(&[], true), ("all.example".to_owned(), true));
         assert_eq!(configuration(&[], false), ("all.example".to_owned(), false));

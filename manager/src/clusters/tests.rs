@@ -116,7 +116,10 @@ async fn a_change_applies_locally_at_once_and_elsewhere_after_a_reload() {
         let stored = one.get(&name).await.unwrap().unwrap();
         assert_eq!((stored.settings, stored.version), (of_zone("v"), 2));
 
-        assert_eq!(one.remove(change(None)).await.unwrap(), ChangeOutcome::Applied);
+        assert_eq!(
+            one.remove(change(None)).await.unwrap(),
+            ChangeOutcome::Applied
+        );
         assert_eq!(cluster_of(&one.members, "v"), "default");
         let lines = audit::read(&database, audit::AuditFilter::default(), None, 10)
             .await
@@ -190,7 +193,11 @@ async fn passwords_are_sealed_survive_changes_and_are_never_shown() {
         let lines = audit::read(&database, audit::AuditFilter::default(), None, 10)
             .await
             .unwrap();
-        for output in [shown, stored.passwords.clone(), format!("{lines:?} {stored:?}")] {
+        for output in [
+            shown,
+            stored.passwords.clone(),
+            format!("{lines:?} {stored:?}"),
+        ] {
             assert!(!output.contains("canary"), "{output}");
         }
 

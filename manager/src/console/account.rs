@@ -137,7 +137,12 @@ pub(super) async fn log_in(
         Ok(response) => with_session(&response, &path(&to, true)),
         Err(problem) => refused(
             &problem,
-            &login_form(&page_api, Some(problem.detail()), submitted.get("name"), &to),
+            &login_form(
+                &page_api,
+                Some(problem.detail()),
+                submitted.get("name"),
+                &to,
+            ),
         ),
     }
 }
@@ -252,7 +257,10 @@ fn with_session(api_response: &Response, path: &str) -> Response {
 fn refused(problem: &Problem, again: &ConsolePage) -> Response {
     let mut response = layout::anonymous_page(again);
     *response.status_mut() = problem.status();
-    if let Some(wait) = problem.retry_after_seconds().and_then(|wait| wait.parse().ok()) {
+    if let Some(wait) = problem
+        .retry_after_seconds()
+        .and_then(|wait| wait.parse().ok())
+    {
         response.headers_mut().insert(header::RETRY_AFTER, wait);
     }
     response.into_response()

@@ -321,7 +321,11 @@ fn mib(rate: Option<u64>) -> String {
 }
 
 /// The rate in a field. An unchanged field keeps the exact number of bytes.
-fn rate(submitted: &SubmittedForm, name: &str, before: Option<u64>) -> Result<Option<u64>, Problem> {
+fn rate(
+    submitted: &SubmittedForm,
+    name: &str,
+    before: Option<u64>,
+) -> Result<Option<u64>, Problem> {
     if submitted.get(name) == mib(before) {
         return Ok(before);
     }

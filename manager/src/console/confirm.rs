@@ -107,7 +107,9 @@ pub(super) fn confirm_button_with(
 
 /// The page that asks whether to do what `request` is for; `None` if it is confirmed or harmless.
 pub(super) fn confirmation_page(path: &str, request: &Request) -> Option<Response> {
-    let danger = CONFIRMED_ACTIONS.iter().find(|danger| danger.path == path)?;
+    let danger = CONFIRMED_ACTIONS
+        .iter()
+        .find(|danger| danger.path == path)?;
     let submitted: &SubmittedForm = request.extensions().get()?;
     if submitted.sent(CONFIRMED).is_some() {
         return None;

@@ -84,7 +84,8 @@ pub(super) async fn authorize(
                 return confirmation;
             }
             let response = timeout(RESPONSE_TIMEOUT, next.run(request)).await;
-            response.unwrap_or_else(|_| layout::problem(caller.as_ref(), &access::timeout_problem()))
+            response
+                .unwrap_or_else(|_| layout::problem(caller.as_ref(), &access::timeout_problem()))
         }
         Ok(Err(problem)) if problem.status() == StatusCode::UNAUTHORIZED => {
             let wanted = wanted.filter(|_| method == Method::GET).unwrap_or_default();

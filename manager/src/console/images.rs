@@ -6,7 +6,9 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, next_page_link, secondary_action, table};
+use super::layout::{
+    ConsoleColumn, ConsolePage, PageVisit, action, next_page_link, secondary_action, table,
+};
 use super::picture::heat::{HeatRow, heat};
 use super::search::{Filter, FilterKind, ListQuery};
 use super::text;
@@ -52,7 +54,9 @@ pub(super) async fn list(
     visit
         .live(&api, listing, move |api, visit, listing| async move {
             let wanted = Query(listing.query.clone());
-            let images = api_images::list(State(api), visit.extension(), wanted).await?.0;
+            let images = api_images::list(State(api), visit.extension(), wanted)
+                .await?
+                .0;
             Ok(ConsolePage {
                 title: "Images".to_owned(),
                 actions: html! {

@@ -11,7 +11,8 @@ use super::confirm;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::layout::{
-    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, next_page_link, table,
+    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, next_page_link,
+    table,
 };
 use super::search::{Filter, FilterKind, ListQuery};
 use super::{overview, text};

@@ -6,7 +6,9 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, next_page_link, secondary_action, table};
+use super::layout::{
+    ConsoleColumn, ConsolePage, PageVisit, next_page_link, secondary_action, table,
+};
 use super::picture::pieces::{Bar, piece_map};
 use super::picture::topology::{self, TopologyLink, topology};
 use super::search::{Filter, FilterKind, ListQuery};
@@ -55,7 +57,9 @@ pub(super) async fn list(
     };
     visit
         .live(&api, listing, move |api, _, listing| async move {
-            let tasks = api_tasks::list(State(api), Query(listing.query.clone())).await?.0;
+            let tasks = api_tasks::list(State(api), Query(listing.query.clone()))
+                .await?
+                .0;
             Ok(ConsolePage {
                 title: "Downloads".to_owned(),
                 actions: secondary_action("/swarm", "Links between nodes"),

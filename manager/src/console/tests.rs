@@ -220,7 +220,9 @@ async fn a_token_is_made_and_revoked_with_forms() {
     let action = rest.split('"').next().unwrap();
     let confirmation = browser.fill("/tokens", action, &[]).await;
     assert!(
-        confirmation.text.contains("Revoke the token &lt;ci&gt; &amp; co?"),
+        confirmation
+            .text
+            .contains("Revoke the token &lt;ci&gt; &amp; co?"),
         "{confirmation:?}"
     );
     assert!(

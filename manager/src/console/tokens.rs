@@ -114,7 +114,11 @@ pub(super) async fn create(
     }
 }
 
-async fn make(api: Api, visit: &PageVisit, submitted: &SubmittedForm) -> Result<MadeToken, Problem> {
+async fn make(
+    api: Api,
+    visit: &PageVisit,
+    submitted: &SubmittedForm,
+) -> Result<MadeToken, Problem> {
     let new = NewToken {
         label: submitted.get("label").to_owned(),
         role: submitted.parse("role")?,
@@ -224,7 +228,9 @@ pub(super) async fn create_join(
 ) -> Response {
     let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
     match make_join(api, &visit, &submitted).await {
-        Ok(created) => visit.form_result(&once("/join-tokens", "Join token created", &created.token)),
+        Ok(created) => {
+            visit.form_result(&once("/join-tokens", "Join token created", &created.token))
+        }
         Err(problem) => visit.rejected(&problem, create_join_page(&visit, &submitted)),
     }
 }

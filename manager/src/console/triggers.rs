@@ -10,7 +10,9 @@ use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::jobs::{content, plan, rate, target_fields};
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other, table};
+use super::layout::{
+    ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other, table,
+};
 use super::text;
 use crate::api::Api;
 use crate::api::body::{Json, Query};

@@ -175,7 +175,9 @@ impl StoredMembers {
         changes.apply_to(&mut stored);
         // These hosts have moved to other managers. If they come back, they must be written again.
         let remote_hosts = &self.others.remote.hosts;
-        stored.hosts.retain(|key, _| !remote_hosts.contains_key(key));
+        stored
+            .hosts
+            .retain(|key, _| !remote_hosts.contains_key(key));
         self.stored = Some((generation, stored));
         Ok(self.others.remote.clone())
     }

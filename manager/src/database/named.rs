@@ -93,7 +93,8 @@ impl NamedTable {
                 return Ok(ChangeOutcome::Full);
             }
             insert(&mut tx).await?;
-            self.write_audit_line(&mut tx, change, "create", detail).await?;
+            self.write_audit_line(&mut tx, change, "create", detail)
+                .await?;
             Ok(ChangeOutcome::Applied)
         };
         let outcome = outcome.await.map_err(|error| database.failed(error));
@@ -128,7 +129,8 @@ impl NamedTable {
                 return self.unchanged(&mut tx, change.name).await;
             }
             update(&mut tx).await?;
-            self.write_audit_line(&mut tx, change, "change", detail).await?;
+            self.write_audit_line(&mut tx, change, "change", detail)
+                .await?;
             Ok(ChangeOutcome::Applied)
         };
         let outcome = outcome.await.map_err(|error| database.failed(error));

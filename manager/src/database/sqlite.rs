@@ -189,7 +189,9 @@ async fn has_log(path: &Path) -> Result<bool, sqlx::Error> {
     closed.map(|()| has)
 }
 
-async fn probe_read(with: impl sqlx::Executor<'_, Database = sqlx::Any>) -> Result<(), sqlx::Error> {
+async fn probe_read(
+    with: impl sqlx::Executor<'_, Database = sqlx::Any>,
+) -> Result<(), sqlx::Error> {
     let sql = "SELECT count(*) FROM sqlite_master";
     let _: i64 = sqlx::query_scalar(sql).fetch_one(with).await?;
     Ok(())
@@ -239,7 +241,9 @@ async fn found_version(path: &Path, read_only: bool) -> Result<Option<i64>, sqlx
         .read_only(read_only);
     let mut connection = options(&file)?.connect().await?;
     if !read_only {
-        sqlx::raw_sql(EXCLUSIVE_PRAGMAS).execute(&mut connection).await?;
+        sqlx::raw_sql(EXCLUSIVE_PRAGMAS)
+            .execute(&mut connection)
+            .await?;
     }
     let version = schema_version(&mut connection).await;
     connection.close().await?;

@@ -180,7 +180,10 @@ impl TestPostgresServer {
         };
         let started_at = std::time::Instant::now();
         while !is_ready() {
-            assert!(started_at.elapsed().as_secs() < 60, "PostgreSQL does not start");
+            assert!(
+                started_at.elapsed().as_secs() < 60,
+                "PostgreSQL does not start"
+            );
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
         server

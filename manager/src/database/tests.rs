@@ -488,7 +488,10 @@ async fn a_backup_is_whole_and_private_and_overwrites_nothing() {
     );
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
 
-    let refused = backup(&test_db.location, &to).await.unwrap_err().to_string();
+    let refused = backup(&test_db.location, &to)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("File exists"), "{refused}");
     assert_eq!(std::fs::metadata(&to).unwrap().len(), size);
     let copy = open(&to).await.unwrap();

@@ -71,22 +71,22 @@ pub(super) struct CatalogTagTarget {
 
 impl Catalog {
     pub fn apply(&mut self, key: &MemberKey, report: HoldingsReport) -> HoldingsReply {
-        if report.anew {
+        if report.is_full_report {
             self.forget(key);
         }
-        let follows = report.anew || report.sequence == self.sequence(key) + 1;
-        if !follows || (!report.anew && !self.node_ids.contains_key(key)) {
+        let follows = report.is_full_report || report.sequence == self.sequence(key) + 1;
+        if !follows || (!report.is_full_report && !self.node_ids.contains_key(key)) {
             return HoldingsReply {
-                again: true,
+                needs_full_report: true,
                 unknown: Vec::new(),
             };
         }
         let id = self.node(key);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.sequence = report.sequence;
-            node.left_off = report.left_off;
+            node.left_off = report.omitted;
         }
-        for gone in &report.gone {
+        for gone in &report.removed {
             if let Some(image) = self.ids.get(gone).copied() {
                 self.drop_held(id, image);
             }
@@ -98,7 +98,7 @@ impl Catalog {
             self.describe(id, &facts);
         }
         HoldingsReply {
-            again: false,
+            needs_full_report: false,
             unknown: self.unknown(id),
         }
     }
@@ -133,12 +133,7 @@ impl Catalog {
     }
 
     /// Whether this is the latest known meaning of the tag.
-    pub(super) fn is_current(
-        &self,
-        source: &Source,
-        tag: &Tag,
-        target: &CatalogTagTarget,
-    ) -> bool {
+    pub(super) fn is_current(&self, source: &Source, tag: &Tag, target: &CatalogTagTarget) -> bool {
         let last = self.tags.get(&(source.clone(), tag.clone()));
         last.is_none_or(|last| last.named == target.named)
     }

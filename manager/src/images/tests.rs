@@ -65,10 +65,13 @@ pub(crate) fn facts(image: &str) -> Arc<ImageFacts> {
     })
 }
 
-pub(crate) fn full_report(held: Vec<Arc<HeldImage>>, facts: Vec<Arc<ImageFacts>>) -> HoldingsReport {
+pub(crate) fn full_report(
+    held: Vec<Arc<HeldImage>>,
+    facts: Vec<Arc<ImageFacts>>,
+) -> HoldingsReport {
     HoldingsReport {
         sequence: 1,
-        anew: true,
+        is_full_report: true,
         held,
         facts,
         ..HoldingsReport::default()
@@ -89,19 +92,25 @@ fn a_gap_in_the_sequence_requests_a_full_report() {
     let me = node("a");
     let next = |sequence| HoldingsReport {
         sequence,
-        gone: vec![held("x", "x", false, &[]).key],
+        removed: vec![held("x", "x", false, &[]).key],
         ..HoldingsReport::default()
     };
-    assert!(catalog.apply(&me, next(1)).again, "nothing is known of it");
+    assert!(
+        catalog.apply(&me, next(1)).needs_full_report,
+        "nothing is known of it"
+    );
     let first = full_report(vec![held("x", "x", false, &[true])], Vec::new());
-    assert!(!catalog.apply(&me, first.clone()).again);
+    assert!(!catalog.apply(&me, first.clone()).needs_full_report);
     assert_eq!(catalog.sequence(&me), 1);
-    assert!(catalog.apply(&me, next(3)).again, "one was lost");
+    assert!(
+        catalog.apply(&me, next(3)).needs_full_report,
+        "one was lost"
+    );
     assert_eq!(
         names(&catalog, Visibility::All, &ImageFilter::default()).len(),
         1
     );
-    assert!(!catalog.apply(&me, next(2)).again);
+    assert!(!catalog.apply(&me, next(2)).needs_full_report);
     assert!(names(&catalog, Visibility::All, &ImageFilter::default()).is_empty());
     catalog.apply(&me, first);
     catalog.retain_members(|_| false);
@@ -155,7 +164,10 @@ fn private_images_are_visible_only_to_authorised_users() {
         held("x", "secret", true, &[]),
         held("y", "secret", true, &[]),
     ];
-    catalog.apply(&node("a"), full_report(images, vec![facts("x"), facts("y")]));
+    catalog.apply(
+        &node("a"),
+        full_report(images, vec![facts("x"), facts("y")]),
+    );
     let all = ImageFilter::default();
     assert_eq!(
         names(&catalog, Visibility::Public, &all),
@@ -180,7 +192,10 @@ fn private_images_are_visible_only_to_authorised_users() {
 fn lists_are_filtered_and_continue_after_a_cursor() {
     let mut catalog = Catalog::default();
     let images = vec![held("x", "a", false, &[]), held("y", "b", true, &[])];
-    catalog.apply(&node("n-1"), full_report(images, vec![facts("x"), facts("y")]));
+    catalog.apply(
+        &node("n-1"),
+        full_report(images, vec![facts("x"), facts("y")]),
+    );
     catalog.apply(
         &node("n-2"),
         full_report(vec![held("x", "a", false, &[])], Vec::new()),
@@ -291,11 +306,11 @@ proptest! {
             let mut report = HoldingsReport { sequence: catalog.sequence(&key) + 1, ..HoldingsReport::default() };
             match operation {
                 0 => { report.held = vec![image(image_number)]; }
-                1 => { report.gone = vec![image(image_number).key]; }
-                _ => { report.anew = true; report.held = vec![image(image_number)]; }
+                1 => { report.removed = vec![image(image_number).key]; }
+                _ => { report.is_full_report = true; report.held = vec![image(image_number)]; }
             }
-            if report.anew { holds.clear(); }
-            if catalog.apply(&key, report).again { continue; }
+            if report.is_full_report { holds.clear(); }
+            if catalog.apply(&key, report).needs_full_report { continue; }
             match operation {
                 1 => { holds.remove(&image_number); }
                 _ => { holds.insert(image_number); }

@@ -104,7 +104,8 @@ impl JobBoard {
             BoardEvent::Tick { present, synced_ms } => {
                 self.synced_ms = synced_ms;
                 // After a longer silence a node counts as new.
-                let silent = |contact: &NodeContact| now.saturating_sub(contact.last_ms) >= SILENT_MS;
+                let silent =
+                    |contact: &NodeContact| now.saturating_sub(contact.last_ms) >= SILENT_MS;
                 self.contacts.retain(|_, contact| !silent(contact));
                 self.fail_absent(now, &present, &mut changed);
             }
@@ -183,7 +184,8 @@ impl JobBoard {
             return;
         }
         let manifest = report.progress.manifest.as_ref();
-        let digest_matches = manifest.is_none_or(|digest| known.job.record_digest(before.image, digest));
+        let digest_matches =
+            manifest.is_none_or(|digest| known.job.record_digest(before.image, digest));
         let item = &mut known.job.items[at];
         // If the item is still waiting here, another manager gave the order and died before storing
         // that.
@@ -193,7 +195,10 @@ impl JobBoard {
             _ if !digest_matches => fail(now, item, TAG_MOVED.to_owned(), false),
             OrderOutcome::Running => {}
             OrderOutcome::Done => item.state = ItemState::Done,
-            OrderOutcome::Failed { why, for_good } => fail(now, item, why, for_good),
+            OrderOutcome::Failed {
+                why,
+                permanent: for_good,
+            } => fail(now, item, why, for_good),
         }
         if item.state != ItemState::Running {
             item.coming.clear();
@@ -206,7 +211,9 @@ impl JobBoard {
         {
             let attempt = before.attempt;
             let ended_order = EndedOrder { attempt, order };
-            known.unstored_ends.insert((before.node, before.image), ended_order);
+            known
+                .unstored_ends
+                .insert((before.node, before.image), ended_order);
         }
         known.fail_if_seeds_failed();
     }
@@ -285,7 +292,10 @@ impl BoardJob {
         let running =
             items.filter(move |item| item.node == node && item.state == ItemState::Running);
         let running = running.filter_map(|item| order(&self.job, item));
-        let ended_order = self.unstored_ends.iter().filter(move |((of, _), _)| of == node);
+        let ended_order = self
+            .unstored_ends
+            .iter()
+            .filter(move |((of, _), _)| of == node);
         running.chain(ended_order.map(|(_, ended_order)| ended_order.order.clone()))
     }
 
@@ -304,7 +314,9 @@ impl BoardJob {
         for item in self.job.items.iter_mut().filter(|item| item.node == node) {
             let due = matches!(item.state, ItemState::Waiting { not_before_ms, .. } if not_before_ms <= now);
             let may_start = item.seed || (free_slots > 0 && !seeding.contains(&item.image));
-            let end_unstored = self.unstored_ends.contains_key(&(item.node.clone(), item.image));
+            let end_unstored = self
+                .unstored_ends
+                .contains_key(&(item.node.clone(), item.image));
             if due && may_start && !end_unstored && started < capacity {
                 item.state = ItemState::Running;
                 free_slots = free_slots.saturating_sub(usize::from(!item.seed));
@@ -325,7 +337,9 @@ impl BoardJob {
                 } => Some(why.clone()),
                 _ => None,
             };
-            let known = seed_failures.entry(item.image).or_insert_with(|| why.clone());
+            let known = seed_failures
+                .entry(item.image)
+                .or_insert_with(|| why.clone());
             if why.is_none() {
                 *known = None;
             }

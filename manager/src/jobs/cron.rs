@@ -54,7 +54,10 @@ impl FromStr for Cron {
         };
         match cron.after(crate::users::now()) {
             Some(_) => Ok(cron),
-            None => Err(Invalid::new("cron", format!("{text:?} never fires: no such date exists"))),
+            None => Err(Invalid::new(
+                "cron",
+                format!("{text:?} never fires: no such date exists"),
+            )),
         }
     }
 }

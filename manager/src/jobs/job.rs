@@ -7,7 +7,7 @@
 //! without a leader.
 
 use darner_proto::digest::Digest;
-use darner_proto::file::shown;
+use darner_proto::file::without_query;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
 use darner_proto::preheat::{BlobInTransfer, Image, OrderProgress, OrderTarget};
@@ -288,7 +288,7 @@ impl JobItem {
         let held = HeldContent::from(progress);
         if held >= self.held {
             self.held = held;
-            self.coming = progress.coming.iter().map(Into::into).collect();
+            self.coming = progress.in_transfer.iter().map(Into::into).collect();
         }
     }
 
@@ -367,7 +367,7 @@ impl Job {
             None => self
                 .files
                 .get(at.saturating_sub(self.images.len()))
-                .map_or("", |url| shown(url)),
+                .map_or("", |url| without_query(url)),
         }
     }
 
@@ -380,7 +380,7 @@ impl Job {
 
     fn shown_files(&self) -> Vec<String> {
         let files = self.files.iter();
-        files.map(|url| shown(url).to_owned()).collect()
+        files.map(|url| without_query(url).to_owned()).collect()
     }
 
     /// Merges `other`, a copy of the same job, into this one. Returns whether anything changed.

@@ -1,6 +1,6 @@
 //! The description of a job as the API takes it and schedules store it.
 
-use darner_proto::file::shown;
+use darner_proto::file::without_query;
 use darner_proto::invalid::Invalid;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -46,7 +46,10 @@ impl JobPlan {
     /// A part of it is invalid.
     pub fn request(&self) -> Result<JobRequest, Invalid> {
         if self.images.is_empty() && self.files.is_empty() {
-            return Err(Invalid::new("images", "none are given, and no files: name at least one image or file"));
+            return Err(Invalid::new(
+                "images",
+                "none are given, and no files: name at least one image or file",
+            ));
         }
         let images = self.images.iter().map(|image| {
             let parsed = image.parse();
@@ -55,7 +58,7 @@ impl JobPlan {
         let files = self.files.iter().map(|file| {
             let parsed = file.parse();
             parsed.map_err(|error: Invalid| {
-                Invalid::new("files", format!("{:?}: {error}", shown(file)))
+                Invalid::new("files", format!("{:?}: {error}", without_query(file)))
             })
         });
         let platform = self.platform.as_ref().map(|text| text.parse());
@@ -77,14 +80,14 @@ impl JobPlan {
     #[must_use]
     pub fn without_secrets(mut self) -> Self {
         for file in &mut self.files {
-            *file = shown(file).to_owned();
+            *file = without_query(file).to_owned();
         }
         self
     }
 
     /// The names of its images and files, without secrets.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        let files = self.files.iter().map(|file| shown(file));
+        let files = self.files.iter().map(|file| without_query(file));
         self.images.iter().map(String::as_str).chain(files)
     }
 }

@@ -38,7 +38,10 @@ pub(super) async fn create(
     let work = async {
         let sql = "DELETE FROM job WHERE ended = 1
             AND id NOT IN (SELECT id FROM job ORDER BY id DESC LIMIT $1)";
-        sqlx::query(sql).bind(MAX_ENDED_JOBS).execute(&mut *tx).await?;
+        sqlx::query(sql)
+            .bind(MAX_ENDED_JOBS)
+            .execute(&mut *tx)
+            .await?;
         let summary = job.summary();
         let sql = "INSERT INTO job (id, ended, version, phase, made_by, summary, document, request)
             VALUES ($1, $2, 1, $3, $4, $5, $6, $7)";

@@ -196,7 +196,9 @@ impl Schedules {
         for schedule in &due {
             match self.begin(schedule).await? {
                 ScheduleOutcome::Later => {}
-                ScheduleOutcome::CreatedJob(job) => self.record_run(now, schedule, Ok(&job)).await?,
+                ScheduleOutcome::CreatedJob(job) => {
+                    self.record_run(now, schedule, Ok(&job)).await?
+                }
                 ScheduleOutcome::Refused(why) => self.record_run(now, schedule, Err(&why)).await?,
             }
         }

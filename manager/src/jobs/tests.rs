@@ -9,7 +9,7 @@ use darner_proto::preheat::{
 };
 use proptest::prelude::*;
 
-use super::board::{ABSENT_MS, DEFAULT_CONCURRENCY, BACKOFF_MS, SILENT_MS};
+use super::board::{ABSENT_MS, BACKOFF_MS, DEFAULT_CONCURRENCY, SILENT_MS};
 use super::job::{ATTEMPTS, ItemState, JobLimits, MIN_RATE};
 use super::*;
 use crate::database::testing::{TestDatabase, wait_for_blocked_statement};
@@ -46,7 +46,12 @@ fn board(job: Job) -> JobBoard {
     board
 }
 
-fn send_keep_alive(board: &mut JobBoard, now: u64, node: &str, reports: Vec<OrderReport>) -> Vec<OrderId> {
+fn send_keep_alive(
+    board: &mut JobBoard,
+    now: u64,
+    node: &str,
+    reports: Vec<OrderReport>,
+) -> Vec<OrderId> {
     let node = node.to_owned();
     let actions = board.apply(now, BoardEvent::KeepAlive { node, reports });
     let orders = actions.into_iter().find_map(|action| match action {
@@ -62,7 +67,7 @@ fn report(id: &OrderId, bytes: u64, outcome: OrderOutcome) -> OrderReport {
         total_bytes: 10,
         blobs: 0,
         total_blobs: 1,
-        coming: vec![BlobInTransfer {
+        in_transfer: vec![BlobInTransfer {
             digest: Digest::sha256(b"a"),
             bytes,
             total_bytes: 10,
@@ -78,7 +83,14 @@ fn report(id: &OrderId, bytes: u64, outcome: OrderOutcome) -> OrderReport {
 
 fn failed(id: &OrderId, for_good: bool) -> OrderReport {
     let why = "it rains".to_owned();
-    report(id, 0, OrderOutcome::Failed { why, for_good })
+    report(
+        id,
+        0,
+        OrderOutcome::Failed {
+            why,
+            permanent: for_good,
+        },
+    )
 }
 
 /// Stores the board's state in the database.
@@ -105,8 +117,14 @@ fn seeds_go_first_and_an_order_is_repeated_until_it_ends() {
     assert_eq!(board.get("1a").unwrap().items[0].coming[0].bytes, 4);
     assert_eq!(send_keep_alive(&mut board, 4, "mirror", vec![]), []);
     let done = report(&given[0], 10, OrderOutcome::Done);
-    assert_eq!(send_keep_alive(&mut board, 5, "seed", vec![done.clone()]), given);
-    assert_eq!(send_keep_alive(&mut board, 5, "seed", vec![done.clone()]), given);
+    assert_eq!(
+        send_keep_alive(&mut board, 5, "seed", vec![done.clone()]),
+        given
+    );
+    assert_eq!(
+        send_keep_alive(&mut board, 5, "seed", vec![done.clone()]),
+        given
+    );
     written(&mut board);
     assert_eq!(send_keep_alive(&mut board, 5, "seed", vec![done]), []);
     let given = send_keep_alive(&mut board, 0, "mirror", vec![]);
@@ -128,7 +146,10 @@ fn a_failure_is_retried_a_few_times_and_then_reported() {
         let repeated = send_keep_alive(&mut board, now, "mirror", vec![failed.clone()]);
         assert_eq!(repeated, given);
         let later = now + 2 * BACKOFF_MS;
-        assert_eq!(send_keep_alive(&mut board, later, "mirror", vec![failed]), given);
+        assert_eq!(
+            send_keep_alive(&mut board, later, "mirror", vec![failed]),
+            given
+        );
         written(&mut board);
         // Reports on a finished attempt are ignored.
         let late = report(&given[0], 10, OrderOutcome::Done);
@@ -178,18 +199,26 @@ fn items_of_an_absent_node_fail_after_a_timeout() {
         [BoardAction::Store("1a".to_owned())]
     );
     assert!(state(&board, 0).is_ended());
-    assert_eq!(send_keep_alive(&mut board, ABSENT_MS, "mirror", vec![]).len(), 1);
+    assert_eq!(
+        send_keep_alive(&mut board, ABSENT_MS, "mirror", vec![]).len(),
+        1
+    );
 }
 
 #[test]
 fn concurrent_nodes_are_limited() {
-    let names: Vec<_> = (0..DEFAULT_CONCURRENCY + 1).map(|n| format!("m{n:03}")).collect();
+    let names: Vec<_> = (0..DEFAULT_CONCURRENCY + 1)
+        .map(|n| format!("m{n:03}"))
+        .collect();
     let nodes: Vec<_> = names.iter().map(|name| (name.as_str(), false)).collect();
     let mut board = board(job(&nodes));
     for name in &names[..DEFAULT_CONCURRENCY] {
         assert_eq!(send_keep_alive(&mut board, 0, name, vec![]).len(), 1);
     }
-    assert_eq!(send_keep_alive(&mut board, 0, &names[DEFAULT_CONCURRENCY], vec![]), []);
+    assert_eq!(
+        send_keep_alive(&mut board, 0, &names[DEFAULT_CONCURRENCY], vec![]),
+        []
+    );
     let id = OrderId {
         job: "1a".to_owned(),
         image: 0,
@@ -197,7 +226,10 @@ fn concurrent_nodes_are_limited() {
     };
     let done = report(&id, 10, OrderOutcome::Done);
     send_keep_alive(&mut board, 0, &names[0], vec![done]);
-    assert_eq!(send_keep_alive(&mut board, 0, &names[DEFAULT_CONCURRENCY], vec![]).len(), 1);
+    assert_eq!(
+        send_keep_alive(&mut board, 0, &names[DEFAULT_CONCURRENCY], vec![]).len(),
+        1
+    );
 }
 
 /// Two managers over one database; the first one can die at any moment.
@@ -223,7 +255,10 @@ fn orders_of_a_dead_manager_continue_and_take_precedence() {
         .iter()
         .map(|id| report(id, 1, OrderOutcome::Running))
         .collect();
-    assert_eq!(send_keep_alive(&mut other, 1, "seed", reports.clone()), given);
+    assert_eq!(
+        send_keep_alive(&mut other, 1, "seed", reports.clone()),
+        given
+    );
     reports[0].outcome = OrderOutcome::Done;
     let mut next = send_keep_alive(&mut other, 2, "seed", reports.clone());
     next.sort();
@@ -272,9 +307,15 @@ fn a_node_that_comes_from_another_manager_begins_nothing_before_its_jobs_were_re
         ..job(&[("mirror", false)])
     };
     board.apply(44, BoardEvent::Take(third));
-    assert_eq!(send_keep_alive(&mut board, 43 + SILENT_MS, "mirror", vec![]).len(), 1);
+    assert_eq!(
+        send_keep_alive(&mut board, 43 + SILENT_MS, "mirror", vec![]).len(),
+        1
+    );
     board.apply(44 + SILENT_MS, tick(44 + SILENT_MS));
-    assert_eq!(send_keep_alive(&mut board, 45 + SILENT_MS, "mirror", vec![]).len(), 2);
+    assert_eq!(
+        send_keep_alive(&mut board, 45 + SILENT_MS, "mirror", vec![]).len(),
+        2
+    );
 }
 
 #[test]

@@ -62,7 +62,8 @@ fn ids(hosts: &[Host]) -> Vec<&str> {
 fn a_change_is_published_once_with_the_clock_as_version() {
     let mut members = started(MembershipSnapshot::default());
     let seed = host("seed", Role::Seed);
-    let config = published(&members.apply(at(1.0), MembershipEvent::Register(seed.clone()))).unwrap();
+    let config =
+        published(&members.apply(at(1.0), MembershipEvent::Register(seed.clone()))).unwrap();
     assert_eq!(config.version, NOW_MS + 1000);
     assert_eq!(ids(&config.seeds), ["seed"]);
 
@@ -172,7 +173,11 @@ fn a_host_that_moved_to_another_manager_is_not_dropped() {
         members.apply(at(f64::from(second)), remote_members_event(&[]));
         members.apply(at(f64::from(second)), MembershipEvent::Tick);
     }
-    assert_eq!(members.count(Role::Seed), 0, "no manager receives its keep-alives");
+    assert_eq!(
+        members.count(Role::Seed),
+        0,
+        "no manager receives its keep-alives"
+    );
 }
 
 #[test]

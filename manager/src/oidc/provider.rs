@@ -115,7 +115,11 @@ impl Provider {
 
     /// The URL where users log in.
     pub(super) async fn authorization_endpoint(&self) -> Result<Url, ProviderError> {
-        Ok(self.known(CACHE_TIME).await?.endpoints.authorization_endpoint)
+        Ok(self
+            .known(CACHE_TIME)
+            .await?
+            .endpoints
+            .authorization_endpoint)
     }
 
     /// The cached signing keys.

@@ -26,7 +26,10 @@ pub(super) async fn add(
         let sql = "DELETE FROM removal WHERE asked_ms <= $1
             AND number < (SELECT MAX(number) FROM removal)";
         let expired_before = now.saturating_sub(retention_ms());
-        sqlx::query(sql).bind(expired_before).execute(&mut *tx).await?;
+        sqlx::query(sql)
+            .bind(expired_before)
+            .execute(&mut *tx)
+            .await?;
         let sql = "SELECT COALESCE(MAX(number), 0) + 1 AS next FROM removal";
         let row = sqlx::query(sql).fetch_one(&mut *tx).await?;
         let next: i64 = row.try_get("next")?;

@@ -182,7 +182,10 @@ impl TestMemberProcess {
         }
     }
 
-    async fn wait_for_view(&mut self, condition: impl Fn(&ClusterView) -> bool) -> Arc<ClusterView> {
+    async fn wait_for_view(
+        &mut self,
+        condition: impl Fn(&ClusterView) -> bool,
+    ) -> Arc<ClusterView> {
         let seen = self.known.wait_for(|known| condition(known));
         let seen = timeout(STEP_TIMEOUT, seen)
             .await
@@ -269,7 +272,9 @@ async fn members_find_each_other_and_deregister() {
     let without = mirror.wait_for_view(|known| known.seeds.is_empty()).await;
     assert!(without.version > both.version);
     scheduler.leave().await;
-    let saved = mirror.wait_for_view(|known| known.version > without.version).await;
+    let saved = mirror
+        .wait_for_view(|known| known.version > without.version)
+        .await;
     assert_eq!(scheduler_ids(&saved), ["s"], "kept by the member");
     manager.stop().await;
 }
@@ -353,7 +358,9 @@ async fn nodes_receive_their_rules_and_every_change() {
         assert!(after.version > before.version);
     }
     clusters.remove(change).await.unwrap();
-    early.wait_for_view(|known| known.rules.blocked.is_empty()).await;
+    early
+        .wait_for_view(|known| known.rules.blocked.is_empty())
+        .await;
     manager.stop().await;
 }
 
@@ -531,7 +538,10 @@ async fn a_failing_database_blocks_no_member_and_catches_up() {
     manager.stop().await;
 }
 
-async fn degrades_to(health: &ProcessHealth, condition: impl Fn(&[(&'static str, String)]) -> bool) {
+async fn degrades_to(
+    health: &ProcessHealth,
+    condition: impl Fn(&[(&'static str, String)]) -> bool,
+) {
     let reached = timeout(STEP_TIMEOUT, async {
         while !condition(&health.degraded()) {
             tokio::time::sleep(Duration::from_millis(20)).await;

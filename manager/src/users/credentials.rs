@@ -182,14 +182,7 @@ pub async fn create_token(
             .execute(&mut *tx)
             .await?;
         let detail = format!("{label:?}, {}", role.as_str());
-        audit::add(
-            &mut tx,
-            &caller.actor(),
-            "token.create",
-            &info.id,
-            &detail,
-        )
-        .await?;
+        audit::add(&mut tx, &caller.actor(), "token.create", &info.id, &detail).await?;
         Ok(true)
     };
     if !work.await.map_err(failed)? {

@@ -65,7 +65,9 @@ impl Throttle {
         let beyond = failures.count.saturating_sub(FREE_FAILURES);
         let wait = match beyond {
             0 => Duration::ZERO,
-            beyond => MIN_WAIT.saturating_mul(1 << (beyond - 1).min(16)).min(MAX_WAIT),
+            beyond => MIN_WAIT
+                .saturating_mul(1 << (beyond - 1).min(16))
+                .min(MAX_WAIT),
         };
         failures.until = now + wait;
     }
@@ -107,9 +109,17 @@ mod tests {
             now += wait;
         }
         assert_eq!(waits, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300, 300]);
-        assert_eq!(throttle.check_attempt(at(0), ("b", HERE)), Ok(()), "another name");
+        assert_eq!(
+            throttle.check_attempt(at(0), ("b", HERE)),
+            Ok(()),
+            "another name"
+        );
         let elsewhere = ("a", IpAddr::from([10, 0, 0, 1]));
-        assert_eq!(throttle.check_attempt(at(0), elsewhere), Ok(()), "its owner");
+        assert_eq!(
+            throttle.check_attempt(at(0), elsewhere),
+            Ok(()),
+            "its owner"
+        );
         throttle.succeeded(A);
         assert_eq!(throttle.check_attempt(at(0), A), Ok(()));
     }

@@ -117,7 +117,7 @@ impl PrivateAccess {
         context.update(credential.as_bytes());
         let mut key = [0; 32];
         key.copy_from_slice(context.sign().as_ref());
-        GrantCaller::Shown(GrantKey(key))
+        GrantCaller::Authenticated(GrantKey(key))
     }
 
     /// The first step for a request.
@@ -139,7 +139,7 @@ impl PrivateAccess {
     /// The remaining lifetime of the caller's grant.
     pub fn left(&self, caller: GrantCaller) -> Duration {
         match caller {
-            GrantCaller::Shown(key) => self.grants().left(&key, self.now()),
+            GrantCaller::Authenticated(key) => self.grants().left(&key, self.now()),
             GrantCaller::Anonymous | GrantCaller::Exposed => Duration::ZERO,
         }
     }
@@ -147,7 +147,7 @@ impl PrivateAccess {
     /// Whether the caller has a grant that upstream has not revoked.
     fn holds(&self, caller: GrantCaller) -> bool {
         match caller {
-            GrantCaller::Shown(key) => self.grants().holds(&key),
+            GrantCaller::Authenticated(key) => self.grants().holds(&key),
             GrantCaller::Anonymous | GrantCaller::Exposed => false,
         }
     }
@@ -180,7 +180,7 @@ pub fn is_basic(authorization: &HeaderValue) -> bool {
 
 /// How long a grant for this header lasts: at most the usual time, and less if the header is a
 /// token that expires earlier. The token is not verified, since it can only shorten the time.
-pub fn life(authorization: Option<&HeaderValue>) -> Duration {
+pub fn grant_lifetime(authorization: Option<&HeaderValue>) -> Duration {
     #[derive(Deserialize)]
     struct Claims {
         exp: u64,
@@ -277,9 +277,9 @@ mod tests {
             let upstreams = Upstreams::new(&[settings], &metrics, &shutdown).unwrap();
             let with = (&metrics, &shutdown);
             let checker = AccessChecker::new(access.clone(), upstreams, seeds_authenticated, with);
-            let travels = checker.travels(&source, &password);
-            assert_eq!(travels, is_set && seeds_authenticated);
-            assert!(checker.travels(&source, &token));
+            let may_send_to_seeds = checker.may_send_to_seeds(&source, &password);
+            assert_eq!(may_send_to_seeds, is_set && seeds_authenticated);
+            assert!(checker.may_send_to_seeds(&source, &token));
         }
     }
 
@@ -290,13 +290,20 @@ mod tests {
             let claims = URL_SAFE_NO_PAD.encode(format!(r#"{{"exp":{exp},"sub":"me"}}"#));
             HeaderValue::try_from(format!("Bearer e30.{claims}.sig")).unwrap()
         };
-        let soon = life(Some(&token(now.as_secs() + 60)));
+        let soon = grant_lifetime(Some(&token(now.as_secs() + 60)));
         assert!(soon <= Duration::from_secs(60) && soon > Duration::from_secs(50));
-        assert_eq!(life(Some(&token(now.as_secs() + 9999))), GRANT_LIFETIME);
-        assert_eq!(life(Some(&token(5))), Duration::ZERO);
+        assert_eq!(
+            grant_lifetime(Some(&token(now.as_secs() + 9999))),
+            GRANT_LIFETIME
+        );
+        assert_eq!(grant_lifetime(Some(&token(5))), Duration::ZERO);
         for opaque in ["Bearer opaque", "Basic YTpi", "Bearer a.b.c", "x"] {
             let credential = HeaderValue::from_static(opaque);
-            assert_eq!(life(Some(&credential)), GRANT_LIFETIME, "{opaque}");
+            assert_eq!(
+                grant_lifetime(Some(&credential)),
+                GRANT_LIFETIME,
+                "{opaque}"
+            );
         }
     }
 }

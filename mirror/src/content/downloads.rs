@@ -352,7 +352,7 @@ impl Downloads {
             ..
         } = &self.inner.parts;
         if store.size_of(&lease.task).is_some() {
-            return swarm.tell(SessionInput::Held(vec![lease.task])).await;
+            return swarm.send_input(SessionInput::Held(vec![lease.task])).await;
         }
         let start = DownloadStart {
             sources: lease.sources.iter().cloned().map(Into::into).collect(),
@@ -373,7 +373,9 @@ impl Downloads {
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(task = %lease.task, %error, "returning a lease: the store cannot take the content");
-                swarm.tell(SessionInput::Declined(scheduler, lease)).await;
+                swarm
+                    .send_input(SessionInput::Declined(scheduler, lease))
+                    .await;
             }
         }
     }
@@ -438,7 +440,9 @@ impl Downloads {
             let Some(sources) = retry_sources(&context.shared, sources) else {
                 return;
             };
-            tasks.retry_from_upstream(&context.shared.task, size, sources).await;
+            tasks
+                .retry_from_upstream(&context.shared.task, size, sources)
+                .await;
         };
         let tracked = self.inner.tracker.track_future(download);
         self.inner.parts.shutdown.spawn(tracked);

@@ -32,7 +32,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::{Role, repository_key};
 use darner_proto::name::{Reference, Source, Tag};
 use darner_proto::peer::{
-    ANSWERS_WITHIN, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, SILENT_AFTER,
+    RESOLVE_DEADLINE, RESOLVE_TIMEOUT, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
 };
 use darner_service::shutdown::ProcessShutdown;
 use tokio::time::{Instant, timeout};
@@ -41,14 +41,14 @@ pub use answer::{LookupAnswer, PublicContent};
 pub(crate) use children::links;
 use flights::{Flight, Flights};
 use freshness::PUBLIC_FOR;
-pub(crate) use freshness::{STRETCHED_FOR, now_ms};
+pub(crate) use freshness::{MAX_STALE_AGE, now_ms};
 use plan::{LookupPlan, LookupStep};
 use records::{RecordLifetimes, Records, StalenessLimit};
 
 use crate::cache::LazyCache;
 use crate::content::store::ContentStore;
 use crate::sources::swarm::{Peers, SwarmHandle};
-use crate::sources::upstream::{Upstreams, written_type};
+use crate::sources::upstream::{Upstreams, declared_media_type};
 
 /// No registry takes larger manifests (OCI distribution specification: at least 4 MiB).
 pub(crate) const MAX_MANIFEST: u64 = 4 << 20;
@@ -189,17 +189,17 @@ impl Resolver {
         let ResolveRequest {
             source,
             target,
-            ask,
-            quiet,
+            mode: ask,
+            backoff: quiet,
         } = request;
         let upstream = self.inner.upstreams.get(&source.registry);
         if let Some(upstream) = &upstream {
-            upstream.hear_quiet(quiet);
+            upstream.record_peer_rate_limit(quiet);
         }
         let answer = match ask {
             ResolveMode::Owner => {
                 let answer = self.join(&source, &target, LookupVia::Owner);
-                let answer = timeout(ANSWERS_WITHIN, answer).await;
+                let answer = timeout(RESOLVE_DEADLINE, answer).await;
                 answer.unwrap_or(LookupAnswer::Pending)
             }
             ResolveMode::Held => {
@@ -216,8 +216,10 @@ impl Resolver {
             }
         };
         let mut reply = answer.into();
-        if let (ResolveReply::Unavailable { quiet, .. }, Some(upstream)) = (&mut reply, upstream) {
-            *quiet = upstream.quiet();
+        if let (ResolveReply::Unavailable { backoff: quiet, .. }, Some(upstream)) =
+            (&mut reply, upstream)
+        {
+            *quiet = upstream.rate_limit_left();
         }
         reply
     }
@@ -252,7 +254,7 @@ impl Resolver {
         };
         match self.look_up(source, ResolveTarget::Blob(config)).await {
             LookupAnswer::Found(_) => {
-                let media_type = written_type(manifest).unwrap_or_default();
+                let media_type = declared_media_type(manifest).unwrap_or_default();
                 records
                     .keep_manifest(source, digest, &media_type, manifest)
                     .await;
@@ -286,14 +288,16 @@ impl Resolver {
         let (tag, public) = match limit {
             StalenessLimit::Removed => (upstream.keep_removed(), upstream.keep_removed()),
             StalenessLimit::Fresh | StalenessLimit::Stretched => {
-                (upstream.tag_stale(), STRETCHED_FOR)
+                (upstream.tag_stale(), MAX_STALE_AGE)
             }
         };
         let lifetimes = RecordLifetimes {
             tag: (upstream.tag_ttl(), tag),
             public: (PUBLIC_FOR, public),
         };
-        records.look_up_record(source, target, limit, lifetimes).await
+        records
+            .look_up_record(source, target, limit, lifetimes)
+            .await
     }
 
     /// Joins the look-up in progress, or starts one.
@@ -308,7 +312,9 @@ impl Resolver {
             let Lookup { source, target, .. } = &lookup;
             match by {
                 LookupVia::Upstream => upstream::ask(&resolver, source, target).await,
-                LookupVia::Owner | LookupVia::Owners => resolver.resolve_uncached(source, target, by).await,
+                LookupVia::Owner | LookupVia::Owners => {
+                    resolver.resolve_uncached(source, target, by).await
+                }
             }
         })
     }
@@ -344,11 +350,11 @@ impl Resolver {
             LookupVia::Owner | LookupVia::Upstream => Vec::new(),
         };
         let mut search = LookupPlan::new(owners);
-        while let Some(step) = search.next(self.is_out_of_reach(source)) {
+        while let Some(step) = search.next(self.all_endpoints_down(source)) {
             let answer = match &step {
                 LookupStep::Owner(host) => {
                     let request = self.request(source, target, ResolveMode::Owner);
-                    self.ask_node(host, &request, SILENT_AFTER).await
+                    self.ask_node(host, &request, RESOLVE_TIMEOUT).await
                 }
                 LookupStep::Upstream => Some(self.ask_upstream(source, target).await),
                 LookupStep::LastKnown => self
@@ -384,15 +390,15 @@ impl Resolver {
         .await;
         answer.unwrap_or_else(|_| {
             if let Some(upstream) = self.inner.upstreams.get(&source.registry) {
-                upstream.given_up(started_at);
+                upstream.record_abandoned(started_at);
             }
             LookupAnswer::Pending
         })
     }
 
-    fn is_out_of_reach(&self, source: &Source) -> bool {
+    fn all_endpoints_down(&self, source: &Source) -> bool {
         let upstream = self.inner.upstreams.get(&source.registry);
-        upstream.is_some_and(|upstream| upstream.is_out_of_reach())
+        upstream.is_some_and(|upstream| upstream.all_endpoints_down())
     }
 
     fn keep_public(&self, source: &Source, since_ms: u64) {

@@ -97,7 +97,10 @@ impl Repair {
         let sources = self.sources(digest);
         let attempts = 0..=RETRY_DELAYS.len();
         for attempt in attempts {
-            if let Some(pause) = attempt.checked_sub(1).and_then(|last| RETRY_DELAYS.get(last)) {
+            if let Some(pause) = attempt
+                .checked_sub(1)
+                .and_then(|last| RETRY_DELAYS.get(last))
+            {
                 tokio::time::sleep(*pause).await;
             }
             for (source, link) in &sources {

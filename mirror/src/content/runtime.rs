@@ -24,7 +24,7 @@ use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
-use crate::content::names::{STRETCHED_FOR, now_ms};
+use crate::content::names::{MAX_STALE_AGE, now_ms};
 use crate::content::store::{ContentStore, RuntimeFileOutcome};
 use origins::RuntimeBlobOrigins;
 
@@ -117,7 +117,7 @@ impl RuntimeContent {
         let listed = list(&self.folder)?;
         self.update_files(&listed, now);
         let mut outcome = self.origins.update(&listed, &self.public);
-        let since = now_ms().saturating_sub(u64::try_from(STRETCHED_FOR.as_millis()).unwrap_or(0));
+        let since = now_ms().saturating_sub(u64::try_from(MAX_STALE_AGE.as_millis()).unwrap_or(0));
         let is_origin = |source: &_, digest: &_| self.origins.accepts(source, digest);
         let public = self.public.public_contents(since, is_origin);
 

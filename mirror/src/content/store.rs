@@ -152,7 +152,7 @@ impl ContentStore {
     }
 
     /// Why the store cannot store anything at the moment, if so.
-    pub fn trouble(&self) -> Option<StoreError> {
+    pub fn write_problem(&self) -> Option<StoreError> {
         self.inner.trouble()
     }
 

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::preheat::{
-    MAX_COMING, Order, OrderId, OrderOutcome, OrderProgress, OrderReport, OrderTarget,
+    MAX_IN_TRANSFER, Order, OrderId, OrderOutcome, OrderProgress, OrderReport, OrderTarget,
 };
 use darner_service::directory::orders::Orders;
 use darner_service::shutdown::ProcessShutdown;
@@ -39,7 +39,7 @@ use crate::sources::upstream::Upstreams;
 
 /// Blobs of one image that are downloaded at the same time: as many as containerd fetches, so that
 /// an order is no heavier than a pull.
-const MAX_CONCURRENT_BLOBS: usize = MAX_COMING;
+const MAX_CONCURRENT_BLOBS: usize = MAX_IN_TRANSFER;
 /// The interval at which the progress of downloads is read: that of keep-alives.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// An order without progress for this long fails, and is retried later.
@@ -85,7 +85,7 @@ impl Preheater {
                 let running = self.begin(given, board.clone(), orders.clone(), &shutdown);
                 board.lock().running.insert(id, running);
             }
-            orders.tell(board.lock().reports.values().cloned().collect());
+            orders.set_reports(board.lock().reports.values().cloned().collect());
         }
         for running in board.lock().running.values() {
             running.abort();
@@ -106,7 +106,7 @@ impl Preheater {
             let record = |progress, outcome| {
                 let mut board = board.lock();
                 board.record(&order.id, progress, outcome);
-                orders.tell(board.reports.values().cloned().collect());
+                orders.set_reports(board.reports.values().cloned().collect());
             };
             preheat.run_order(&order, limit, record).await;
         };
@@ -133,7 +133,10 @@ impl Preheater {
                 let for_good = failure.is_permanent();
                 record(
                     OrderProgress::default(),
-                    OrderOutcome::Failed { why, for_good },
+                    OrderOutcome::Failed {
+                        why,
+                        permanent: for_good,
+                    },
                 );
             }
         }

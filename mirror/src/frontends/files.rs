@@ -18,9 +18,9 @@
 
 mod by_digest;
 mod conditions;
+mod forward;
 pub mod local;
 mod metrics;
-mod forward;
 mod replicas;
 pub(crate) mod version;
 mod with_credentials;
@@ -43,11 +43,11 @@ use crate::content::downloads::{Downloads, OpenedContent, ServedFrom};
 use crate::content::store::FileSpan;
 use crate::frontends::registry::range::{WantedRange, wanted};
 use crate::http_server::BodyOutlet;
-use crate::sources::upstream::files::{Files, shows_credentials};
+use crate::sources::upstream::files::{Files, has_credentials};
 pub(crate) use conditions::is_known;
 use conditions::wants_other_version;
-use metrics::{FileMetrics, FileOutcome};
 use forward::file_response_headers;
+use metrics::{FileMetrics, FileOutcome};
 use version::FileVersion;
 
 /// The source of the first byte, as for blobs.
@@ -101,7 +101,11 @@ impl FileRefusal {
 
 impl FileFront {
     /// Files that need credentials are downloaded with `credentialed_tasks`.
-    pub fn new(tasks: &Downloads, credentialed_tasks: Option<Downloads>, metrics: &MetricsRegistry) -> Self {
+    pub fn new(
+        tasks: &Downloads,
+        credentialed_tasks: Option<Downloads>,
+        metrics: &MetricsRegistry,
+    ) -> Self {
         Self {
             tasks: tasks.clone(),
             credentialed_tasks,
@@ -155,7 +159,7 @@ impl FileFront {
         checked.map_err(|error| FileRefusal::new(StatusCode::FORBIDDEN, error.to_string()))?;
         let to = self.hosts().route(request.url).unwrap_or(otherwise);
         let reads = matches!(*request.method, Method::GET | Method::HEAD) && body.is_none();
-        let has_credentials = shows_credentials(request.url, request.headers);
+        let has_credentials = has_credentials(request.url, request.headers);
         if to == RouteTo::Refuse {
             let message = "its host is not allowed; add a [[route]] for it";
             return Err(FileRefusal::new(StatusCode::FORBIDDEN, message));
@@ -295,7 +299,12 @@ async fn open(
 type Spans = futures_util::stream::BoxStream<'static, std::io::Result<FileSpan>>;
 
 /// A response with all of the content, or a part of it. `file_headers` are its other headers.
-fn content_response(body: Body, size: u64, part: Option<Range<u64>>, file_headers: HeaderMap) -> Response<Body> {
+fn content_response(
+    body: Body,
+    size: u64,
+    part: Option<Range<u64>>,
+    file_headers: HeaderMap,
+) -> Response<Body> {
     let mut response = Response::new(body);
     *response.headers_mut() = file_headers;
     let mut length = size;

@@ -327,7 +327,11 @@ impl ModelCall<'_> {
     }
 
     /// The manifest of a revision that the hub lets this client read.
-    async fn private_manifest(&self, source: &Source, authorization: &HeaderValue) -> Option<Bytes> {
+    async fn private_manifest(
+        &self,
+        source: &Source,
+        authorization: &HeaderValue,
+    ) -> Option<Bytes> {
         let private = self.images.private()?;
         let target = ResolveTarget::Manifest(TAG.parse::<Reference>().ok()?);
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, authorization.clone())]);

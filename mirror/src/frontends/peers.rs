@@ -371,7 +371,7 @@ async fn resolve(
     let mut request = ResolveRequest::try_from(request)?;
     if caller.require(SEEDS).is_err() {
         // Otherwise any member could make all nodes back off from a registry.
-        request.quiet = Duration::ZERO;
+        request.backoff = Duration::ZERO;
     }
     let reply = serving.resolver.answer(request).await;
     Ok(wire::ResolveReply::from(&reply)

@@ -20,6 +20,7 @@ mod logins;
 mod metrics;
 mod multipart;
 mod outgoing;
+mod pass_through;
 mod private;
 pub(crate) mod range;
 mod referrers;
@@ -30,7 +31,6 @@ mod serve;
 mod tags;
 #[cfg(test)]
 mod tests;
-mod pass_through;
 
 use std::io;
 use std::net::SocketAddr;

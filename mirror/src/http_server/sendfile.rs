@@ -51,7 +51,8 @@ const PLACEHOLDER_BYTES: usize = 4 * MAX_SPAN as usize;
 const YIELD_AFTER_BYTES: usize = 512 << 10;
 
 /// Zeroes at known addresses. They are never read, so they take address space and no memory.
-static PLACEHOLDERS: LazyLock<&'static [u8]> = LazyLock::new(|| Vec::leak(vec![0; PLACEHOLDER_BYTES]));
+static PLACEHOLDERS: LazyLock<&'static [u8]> =
+    LazyLock::new(|| Vec::leak(vec![0; PLACEHOLDER_BYTES]));
 
 /// Where the body of a response goes. Clones are for the same response.
 #[derive(Debug, Clone)]
@@ -127,7 +128,8 @@ impl SpanQueue {
     fn push(&mut self, span: FileSpan) -> io::Result<Bytes> {
         let length = usize::try_from(span.len()).unwrap_or(usize::MAX);
         // Less than one span is skipped at the end of the placeholders.
-        if span.len() > MAX_SPAN || self.bytes + length > PLACEHOLDER_BYTES - 2 * MAX_SPAN as usize {
+        if span.len() > MAX_SPAN || self.bytes + length > PLACEHOLDER_BYTES - 2 * MAX_SPAN as usize
+        {
             return Err(out_of_sync("too many bytes are queued"));
         }
         if self.next + length > PLACEHOLDER_BYTES {
@@ -165,7 +167,10 @@ impl SpanQueue {
 
 /// The position of a slice in the placeholders; `None` if it is not a placeholder.
 fn placeholder_offset(slice: &[u8]) -> Option<usize> {
-    let offset = slice.as_ptr().addr().checked_sub(PLACEHOLDERS.as_ptr().addr())?;
+    let offset = slice
+        .as_ptr()
+        .addr()
+        .checked_sub(PLACEHOLDERS.as_ptr().addr())?;
     (offset < PLACEHOLDER_BYTES && !slice.is_empty()).then_some(offset)
 }
 
@@ -270,7 +275,9 @@ impl AsyncWrite for PlainConnection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let placeholder = slices.iter().position(|slice| placeholder_offset(slice).is_some());
+        let placeholder = slices
+            .iter()
+            .position(|slice| placeholder_offset(slice).is_some());
         match placeholder {
             None => Pin::new(&mut self.stream).poll_write_vectored(context, slices),
             Some(first) if slices[..first].iter().all(|slice| slice.is_empty()) => {

@@ -3,7 +3,7 @@
 use darner_service::access::check_directory;
 use darner_service::config::StartFault;
 use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
-use darner_service::identity::signer::kept_signer;
+use darner_service::identity::signer::stored_signer;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
@@ -26,7 +26,7 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
             StartFault::of("data_dir", ContentStore::check_format(&path)),
         ]
     });
-    let signer = kept_signer(data_dir, settings.node.id.clone());
+    let signer = stored_signer(data_dir, settings.node.id.clone());
     let upstreams = upstreams(
         settings,
         &MetricsRegistry::default(),

@@ -83,7 +83,7 @@ pub(super) fn gossip(
     let advertised = advertised.and_then(|address| address.rsplit_once(':')?.1.parse().ok());
     let options = gossip::GossipOptions {
         id: me.id.clone(),
-        place: MemberDetails {
+        details: MemberDetails {
             address: me.address.clone(),
             scheduler_port: advertised.unwrap_or(scheduler.listen.port()),
             role: me.role,
@@ -114,7 +114,7 @@ pub(super) fn report_state(
     swarm: &SwarmHandle,
 ) {
     figures::report(directory.orders(), metrics);
-    directory.orders().tell_health(health);
+    directory.orders().report_health(health);
     health.add_check("store", store.watch());
     let handle = directory.clone();
     health.add_check("membership", move || handle.problem());
@@ -122,7 +122,7 @@ pub(super) fn report_state(
         health.add_check("gossip", move || gossip.problem());
     }
     let handle = swarm.clone();
-    health.add_check("schedulers", move || handle.trouble());
+    health.add_check("schedulers", move || handle.current_problem());
 }
 
 pub(super) fn inventory(store: &ContentStore, pieces: PiecesMetrics) -> InventoryCallbacks {
@@ -158,17 +158,25 @@ pub(super) async fn announce(
             () = shutdown.draining() => break,
         };
         match event {
-            Ok(StoreEvent::Held(digest)) => swarm.tell(SessionInput::Held(vec![digest])).await,
+            Ok(StoreEvent::Held(digest)) => {
+                swarm.send_input(SessionInput::Held(vec![digest])).await
+            }
             Ok(StoreEvent::Withdrawn(digest)) => {
-                swarm.tell(SessionInput::Withdrawn(vec![digest])).await
+                swarm
+                    .send_input(SessionInput::Withdrawn(vec![digest]))
+                    .await
             }
             // A separate event withdraws the content.
             Ok(StoreEvent::Damaged(..)) => {}
             // The missed events may have added or removed content.
-            Err(RecvError::Lagged(_)) => swarm.tell(SessionInput::Inventory(Vec::new())).await,
+            Err(RecvError::Lagged(_)) => {
+                swarm.send_input(SessionInput::Inventory(Vec::new())).await
+            }
             Err(RecvError::Closed) => break,
         }
     }
     // The node is stopping: withdraw everything.
-    swarm.tell(SessionInput::Withdrawn(store.keys())).await;
+    swarm
+        .send_input(SessionInput::Withdrawn(store.keys()))
+        .await;
 }

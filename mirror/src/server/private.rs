@@ -61,7 +61,9 @@ impl PrivateServing {
         let tasks = Downloads::new(DownloadDependencies {
             store,
             upstreams: public.upstreams.clone(),
-            swarm: public.swarm.apart(seeds.clone(), &public.shutdown),
+            swarm: public
+                .swarm
+                .without_schedulers(seeds.clone(), &public.shutdown),
             peers: peers.clone(),
             buffers: public.buffers.clone(),
             bandwidth: public.bandwidth.clone(),
@@ -129,6 +131,6 @@ fn for_seeds(identity: &ProcessIdentity, checker: AccessChecker) -> Credential {
     let secure = identity.is_secure();
     Arc::new(move |source| {
         let credential = checker.access().credentials().get(source)?;
-        (secure && checker.travels(source, &credential)).then_some(credential)
+        (secure && checker.may_send_to_seeds(source, &credential)).then_some(credential)
     })
 }

@@ -225,7 +225,7 @@ impl BandwidthLimit {
     }
 
     /// How many bytes to transfer between two calls of [`BandwidthLimit::take`]; at most `max`.
-    pub fn turn(&self, max: u64) -> u64 {
+    pub fn slot_bytes(&self, max: u64) -> u64 {
         match self.shared.rate() {
             0 => max,
             rate => (rate / SLOTS_PER_SECOND).max(MIN_SLOT_BYTES).min(max),
@@ -326,7 +326,7 @@ mod tests {
     async fn throughput_matches_the_limit_in_every_second() {
         let limit = BandwidthLimit::of(10 * MIB);
         let started_at = Instant::now();
-        let turn = limit.turn(MIB);
+        let turn = limit.slot_bytes(MIB);
         let mut seconds = vec![0; 4];
         while started_at.elapsed() < Duration::from_secs(4) {
             seconds[usize::try_from(started_at.elapsed().as_secs()).unwrap()] += turn;
@@ -345,7 +345,7 @@ mod tests {
             let started_at = Instant::now();
             let mut moved = 0;
             while started_at.elapsed() < Duration::from_secs(3) {
-                let turn = limit.turn(MIB);
+                let turn = limit.slot_bytes(MIB);
                 limit.take(turn).await;
                 moved += turn;
             }
@@ -354,7 +354,7 @@ mod tests {
         let moved = futures_util::future::join_all((0..7).map(|_| transfer(limit.clone()))).await;
         let (min, max) = (moved.iter().min().unwrap(), moved.iter().max().unwrap());
         // The first transfer also got the burst allowance.
-        assert!(max - min <= 2 * limit.turn(MIB), "{moved:?}");
+        assert!(max - min <= 2 * limit.slot_bytes(MIB), "{moved:?}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -365,7 +365,7 @@ mod tests {
         let transfer = |limit: BandwidthLimit| async move {
             let mut moved = 0;
             while started_at.elapsed() < Duration::from_secs(4) {
-                let turn = limit.turn(MIB);
+                let turn = limit.slot_bytes(MIB);
                 limit.take(turn).await;
                 moved += turn;
             }
@@ -382,7 +382,7 @@ mod tests {
         let started_at = Instant::now();
         let alone = limit.for_urgency(&ahead);
         for _ in 0..2 * SLOTS_PER_SECOND {
-            alone.take(limit.turn(MIB)).await;
+            alone.take(limit.slot_bytes(MIB)).await;
         }
         let took = started_at.elapsed();
         assert!((1900..2100).contains(&took.as_millis()), "{took:?}");
@@ -406,7 +406,7 @@ mod tests {
         };
         let (waited, ()) = tokio::join!(waiting, changing);
         assert_eq!(waited, Duration::from_secs(1));
-        assert_eq!(limit.turn(MIB), 10 * MIB / SLOTS_PER_SECOND);
+        assert_eq!(limit.slot_bytes(MIB), 10 * MIB / SLOTS_PER_SECOND);
         let started_at = Instant::now();
         limit.take(MIB).await;
         assert!(started_at.elapsed().as_millis().abs_diff(100) < 5);
@@ -435,7 +435,7 @@ mod tests {
         assert!(shown());
         bandwidth.set(&settings::LimitsSettings::default());
         assert!(!shown());
-        assert_eq!(bandwidth.upload.turn(MIB), MIB);
+        assert_eq!(bandwidth.upload.slot_bytes(MIB), MIB);
         bandwidth.set(&some);
         assert!(shown());
     }
@@ -446,7 +446,7 @@ mod tests {
         let started_at = Instant::now();
         limit.take(u64::MAX).await;
         assert!(started_at.elapsed().is_zero());
-        assert_eq!(limit.turn(MIB), MIB);
+        assert_eq!(limit.slot_bytes(MIB), MIB);
     }
 
     proptest! {

@@ -133,7 +133,7 @@ impl SwarmHandle {
     }
 
     /// Describes a current problem: another machine has this node's id, or no scheduler is reachable.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn current_problem(&self) -> Option<String> {
         let duplicate_id = self.duplicate_id.lock().clone();
         if let Some((_, warning)) =
             duplicate_id.filter(|(heard, _)| heard.elapsed() < DUPLICATE_ID_WARNING_FOR)
@@ -161,7 +161,8 @@ impl SwarmHandle {
         let request = self.next_find.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         self.finds.lock().insert(request, answer);
-        self.tell(SessionInput::Find { request, key: *key }).await;
+        self.send_input(SessionInput::Find { request, key: *key })
+            .await;
         let found = tokio::time::timeout(FIND_TIMEOUT, answered).await;
         self.finds.lock().remove(&request);
         found.ok().and_then(Result::ok).unwrap_or_default()
@@ -179,12 +180,12 @@ impl SwarmHandle {
     pub async fn join(&self, join: Join) -> mpsc::Receiver<TaskEvent> {
         let (events, received) = mpsc::channel(TASK_EVENTS);
         self.tasks.lock().insert(join.task, events);
-        self.tell(SessionInput::Join(join)).await;
+        self.send_input(SessionInput::Join(join)).await;
         received
     }
 
     /// Passes on what happened to a task.
-    pub async fn tell(&self, input: SessionInput) {
+    pub async fn send_input(&self, input: SessionInput) {
         if let SessionInput::Leave(task, _) = &input {
             self.tasks.lock().remove(task);
         }
@@ -293,7 +294,7 @@ impl SwarmDriver {
         if self.owners.borrow().is_empty() && !membership.seeds.is_empty() {
             self.owners.send_replace(membership.seeds.clone());
         }
-        self.sessions.presume(&membership.seeds);
+        self.sessions.set_initial_owners(&membership.seeds);
         let schedulers = membership.schedulers.iter();
         let schedulers = schedulers.map(|entry| (entry.id.clone(), entry.url.clone()));
         self.table.name(schedulers.collect());

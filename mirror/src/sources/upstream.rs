@@ -19,9 +19,6 @@
 //! ```
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates.
 
-mod quota;
-mod validate;
-mod requester;
 mod auth_steps;
 mod body;
 mod challenge;
@@ -38,17 +35,20 @@ mod limit;
 mod metrics;
 mod origin;
 mod peer_limits;
+mod quota;
 mod relay;
+mod requester;
 mod routes;
 mod setup;
 mod sign_in;
 mod table;
 mod timeouts;
 mod token;
+mod transport;
 mod trust;
+mod validate;
 mod version;
 mod wildcard;
-mod transport;
 
 use std::fmt;
 use std::ops::Range;
@@ -69,7 +69,6 @@ use url::Url;
 
 use crate::cache::LazyCache;
 use crate::sources::bandwidth::Bandwidth;
-pub(crate) use validate::written_type;
 pub use body::ByteStream;
 use endpoint::Endpoint;
 pub(crate) use error::TOO_LARGE;
@@ -83,6 +82,7 @@ pub use setup::UpstreamSetup;
 pub use sign_in::{RegistryAccount, SignedIn};
 use table::{RegistryClientFactory, UpstreamTable};
 use timeouts::UpstreamRetryPolicy;
+pub(crate) use validate::declared_media_type;
 
 /// The largest manifest or index. The specification lets registries refuse larger ones.
 pub const MAX_MANIFEST: usize = 4 << 20;
@@ -245,7 +245,8 @@ impl Upstreams {
     /// The registry that serves a URL's host, unless it is configured with a path prefix.
     pub fn registry_at(&self, url: &Url) -> Option<RegistryName> {
         let table = self.table();
-        let is_at = |inner: &&Arc<RegistryClient>| inner.registry.requester.transport.origin.is_whole(url);
+        let is_at =
+            |inner: &&Arc<RegistryClient>| inner.registry.requester.transport.origin.is_whole(url);
         if let Some(inner) = table.registries.values().find(is_at) {
             return Some(inner.name.clone());
         }
@@ -402,7 +403,7 @@ impl Upstream {
     }
 
     /// Backs off from the registry's mirrors after receiving corrupt content.
-    pub fn doubt_mirrors(&self) {
+    pub fn back_off_from_mirrors(&self) {
         let mirrors = self.inner.mirrors.iter();
         mirrors
             .filter(|mirror| mirror.is_up())
@@ -412,7 +413,10 @@ impl Upstream {
     /// The registry, accessed with a client's `Authorization` header.
     pub fn as_caller(&self, credential: HeaderValue) -> UpstreamAsClient {
         let upstream = self.clone();
-        UpstreamAsClient { upstream, credential }
+        UpstreamAsClient {
+            upstream,
+            credential,
+        }
     }
 
     /// `mirror` is the index of the mirror that sends the body. If it fails, the rest is read from another endpoint.

@@ -53,7 +53,7 @@ fn a_git_blob_is_verified_like_a_digest() {
     for other in [&b"hallo\n"[..], b"hello", b"hello\n\n", b""] {
         let mut hasher = key.hasher();
         hasher.update(other);
-        let mut restarted = hasher.anew();
+        let mut restarted = hasher.fresh();
         assert!(!key.admits(&hasher.finish()));
         restarted.update(b"hello\n");
         assert_eq!(restarted.finish(), key);
@@ -80,7 +80,7 @@ proptest! {
                 hasher.clone().update(b"other");
                 hasher.update(part);
             }
-            let anew = hasher.anew().finish();
+            let anew = hasher.fresh().finish();
             prop_assert_eq!(hasher.finish(), digest);
             prop_assert!(anew.matches(b""));
             prop_assert_eq!(anew.algorithm(), digest.algorithm());

@@ -37,16 +37,16 @@ fn a_report_survives_the_wire() {
     };
     let report = HoldingsReport {
         sequence: 3,
-        anew: true,
+        is_full_report: true,
         held: vec![Arc::new(held())],
-        gone: vec![held().key],
+        removed: vec![held().key],
         facts: vec![Arc::new(facts)],
-        left_off: 2,
+        omitted: 2,
     };
     let decoded = HoldingsReport::try_from(wire::HoldingsReport::from(&report)).unwrap();
     assert_eq!(decoded, report);
     let reply = HoldingsReply {
-        again: true,
+        needs_full_report: true,
         unknown: vec![held().key.digest],
     };
     let decoded = HoldingsReply::try_from(wire::HoldingsReply::from(&reply)).unwrap();

@@ -72,10 +72,7 @@ impl ConnectedNode {
             .unwrap_or(u64::MAX)
             .saturating_mul(rate)
             / 1000;
-        self.tokens = self
-            .tokens
-            .saturating_add(earned)
-            .min(MESSAGE_BURST * 1000);
+        self.tokens = self.tokens.saturating_add(earned).min(MESSAGE_BURST * 1000);
         self.last_message_at = now;
         match self.tokens.checked_sub(1000) {
             Some(left) => {

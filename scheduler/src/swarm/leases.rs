@@ -197,12 +197,14 @@ impl SchedulerState {
                 lease.missing.remove(index);
             }
         }
-        let has_progress = gained || progress.upstream_bytes > 0 || progress.upstream_ranges.is_some();
+        let has_progress =
+            gained || progress.upstream_bytes > 0 || progress.upstream_ranges.is_some();
         // A queued read keeps its lease: another node would use the same path and start later.
         if has_progress || progress.queued {
             lease.extend_deadline(now);
         }
-        let range_support_changed = progress.upstream_ranges.is_some() && task.ranged != progress.upstream_ranges;
+        let range_support_changed =
+            progress.upstream_ranges.is_some() && task.ranged != progress.upstream_ranges;
         if range_support_changed {
             task.ranged = progress.upstream_ranges;
         }

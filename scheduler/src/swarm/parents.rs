@@ -59,7 +59,10 @@ impl SchedulerState {
         if !self.is_reading(id, session) {
             return;
         }
-        let neighbours = task.overlay.neighbours(&node.overlay_node, |_| true).into_iter();
+        let neighbours = task
+            .overlay
+            .neighbours(&node.overlay_node, |_| true)
+            .into_iter();
         let children: Vec<_> = neighbours
             .filter_map(|one| Some(self.hosts.by_host_number(one)?.session()))
             .collect();
@@ -87,7 +90,12 @@ impl SchedulerState {
         let holders = holders.filter_map(|holder| self.hosts.get(holder));
         let mut holders: Vec<_> = holders
             .filter(|holder| !task.overlay.contains(&holder.overlay_node))
-            .map(|holder| (Reverse(me.overlay_node.nearness(&holder.overlay_node)), holder.session()))
+            .map(|holder| {
+                (
+                    Reverse(me.overlay_node.nearness(&holder.overlay_node)),
+                    holder.session(),
+                )
+            })
             .collect();
         holders.sort_by_key(|(distance, _)| *distance);
         for (_, holder) in holders.into_iter().take(count) {
@@ -225,7 +233,10 @@ impl SchedulerState {
             return Some(Vec::new());
         }
         let is_usable = |parent: HostNumber| {
-            let session = self.hosts.by_host_number(parent).map(ConnectedNode::session);
+            let session = self
+                .hosts
+                .by_host_number(parent)
+                .map(ConnectedNode::session);
             session.is_some_and(|session| !task.excluded.contains(&session))
                 && !self.reputation.is_banned(parent, self.now)
                 && matches!(me.failure_of(parent), None | Some(FailureKind::Slow))

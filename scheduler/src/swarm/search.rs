@@ -133,7 +133,13 @@ impl SchedulerState {
 
     /// Sends the open queries to a new session.
     pub(super) fn query_new_session(&mut self, session: SessionId) {
-        let keys: Vec<_> = self.searches.open.keys().copied().take(MAX_QUERIES).collect();
+        let keys: Vec<_> = self
+            .searches
+            .open
+            .keys()
+            .copied()
+            .take(MAX_QUERIES)
+            .collect();
         for key in keys {
             self.send(session, SchedulerMessage::Ask(key));
         }

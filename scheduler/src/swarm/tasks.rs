@@ -297,7 +297,9 @@ impl SchedulerState {
         self.source(id);
         let now = self.now;
         if self.tasks.get(id).is_some_and(|task| {
-            task.participants.is_empty() && task.leases.is_empty() && !task.sourcing.has_cached_no_source(now)
+            task.participants.is_empty()
+                && task.leases.is_empty()
+                && !task.sourcing.has_cached_no_source(now)
         }) {
             self.forget_task(id);
         }

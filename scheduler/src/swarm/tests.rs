@@ -15,10 +15,10 @@ use darner_proto::scheduler::{
 use super::*;
 
 mod large_swarm;
-mod parent_assignment;
-mod lookups;
-mod pull;
 mod leasing;
+mod lookups;
+mod parent_assignment;
+mod pull;
 mod simulation;
 mod view;
 

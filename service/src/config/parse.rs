@@ -247,7 +247,9 @@ fn reachable(text: &str) -> Result<String, String> {
         .map_err(|_| refused("is not host:port, such as \"10.0.0.5:7421\""))?;
     let socket: Option<SocketAddr> = address.parse().ok();
     if socket.is_some_and(|socket| socket.ip().is_unspecified()) {
-        return Err(refused("is a wildcard address, which peers cannot connect to"));
+        return Err(refused(
+            "is a wildcard address, which peers cannot connect to",
+        ));
     }
     if address.ends_with(":0") {
         return Err(refused("has port 0, which peers cannot connect to"));

@@ -160,7 +160,10 @@ impl SettingsReader {
             Some(intended) if intended == key && matches!(origin, SettingOrigin::File { .. }) => {
                 format!("no such setting in this section; {key} belongs at the top level")
             }
-            Some(intended) => format!("no such setting; did you mean {}?", spelled(&intended, origin)),
+            Some(intended) => format!(
+                "no such setting; did you mean {}?",
+                spelled(&intended, origin)
+            ),
             None => "no such setting".to_owned(),
         };
         self.fault(origin, &name, message);

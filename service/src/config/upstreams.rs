@@ -82,7 +82,7 @@ pub(super) fn read(
 
 /// The URL of a built-in registry. For a pattern it has a `*` in place of the registry's name.
 pub fn known_url(name: &RegistryPattern) -> Option<&'static str> {
-    if name.one().is_none() {
+    if name.single_registry().is_none() {
         return Some(PATTERN_URL);
     }
     let mut known = KNOWN.into_iter().chain([HUB]);
@@ -143,7 +143,9 @@ fn upstream(
         needs_url = !parse::text(item)?.contains('*');
         parse::named(item)
     });
-    let is_pattern = name.as_ref().is_some_and(|name| name.one().is_none());
+    let is_pattern = name
+        .as_ref()
+        .is_some_and(|name| name.single_registry().is_none());
     let url = section.read("url", |item| {
         has_url = true;
         match is_pattern {
@@ -214,7 +216,7 @@ fn refuse_credentials_for_all(
     ];
     let secrets = secrets
         .iter()
-        .filter(|(_, is_given)| upstream.name.is_every() && *is_given);
+        .filter(|(_, is_given)| upstream.name.matches_all() && *is_given);
     secrets.for_each(|(setting, _)| reader.fault(origin, setting, NOT_FOR_MATCH_ALL.to_owned()));
 }
 

@@ -193,38 +193,38 @@ impl HoldingsReporter {
         });
         let report = HoldingsReport {
             sequence: self.sequence + 1,
-            anew: !self.has_started,
+            is_full_report: !self.has_started,
             held: changed
                 .map(|(_, held)| held.clone())
                 .take(MAX_HELD)
                 .collect(),
-            gone: gone.copied().take(MAX_GONE).collect(),
+            removed: gone.copied().take(MAX_GONE).collect(),
             facts: facts
                 .map(|(_, facts)| facts.clone())
                 .take(MAX_FACTS)
                 .collect(),
-            left_off: now.left_off,
+            omitted: now.left_off,
         };
         let is_unchanged = report.held.is_empty()
-            && report.gone.is_empty()
+            && report.removed.is_empty()
             && report.facts.is_empty()
-            && report.left_off == self.left_off;
-        (report.anew || !is_unchanged).then_some(report)
+            && report.omitted == self.left_off;
+        (report.is_full_report || !is_unchanged).then_some(report)
     }
 
     /// Notes that the manager received `report`.
     fn answered(&mut self, report: HoldingsReport, reply: &HoldingsReply) {
         self.sequence = report.sequence;
-        if reply.again {
+        if reply.needs_full_report {
             self.forget();
             return;
         }
         self.has_started = true;
-        self.left_off = report.left_off;
+        self.left_off = report.omitted;
         for held in report.held {
             self.reported.insert(held.key, held);
         }
-        for key in &report.gone {
+        for key in &report.removed {
             self.reported.remove(key);
             self.described.remove(&key.digest);
         }

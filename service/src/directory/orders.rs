@@ -74,7 +74,7 @@ impl Orders {
     }
 
     /// Replaces the reports on all orders, which the next keep-alive sends.
-    pub fn tell(&self, reports: Vec<OrderReport>) {
+    pub fn set_reports(&self, reports: Vec<OrderReport>) {
         self.reports.send_replace(reports);
     }
 
@@ -85,7 +85,7 @@ impl Orders {
 
     /// Sends the shortcomings that `health` finds with every keep-alive. Only the first call has an
     /// effect.
-    pub fn tell_health(&self, health: &ProcessHealth) {
+    pub fn report_health(&self, health: &ProcessHealth) {
         self.shortcomings.set(health.shortcomings());
     }
 

@@ -86,10 +86,12 @@ impl GossipClient {
         to: &Member,
         packet: Bytes,
     ) -> Result<GossipReply, ExchangeError> {
-        let place = to.place.as_ref().ok_or(ExchangeError::Response)?;
+        let place = to.details.as_ref().ok_or(ExchangeError::Response)?;
         self.metrics.sent(packet.len());
         let exchange = async {
-            let response = self.send_request(Method::POST, &place.address, packet).await?;
+            let response = self
+                .send_request(Method::POST, &place.address, packet)
+                .await?;
             let from = response.extensions().get().and_then(authenticated);
             if from.as_ref().is_some_and(|from| *from != to.id) {
                 return Err(ExchangeError::Unreachable);
@@ -109,7 +111,9 @@ impl GossipClient {
     /// Whether the host of `to` accepts a TCP connection. The kernel does so however busy the process
     /// is.
     pub(super) async fn can_connect(&self, to: &Member) -> bool {
-        let Some(place) = &to.place else { return false };
+        let Some(place) = &to.details else {
+            return false;
+        };
         let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(&place.address)).await;
         matches!(connected, Ok(Ok(_)))
     }
@@ -117,7 +121,9 @@ impl GossipClient {
     /// The members that the member at `address` knows; itself first.
     pub(super) async fn listing(&self, address: &str) -> Result<Vec<Arc<Member>>, ExchangeError> {
         let exchange = async {
-            let response = self.send_request(Method::GET, address, Bytes::new()).await?;
+            let response = self
+                .send_request(Method::GET, address, Bytes::new())
+                .await?;
             let from: Option<HostId> = response.extensions().get().and_then(authenticated);
             let body = read_body(response, MAX_LISTING).await?;
             let listed = wire::GossipMembers::decode(body).ok().map(gossip::members);
@@ -177,7 +183,7 @@ async fn read_body(response: Response<Incoming>, limit: usize) -> Result<Bytes, 
 pub(super) fn authenticated(caller: &PeerCaller) -> Option<HostId> {
     match caller {
         PeerCaller::Known(peer) => Some(peer.id.clone()),
-        PeerCaller::Unproved | PeerCaller::Stranger => None,
+        PeerCaller::PlainText | PeerCaller::Anonymous => None,
     }
 }
 

@@ -70,7 +70,7 @@ impl MemberDiscovery {
     /// Asks addresses at which no live member is known.
     async fn round(&self) -> DiscoveryRound {
         let live = self.gossip.live().await.unwrap_or_default();
-        let details = live.iter().filter_map(|member| member.place.as_ref());
+        let details = live.iter().filter_map(|member| member.details.as_ref());
         let known: BTreeSet<_> = details.map(|place| place.address.clone()).collect();
         let mut contacted = 0;
         let (addresses, mut why) = self.resolved().await;

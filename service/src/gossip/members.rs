@@ -257,7 +257,10 @@ impl SwimMembers {
                 TimerKind::Protocol(timer @ Timer::PeriodicGossip(_)) => {
                     self.parked_update_timer = Some(timer)
                 }
-                timer_kind => self.schedule(now + scaled_delay(self.count(), &timer_kind, after), timer_kind),
+                timer_kind => self.schedule(
+                    now + scaled_delay(self.count(), &timer_kind, after),
+                    timer_kind,
+                ),
             }
         }
         let mut out = Vec::new();
@@ -288,13 +291,13 @@ impl SwimMembers {
 
     /// The details of a member with its address, if that is known.
     fn with_address(&self, node: GossipNode) -> Option<Arc<Member>> {
-        if node.member.place.is_some() {
+        if node.member.details.is_some() {
             return Some(node.member);
         }
         let known = self.foca.iter_membership_state().map(|one| one.id());
         let mut known = known.filter(|known| known.rank == node.rank);
         let known = known.next()?.member.clone();
-        known.place.is_some().then_some(known)
+        known.details.is_some().then_some(known)
     }
 
     /// The state and incarnation that `foca` holds of a member.
@@ -314,8 +317,11 @@ impl SwimMembers {
     fn schedule(&mut self, at: Duration, timer_kind: TimerKind) {
         self.scheduled += 1;
         let number = self.scheduled;
-        self.timers
-            .push(Reverse(ScheduledTimer { at, number, timer_kind }));
+        self.timers.push(Reverse(ScheduledTimer {
+            at,
+            number,
+            timer_kind,
+        }));
     }
 
     /// More members need more transmissions of each update, and more time.

@@ -189,7 +189,7 @@ pub(super) fn head(buf: impl Buf) -> Result<(Header<GossipNode>, u32), WireError
     let head = wire::GossipHead::decode_length_delimited(buf)?;
     let message = message(&head)?;
     let src = node(head.from)?;
-    if src.member.place.is_none() {
+    if src.member.details.is_none() {
         return Err(Invalid::new("sender", "has no address").into());
     }
     let header = Header {

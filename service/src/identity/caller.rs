@@ -10,7 +10,7 @@ impl PeerCaller {
     /// The peer that sent `request`; unauthenticated if it came over no connection of ours.
     pub fn of<T>(request: &Request<T>) -> Self {
         let caller = request.extensions().get::<Self>();
-        caller.cloned().unwrap_or(Self::Stranger)
+        caller.cloned().unwrap_or(Self::Anonymous)
     }
 
     /// Requires one of `roles`. Returns the peer, or `None` in plain text, where callers are not authenticated.
@@ -20,13 +20,13 @@ impl PeerCaller {
     #[allow(clippy::result_large_err, reason = "the error of every call")]
     pub fn require(&self, roles: &[PeerRole]) -> Result<Option<&Peer>, Status> {
         match self {
-            Self::Unproved => Ok(None),
+            Self::PlainText => Ok(None),
             Self::Known(peer) if roles.contains(&peer.role) => Ok(Some(peer)),
             Self::Known(peer) => Err(Status::permission_denied(format!(
                 "{} {} may not do this",
                 peer.role, peer.id
             ))),
-            Self::Stranger => Err(Status::unauthenticated(
+            Self::Anonymous => Err(Status::unauthenticated(
                 "a certificate of this cluster is needed, one that is not revoked",
             )),
         }
@@ -77,7 +77,7 @@ mod tests {
             let status = mirror().require(roles).unwrap_err();
             assert_eq!(status.code(), tonic::Code::PermissionDenied);
         }
-        let status = PeerCaller::Stranger.require(PeerRole::NODES).unwrap_err();
+        let status = PeerCaller::Anonymous.require(PeerRole::NODES).unwrap_err();
         assert_eq!(status.code(), tonic::Code::Unauthenticated);
     }
 
@@ -87,14 +87,18 @@ mod tests {
         assert!(mirror().require_member(Role::Mirror, &me).is_ok());
         assert!(mirror().require_member(Role::Mirror, &other).is_err());
         assert!(mirror().require_member(Role::Seed, &me).is_err());
-        assert!(PeerCaller::Unproved.require_member(Role::Seed, &me).is_ok());
+        assert!(
+            PeerCaller::PlainText
+                .require_member(Role::Seed, &me)
+                .is_ok()
+        );
     }
 
     #[test]
     fn a_request_without_a_connection_is_unauthenticated() {
         assert!(matches!(
             PeerCaller::of(&Request::new(())),
-            PeerCaller::Stranger
+            PeerCaller::Anonymous
         ));
     }
 }

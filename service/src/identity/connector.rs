@@ -94,7 +94,7 @@ impl Connector {
     }
 
     /// Remembers addresses that time out: connections to them fail at once for a while.
-    pub fn remembering(self) -> Self {
+    pub fn with_backoff(self) -> Self {
         Self {
             unreachable: Some(UnreachableHosts::default()),
             ..self

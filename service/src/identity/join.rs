@@ -71,7 +71,7 @@ pub enum JoinError {
     #[error(
         "the server at the manager's address does not know this token: the token is of another cluster, or the connection is intercepted"
     )]
-    Unproved,
+    PlainText,
     /// The certificate or authorities that it issued cannot be used.
     #[error("the certificate that the manager issued cannot be used")]
     Unusable(#[source] MaterialError),
@@ -303,7 +303,7 @@ impl ClusterJoin {
                 authorities,
                 ..Trust::default()
             }),
-            false => Err(JoinError::Unproved),
+            false => Err(JoinError::PlainText),
         }
     }
 

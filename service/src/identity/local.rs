@@ -145,7 +145,9 @@ impl LocalTlsServer {
     fn config(&self, now: SystemTime) -> Result<Arc<ServerConfig>, LocalError> {
         let mut cached = self.0.cached.lock();
         // `duration_since` fails if the clock was set back.
-        let is_new = now.duration_since(cached.0).is_ok_and(|age| age < RENEW_AFTER);
+        let is_new = now
+            .duration_since(cached.0)
+            .is_ok_and(|age| age < RENEW_AFTER);
         if !is_new {
             *cached = (now, config(&self.0.issuer, &self.0.addresses, now)?);
         }

@@ -34,7 +34,7 @@ pub enum SignerError {
 
 /// Reads the signing key from `data_dir`, or makes one there with mode 0600.
 pub fn piece_signer(data_dir: &Path, host: HostId) -> Result<PieceSigner, SignerError> {
-    if let Some(signer) = kept_signer(data_dir, host.clone())? {
+    if let Some(signer) = stored_signer(data_dir, host.clone())? {
         return Ok(signer);
     }
     let path = data_dir.join(KEY_FILE);
@@ -48,7 +48,7 @@ pub fn piece_signer(data_dir: &Path, host: HostId) -> Result<PieceSigner, Signer
 ///
 /// # Errors
 /// Its key cannot be read or used.
-pub fn kept_signer(data_dir: &Path, host: HostId) -> Result<Option<PieceSigner>, SignerError> {
+pub fn stored_signer(data_dir: &Path, host: HostId) -> Result<Option<PieceSigner>, SignerError> {
     let path = data_dir.join(KEY_FILE);
     match fs::read(&path) {
         Ok(document) => signer(path, host, &document).map(Some),

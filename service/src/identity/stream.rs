@@ -45,9 +45,9 @@ pub struct TlsConnection {
 #[derive(Debug, Clone)]
 pub enum PeerCaller {
     /// Not authenticated, in plain text: the sender named in the message is trusted.
-    Unproved,
+    PlainText,
     /// A TLS client without a certificate, which may only join.
-    Stranger,
+    Anonymous,
     /// Authenticated by its certificate.
     Known(Peer),
 }
@@ -74,10 +74,10 @@ impl PeerStream {
     /// The peer, as far as it is authenticated.
     pub fn caller(&self) -> PeerCaller {
         match self {
-            Self::Plain(_) => PeerCaller::Unproved,
+            Self::Plain(_) => PeerCaller::PlainText,
             Self::Secured(secured) => match &secured.peer {
                 Some(peer) => PeerCaller::Known(peer.clone()),
-                None => PeerCaller::Stranger,
+                None => PeerCaller::Anonymous,
             },
         }
     }

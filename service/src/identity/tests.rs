@@ -264,7 +264,11 @@ fn a_revocation_is_not_for_a_manager_on_the_same_host() {
             not_before: 5,
             not_after: 100,
         };
-        assert_eq!(connections::is_trusted(&peer, &trust, 20), trusted, "{role}");
+        assert_eq!(
+            connections::is_trusted(&peer, &trust, 20),
+            trusted,
+            "{role}"
+        );
     }
 }
 
@@ -473,7 +477,11 @@ impl Issuer for Renewer {
                 rcgen::CertificateSigningRequestParams::from_der(&request.into()).unwrap();
             let spec = CertificateSpec {
                 name: "spiffe://cluster/darner/mirror/mirror-1",
-                validity: if requests == 1 { -3600..3600 } else { -60..3600 },
+                validity: if requests == 1 {
+                    -3600..3600
+                } else {
+                    -60..3600
+                },
             };
             Ok(IssuedChain {
                 chain: vec![authority.signs(&request.public_key, &spec)],

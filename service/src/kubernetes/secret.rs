@@ -81,11 +81,17 @@ impl KubernetesSecret {
                 Ok(()) => {
                     let keys: Vec<_> = generated.keys().collect();
                     tracing::info!(secret = self.name, ?keys, "added to a Kubernetes Secret");
-                    held.extend(generated.into_iter().map(|(key, text)| (key, Secret::new(text))));
+                    held.extend(
+                        generated
+                            .into_iter()
+                            .map(|(key, text)| (key, Secret::new(text))),
+                    );
                     return Ok(held);
                 }
                 // Another process changed it meanwhile.
-                Err(error) if error.has_status(StatusCode::CONFLICT) && tries < MAX_ATTEMPTS => tries += 1,
+                Err(error) if error.has_status(StatusCode::CONFLICT) && tries < MAX_ATTEMPTS => {
+                    tries += 1
+                }
                 Err(error) => return Err(error),
             }
         }

@@ -165,8 +165,8 @@ impl ConnectionSlot {
     /// [`IDLE_TIMEOUT`] even if it is used: joining takes only a moment.
     pub(super) fn set_caller(&mut self, caller: &PeerCaller) {
         match caller {
-            PeerCaller::Stranger => self.counts_use = false,
-            PeerCaller::Known(_) | PeerCaller::Unproved => {
+            PeerCaller::Anonymous => self.counts_use = false,
+            PeerCaller::Known(_) | PeerCaller::PlainText => {
                 if let Some(holder) = self.slots.taken().by.get_mut(&self.number) {
                     holder.is_member = true;
                 }
@@ -253,10 +253,10 @@ mod tests {
     async fn connections_of_members_are_not_replaced() {
         let slots = ConnectionSlots::new(2);
         let mut members = [slots.take(from(1)).unwrap(), slots.take(from(1)).unwrap()];
-        members[0].set_caller(&PeerCaller::Unproved);
+        members[0].set_caller(&PeerCaller::PlainText);
         let mut newcomer = slots.take(from(2)).unwrap();
         assert!(!was_replaced(&mut members[0]) && was_replaced(&mut members[1]));
-        newcomer.set_caller(&PeerCaller::Unproved);
+        newcomer.set_caller(&PeerCaller::PlainText);
         assert!(slots.take(from(3)).is_none());
     }
 
@@ -265,7 +265,7 @@ mod tests {
         let slots = ConnectionSlots::new(9);
         let [mut silent, mut used, mut stranger] =
             [1, 2, 3].map(|last| slots.take(from(last)).unwrap());
-        stranger.set_caller(&PeerCaller::Stranger);
+        stranger.set_caller(&PeerCaller::Anonymous);
         for _ in 0..IDLE_TIMEOUT.as_secs() / CHECK_INTERVAL.as_secs() {
             assert!(!was_replaced(&mut silent) && !was_replaced(&mut stranger));
             slots.until_check().await;

@@ -65,7 +65,9 @@ impl RecordingHttpClient {
         let response = response?;
         let media_type = response.headers().get(CONTENT_TYPE);
         let media_type = media_type.and_then(|value| value.to_str().ok());
-        match response.status().is_success() && media_type.is_some_and(|media| media.contains("xml")) {
+        match response.status().is_success()
+            && media_type.is_some_and(|media| media.contains("xml"))
+        {
             true => self.listing(response).await,
             false => Ok(response),
         }

@@ -27,9 +27,12 @@ pub(super) fn separate(listing: &str) -> Result<(String, Vec<String>), quick_xml
                 let element = start.name();
                 let mut entries = ENTRIES.iter();
                 let entry = entries.find(|(entry, _)| entry.as_bytes() == element.as_ref());
-                let Some((_, name_element)) = entry else { continue };
+                let Some((_, name_element)) = entry else {
+                    continue;
+                };
                 let content = reader.read_text(element)?.decode()?.into_owned();
-                if let Some(name) = name(&content, name_element)?.filter(|name| !is_accepted(name)) {
+                if let Some(name) = name(&content, name_element)?.filter(|name| !is_accepted(name))
+                {
                     rest.push_str(&listing[copied..begin]);
                     copied = position(&reader);
                     rejected.push(name);

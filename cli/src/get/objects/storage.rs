@@ -128,7 +128,11 @@ fn storage_error(error: &object_store::Error) -> GetError {
 }
 
 /// Takes credentials from the environment, else from `~/.aws/credentials`, else from the machine's role.
-fn s3(url: &Url, profile: &str, recorder: &StorageResponseRecorder) -> object_store::Result<AmazonS3> {
+fn s3(
+    url: &Url,
+    profile: &str,
+    recorder: &StorageResponseRecorder,
+) -> object_store::Result<AmazonS3> {
     let mut builder = AmazonS3Builder::from_env().with_url(url.as_str());
     if builder
         .get_config_value(&AmazonS3ConfigKey::AccessKeyId)
@@ -146,7 +150,10 @@ fn s3(url: &Url, profile: &str, recorder: &StorageResponseRecorder) -> object_st
     builder.with_http_connector(recorder.clone()).build()
 }
 
-fn google(url: &Url, recorder: &StorageResponseRecorder) -> object_store::Result<GoogleCloudStorage> {
+fn google(
+    url: &Url,
+    recorder: &StorageResponseRecorder,
+) -> object_store::Result<GoogleCloudStorage> {
     let builder = GoogleCloudStorageBuilder::from_env().with_url(url.as_str());
     builder.with_http_connector(recorder.clone()).build()
 }

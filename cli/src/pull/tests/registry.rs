@@ -138,7 +138,9 @@ impl Registry {
         let mut script = self.script.lock();
         let of_it = |line: &mut String| line.starts_with(digest);
         let requests = script.requests.extract_if(.., of_it);
-        requests.map(|line| line[digest.len()..].to_owned()).collect()
+        requests
+            .map(|line| line[digest.len()..].to_owned())
+            .collect()
     }
 
     pub(super) async fn pull(

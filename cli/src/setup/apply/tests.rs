@@ -9,14 +9,16 @@ use super::{ApplyError, HostEditor, perform};
 
 impl HostEditor {
     pub(super) fn perform(&self, steps: &[FileStep]) -> Result<(), ApplyError> {
-        steps.iter().try_for_each(|step| match self.steps_left.get() {
-            None => perform(step),
-            Some(0) => Err(die_within(step)),
-            Some(left) => {
-                self.steps_left.set(Some(left - 1));
-                perform(step)
-            }
-        })
+        steps
+            .iter()
+            .try_for_each(|step| match self.steps_left.get() {
+                None => perform(step),
+                Some(0) => Err(die_within(step)),
+                Some(left) => {
+                    self.steps_left.set(Some(left - 1));
+                    perform(step)
+                }
+            })
     }
 }
 

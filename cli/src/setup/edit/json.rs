@@ -25,7 +25,10 @@ pub(crate) fn add(text: Option<&str>, mirror: &str) -> Result<String, EditError>
     }
     let mut expected = parse(text)?;
     let mirrors = mirrors(&expected)?;
-    if mirrors.iter().any(|existing| is_same_mirror(existing, mirror)) {
+    if mirrors
+        .iter()
+        .any(|existing| is_same_mirror(existing, mirror))
+    {
         return Ok(text.to_owned());
     }
     let wanted = [vec![mirror.to_owned()], mirrors].concat();

@@ -366,7 +366,13 @@ pub(super) fn check(
     if plan.is_empty() || current_settings(view, version)?.is_cri_disabled() {
         return Ok(());
     }
-    dump::check(view, version, plan, hosts_dir, options.discard_unpacked_layers)
+    dump::check(
+        view,
+        version,
+        plan,
+        hosts_dir,
+        options.discard_unpacked_layers,
+    )
 }
 
 /// The directory in which containerd looks for host files at present.
@@ -384,17 +390,18 @@ pub(crate) fn missed(
 ) -> Option<(String, &'static str)> {
     let host = view.host;
     let is_unreadable = host.exists(CONFIG) && host.text(CONFIG).is_none();
-    let directories = match current_settings(view, version).and_then(|settings| settings.directories()) {
-        Ok(directories) if directories.is_empty() && is_unreadable => vec![CERTS_DIR.into()],
-        Ok(directories) => directories,
-        Err(error) => {
-            let found = format!(
-                "its configuration cannot be interpreted: {}",
-                with_causes(&error)
-            );
-            return Some((found, SET_UP));
-        }
-    };
+    let directories =
+        match current_settings(view, version).and_then(|settings| settings.directories()) {
+            Ok(directories) if directories.is_empty() && is_unreadable => vec![CERTS_DIR.into()],
+            Ok(directories) => directories,
+            Err(error) => {
+                let found = format!(
+                    "its configuration cannot be interpreted: {}",
+                    with_causes(&error)
+                );
+                return Some((found, SET_UP));
+            }
+        };
     let hosts_dir = match &directories[..] {
         [] => return Some((format!("{CONFIG} has no `config_path`"), SET_UP)),
         [hosts_dir] => hosts_dir,

@@ -62,7 +62,10 @@ pub(super) fn targets(
     };
     let mut new = Vec::new();
     for name in options.names(KNOWN.iter().map(|(name, _)| *name)) {
-        if settings.registries.name_mirror(&location(name, options), name) {
+        if settings
+            .registries
+            .name_mirror(&location(name, options), name)
+        {
             targets.mirrored.push(name.to_owned());
             continue;
         }

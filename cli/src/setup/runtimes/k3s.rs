@@ -60,7 +60,8 @@ pub(super) fn targets(
             path: path.clone(),
             why,
         })?;
-        if let Some(why) = incompatibility(host, directory).or_else(|| file.incompatibility(&path)) {
+        if let Some(why) = incompatibility(host, directory).or_else(|| file.incompatibility(&path))
+        {
             let note = format!("{program} was not set up: {why}");
             targets.notes.push(note);
             continue;

@@ -115,7 +115,10 @@ async fn syntax_errors_are_reported_with_their_position() {
         let report = json(&sandbox.set_up(&options(&[])).await.unwrap());
         let reason = report["refused"][0]["reasons"][0].to_string();
         for expected_text in expected_text {
-            assert!(reason.contains(expected_text), "no {expected_text:?} in {report}");
+            assert!(
+                reason.contains(expected_text),
+                "no {expected_text:?} in {report}"
+            );
         }
     }
 }

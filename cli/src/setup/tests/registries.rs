@@ -39,7 +39,10 @@ async fn foreign_host_files_are_adopted_beside_the_default_one() {
     let names = ["docker.io", "ghcr.io", "quay.io"];
     sandbox.set_up(&plain).await.unwrap();
     assert_eq!(sandbox.read(HUB), THEIR_HOSTS);
-    assert_eq!(unmirrored(&sandbox, &plain, &names), ["docker.io", "quay.io"]);
+    assert_eq!(
+        unmirrored(&sandbox, &plain, &names),
+        ["docker.io", "quay.io"]
+    );
 
     let adopt = SetupOptions {
         adopt: true,

@@ -91,7 +91,10 @@ async fn the_overview_adds_up_what_nodes_count() {
     assert_eq!(upstreams["items"], expected);
 
     let shortcoming = json!([{ "part": "runtime", "reason": "no host file" }]);
-    assert_eq!(get(&fixture, "/api/v1/nodes/m").await["degraded"], shortcoming);
+    assert_eq!(
+        get(&fixture, "/api/v1/nodes/m").await["degraded"],
+        shortcoming
+    );
     let node = get(&fixture, "/api/v1/nodes/seed").await;
     assert_eq!(
         (&node["role"], &node["counted"]["upstream_bytes"]),
@@ -137,7 +140,10 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
     step(now);
     let overview = async || get(&fixture, "/api/v1/overview").await;
     let healthy = overview().await;
-    assert_eq!((&healthy["health"], &healthy["gone"]), (&json!("ok"), &json!([])));
+    assert_eq!(
+        (&healthy["health"], &healthy["gone"]),
+        (&json!("ok"), &json!([]))
+    );
 
     fixture.api.counters.report(m.clone(), failing(3));
     step(now);
@@ -180,7 +186,11 @@ async fn the_history_covers_the_requested_span() {
         ("?span=1y", StatusCode::BAD_REQUEST),
     ] {
         let uri = format!("/api/v1/overview/past{query}");
-        assert_eq!(request(&fixture, "GET", &uri).await.0.status(), status, "{uri}");
+        assert_eq!(
+            request(&fixture, "GET", &uri).await.0.status(),
+            status,
+            "{uri}"
+        );
     }
 }
 
@@ -342,18 +352,26 @@ async fn join_tokens_are_made_listed_and_revoked_and_that_is_audited() {
         assert!(!list.to_string().contains(token));
         let revoke = format!("{uri}/{id}");
         assert_eq!(
-            request(&fixture, "DELETE", &revoke, Value::Null).await.0.status(),
+            request(&fixture, "DELETE", &revoke, Value::Null)
+                .await
+                .0
+                .status(),
             204
         );
         assert_eq!(
-            request(&fixture, "DELETE", &revoke, Value::Null).await.0.status(),
+            request(&fixture, "DELETE", &revoke, Value::Null)
+                .await
+                .0
+                .status(),
             404
         );
-        let (head, response_body) = request(&fixture, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
+        let (head, response_body) =
+            request(&fixture, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
         assert_eq!(head.status(), StatusCode::NOT_FOUND, "{response_body}");
         let authority = fixture.api.authority.as_ref().unwrap();
         crate::authority::tests::admit(authority, "n").await;
-        let (head, response_body) = request(&fixture, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
+        let (head, response_body) =
+            request(&fixture, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
         assert_eq!(
             (head.status(), response_body),
             (StatusCode::OK, json!({ "id": "n", "known": true }))
@@ -394,9 +412,13 @@ async fn clusters_are_made_changed_and_removed_by_administrators() {
     let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
     let all = "/api/v1/clusters";
     let new = json!({ "name": "west", "members": { "labels": { "zone": "a" } } });
-    let (head, _) = fixture.request_as(Role::Operator, "POST", all, new.clone()).await;
+    let (head, _) = fixture
+        .request_as(Role::Operator, "POST", all, new.clone())
+        .await;
     assert_eq!(head.status(), StatusCode::FORBIDDEN);
-    let (head, created) = fixture.request_as(Role::Admin, "POST", all, new.clone()).await;
+    let (head, created) = fixture
+        .request_as(Role::Admin, "POST", all, new.clone())
+        .await;
     assert_eq!(head.status(), StatusCode::CREATED, "{created}");
     assert_eq!(head.headers()[header::ETAG], "\"1\"");
     assert_eq!(created["members"]["labels"], json!({ "zone": "a" }));
@@ -430,9 +452,13 @@ async fn clusters_are_made_changed_and_removed_by_administrators() {
     assert_eq!(get(&fixture, one).await["position"], 3);
     let node = get(&fixture, "/api/v1/nodes/m").await;
     assert_eq!(node["cluster"], "default");
-    let (head, _) = fixture.request("DELETE", one, &with("\"1\""), Value::Null).await;
+    let (head, _) = fixture
+        .request("DELETE", one, &with("\"1\""), Value::Null)
+        .await;
     assert_eq!(head.status(), StatusCode::PRECONDITION_FAILED);
-    let (head, _) = fixture.request("DELETE", one, &with("\"2\""), Value::Null).await;
+    let (head, _) = fixture
+        .request("DELETE", one, &with("\"2\""), Value::Null)
+        .await;
     assert_eq!(head.status(), StatusCode::NO_CONTENT);
     assert_eq!(names(&get(&fixture, all).await), ["default"]);
 }
@@ -474,9 +500,13 @@ async fn the_default_cluster_always_exists() {
         "{body}"
     );
     // Removing `default` resets its settings.
-    let (head, _) = fixture.request("DELETE", one, &with("\"1\""), Value::Null).await;
+    let (head, _) = fixture
+        .request("DELETE", one, &with("\"1\""), Value::Null)
+        .await;
     assert_eq!(head.status(), StatusCode::PRECONDITION_FAILED);
-    let (head, _) = fixture.request("DELETE", one, &with("\"2\""), Value::Null).await;
+    let (head, _) = fixture
+        .request("DELETE", one, &with("\"2\""), Value::Null)
+        .await;
     assert_eq!(head.status(), StatusCode::NO_CONTENT);
     assert_eq!(get(&fixture, one).await, new);
 }
@@ -506,6 +536,8 @@ async fn unchanged_responses_are_not_sent_again() {
     }
     // A conditional request needs authentication too.
     let any = [("if-none-match", "*")];
-    let (head, _) = fixture.request("GET", "/api/v1/nodes", &any, Value::Null).await;
+    let (head, _) = fixture
+        .request("GET", "/api/v1/nodes", &any, Value::Null)
+        .await;
     assert_eq!(head.status(), StatusCode::UNAUTHORIZED);
 }

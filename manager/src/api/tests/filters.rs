@@ -14,7 +14,9 @@ async fn read_all_pages(fixture: &ApiFixture, uri: &str, key: &str) -> Vec<Strin
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
         let page = format!("{uri}{separator}limit=2{after}");
-        let (head, body) = fixture.request_as(Role::Admin, "GET", &page, Value::Null).await;
+        let (head, body) = fixture
+            .request_as(Role::Admin, "GET", &page, Value::Null)
+            .await;
         assert_eq!(head.status(), StatusCode::OK, "{page}: {body}");
         let items = body["items"].as_array().unwrap();
         found.extend(
@@ -34,7 +36,9 @@ async fn read_all_pages(fixture: &ApiFixture, uri: &str, key: &str) -> Vec<Strin
 async fn refused(fixture: &ApiFixture, path: &str, queries: &[&str]) {
     for query in queries {
         let uri = format!("{path}?{query}");
-        let (head, problem) = fixture.request_as(Role::Admin, "GET", &uri, Value::Null).await;
+        let (head, problem) = fixture
+            .request_as(Role::Admin, "GET", &uri, Value::Null)
+            .await;
         assert_eq!(head.status(), StatusCode::BAD_REQUEST, "{uri}: {problem}");
         let kind = &head.headers()[header::CONTENT_TYPE];
         assert_eq!(kind, "application/problem+json", "{uri}");
@@ -186,7 +190,9 @@ async fn the_audit_log_is_filtered_by_actor_action_and_time() {
 
         // The start is included, the end is not.
         let one = uri("object=u1&action=user.create");
-        let (_, body) = fixture.request_as(Role::Admin, "GET", &one, Value::Null).await;
+        let (_, body) = fixture
+            .request_as(Role::Admin, "GET", &one, Value::Null)
+            .await;
         let at = body["items"][0]["at_ms"].as_i64().unwrap();
         for (query, expected) in [
             (format!("{one}&since={at}"), 1),
@@ -259,11 +265,18 @@ async fn jobs_are_filtered_by_phase_and_actor() {
             assert_eq!(found, expected, "{query}");
         }
         let retry = format!("{all}/{}/retry", ids[0]);
-        let (head, _) = fixture.request_as(Role::Admin, "POST", &retry, Value::Null).await;
+        let (head, _) = fixture
+            .request_as(Role::Admin, "POST", &retry, Value::Null)
+            .await;
         assert_eq!(head.status(), StatusCode::OK);
         let running = read_all_pages(&fixture, &format!("{all}?phase=running"), "id").await;
         assert_eq!(running.len(), 4);
-        refused(&fixture, all, &["phase=over", "by=", "by=a%00", "kind=image"]).await;
+        refused(
+            &fixture,
+            all,
+            &["phase=over", "by=", "by=a%00", "kind=image"],
+        )
+        .await;
     }
 }
 

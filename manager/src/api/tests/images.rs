@@ -1,18 +1,22 @@
 //! Images, and their visibility by role.
 
 use super::*;
-use crate::images::tests::{full_report, digest, facts, held, node};
+use crate::images::tests::{digest, facts, full_report, held, node};
 
 /// Two nodes: one holds all public images and a private one, the other two thirds of the public
 /// ones.
 async fn fixture() -> ApiFixture {
-    let fixture = ApiFixture::with(&[("m-1", MemberRole::Mirror), ("m-2", MemberRole::Mirror)]).await;
+    let fixture =
+        ApiFixture::with(&[("m-1", MemberRole::Mirror), ("m-2", MemberRole::Mirror)]).await;
     let all = vec![
         held("open", "a/open", false, &[]),
         held("mine", "b/mine", true, &[]),
     ];
     let facts = vec![facts("open"), facts("mine")];
-    fixture.api.images.report(&node("m-1"), full_report(all, facts));
+    fixture
+        .api
+        .images
+        .report(&node("m-1"), full_report(all, facts));
     let part = vec![held("open", "a/open", false, &[true, true, false])];
     fixture
         .api
@@ -101,7 +105,9 @@ async fn image_lists_are_filtered_and_paged() {
     assert_eq!(second["next"], Value::Null);
     for bad in ["limit=0", "after=x", "digest=x", "node=%20", "other=x"] {
         let uri = format!("/api/v1/images?{bad}");
-        let (head, _) = fixture.request_as(Role::Viewer, "GET", &uri, Value::Null).await;
+        let (head, _) = fixture
+            .request_as(Role::Viewer, "GET", &uri, Value::Null)
+            .await;
         assert_eq!(head.status(), StatusCode::BAD_REQUEST, "{bad}");
     }
 }
@@ -138,7 +144,9 @@ async fn an_image_is_found_by_its_index_digest() {
     let arm = full_report(vec![listed("arm")], vec![facts("arm")]);
     fixture.api.images.report(&node("m-2"), arm);
     for uri in [uri.clone(), format!("{uri}/nodes")] {
-        let (head, body) = fixture.request_as(Role::Viewer, "GET", &uri, Value::Null).await;
+        let (head, body) = fixture
+            .request_as(Role::Viewer, "GET", &uri, Value::Null)
+            .await;
         assert_eq!(head.status(), StatusCode::CONFLICT, "{body}");
         let detail = body["detail"].as_str().unwrap();
         for image in ["amd", "arm"] {
@@ -241,6 +249,8 @@ async fn without_schedulers_no_downloads_are_listed() {
     let swarm = get(&fixture, Role::Viewer, "/api/v1/swarm").await;
     assert_eq!(swarm, json!({ "nodes": [], "links": [] }));
     let uri = format!("/api/v1/tasks/{}", digest("x"));
-    let (head, _) = fixture.request_as(Role::Viewer, "GET", &uri, Value::Null).await;
+    let (head, _) = fixture
+        .request_as(Role::Viewer, "GET", &uri, Value::Null)
+        .await;
     assert_eq!(head.status(), StatusCode::NOT_FOUND);
 }

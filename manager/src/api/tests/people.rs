@@ -113,7 +113,9 @@ async fn guessing_passwords_becomes_slow_for_names_that_exist_or_not() {
     }
     assert_eq!(fixture.log_in("operator", PASSWORD).await.0.status(), 201);
     let in_order = json!(["operator", PASSWORD]);
-    let (head, _) = fixture.request("POST", "/api/v1/session", &[], in_order).await;
+    let (head, _) = fixture
+        .request("POST", "/api/v1/session", &[], in_order)
+        .await;
     assert_eq!(head.status(), StatusCode::BAD_REQUEST);
 }
 
@@ -130,7 +132,9 @@ async fn a_token_grants_its_role_until_it_is_revoked() {
         ];
         let make = async |role: &str, life: u64| {
             let body = json!({ "label": "ci", "role": role, "expires_in_seconds": life });
-            fixture.request("POST", "/api/v1/tokens", &session, body).await
+            fixture
+                .request("POST", "/api/v1/tokens", &session, body)
+                .await
         };
         assert_eq!(make("admin", 60).await.0.status(), 403, "above one's own");
         assert_eq!(make("viewer", 1).await.0.status(), 400);
@@ -139,7 +143,9 @@ async fn a_token_grants_its_role_until_it_is_revoked() {
         assert_eq!(head.status(), StatusCode::CREATED);
         let bearer = format!("Bearer {}", created["token"].as_str().unwrap());
         let show = [("authorization", bearer.as_str())];
-        let (_, me) = fixture.request("GET", "/api/v1/me", &show, Value::Null).await;
+        let (_, me) = fixture
+            .request("GET", "/api/v1/me", &show, Value::Null)
+            .await;
         assert_eq!(me, json!({ "user": "operator", "role": "viewer" }));
         let in_url = format!(
             "/api/v1/me?access_token={}",
@@ -148,7 +154,9 @@ async fn a_token_grants_its_role_until_it_is_revoked() {
         let (head, _) = fixture.request("GET", &in_url, &[], Value::Null).await;
         assert_eq!(head.status(), StatusCode::UNAUTHORIZED);
         let renews = json!({ "label": "x", "role": "viewer", "expires_in_seconds": 60 });
-        let (head, _) = fixture.request("POST", "/api/v1/tokens", &show, renews).await;
+        let (head, _) = fixture
+            .request("POST", "/api/v1/tokens", &show, renews)
+            .await;
         assert_eq!(
             head.status(),
             StatusCode::FORBIDDEN,
@@ -170,7 +178,9 @@ async fn a_token_grants_its_role_until_it_is_revoked() {
             .request_as(Role::Operator, "DELETE", &revoke, Value::Null)
             .await;
         assert_eq!(head.status(), StatusCode::NO_CONTENT);
-        let (head, _) = fixture.request("GET", "/api/v1/me", &show, Value::Null).await;
+        let (head, _) = fixture
+            .request("GET", "/api/v1/me", &show, Value::Null)
+            .await;
         assert_eq!(head.status(), StatusCode::UNAUTHORIZED);
     }
 }
@@ -208,7 +218,9 @@ async fn account_changes_are_validated() {
         assert_eq!(patch(Some(&tag)).await, 412, "changed meanwhile");
         let remove = async |name: &str| {
             let uri = format!("/api/v1/users/{name}");
-            let (head, _) = fixture.request_as(Role::Admin, "DELETE", &uri, Value::Null).await;
+            let (head, _) = fixture
+                .request_as(Role::Admin, "DELETE", &uri, Value::Null)
+                .await;
             head.status().as_u16()
         };
         assert_eq!(remove("admin").await, 409, "the last one");
@@ -216,7 +228,9 @@ async fn account_changes_are_validated() {
         assert_eq!(remove("ann").await, 404);
 
         let uri = "/api/v1/audit?limit=3";
-        let (_, lines) = fixture.request_as(Role::Admin, "GET", uri, Value::Null).await;
+        let (_, lines) = fixture
+            .request_as(Role::Admin, "GET", uri, Value::Null)
+            .await;
         let actions: Vec<_> = lines["items"]
             .as_array()
             .unwrap()

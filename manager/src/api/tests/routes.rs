@@ -170,11 +170,7 @@ fn public_routes_are_described_so_and_viewers_change_only_their_own_access() {
     let mut of_viewers = BTreeSet::new();
     for (method, path, need, operation) in operations() {
         let public = operation["security"] == json!([{}]);
-        assert_eq!(
-            public,
-            need == AccessRequirement::Public,
-            "{method} {path}"
-        );
+        assert_eq!(public, need == AccessRequirement::Public, "{method} {path}");
         if method != "GET" && need == AccessRequirement::Role(Role::Viewer) {
             of_viewers.insert(path);
         }

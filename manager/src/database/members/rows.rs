@@ -134,7 +134,10 @@ pub(super) async fn put_version(
     Ok(())
 }
 
-fn record(row: &AnyRow, clock_offset: ClockOffset) -> Result<Result<MemberRecord, Invalid>, sqlx::Error> {
+fn record(
+    row: &AnyRow,
+    clock_offset: ClockOffset,
+) -> Result<Result<MemberRecord, Invalid>, sqlx::Error> {
     let (role, id): (String, String) = (row.try_get("role")?, row.try_get("id")?);
     let labels: String = row.try_get("labels")?;
     let key: Option<Vec<u8>> = row.try_get("signing_key")?;

@@ -199,7 +199,10 @@ async fn an_unknown_label_is_refused_for_users_and_targets_seeds_for_automatic_j
     let jobs = Jobs::new(TestDatabase::file().open().await, members());
     let mistyped = jobs.create(job_request("zone=z"), ANN).await;
     let result = mistyped.unwrap_err().to_string();
-    assert!(result.contains("zone=z") && result.contains("seeds"), "{result}");
+    assert!(
+        result.contains("zone=z") && result.contains("seeds"),
+        "{result}"
+    );
     let automatic = Requester {
         interactive: false,
         ..ANN
@@ -282,5 +285,8 @@ async fn files_come_after_images_and_url_signatures_are_hidden() {
     .await
     .unwrap();
     let result = format!("{lines:?}");
-    assert!(result.contains(shown) && !result.contains("secret"), "{result}");
+    assert!(
+        result.contains(shown) && !result.contains("secret"),
+        "{result}"
+    );
 }

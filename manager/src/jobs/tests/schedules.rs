@@ -58,9 +58,13 @@ async fn a_schedule_fires_once_across_managers_and_missed_runs() {
         let (one, other) = (open(), open());
         let managers = [&one, &other].map(|jobs| Schedules::new(database.clone(), jobs.clone()));
         let name: Name = "nightly".parse().unwrap();
-        let created = managers[0].create(change(&name), &schedule_settings("0 3 * * *")).await;
+        let created = managers[0]
+            .create(change(&name), &schedule_settings("0 3 * * *"))
+            .await;
         assert_eq!(created.unwrap(), ChangeOutcome::Applied);
-        let created = managers[1].create(change(&name), &schedule_settings("0 4 * * *")).await;
+        let created = managers[1]
+            .create(change(&name), &schedule_settings("0 4 * * *"))
+            .await;
         assert_eq!(created.unwrap(), ChangeOutcome::AlreadyExists);
         let due = managers[0].get(&name).await.unwrap().unwrap().next_ms;
         managers[0].fire(due - 1).await.unwrap();
@@ -122,7 +126,10 @@ async fn a_crash_before_setting_the_next_due_time_does_not_fire_twice() {
         let schedules = Schedules::new(database.clone(), jobs.clone());
         let name: Name = "a".parse().unwrap();
         let schedule_settings = schedule_settings("* * * * *");
-        schedules.create(change(&name), &schedule_settings).await.unwrap();
+        schedules
+            .create(change(&name), &schedule_settings)
+            .await
+            .unwrap();
         let due = schedules.get(&name).await.unwrap().unwrap().next_ms;
         // The job was created, but the next due time was not set.
         let request = IdempotencyKey::of("schedule", "a", due);
@@ -196,7 +203,10 @@ async fn file_urls_of_a_schedule_are_sent_in_full_and_shown_without_queries() {
     let url = "https://f.test/model.bin?sig=secret";
     schedule_settings.plan.files.push(url.to_owned());
     let name: Name = "nightly".parse().unwrap();
-    schedules.create(change(&name), &schedule_settings).await.unwrap();
+    schedules
+        .create(change(&name), &schedule_settings)
+        .await
+        .unwrap();
     let shown = schedules.get(&name).await.unwrap().unwrap();
     assert_eq!(shown.job.files, ["https://f.test/model.bin"]);
     assert_eq!(schedules.list("", 10).await.unwrap()[0], shown);
@@ -218,7 +228,10 @@ async fn a_schedule_warns_of_an_unknown_label() {
         let name: Name = "a".parse().unwrap();
         let mut schedule_settings = schedule_settings("* * * * *");
         schedule_settings.plan.to = "zone=z".to_owned();
-        schedules.create(change(&name), &schedule_settings).await.unwrap();
+        schedules
+            .create(change(&name), &schedule_settings)
+            .await
+            .unwrap();
         let created = schedules.get(&name).await.unwrap().unwrap();
         assert!(created.trouble.unwrap().contains("zone=z"));
         // The seeds hold it for nodes that join with that label.
@@ -226,7 +239,10 @@ async fn a_schedule_warns_of_an_unknown_label() {
         let fired = schedules.get(&name).await.unwrap().unwrap();
         assert!(fired.last_job.is_some() && fired.trouble.unwrap().contains("zone=z"));
         schedule_settings.plan.to = "zone=a".to_owned();
-        schedules.change(change(&name), &schedule_settings).await.unwrap();
+        schedules
+            .change(change(&name), &schedule_settings)
+            .await
+            .unwrap();
         assert_eq!(schedules.get(&name).await.unwrap().unwrap().trouble, None);
     }
 }

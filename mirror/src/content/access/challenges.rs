@@ -20,7 +20,7 @@ pub struct Challenges(Mutex<HashMap<RegistryName, HeaderValue>>);
 impl Challenges {
     /// Remembers a registry's challenge if it demands a password. Token challenges are not
     /// repeated, since clients would come with a new token, for which there is no grant.
-    pub fn heard(&self, registry: &RegistryName, challenge: &HeaderValue) {
+    pub fn record(&self, registry: &RegistryName, challenge: &HeaderValue) {
         if is_basic(challenge) {
             let mut challenges = self.0.lock();
             // Registries in use will send their challenge again.
@@ -47,7 +47,7 @@ mod tests {
         let basic = HeaderValue::from_static("Basic realm=\"r\"");
         for number in 0..=MAX_REGISTRIES {
             let registry: RegistryName = format!("{number}.r.example").parse().unwrap();
-            challenges.heard(&registry, &basic);
+            challenges.record(&registry, &basic);
             assert_eq!(challenges.of(&registry), Some(basic.clone()));
         }
         assert!(challenges.0.lock().len() <= MAX_REGISTRIES);

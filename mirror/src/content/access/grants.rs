@@ -38,7 +38,7 @@ pub enum GrantCaller {
     Anonymous,
     /// A client that sent a password over a connection on which passwords are not allowed.
     Exposed,
-    Shown(GrantKey),
+    Authenticated(GrantKey),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -68,7 +68,7 @@ pub enum AccessStep {
     /// Let upstream answer, with its own challenge or refusal.
     Relay,
     /// Refuse, so that the client falls back to the registry.
-    StepAside,
+    FallBackToRegistry,
     /// Ask upstream whether the client's credentials give access.
     Prove,
     /// Serve the content.
@@ -112,11 +112,11 @@ impl Grants {
     pub fn begin(&self, now: Duration, attempt: &AccessAttempt) -> AccessStep {
         match (attempt.caller, attempt.target) {
             (GrantCaller::Anonymous, _) => AccessStep::Relay,
-            (GrantCaller::Exposed, _) => AccessStep::StepAside,
-            (GrantCaller::Shown(key), AccessTarget::Linked) if self.is_live(&key, now) => {
+            (GrantCaller::Exposed, _) => AccessStep::FallBackToRegistry,
+            (GrantCaller::Authenticated(key), AccessTarget::Linked) if self.is_live(&key, now) => {
                 AccessStep::Serve { stale: false }
             }
-            (GrantCaller::Shown(_), _) => AccessStep::Prove,
+            (GrantCaller::Authenticated(_), _) => AccessStep::Prove,
         }
     }
 
@@ -128,9 +128,9 @@ impl Grants {
         proof: UpstreamVerdict,
     ) -> AccessStep {
         let key = match attempt.caller {
-            GrantCaller::Shown(key) => key,
+            GrantCaller::Authenticated(key) => key,
             GrantCaller::Anonymous => return AccessStep::Relay,
-            GrantCaller::Exposed => return AccessStep::StepAside,
+            GrantCaller::Exposed => return AccessStep::FallBackToRegistry,
         };
         match proof {
             UpstreamVerdict::Granted { life } => {
@@ -145,7 +145,7 @@ impl Grants {
             UpstreamVerdict::Unreachable if self.is_valid_in_outage(&key, now, attempt.target) => {
                 AccessStep::Serve { stale: true }
             }
-            UpstreamVerdict::Unreachable => AccessStep::StepAside,
+            UpstreamVerdict::Unreachable => AccessStep::FallBackToRegistry,
         }
     }
 
@@ -153,7 +153,9 @@ impl Grants {
     /// for it. All others do, since it may respond after all.
     pub fn without_upstream(&self, now: Duration, attempt: &AccessAttempt) -> AccessStep {
         match (self.begin(now, attempt), attempt.caller) {
-            (AccessStep::Prove, GrantCaller::Shown(key)) if self.is_valid_in_outage(&key, now, attempt.target) => {
+            (AccessStep::Prove, GrantCaller::Authenticated(key))
+                if self.is_valid_in_outage(&key, now, attempt.target) =>
+            {
                 AccessStep::Serve { stale: true }
             }
             (step, _) => step,

@@ -5,10 +5,10 @@ use darner_proto::digest::Digest;
 use darner_proto::name::Source;
 use http::Method;
 
-use super::log_store_failure;
 use super::links::LinkEvidence;
+use super::log_store_failure;
 use super::proof::{
-    AccessChecker, AccessRequest, KnownContent, collected, manifest_link, media_type,
+    AccessChecker, AccessRequest, KnownContent, manifest_link, media_type, read_body,
 };
 use crate::content::downloads::ServedFrom;
 use crate::sources::upstream::{MAX_MANIFEST, Relayed};
@@ -62,13 +62,14 @@ impl AccessChecker {
         if known.link.size > MAX_MANIFEST as u64 {
             return Err(ManifestError::TooLarge);
         }
-        let read = self.request_upstream(access_request, Method::GET, format!("manifests/{digest}"));
+        let read =
+            self.request_upstream(access_request, Method::GET, format!("manifests/{digest}"));
         let read = read.await.ok_or(ManifestError::Unavailable)?;
         if !(200..300).contains(&read.status) {
             return Err(ManifestError::Refused(Box::new(read)));
         }
         let media_type = media_type(&read.headers).unwrap_or(known.link.media_type.clone());
-        let bytes = collected(read, MAX_MANIFEST, access_request.deadline).await;
+        let bytes = read_body(read, MAX_MANIFEST, access_request.deadline).await;
         let bytes = bytes.filter(|bytes| digest.matches(bytes));
         let bytes = bytes.ok_or(ManifestError::Unavailable)?;
         self.keep_manifest(access_request, (digest, &media_type), &bytes)

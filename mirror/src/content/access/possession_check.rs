@@ -44,7 +44,12 @@ impl PossessionCheck {
 
     /// Reads a blob from `source` in the background with the credentials `credential`, and links it if
     /// the registry sends it completely.
-    pub(super) fn check_in_background(&self, source: &Source, blob: (Digest, LinkRecord), credential: HeaderValue) {
+    pub(super) fn check_in_background(
+        &self,
+        source: &Source,
+        blob: (Digest, LinkRecord),
+        credential: HeaderValue,
+    ) {
         let mut reading = self.reading();
         if reading.len() >= MAX_READS || !reading.insert(blob.0) {
             return;

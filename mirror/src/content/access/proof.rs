@@ -21,9 +21,9 @@ use super::grants::{self, AccessAttempt, AccessStep, GrantCaller, UpstreamVerdic
 use super::links::LinkEvidence;
 use super::possession_check::PossessionCheck;
 use super::shared_layers::SharedLayers;
-use super::tickets::TICKET_FOR;
-use super::{PrivateAccess, is_basic, log_store_failure, life};
-use crate::content::names::{STRETCHED_FOR, now_ms};
+use super::tickets::TICKET_LIFETIME;
+use super::{PrivateAccess, grant_lifetime, is_basic, log_store_failure};
+use crate::content::names::{MAX_STALE_AGE, now_ms};
 use crate::content::store::{LinkRecord, TagRecord};
 use crate::sources::upstream::gzip::unpacked;
 use crate::sources::upstream::{Relay, Relayed, Upstreams};
@@ -121,7 +121,7 @@ impl AccessChecker {
     }
 
     /// Whether nodes may send these credentials to seeds.
-    pub fn travels(&self, source: &Source, credential: &HeaderValue) -> bool {
+    pub fn may_send_to_seeds(&self, source: &Source, credential: &HeaderValue) -> bool {
         !is_basic(credential) || self.seeds_see_passwords(&source.registry)
     }
 
@@ -134,7 +134,9 @@ impl AccessChecker {
         let credential = access_request.headers.get(header::AUTHORIZATION);
         let mut known = self.known(access_request);
         let attempt = AccessAttempt {
-            caller: self.access.caller(access_request.source, credential, access_request.passwords),
+            caller: self
+                .access
+                .caller(access_request.source, credential, access_request.passwords),
             target: match (access_request.target, &known) {
                 (ResolveTarget::Manifest(Reference::Tag(_)), known) => grants::AccessTarget::Tag {
                     known: known.is_some(),
@@ -152,15 +154,18 @@ impl AccessChecker {
             step = self.access.proved(&attempt, proof);
             known = described.or(known);
         }
-        let left = self.update_credentials(access_request.source, credential, (attempt.caller, step));
+        let left =
+            self.update_credentials(access_request.source, credential, (attempt.caller, step));
         AccessDecision { step, known, left }
     }
 
     /// Whether the client has a grant that is extended while upstream is unreachable.
-    pub fn goes_on(&self, access_request: &AccessRequest<'_>) -> bool {
+    pub fn has_outage_grant(&self, access_request: &AccessRequest<'_>) -> bool {
         let credential = access_request.headers.get(header::AUTHORIZATION);
         let attempt = AccessAttempt {
-            caller: self.access.caller(access_request.source, credential, access_request.passwords),
+            caller: self
+                .access
+                .caller(access_request.source, credential, access_request.passwords),
             target: grants::AccessTarget::Linked,
         };
         let step = self.access.without_upstream(&attempt);
@@ -170,7 +175,7 @@ impl AccessChecker {
 
     pub(super) fn is_upstream_unreachable(&self, source: &Source) -> bool {
         let upstream = self.upstreams.get(&source.registry);
-        upstream.is_some_and(|upstream| upstream.is_away())
+        upstream.is_some_and(|upstream| upstream.is_unreachable())
     }
 
     /// Stores credentials that give access for the lifetime of the grant, and drops those that
@@ -187,8 +192,8 @@ impl AccessChecker {
         let credentials = self.access.credentials();
         let left = match step {
             AccessStep::Serve { stale: false } => self.access.left(caller),
-            AccessStep::Serve { stale: true } => TICKET_FOR,
-            AccessStep::Relay | AccessStep::StepAside | AccessStep::Prove => {
+            AccessStep::Serve { stale: true } => TICKET_LIFETIME,
+            AccessStep::Relay | AccessStep::FallBackToRegistry | AccessStep::Prove => {
                 // Credentials that were refused only for this content are still used for other
                 // reads.
                 if !self.access.holds(caller) {
@@ -212,7 +217,7 @@ impl AccessChecker {
                 let record = store.tag(source, tag)?;
                 let age = now_ms().checked_sub(record.checked_ms)?;
                 let upstream = self.upstreams.get(&source.registry)?;
-                let limit = upstream.tag_stale().min(STRETCHED_FOR);
+                let limit = upstream.tag_stale().min(MAX_STALE_AGE);
                 (u128::from(age) < limit.as_millis()).then_some(record.digest)?
             }
         };
@@ -222,8 +227,14 @@ impl AccessChecker {
     }
 
     /// Asks upstream with the client's credentials, and stores its description of the content.
-    async fn prove(&self, access_request: &AccessRequest<'_>) -> (UpstreamVerdict, Option<KnownContent>) {
-        let Some(answer) = self.request_upstream(access_request, Method::HEAD, path_of(access_request.target)).await else {
+    async fn prove(
+        &self,
+        access_request: &AccessRequest<'_>,
+    ) -> (UpstreamVerdict, Option<KnownContent>) {
+        let Some(answer) = self
+            .request_upstream(access_request, Method::HEAD, path_of(access_request.target))
+            .await
+        else {
             return (UpstreamVerdict::Unreachable, None);
         };
         if !(200..300).contains(&answer.status) {
@@ -241,7 +252,7 @@ impl AccessChecker {
             tracing::warn!(%source, error = format!("it answered {status}"), "upstream did not say whether a client has access");
             return (UpstreamVerdict::Unreachable, None);
         }
-        let life = life(access_request.headers.get(header::AUTHORIZATION));
+        let life = grant_lifetime(access_request.headers.get(header::AUTHORIZATION));
         let known = described_by(&answer.headers, access_request.target);
         if let Some(known) = &known {
             self.link(access_request, known);
@@ -298,7 +309,7 @@ impl AccessChecker {
                 None
             }
             Err(_) => {
-                upstream.given_up(started_at);
+                upstream.record_abandoned(started_at);
                 None
             }
         }
@@ -325,7 +336,7 @@ fn path_of(target: &ResolveTarget) -> String {
 }
 
 /// Reads a JSON document; `None` if it is longer than `limit` or not complete by `deadline`.
-pub async fn collected(relayed: Relayed, limit: usize, deadline: Instant) -> Option<Bytes> {
+pub async fn read_body(relayed: Relayed, limit: usize, deadline: Instant) -> Option<Bytes> {
     let mut body = relayed.body;
     let read = async {
         let mut whole = BytesMut::new();

@@ -134,8 +134,12 @@ impl AccessChecker {
         pace: &mut Interval,
     ) -> bool {
         pace.tick().await;
-        let PulledManifest { source, credential, .. } = pulled;
-        let caller = self.access().caller(source, Some(credential), pulled.passwords);
+        let PulledManifest {
+            source, credential, ..
+        } = pulled;
+        let caller = self
+            .access()
+            .caller(source, Some(credential), pulled.passwords);
         if self.access().left(caller).is_zero() || self.is_upstream_unreachable(source) {
             return false;
         }

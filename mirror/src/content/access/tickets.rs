@@ -18,7 +18,7 @@ use darner_proto::name::Source;
 use super::RandomKeyError;
 
 /// The maximum lifetime, far below that of a grant.
-pub const TICKET_FOR: Duration = Duration::from_secs(60);
+pub const TICKET_LIFETIME: Duration = Duration::from_secs(60);
 /// Keeps these signatures apart from other uses of a key.
 const CONTEXT: &[u8] = b"darner ticket v1\0";
 /// The length of the expiry time, which precedes the repository.
@@ -37,7 +37,7 @@ pub enum TicketError {
     #[error("the ticket is not valid for this content and node")]
     Invalid,
     #[error("the ticket has expired")]
-    Over,
+    Expired,
 }
 
 impl Tickets {
@@ -51,7 +51,7 @@ impl Tickets {
         })
     }
 
-    /// A ticket for `digest` as part of `source`. It expires after `life`, or after [`TICKET_FOR`]
+    /// A ticket for `digest` as part of `source`. It expires after `life`, or after [`TICKET_LIFETIME`]
     /// if that is less.
     pub fn issue(&self, node: &HostId, digest: &Digest, source: &Source, life: Duration) -> String {
         self.issue_at(now(), (node, digest, source), life)
@@ -64,7 +64,7 @@ impl Tickets {
         (node, digest, source): (&HostId, &Digest, &Source),
         life: Duration,
     ) -> String {
-        self.issue_until(node, digest, source, now + life.min(TICKET_FOR))
+        self.issue_until(node, digest, source, now + life.min(TICKET_LIFETIME))
     }
 
     fn issue_until(
@@ -110,7 +110,7 @@ impl Tickets {
             .split_first_chunk::<EXPIRY_LENGTH>()
             .ok_or(TicketError::Invalid)?;
         if now >= Duration::from_millis(u64::from_be_bytes(*expires_at)) {
-            return Err(TicketError::Over);
+            return Err(TicketError::Expired);
         }
         parse(source).ok_or(TicketError::Invalid)
     }
@@ -159,7 +159,7 @@ mod tests {
         let (mine, others) = (Tickets::new().unwrap(), Tickets::new().unwrap());
         let (a, b) = (node("a"), node("b"));
         let (one, two) = (Digest::sha256(b"1"), Digest::sha256(b"2"));
-        let ticket = mine.issue(&a, &one, &source(), TICKET_FOR);
+        let ticket = mine.issue(&a, &one, &source(), TICKET_LIFETIME);
         let ticket = ticket.as_bytes();
         assert_eq!(mine.check(ticket, &a, &one), Ok(source()));
         for refused in [
@@ -179,11 +179,11 @@ mod tests {
         let (a, digest) = (node("a"), Digest::sha256(b"1"));
         let expired = tickets.issue_until(&a, &digest, &source(), now());
         let refused = tickets.check(expired.as_bytes(), &a, &digest);
-        assert_eq!(refused, Err(TicketError::Over));
+        assert_eq!(refused, Err(TicketError::Expired));
         let long = tickets.issue(&a, &digest, &source(), Duration::from_secs(1 << 30));
         let text = URL_SAFE_NO_PAD.decode(long).unwrap();
         let expires_at = u64::from_be_bytes(*text.first_chunk().unwrap());
-        assert!(Duration::from_millis(expires_at) <= now() + TICKET_FOR);
+        assert!(Duration::from_millis(expires_at) <= now() + TICKET_LIFETIME);
     }
 
     proptest! {
@@ -191,7 +191,7 @@ mod tests {
         fn modified_ticket_is_refused(position in 0usize..400, bit in 0u8..8, more in 0usize..3) {
             let tickets = Tickets::new().unwrap();
             let (a, digest) = (node("a"), Digest::sha256(b"1"));
-            let ticket = tickets.issue(&a, &digest, &source(), TICKET_FOR);
+            let ticket = tickets.issue(&a, &digest, &source(), TICKET_LIFETIME);
             let mut bytes = URL_SAFE_NO_PAD.decode(ticket).unwrap();
             let position = position % bytes.len();
             bytes[position] ^= 1 << bit;

@@ -93,13 +93,13 @@ impl DownloadContext {
     /// Reports bytes of an incomplete piece received from a parent.
     pub(super) async fn report_partial_piece(&self, bytes: u64) {
         self.count_received(bytes);
-        self.send(DownloadEvent::Coming).await;
+        self.send(DownloadEvent::PartialPiece).await;
     }
 
     fn count_received(&self, bytes: u64) {
         self.shared.change(|view| {
             view.received_bytes += bytes;
-            view.moves = true;
+            view.is_progressing = true;
         });
     }
 
@@ -117,7 +117,7 @@ impl DownloadContext {
             if view.waiting.is_none_or(|(_, newest)| newest < at) {
                 view.waiting = Some((waiting, at));
             }
-            view.moves = true;
+            view.is_progressing = true;
         });
         self.send(DownloadEvent::Waiting).await;
     }
@@ -129,15 +129,15 @@ impl DownloadContext {
             if let Ok(done) = tokio::time::timeout(HEARTBEAT_INTERVAL, &mut waiting).await {
                 return done;
             }
-            self.report_waiting(Waiting::Turn).await;
-            self.send(DownloadEvent::Coming).await;
+            self.report_waiting(Waiting::Slot).await;
+            self.send(DownloadEvent::PartialPiece).await;
         }
     }
 
     /// Records that a parent is making progress.
     pub(super) fn moves(&self) {
-        if !self.shared.view().moves {
-            self.shared.change(|view| view.moves = true);
+        if !self.shared.view().is_progressing {
+            self.shared.change(|view| view.is_progressing = true);
         }
     }
 
@@ -218,7 +218,7 @@ pub(super) async fn run(
         Ok(()) => Outcome::Complete,
         Err(ended) => {
             if ended == DownloadFailure::Mismatch {
-                doubt_mirrors(&context);
+                back_off_from_mirrors(&context);
             }
             tracing::warn!(task = %shared.task, ?ended, "download failed");
             span.fail(ended);
@@ -229,17 +229,17 @@ pub(super) async fn run(
     context.metrics.ended(reported);
     context
         .swarm
-        .tell(SessionInput::Leave(shared.task, reported))
+        .send_input(SessionInput::Leave(shared.task, reported))
         .await;
     sources
 }
 
 /// Makes the next read go to the registries themselves instead of their configured mirrors.
-fn doubt_mirrors(context: &DownloadContext) {
+fn back_off_from_mirrors(context: &DownloadContext) {
     let read_at = context.shared.view().read_at.clone();
     for source in repositories(&read_at) {
         if let Some(upstream) = context.upstreams.get(&source.registry) {
-            upstream.doubt_mirrors();
+            upstream.back_off_from_mirrors();
         }
     }
 }
@@ -264,7 +264,7 @@ async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
     let runs = context
         .signer
         .join(&shared.task, shared.geometry.size(), runs);
-    shared.partial.note_map(&runs);
+    shared.partial.store_piece_map(&runs);
     match shared.partial.clone().commit().await {
         Ok(content) => {
             shared.change(|view| view.phase = SharedDownloadPhase::Stored(content));
@@ -305,7 +305,7 @@ async fn download(
         driver.awaited_until = LEASE_GRACE;
         // Only after the join is it known whether this scheduler is responsible for the task.
         let leased = SessionInput::Received(scheduler, SchedulerMessage::Lease(lease));
-        context.swarm.tell(leased).await;
+        context.swarm.send_input(leased).await;
     }
     let mut tick = tokio::time::interval(TICK);
     let mut actions = driver.task.start(Duration::ZERO, start_params.clean);
@@ -374,7 +374,8 @@ impl DownloadDriver {
         if std::mem::replace(&mut self.running_downloads, downloads) == downloads {
             return Vec::new();
         }
-        self.task.apply(now, DownloadEvent::Beside { downloads })
+        self.task
+            .apply(now, DownloadEvent::RunningDownloads { downloads })
     }
 
     /// Trusts the signers that the scheduler names. Without a scheduler, the earlier signers and the owners are
@@ -442,22 +443,21 @@ impl DownloadDriver {
                 read,
                 pieces,
                 sources,
-                beside,
+                is_additional: beside,
             } => {
                 let stop = self.new_cancel_token(|driver| &mut driver.reads, read);
                 self.spawn(stop, read::read(context, read, pieces, (sources, beside)));
             }
             DownloadAction::CancelRead(read) => cancel(&mut self.reads, &read),
-            DownloadAction::Report(input) => context.swarm.tell(input).await,
+            DownloadAction::Report(input) => context.swarm.send_input(input).await,
             DownloadAction::ReportCorrupt(parent) => {
                 let task = context.shared.task;
                 let stop = context.shutdown.cancellation();
-                self.spawn(
-                    stop,
-                    async move { context.peers.doubt(&parent, &task).await },
-                );
+                self.spawn(stop, async move {
+                    context.peers.report_corrupt(&parent, &task).await
+                });
             }
-            DownloadAction::Unvouch => {
+            DownloadAction::MarkUntrusted => {
                 if let Err(error) = context.shared.partial.mark_untrusted().await {
                     tracing::warn!(%error, "cannot mark the download as using untrusted hashes");
                     return Some(Err(DownloadFailure::Store));

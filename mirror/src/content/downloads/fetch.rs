@@ -220,11 +220,16 @@ async fn receive_pieces(
     from: ServedFrom,
 ) -> Result<(), FetchError> {
     let expected_runs: BTreeMap<_, _> = want.iter().cloned().collect();
-    if !pieces.clone().all(|index| expected_runs.contains_key(&index)) {
+    if !pieces
+        .clone()
+        .all(|index| expected_runs.contains_key(&index))
+    {
         return Err(FetchError::WrongLength);
     }
     let write_queue = PieceWriteQueue::begin(incoming.context, from, move |index, piece| {
-        let run = expected_runs.get(&index).ok_or(PieceWriteError::WrongBytes)?;
+        let run = expected_runs
+            .get(&index)
+            .ok_or(PieceWriteError::WrongBytes)?;
         let hash = run.hashes.get((index - run.first) as usize);
         match hash == Some(&piece_map::hash(piece)) {
             true => Ok(run.clone()),
@@ -279,7 +284,9 @@ impl IncomingPieces<'_> {
             context.throttled(limits).await;
             throughput.extend_deadline(received_at.elapsed());
             if reported_at.elapsed() >= HEARTBEAT_INTERVAL {
-                context.report_partial_piece((piece.len() - reported) as u64).await;
+                context
+                    .report_partial_piece((piece.len() - reported) as u64)
+                    .await;
                 (reported, reported_at) = (piece.len(), Instant::now());
             }
         }

@@ -206,7 +206,9 @@ impl DownloadFollower {
         };
         let end = end.min(limit).min(range.end);
         if range.start >= end {
-            return NextReadable::NotYet { moving: view.moves };
+            return NextReadable::NotYet {
+                moving: view.is_progressing,
+            };
         }
         NextReadable::Written(first_span(range.start..end), from)
     }

@@ -136,7 +136,11 @@ impl PeerPassThrough {
             self.tasks.parts().metrics.piece_failed(kind);
             tracing::debug!(task = %self.task, host = %host.id, index, ?error, "a node failed to serve a pass-through piece");
             if kind == FailureKind::WrongBytes {
-                self.tasks.parts().peers.doubt(&host, &self.task).await;
+                self.tasks
+                    .parts()
+                    .peers
+                    .report_corrupt(&host, &self.task)
+                    .await;
             }
             self.hosts.pop_front();
             self.offer = None;
@@ -274,7 +278,10 @@ mod tests {
         let order = candidates(&task, &owners, holders);
         let expected = [&holder, &near, &far, downloaders[1], downloaders[2]];
         assert_eq!(order.iter().collect::<Vec<_>>(), expected);
-        assert_eq!(candidates(&task, &owners, Vec::new()).len(), MAX_OWNERS_ASKED);
+        assert_eq!(
+            candidates(&task, &owners, Vec::new()).len(),
+            MAX_OWNERS_ASKED
+        );
     }
 
     #[test]

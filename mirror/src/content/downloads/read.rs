@@ -208,14 +208,14 @@ impl UpstreamRangeReader {
     fn may_wait_out(&self, error: &UpstreamError, outage: &ReadOutage) -> bool {
         let has_started = self.context.shared.view().received_bytes > 0;
         let soon = outage.since.elapsed() < OUTAGE_TIMEOUT;
-        (has_started || error.is_short_limit()) && soon && error.may_pass()
+        (has_started || error.is_short_limit()) && soon && error.is_retryable()
     }
 
     async fn wait_out(&self, outage: &mut ReadOutage) {
         outage.pauses = (outage.pauses + 1).min(MAX_BACKOFF_STEPS);
         for _ in 0..outage.pauses {
             tokio::time::sleep(WAITING_REPORT_INTERVAL).await;
-            self.context.report_waiting(Waiting::Turn).await;
+            self.context.report_waiting(Waiting::Slot).await;
         }
     }
 
@@ -230,7 +230,7 @@ impl UpstreamRangeReader {
         if !self.start_reported || !body.ranged {
             self.start_reported = true;
             self.context
-                .send(DownloadEvent::ReadBegun {
+                .send(DownloadEvent::ReadAnswered {
                     read: self.read,
                     ranged: body.ranged,
                 })
@@ -303,7 +303,7 @@ impl UpstreamRangeReader {
                 Err(_) if self.context.upstreams.has_room(source) => {
                     self.context.report_waiting(Waiting::Answer).await;
                 }
-                Err(_) => self.context.report_waiting(Waiting::Turn).await,
+                Err(_) => self.context.report_waiting(Waiting::Slot).await,
             }
         }
     }

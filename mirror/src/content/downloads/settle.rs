@@ -36,7 +36,10 @@ impl PieceWriteQueue {
     pub(super) fn begin(
         context: &DownloadContext,
         from: ServedFrom,
-        signed_hash: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError> + Send + Sync + 'static,
+        signed_hash: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError>
+        + Send
+        + Sync
+        + 'static,
     ) -> Self {
         let capacity = context.shared.geometry.pieces_in(MAX_QUEUED_BYTES).max(1) as usize;
         let (sender, mut receiver) = mpsc::channel(capacity);

@@ -49,7 +49,7 @@ pub struct DownloadView {
     pub received_bytes: u64,
     /// Whether this node or a parent has received bytes or is waiting for the registry: the source may be slow, but is
     /// not dead.
-    pub moves: bool,
+    pub is_progressing: bool,
     /// The newest report that a read waits, here or at another node, and when it was made.
     pub waiting: Option<(Waiting, Instant)>,
     /// The download's phase.
@@ -96,7 +96,7 @@ impl SharedDownload {
                     .iter()
                     .map(|index| length(&geometry.bytes_of(index)))
                     .sum(),
-                moves: false,
+                is_progressing: false,
                 waiting: None,
                 from: vec![ServedFrom::Store; pieces],
                 awaited: BTreeSet::new(),

@@ -184,7 +184,7 @@ impl DownloadState {
                     self.fall_back_without_scheduler();
                 }
             }
-            DownloadEvent::Coming => self.stalls.progressed(now),
+            DownloadEvent::PartialPiece => self.stalls.progressed(now),
             DownloadEvent::Waiting => self.waiting(),
             DownloadEvent::Chosen { request, pieces } => {
                 self.exchange.chosen(core, request, pieces)
@@ -203,7 +203,7 @@ impl DownloadState {
                     self.waiting();
                 }
             }
-            DownloadEvent::ReadBegun { read, ranged } => {
+            DownloadEvent::ReadAnswered { read, ranged } => {
                 self.upstream.read_answered(core, read, ranged);
             }
             DownloadEvent::NoRoom { read } => self.upstream.no_slot(now, read),
@@ -226,7 +226,7 @@ impl DownloadState {
             DownloadEvent::Followed { children } => self.upstream.lead.followed(children),
             DownloadEvent::Wanted => core.demand.child_asked(now),
             DownloadEvent::Cursor { reader, piece } => core.demand.move_cursor(reader, piece),
-            DownloadEvent::Beside { downloads } => core.demand.downloads = downloads,
+            DownloadEvent::RunningDownloads { downloads } => core.demand.downloads = downloads,
             DownloadEvent::Tick => self.tick(),
         }
         self.advance()

@@ -8,7 +8,7 @@ use darner_proto::peer::{ResolveReply, ResolveTarget, Resolved};
 
 use super::MAX_MANIFEST;
 use crate::content::downloads::ServedFrom;
-use crate::sources::upstream::written_type;
+use crate::sources::upstream::declared_media_type;
 
 /// What a name means, and whether anyone may read it.
 #[derive(Debug, Clone)]
@@ -66,7 +66,7 @@ impl From<LookupAnswer> for ResolveReply {
             LookupAnswer::NotFound => Self::NotFound,
             LookupAnswer::Unavailable { detail } => Self::Unavailable {
                 detail,
-                quiet: std::time::Duration::ZERO,
+                backoff: std::time::Duration::ZERO,
             },
             LookupAnswer::Pending => Self::Pending,
         }
@@ -108,7 +108,7 @@ pub(super) fn accept(
     if !fits || digest_of(target).is_some_and(|asked| *asked != found.digest) {
         return None;
     }
-    let written = written_type(&found.content).filter(|_| !is_seed);
+    let written = declared_media_type(&found.content).filter(|_| !is_seed);
     Some(LookupAnswer::Found(PublicContent {
         digest: found.digest,
         media_type: written.unwrap_or(found.media_type),

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub(super) const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
 /// While upstream is unreachable, its last answer about access is used for this long, and one about a tag for at most
 /// this long.
-pub(crate) const STRETCHED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const MAX_STALE_AGE: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RecordFreshness {
@@ -53,7 +53,7 @@ pub(super) fn replaces(answered_ms: u64, known_ms: u64, now_ms: u64) -> bool {
 }
 
 /// How many more milliseconds a "public" verdict of this age is valid: within [`PUBLIC_FOR`], or within
-/// [`STRETCHED_FOR`] for a stale answer.
+/// [`MAX_STALE_AGE`] for a stale answer.
 pub(super) fn public_left(age_ms: u64, stale: bool) -> u64 {
     verdict_life(stale).saturating_sub(age_ms)
 }
@@ -66,7 +66,7 @@ pub(super) fn public_since(requested_ms: u64, left_ms: u64, stale: bool) -> u64 
 }
 
 fn verdict_life(stale: bool) -> u64 {
-    millis(if stale { STRETCHED_FOR } else { PUBLIC_FOR })
+    millis(if stale { MAX_STALE_AGE } else { PUBLIC_FOR })
 }
 
 /// Unix time in milliseconds.
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn record_ages_from_fresh_to_stale_to_expired() {
-        let state = |age: u64| classify(NOW - age, NOW, (TTL, STRETCHED_FOR)).state;
+        let state = |age: u64| classify(NOW - age, NOW, (TTL, MAX_STALE_AGE)).state;
         assert_eq!(state(0), RecordFreshness::Fresh);
         assert_eq!(state(59_999), RecordFreshness::Fresh);
         assert_eq!(state(60_000), RecordFreshness::Stretched);
@@ -130,7 +130,7 @@ mod tests {
             let left = public_left(age, stale);
             let forwarded = public_since(NOW - transit, left, stale);
             prop_assert!(left == 0 || forwarded <= answered);
-            let life = if stale { STRETCHED_FOR } else { PUBLIC_FOR };
+            let life = if stale { MAX_STALE_AGE } else { PUBLIC_FOR };
             prop_assert!(left > 0 || NOW - forwarded >= millis(life));
         }
     }

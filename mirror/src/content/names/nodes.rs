@@ -115,12 +115,12 @@ impl Resolver {
                 return None;
             }
         };
-        if let ResolveReply::Unavailable { quiet, .. } = &reply
+        if let ResolveReply::Unavailable { backoff: quiet, .. } = &reply
             && host.role == Role::Seed
             && let Some(upstream) = self.inner.upstreams.get(&request.source.registry)
         {
             // The registry's rate limit applies to the whole cluster.
-            upstream.hear_quiet(*quiet);
+            upstream.record_peer_rate_limit(*quiet);
         }
         let refuses = matches!(reply, ResolveReply::NotPublic | ResolveReply::NotFound);
         if refuses && host.role != Role::Seed {
@@ -129,7 +129,9 @@ impl Resolver {
         }
         let answer = accept(reply, &request.target, host);
         match &answer {
-            Some(LookupAnswer::Found(found)) => self.record_answer(request, found, requested_ms).await,
+            Some(LookupAnswer::Found(found)) => {
+                self.record_answer(request, found, requested_ms).await
+            }
             // The seed may not know that the repository was public, so this node checks for an outage itself.
             Some(LookupAnswer::NotPublic) => return Some(self.denied(&request.source).await),
             Some(_) => {}
@@ -141,10 +143,15 @@ impl Resolver {
     }
 
     /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
-    async fn record_answer(&self, request: &ResolveRequest, found: &PublicContent, requested_ms: u64) {
+    async fn record_answer(
+        &self,
+        request: &ResolveRequest,
+        found: &PublicContent,
+        requested_ms: u64,
+    ) {
         let records = &self.inner.records;
         let source = &request.source;
-        let since = match request.ask {
+        let since = match request.mode {
             // The verdict may be past the usual limits, but it is no older than the answer itself.
             ResolveMode::Removed => requested_ms.saturating_sub(found.age_ms),
             _ => freshness::public_since(requested_ms, found.public_ms, found.stale),
@@ -160,7 +167,8 @@ impl Resolver {
                     let mut checked = requested_ms.saturating_sub(found.age_ms);
                     if found.from != ServedFrom::Seed {
                         // Mirrors pass tags on to each other during an outage; such a tag must never be fresh.
-                        checked = checked.min(requested_ms.saturating_sub(self.fresh_for_ms(source)));
+                        checked =
+                            checked.min(requested_ms.saturating_sub(self.fresh_for_ms(source)));
                     }
                     records.keep_tag(source, tag, found.digest, checked);
                 }
@@ -170,7 +178,7 @@ impl Resolver {
 
     /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are trusted with tags, so a
     /// differing record is just marked stale, and the next look-up asks them.
-    pub fn doubt(&self, source: &Source, tag: &Tag, digest: &Digest) {
+    pub fn mark_tag_stale(&self, source: &Source, tag: &Tag, digest: &Digest) {
         let latest = freshness::now_ms().saturating_sub(self.fresh_for_ms(source));
         self.inner.records.age_tag(source, tag, digest, latest);
     }
@@ -186,7 +194,7 @@ impl Resolver {
         let swarm = &self.inner.swarm;
         let mut owners = swarm.owners();
         owners.push(swarm.me().clone());
-        owners.iter().all(|host| host.role != Role::Seed) && self.is_out_of_reach(source)
+        owners.iter().all(|host| host.role != Role::Seed) && self.all_endpoints_down(source)
     }
 
     /// Asks nodes that hold the repository's records or the content.
@@ -256,8 +264,8 @@ impl Resolver {
         ResolveRequest {
             source: source.clone(),
             target: target.clone(),
-            ask,
-            quiet: upstream.map_or(Duration::ZERO, |upstream| upstream.quiet()),
+            mode: ask,
+            backoff: upstream.map_or(Duration::ZERO, |upstream| upstream.rate_limit_left()),
         }
     }
 }

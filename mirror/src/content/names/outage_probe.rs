@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::Resolver;
 use super::answer::LookupAnswer;
-use super::freshness::{self, PUBLIC_FOR, RecordFreshness, STRETCHED_FOR};
+use super::freshness::{self, MAX_STALE_AGE, PUBLIC_FOR, RecordFreshness};
 use crate::cache::LazyCache;
 
 /// A registry that has just answered also answers the probe quickly, unless it has an outage.
@@ -46,7 +46,7 @@ impl Resolver {
         let Some(upstream) = upstream.filter(|upstream| upstream.is_public()) else {
             return false;
         };
-        let lasts = STRETCHED_FOR.max(upstream.keep_removed());
+        let lasts = MAX_STALE_AGE.max(upstream.keep_removed());
         let mut known = self.inner.records.public(registry);
         let now = freshness::now_ms();
         known.retain(|(_, since)| {
@@ -56,7 +56,7 @@ impl Resolver {
             return false;
         };
         let refused = async {
-            let asked = upstream.lets_in(&witness.repository);
+            let asked = upstream.allows_anonymous_reads(&witness.repository);
             if timeout(PROBE_TIMEOUT, asked).await == Ok(true) {
                 return Err(());
             }

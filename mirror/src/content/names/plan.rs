@@ -51,8 +51,8 @@ impl LookupPlan {
 
     /// The source to try now. The last known answer comes before a registry that was just unreachable: a pull makes
     /// half a dozen look-ups, and each would wait.
-    pub(super) fn next(&mut self, is_out_of_reach: bool) -> Option<LookupStep> {
-        if is_out_of_reach && self.steps.front() == Some(&LookupStep::Upstream) {
+    pub(super) fn next(&mut self, all_endpoints_down: bool) -> Option<LookupStep> {
+        if all_endpoints_down && self.steps.front() == Some(&LookupStep::Upstream) {
             self.prefer_last_known();
         }
         self.steps.pop_front()
@@ -141,10 +141,10 @@ mod tests {
     }
 
     /// The sources that a look-up tries, given their answers in `replies`.
-    fn tried(owners: &[&str], is_out_of_reach: bool, replies: &[&str]) -> String {
+    fn tried(owners: &[&str], all_endpoints_down: bool, replies: &[&str]) -> String {
         let mut search = LookupPlan::new(owners.iter().map(|name| host(name)).collect());
         let (mut tried, mut replies) = (Vec::new(), replies.iter());
-        while let Some(step) = search.next(is_out_of_reach) {
+        while let Some(step) = search.next(all_endpoints_down) {
             tried.push(match &step {
                 LookupStep::Owner(host) => host.id.to_string(),
                 LookupStep::Upstream => "upstream".to_owned(),
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn sources_are_tried_in_order() {
         let (silent, pending, unavailable) = ("silent", "pending", "unavailable");
-        for (owners, is_out_of_reach, replies, expected) in [
+        for (owners, all_endpoints_down, replies, expected) in [
             (&[][..], false, &[][..], "upstream"),
             (&["a", "b"], false, &[], "a"),
             (&["a", "b"], false, &[silent], "a, b"),
@@ -198,7 +198,11 @@ mod tests {
             (&["a"], true, &[silent, silent], "a, last known, upstream"),
             (&[], true, &[silent, unavailable], "last known, upstream"),
         ] {
-            assert_eq!(tried(owners, is_out_of_reach, replies), expected, "{replies:?}");
+            assert_eq!(
+                tried(owners, all_endpoints_down, replies),
+                expected,
+                "{replies:?}"
+            );
         }
     }
 

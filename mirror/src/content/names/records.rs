@@ -15,7 +15,7 @@ use super::freshness::{self, RecordAge, RecordFreshness};
 use super::{MAX_MANIFEST, children};
 use crate::content::downloads::ServedFrom;
 use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove, StoreError, TagRecord};
-use crate::sources::upstream::written_type;
+use crate::sources::upstream::declared_media_type;
 
 /// How old an answer may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,8 @@ impl Records {
                 if !limit.admits(record_age.state) {
                     return None;
                 }
-                self.manifest(source, &record.digest, record_age, public).await
+                self.manifest(source, &record.digest, record_age, public)
+                    .await
             }
             ResolveTarget::Manifest(Reference::Digest(digest)) => {
                 self.manifest(source, digest, public, public).await
@@ -105,7 +106,7 @@ impl Records {
         let content = self.bytes(digest).await?;
         let size = content.len() as u64;
         let media_type = match link.media_type.is_empty() {
-            true => written_type(&content)?,
+            true => declared_media_type(&content)?,
             false => link.media_type,
         };
         let found = found(*digest, media_type, size, (record_age, public));

@@ -133,8 +133,8 @@ impl ResolverTestNode {
         let request = ResolveRequest {
             source: source(repository),
             target,
-            ask: ResolveMode::Held,
-            quiet: Duration::ZERO,
+            mode: ResolveMode::Held,
+            backoff: Duration::ZERO,
         };
         self.resolver.answer(request).await
     }
@@ -410,10 +410,10 @@ async fn a_rate_limit_on_one_node_applies_to_all() {
     let reply = owner.resolver.answer(ResolveRequest {
         source: source("a"),
         target: v1(),
-        ask: ResolveMode::Held,
-        quiet: Duration::ZERO,
+        mode: ResolveMode::Held,
+        backoff: Duration::ZERO,
     });
-    let ResolveReply::Unavailable { quiet, .. } = reply.await else {
+    let ResolveReply::Unavailable { backoff: quiet, .. } = reply.await else {
         panic!("something is held");
     };
     assert!(
@@ -430,8 +430,8 @@ async fn owner_learns_of_another_nodes_rate_limit() {
     let request = ResolveRequest {
         source: source("a"),
         target: v1(),
-        ask: ResolveMode::Owner,
-        quiet: Duration::from_secs(20),
+        mode: ResolveMode::Owner,
+        backoff: Duration::from_secs(20),
     };
     let reply = owner.resolver.answer(request).await;
     assert!(

@@ -13,7 +13,7 @@ use super::records::StalenessLimit;
 use super::{LookupVia, Resolver, freshness};
 use crate::content::downloads::ServedFrom;
 use crate::sources::upstream::{
-    Access, FetchedManifest, Upstream, UpstreamError, UpstreamErrorKind, written_type,
+    Access, FetchedManifest, Upstream, UpstreamError, UpstreamErrorKind, declared_media_type,
 };
 
 /// Asks upstream about `target`, even if a fresh record exists.
@@ -152,7 +152,11 @@ impl<'a> UpstreamLookup<'a> {
         if let Some(found) = self.held_manifest(digest, media_type).await {
             return LookupAnswer::Found(found);
         }
-        if let Some(found) = self.resolver.manifest_from_mirror(self.source, digest).await {
+        if let Some(found) = self
+            .resolver
+            .manifest_from_mirror(self.source, digest)
+            .await
+        {
             return LookupAnswer::Found(found);
         }
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
@@ -204,7 +208,10 @@ impl<'a> UpstreamLookup<'a> {
             content: bytes::Bytes::new(),
             from: ServedFrom::Upstream,
             age_ms: freshness::now_ms().saturating_sub(requested_ms),
-            public_ms: freshness::public_left(freshness::now_ms().saturating_sub(requested_ms), false),
+            public_ms: freshness::public_left(
+                freshness::now_ms().saturating_sub(requested_ms),
+                false,
+            ),
             stale: false,
         })
     }
@@ -213,7 +220,7 @@ impl<'a> UpstreamLookup<'a> {
     async fn held_manifest(&self, digest: &Digest, media_type: &str) -> Option<PublicContent> {
         let records = &self.resolver.inner.records;
         let content = records.bytes(digest).await?;
-        let media_type = written_type(&content).unwrap_or_else(|| media_type.to_owned());
+        let media_type = declared_media_type(&content).unwrap_or_else(|| media_type.to_owned());
         records
             .keep_manifest(self.source, digest, &media_type, &content)
             .await;

@@ -80,11 +80,7 @@ pub(super) fn begin(
 }
 
 /// Verifies a file that is not in the index, since it may be the wanted content.
-fn verify_unindexed(
-    store: &Arc<StoreInner>,
-    digest: &Digest,
-    size: u64,
-) -> Result<(), StoreError> {
+fn verify_unindexed(store: &Arc<StoreInner>, digest: &Digest, size: u64) -> Result<(), StoreError> {
     let found = store.ledger.lock().unverified(digest);
     match found {
         Some(found) if found == size && size <= MAX_INLINE_VERIFY_BYTES => {

@@ -65,7 +65,9 @@ impl StoreInner {
         if !self.layout.still_exists() {
             return Some(StoreError::Removed(self.layout.root().to_owned()));
         }
-        self.failures.writes_are_suspended().then_some(StoreError::Failing)
+        self.failures
+            .writes_are_suspended()
+            .then_some(StoreError::Failing)
     }
 
     /// Logs once that nothing can be stored.

@@ -369,7 +369,7 @@ impl PartialContent {
 
     /// Stores the piece map in the index together with the content. Without the map, this node
     /// would have to hash the content again before it could send it to other nodes.
-    pub fn note_map(&self, runs: &[PieceRun]) {
+    pub fn store_piece_map(&self, runs: &[PieceRun]) {
         let PartialShared { store, digest, .. } = &*self.shared;
         let runs = encoding::encode_runs(runs);
         let change = IndexChange::set(IndexTable::PieceMaps, digest.to_wire(), runs);

@@ -258,7 +258,10 @@ impl StoreRecords {
         let links = repository.links.values().map(|link| link.set_at);
         let mut ages: Vec<u64> = tags.chain(links).collect();
         ages.sort_unstable();
-        let oldest = ages.get(before - max_records / 2).copied().unwrap_or(u64::MAX);
+        let oldest = ages
+            .get(before - max_records / 2)
+            .copied()
+            .unwrap_or(u64::MAX);
         repository.tags.retain(|tag, aged| {
             let stays = aged.set_at >= oldest;
             if !stays {

@@ -70,7 +70,9 @@ impl PrivatePreheatReader {
         digest: &Digest,
     ) -> Result<(PrivateReadPermit, u64), PreheatError> {
         let (target, headers) = (ResolveTarget::Blob(*digest), self.request_headers().await?);
-        let known = self.allowed(&self.access_request(&target, &headers)).await?;
+        let known = self
+            .allowed(&self.access_request(&target, &headers))
+            .await?;
         let links = self.private.checker.access().links();
         let permit = links.open(&self.source, digest);
         Ok((
@@ -116,7 +118,7 @@ impl PrivatePreheatReader {
             // image.
             (AccessStep::Serve { stale }, Some(known)) if !(stale && is_tag) => Ok(known),
             (AccessStep::Relay | AccessStep::Prove, _) => Err(PreheatError::Denied),
-            (AccessStep::Serve { .. } | AccessStep::StepAside, _) => {
+            (AccessStep::Serve { .. } | AccessStep::FallBackToRegistry, _) => {
                 let detail = "the registry does not describe the image";
                 Err(PreheatError::Unavailable(detail.to_owned()))
             }

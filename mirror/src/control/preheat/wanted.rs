@@ -10,7 +10,7 @@ use darner_proto::file::{ContentOrigin, FileUrl};
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_proto::name::{Reference, RepositoryName, Source, Tag};
 use darner_proto::peer::ResolveReply;
-use darner_proto::preheat::{BlobInTransfer, Image, MAX_COMING, OrderProgress, Platform};
+use darner_proto::preheat::{BlobInTransfer, Image, MAX_IN_TRANSFER, OrderProgress, Platform};
 use darner_service::settings::RouteTo;
 use http::StatusCode;
 
@@ -60,7 +60,7 @@ impl Preheater {
         }
         let (source, mut operator) = (&image.source, None);
         if let (Some(tag), Reference::Digest(digest)) = (tag, &image.reference) {
-            self.resolver.doubt(source, tag, digest);
+            self.resolver.mark_tag_stale(source, tag, digest);
             // Allows pulls by tag while the registry is unreachable.
             self.resolver.learn(source, tag);
         }
@@ -236,14 +236,14 @@ impl PreheatContent {
         }
         // Some may also be downloaded for clients; the report lists those with the most bytes.
         coming.sort_by_key(|coming| Reverse(coming.bytes));
-        coming.truncate(MAX_COMING);
+        coming.truncate(MAX_IN_TRANSFER);
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         OrderProgress {
             bytes,
             total_bytes: self.blobs.values().sum(),
             blobs: count(completed.len()),
             total_blobs: count(self.blobs.len()),
-            coming,
+            in_transfer: coming,
             manifest: self.branch.or(self.manifests.first().copied()),
         }
     }
@@ -264,6 +264,6 @@ fn commit(branch: &Revision, manifest: &[u8]) -> Option<RepositoryName> {
 
 /// Why content was not stored.
 pub(super) fn not_stored_error(store: &ContentStore, digest: &Digest) -> PreheatError {
-    let trouble = store.trouble().map(PreheatError::Store);
+    let trouble = store.write_problem().map(PreheatError::Store);
     trouble.unwrap_or(PreheatError::NoRoom(*digest))
 }

@@ -11,7 +11,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::metrics::FileOutcome;
 use super::writer::FileWriter;
-use super::{FileFront, FileRefusal, SOURCE, insert, open, range_not_satisfiable, content_response};
+use super::{
+    FileFront, FileRefusal, SOURCE, content_response, insert, open, range_not_satisfiable,
+};
 use crate::content::store::{RetentionTerm, StoreError};
 use crate::frontends::registry::range::{WantedRange, wanted};
 use crate::http_server::BodyOutlet;
@@ -134,7 +136,9 @@ impl FileFront {
         let taken = self.take((digest, size), options, &mut body).await;
         // A client that is still sending would see a broken connection instead of the response.
         // With `expects_continue`, it has sent nothing yet and waits for permission.
-        while !expects_continue && let Ok(Some(Ok(_))) = timeout(PUT_STALL_TIMEOUT, body.next()).await {}
+        while !expects_continue
+            && let Ok(Some(Ok(_))) = timeout(PUT_STALL_TIMEOUT, body.next()).await
+        {}
         taken
     }
 
@@ -185,7 +189,10 @@ impl FileFront {
             error => FileRefusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
         };
         if size == 0 {
-            return store.put(&digest, bytes::Bytes::new()).await.map_err(to_refusal);
+            return store
+                .put(&digest, bytes::Bytes::new())
+                .await
+                .map_err(to_refusal);
         }
         let writer = FileWriter::begin(self.tasks.parts(), digest, size).await;
         let mut writer = writer.map_err(to_refusal)?;

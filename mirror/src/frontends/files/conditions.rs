@@ -9,7 +9,9 @@ use axum::http::{HeaderMap, HeaderName, header};
 pub(crate) fn is_known(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
     if request.contains_key(header::IF_NONE_MATCH) {
         let bare = |tag: &str| tag.trim_start_matches("W/").to_owned();
-        let tag = file_headers.get(header::ETAG).and_then(|tag| tag.to_str().ok());
+        let tag = file_headers
+            .get(header::ETAG)
+            .and_then(|tag| tag.to_str().ok());
         return tag.is_some_and(|tag| {
             tags(request, header::IF_NONE_MATCH).any(|one| one == "*" || bare(one) == bare(tag))
         });
@@ -25,7 +27,9 @@ pub(crate) fn is_known(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
 /// (sections 13.1.1 and 13.1.4). Clients that read a file in parts notice a change that way.
 pub(super) fn wants_other_version(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
     if request.contains_key(header::IF_MATCH) {
-        let tag = file_headers.get(header::ETAG).and_then(|tag| tag.to_str().ok());
+        let tag = file_headers
+            .get(header::ETAG)
+            .and_then(|tag| tag.to_str().ok());
         let strong = tag.filter(|tag| !tag.starts_with("W/"));
         return !tags(request, header::IF_MATCH).any(|one| one == "*" || Some(one) == strong);
     }
@@ -85,7 +89,11 @@ mod tests {
             (&[("if-modified-since", "yesterday")], false),
             (&[], false),
         ] {
-            assert_eq!(is_known(&headers(request), &file_headers), known, "{request:?}");
+            assert_eq!(
+                is_known(&headers(request), &file_headers),
+                known,
+                "{request:?}"
+            );
         }
     }
 

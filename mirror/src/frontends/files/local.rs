@@ -93,7 +93,8 @@ impl FileFront {
                 let file = (digest(named)?, length(&parts.headers)?);
                 let options = options(&parts.headers)?;
                 let expects_continue = parts.headers.contains_key(header::EXPECT);
-                self.put(file, options, (Body::new(body), expects_continue)).await
+                self.put(file, options, (Body::new(body), expects_continue))
+                    .await
             }
             _ => {
                 let message =

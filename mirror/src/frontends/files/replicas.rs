@@ -98,7 +98,9 @@ impl FileFront {
         loop {
             match peers.hold(host, digest, size, term).await {
                 Ok(held) if held >= size => return Ok(()),
-                Ok(held) if held > held_so_far => (held_so_far, progressed_at) = (held, Instant::now()),
+                Ok(held) if held > held_so_far => {
+                    (held_so_far, progressed_at) = (held, Instant::now())
+                }
                 // It may be busy, or have restarted the download.
                 Ok(_) | Err(PeerError::Busy { .. } | PeerError::Silent | PeerError::NotHeld) => {}
                 Err(error) => return Err(error.into()),

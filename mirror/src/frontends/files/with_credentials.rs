@@ -47,7 +47,11 @@ impl FileFront {
             return None;
         }
         let client_headers = client_headers(request.headers);
-        let head = timeout_at(request.deadline, self.hosts().head_as(request.url, &client_headers)).await;
+        let head = timeout_at(
+            request.deadline,
+            self.hosts().head_as(request.url, &client_headers),
+        )
+        .await;
         let head = head.ok()?.ok()?;
         if !matches!(head.validator, Some(Validator::Tag(_))) {
             return None;
@@ -94,7 +98,10 @@ mod tests {
             headers.insert(name, HeaderValue::from_static(value));
         }
         let client_headers = client_headers(&headers);
-        let names: Vec<_> = client_headers.keys().map(header::HeaderName::as_str).collect();
+        let names: Vec<_> = client_headers
+            .keys()
+            .map(header::HeaderName::as_str)
+            .collect();
         assert_eq!(names, ["authorization", "private-token"]);
         assert!(client_headers.values().all(HeaderValue::is_sensitive));
     }

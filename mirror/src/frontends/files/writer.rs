@@ -76,7 +76,7 @@ impl FileWriter {
         match self.partial.verify().await {
             Ok(()) => {
                 let (_, runs) = self.partial.restored();
-                self.partial.note_map(&runs);
+                self.partial.store_piece_map(&runs);
                 self.partial.clone().commit().await.map(drop)
             }
             Err(error) => {

@@ -132,7 +132,10 @@ mod tests {
     fn describe_parsed(method: Method, text: &str) -> Option<String> {
         let (path, query) = text.split_once('?').unwrap_or((text, ""));
         let parsed_request = parse(&method, path, query)?;
-        Some(format!("{} {:?}", parsed_request.revision, parsed_request.object))
+        Some(format!(
+            "{} {:?}",
+            parsed_request.revision, parsed_request.object
+        ))
     }
 
     #[test]
@@ -166,7 +169,10 @@ mod tests {
                 "hf://datasets/team/data@main File(\"x\")",
             ),
         ] {
-            assert_eq!(describe_parsed(Method::GET, path).as_deref(), Some(expected));
+            assert_eq!(
+                describe_parsed(Method::GET, path).as_deref(),
+                Some(expected)
+            );
         }
         let paths = describe_parsed(Method::POST, "/api/models/a/b/paths-info/main");
         assert_eq!(paths.as_deref(), Some("hf://a/b@main Paths"));

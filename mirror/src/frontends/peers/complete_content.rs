@@ -34,7 +34,11 @@ pub struct PieceMapRebuilds {
 impl PieceMapRebuilds {
     /// Starts to compute the map of `content` unless that is in progress. The returned channel
     /// closes at the end.
-    fn start_rebuild(&self, serving: &PeerServerState, content: &StoredContent) -> watch::Receiver<()> {
+    fn start_rebuild(
+        &self,
+        serving: &PeerServerState,
+        content: &StoredContent,
+    ) -> watch::Receiver<()> {
         let digest = content.digest();
         let mut in_progress = self.in_progress.lock();
         if let Some(other) = in_progress.get(&digest) {
@@ -70,7 +74,10 @@ pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body 
             return Some((Ok(frame), Some((in_progress, serving, content))));
         }
         let rebuilt = stored_map(&serving, &content).map(|runs| complete_frames(&content, &runs));
-        Some((rebuilt.ok_or_else(|| io::Error::other("no piece map")), None))
+        Some((
+            rebuilt.ok_or_else(|| io::Error::other("no piece map")),
+            None,
+        ))
     });
     Body::from_stream(frames)
 }
@@ -96,7 +103,7 @@ fn heartbeat_frame(content: &StoredContent) -> Bytes {
         runs: Vec::new(),
         complete: false,
         received_bytes: 0,
-        waiting: Some(Waiting::Turn),
+        waiting: Some(Waiting::Slot),
         waiting_age: Duration::ZERO,
     })
 }
@@ -126,7 +133,10 @@ fn complete_frames(content: &StoredContent, runs: &[PieceRun]) -> Bytes {
 }
 
 /// The map is signed by this node, after checking the digest of the whole content.
-async fn rebuild_map(serving: &PeerServerState, content: &StoredContent) -> Result<(), PieceRefusal> {
+async fn rebuild_map(
+    serving: &PeerServerState,
+    content: &StoredContent,
+) -> Result<(), PieceRefusal> {
     let geometry = Geometry::of(content.size());
     let mut hashes = Vec::with_capacity(geometry.pieces() as usize);
     let mut whole = content.digest().hasher();

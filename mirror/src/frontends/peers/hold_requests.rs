@@ -64,7 +64,11 @@ fn seconds(text: &str) -> Result<u64, Invalid> {
 
 /// How many bytes have arrived; starts the download if there is none. Reports the full size only
 /// once the content is stored.
-async fn download_progress(serving: &PeerServerState, task: &Digest, size: u64) -> Result<u64, PieceRefusal> {
+async fn download_progress(
+    serving: &PeerServerState,
+    task: &Digest,
+    size: u64,
+) -> Result<u64, PieceRefusal> {
     let short = |held: u64| held.min(size.saturating_sub(1));
     if let Some(running) = serving.tasks.running(task) {
         return Ok(short(running.held_bytes()));

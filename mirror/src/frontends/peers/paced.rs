@@ -22,7 +22,7 @@ pub(super) fn paced(
         let Some(mut span) = next else {
             return Ok(None);
         };
-        let part = span.split_to(limit.turn(MAX_SPAN));
+        let part = span.split_to(limit.slot_bytes(MAX_SPAN));
         limit.take(part.len()).await;
         let left = (!span.is_empty()).then_some(span);
         Ok(Some((part, (spans, left, limit))))
@@ -58,7 +58,7 @@ mod tests {
         while let Some(part) = parts.next().await {
             let part = part.unwrap();
             assert_eq!(part.start(), next);
-            assert!(part.len() <= limit.turn(MAX_SPAN));
+            assert!(part.len() <= limit.slot_bytes(MAX_SPAN));
             next += part.len();
         }
         assert_eq!(next, 300_001);

@@ -18,7 +18,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use darner_proto::name::Source;
 use darner_proto::peer::{
-    ANSWERS_WITHIN, PRIVATE_PREFIX, PrivateReply, PrivateRequest, ResolveReply, ResolveTarget,
+    PRIVATE_PREFIX, PrivateReply, PrivateRequest, RESOLVE_DEADLINE, ResolveReply, ResolveTarget,
     Resolved, TICKET,
 };
 use darner_proto::wire;
@@ -31,7 +31,7 @@ use super::{PeerServerState, PieceRefusal, availability, doubt, message, send_ru
 use crate::content::access::grants::AccessStep;
 use crate::content::access::links::PrivateReadPermit;
 use crate::content::access::proof::{AccessChecker, AccessDecision, AccessRequest, MANIFESTS};
-use crate::content::access::tickets::{TICKET_FOR, Tickets};
+use crate::content::access::tickets::{TICKET_LIFETIME, Tickets};
 use crate::http_server::BodyOutlet;
 
 /// Longer look-ups with credentials are refused. Tokens of several KiB are in use.
@@ -70,7 +70,7 @@ impl PrivatePieces {
                 let source = self.tickets.check(ticket, &peer.id, task);
                 source.map(|source| (source, peer.id.clone())).ok()
             }
-            PeerCaller::Unproved | PeerCaller::Stranger => None,
+            PeerCaller::PlainText | PeerCaller::Anonymous => None,
         };
         if admitted.is_none() {
             self.serving.metrics.forbidden.inc();
@@ -98,7 +98,7 @@ impl PrivatePieces {
             target: &request.target,
             headers: &headers,
             passwords: self.checker.seeds_see_passwords(&request.source.registry),
-            deadline: Instant::now() + ANSWERS_WITHIN,
+            deadline: Instant::now() + RESOLVE_DEADLINE,
         };
         let decision = self.checker.decide(&access_request).await;
         match decision.step {
@@ -107,7 +107,9 @@ impl PrivatePieces {
                 self.serving.metrics.forbidden.inc();
                 refusal(ResolveReply::NotPublic)
             }
-            AccessStep::StepAside => refusal(unavailable("this seed cannot check access to it")),
+            AccessStep::FallBackToRegistry => {
+                refusal(unavailable("this seed cannot check access to it"))
+            }
         }
     }
 
@@ -130,8 +132,10 @@ impl PrivatePieces {
             content: Vec::new(),
         };
         if let ResolveTarget::Blob(digest) = access_request.target {
-            let life = left.min(TICKET_FOR);
-            let ticket = self.tickets.issue(node, digest, access_request.source, life);
+            let life = left.min(TICKET_LIFETIME);
+            let ticket = self
+                .tickets
+                .issue(node, digest, access_request.source, life);
             self.serving.metrics.tickets.inc();
             return PrivateReply {
                 reply: ResolveReply::Found(found),
@@ -160,7 +164,7 @@ fn refusal(reply: ResolveReply) -> PrivateReply {
 fn unavailable(detail: &str) -> ResolveReply {
     ResolveReply::Unavailable {
         detail: detail.to_owned(),
-        quiet: Duration::ZERO,
+        backoff: Duration::ZERO,
     }
 }
 

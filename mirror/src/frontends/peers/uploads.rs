@@ -191,7 +191,8 @@ impl Uploads {
         // An immediate request can use a free slot however long the queue is, but no other request
         // is dropped for it.
         let may_queue = wait == Wait::Queued;
-        let full = self.waiting.len() >= queue_capacity && !(may_queue && self.drop_background_request(out));
+        let full = self.waiting.len() >= queue_capacity
+            && !(may_queue && self.drop_background_request(out));
         if of_child >= WAITING_PER_CHILD || full {
             let again = self.pace.expected_wait();
             out.push(UploadAction::Busy { request, again });

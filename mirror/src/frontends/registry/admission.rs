@@ -61,7 +61,8 @@ mod tests {
     async fn full_queue_rejects_at_once() {
         let admission = Admission::new(1);
         let _first = admission.enter(later()).await;
-        let waiting = futures_util::future::join_all((0..MAX_QUEUED).map(|_| admission.enter(later())));
+        let waiting =
+            futures_util::future::join_all((0..MAX_QUEUED).map(|_| admission.enter(later())));
         tokio::pin!(waiting);
         assert!(futures_util::poll!(&mut waiting).is_pending());
         let started = Instant::now();

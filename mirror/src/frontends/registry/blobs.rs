@@ -13,10 +13,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::metrics::RequestFailure;
 use super::multipart::Multipart;
+use super::pass_through::{self, PassThroughStream};
 use super::range::{WantedRange, wanted};
 use super::refusal::RegistryRefusal;
 use super::serve::{CONTENT_DIGEST, RegistryCall, RegistryFront, RegistryReply, insert};
-use super::pass_through::{self, PassThroughStream};
 use crate::content::downloads::{
     DownloadDependencies, DownloadFailure, DownloadFollower, OpenedContent, ServedFrom, TaskError,
 };

@@ -69,7 +69,7 @@ impl RegistryFront {
             query: call.request.query.clone(),
         };
         let upstream = self.upstreams.get(&key.source.registry);
-        let is_unreachable = upstream.is_some_and(|upstream| upstream.is_away());
+        let is_unreachable = upstream.is_some_and(|upstream| upstream.is_unreachable());
         if is_unreachable && let Some(held) = self.cached_list(call, &key).await {
             return Ok(held);
         }

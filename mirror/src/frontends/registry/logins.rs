@@ -153,7 +153,11 @@ impl Logins {
         }
     }
 
-    async fn authorization_for(&self, source: &Source, authorization: &HeaderValue) -> Option<HeaderValue> {
+    async fn authorization_for(
+        &self,
+        source: &Source,
+        authorization: &HeaderValue,
+    ) -> Option<HeaderValue> {
         let key = self.key_of(source, authorization);
         let known = self.opened.get(&key).await;
         if let Some(known) = known.as_ref().filter(|known| known.until > Instant::now()) {
@@ -376,7 +380,7 @@ fn challenge(parts: &Parts) -> Response<Body> {
     // The client used TLS without a certificate.
     let secured = matches!(
         parts.extensions.get::<PeerCaller>(),
-        Some(PeerCaller::Stranger)
+        Some(PeerCaller::Anonymous)
     );
     let scheme = if secured { "https" } else { "http" };
     let value =

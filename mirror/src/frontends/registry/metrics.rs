@@ -169,7 +169,7 @@ impl RegistryMetrics {
             AccessStep::Serve { stale: false } => "served",
             AccessStep::Serve { stale: true } => "served_stale",
             AccessStep::Relay | AccessStep::Prove => "upstream",
-            AccessStep::StepAside => "aside",
+            AccessStep::FallBackToRegistry => "aside",
         };
         let label = StepLabel { decision };
         self.decisions.get_or_create(&label).inc();

@@ -15,7 +15,7 @@ use darner_proto::peer::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::blobs::{FollowOutcome, blob_response, blob_head_reply, etag};
+use super::blobs::{FollowOutcome, blob_head_reply, blob_response, etag};
 use super::metrics::RequestFailure;
 use super::range::wanted;
 use super::refusal::{OciErrorCode, RegistryRefusal};
@@ -69,14 +69,18 @@ impl RegistryFront {
             deadline: call.deadline,
         };
         let mut decision = private.checker.decide(&access_request).await;
-        if decision.step == AccessStep::StepAside && private.learn_from_seed(&access_request).await {
+        if decision.step == AccessStep::FallBackToRegistry
+            && private.learn_from_seed(&access_request).await
+        {
             decision = private.checker.decide(&access_request).await;
         }
         let AccessDecision { step, known, .. } = decision;
         self.metrics.decided(step);
         if matches!(step, AccessStep::Serve { .. }) {
             // The repository was known to be private, and upstream confirmed it or is unreachable.
-            self.not_public.insert(access_request.source.clone(), ()).await;
+            self.not_public
+                .insert(access_request.source.clone(), ())
+                .await;
         }
         match (step, known) {
             (AccessStep::Serve { stale }, Some(known)) => match &target {
@@ -91,7 +95,7 @@ impl RegistryFront {
             (AccessStep::Serve { .. } | AccessStep::Relay | AccessStep::Prove, _) => {
                 self.relay(call).await
             }
-            (AccessStep::StepAside, _) => {
+            (AccessStep::FallBackToRegistry, _) => {
                 self.metrics.failed(RequestFailure::Relay);
                 Err(call.unavailable("access to it cannot be checked now"))
             }
@@ -103,7 +107,7 @@ impl RegistryFront {
     pub(super) fn challenge(&self, call: &RegistryCall<'_>) -> Option<RegistryReply> {
         let registry = &call.request.source.registry;
         let may_ask = self.is_confidential() && !call.headers.contains_key(header::AUTHORIZATION);
-        if !may_ask || !self.upstreams.get(registry)?.is_away() {
+        if !may_ask || !self.upstreams.get(registry)?.is_unreachable() {
             return None;
         }
         let access = self.private.as_ref()?.checker.access();
@@ -212,9 +216,12 @@ impl PrivateImages {
         known: &KnownContent,
     ) -> Result<manifests::PrivateManifest, ManifestError> {
         let checker = &self.checker;
-        let held = checker.held_manifest(access_request.source, &known.digest).await;
+        let held = checker
+            .held_manifest(access_request.source, &known.digest)
+            .await;
         if held.is_none()
-            && let Some((media_type, bytes)) = self.manifest_from_seed(access_request, &known.digest).await
+            && let Some((media_type, bytes)) =
+                self.manifest_from_seed(access_request, &known.digest).await
         {
             checker
                 .keep_manifest(access_request, (&known.digest, &media_type), &bytes)
@@ -232,19 +239,21 @@ impl PrivateImages {
     pub(super) fn record_challenge(&self, registry: &RegistryName, refusal: &Relayed) {
         let challenges = self.checker.access().challenges();
         for challenge in refusal.headers.get_all(header::WWW_AUTHENTICATE) {
-            challenges.heard(registry, challenge);
+            challenges.record(registry, challenge);
         }
     }
 
     /// Upstream is unreachable and was never asked about this content. For a client with a grant, a
     /// seed may know that the content belongs to the repository.
     async fn learn_from_seed(&self, access_request: &AccessRequest<'_>) -> bool {
-        if !self.checker.goes_on(access_request) {
+        if !self.checker.has_outage_grant(access_request) {
             return false;
         }
         match access_request.target {
             ResolveTarget::Blob(digest) => {
-                let reply = self.ask_seed(access_request, access_request.target.clone()).await;
+                let reply = self
+                    .ask_seed(access_request, access_request.target.clone())
+                    .await;
                 let reply = reply.filter(|found| found.digest == *digest);
                 if let Some(found) = &reply {
                     let known = KnownContent::blob(found.digest, found.size);
@@ -256,7 +265,9 @@ impl PrivateImages {
                 let reply = self.manifest_from_seed(access_request, digest).await;
                 if let Some((media_type, bytes)) = &reply {
                     let manifest = (digest, media_type.as_str());
-                    self.checker.keep_manifest(access_request, manifest, bytes).await;
+                    self.checker
+                        .keep_manifest(access_request, manifest, bytes)
+                        .await;
                 }
                 reply.is_some()
             }
@@ -265,7 +276,11 @@ impl PrivateImages {
     }
 
     /// The manifest from the first seed for the repository.
-    async fn manifest_from_seed(&self, access_request: &AccessRequest<'_>, digest: &Digest) -> Option<(String, Bytes)> {
+    async fn manifest_from_seed(
+        &self,
+        access_request: &AccessRequest<'_>,
+        digest: &Digest,
+    ) -> Option<(String, Bytes)> {
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
         let found = self.ask_seed(access_request, target).await?;
         // The client has already checked that the bytes have their digest.
@@ -274,18 +289,29 @@ impl PrivateImages {
     }
 
     /// Asks the first seed for the repository about `target`, with the client's credentials.
-    async fn ask_seed(&self, access_request: &AccessRequest<'_>, target: ResolveTarget) -> Option<Resolved> {
-        let seed = self.seeds.before_me(access_request.source).into_iter().next()?;
+    async fn ask_seed(
+        &self,
+        access_request: &AccessRequest<'_>,
+        target: ResolveTarget,
+    ) -> Option<Resolved> {
+        let seed = self
+            .seeds
+            .preceding_seeds(access_request.source)
+            .into_iter()
+            .next()?;
         let credential = access_request.headers.get(header::AUTHORIZATION)?;
-        if !self.checker.travels(access_request.source, credential) {
+        if !self
+            .checker
+            .may_send_to_seeds(access_request.source, credential)
+        {
             return None;
         }
         let request = PrivateRequest {
             request: ResolveRequest {
                 source: access_request.source.clone(),
                 target,
-                ask: ResolveMode::Owner,
-                quiet: Duration::ZERO,
+                mode: ResolveMode::Owner,
+                backoff: Duration::ZERO,
             },
             authorization: credential.to_str().ok()?.to_owned(),
         };

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::serve::{RegistryCall, RegistryFront, RegistryReply};
-use crate::content::access::proof::collected;
+use crate::content::access::proof::read_body;
 use crate::sources::upstream::MAX_MANIFEST;
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -48,7 +48,7 @@ impl RegistryFront {
         }
         let headers = call.passed_headers(&relayed);
         let wanted = artifact_type(call).filter(|_| !headers.contains_key(FILTERS_APPLIED));
-        let list = collected(relayed, MAX_MANIFEST, call.deadline).await;
+        let list = read_body(relayed, MAX_MANIFEST, call.deadline).await;
         let list = list.ok_or_else(|| call.unavailable("the registry did not send the list"))?;
         Ok(call.list(list, wanted, headers))
     }
@@ -71,7 +71,7 @@ impl RegistryFront {
         }
         let index = status.is_success() && is_index(&relayed.headers);
         let list = match index {
-            true => collected(relayed, MAX_MANIFEST, call.deadline)
+            true => read_body(relayed, MAX_MANIFEST, call.deadline)
                 .await
                 .ok_or_else(|| call.unavailable("the registry did not send the list"))?,
             false => Bytes::from_static(NONE),

@@ -21,7 +21,7 @@ use super::request::RequestedObject;
 use super::serve::{CONTENT_DIGEST, RegistryCall, RegistryFront, RegistryReply};
 use super::{link, pass_through};
 use crate::content::access::is_basic;
-use crate::content::access::proof::collected;
+use crate::content::access::proof::read_body;
 use crate::content::downloads::ServedFrom;
 use crate::sources::upstream::{Relay, Relayed, TOO_LARGE};
 
@@ -220,7 +220,12 @@ impl RegistryCall<'_> {
 
     /// Upstream's refusal with its challenge, and with its body if that has the form of the
     /// specification.
-    async fn refusal(&self, status: StatusCode, relayed: Relayed, is_confidential: bool) -> RegistryReply {
+    async fn refusal(
+        &self,
+        status: StatusCode,
+        relayed: Relayed,
+        is_confidential: bool,
+    ) -> RegistryReply {
         let passed_on: Vec<_> = [header::WWW_AUTHENTICATE, header::CONTENT_RANGE]
             .into_iter()
             .flat_map(|name| {
@@ -235,7 +240,7 @@ impl RegistryCall<'_> {
             .collect();
         let error_body = match self.is_head() {
             true => None,
-            false => collected(relayed, MAX_REFUSAL, self.deadline).await,
+            false => read_body(relayed, MAX_REFUSAL, self.deadline).await,
         };
         let mut reply = match error_body.filter(|body| is_oci_error_body(body)) {
             Some(body) => json_response(status, body),

@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::serve::{RegistryCall, RegistryFront, RegistryReply};
-use crate::content::access::proof::collected;
+use crate::content::access::proof::read_body;
 
 /// Some registries include a description of each image.
 const MAX_LIST: usize = 16 << 20;
@@ -104,7 +104,7 @@ impl RegistryFront {
             return self.pass(call, relayed).await;
         }
         let link = call.passed_headers(&relayed).remove(header::LINK);
-        let list = collected(relayed, MAX_LIST, call.deadline).await;
+        let list = read_body(relayed, MAX_LIST, call.deadline).await;
         let page = list.and_then(|bytes| call.page(&bytes, link));
         let (list, link) =
             page.ok_or_else(|| call.unavailable("the registry's list cannot be read"))?;

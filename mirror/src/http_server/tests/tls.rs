@@ -48,7 +48,10 @@ async fn start(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shutdown = ProcessShutdown::default();
-    let front = Secured { local, accepts_plain_http };
+    let front = Secured {
+        local,
+        accepts_plain_http,
+    };
     let (metrics, ending) = (ListenMetrics::default(), shutdown.clone());
     shutdown.spawn(accept(listener, front, metrics, ending));
     let pem = std::fs::read(directory.path().join(AUTHORITY)).unwrap();
@@ -61,7 +64,7 @@ async fn start(
 #[tokio::test]
 async fn on_loopback_one_port_takes_both() {
     let (address, client, shutdown, _directory) = start(true).await;
-    for (scheme, caller) in [("https", "Stranger"), ("http", "Unproved")] {
+    for (scheme, caller) in [("https", "Stranger"), ("http", "PlainText")] {
         let answer = client.get(format!("{scheme}://{address}/")).send().await;
         let text = answer.unwrap().text().await.unwrap();
         assert!(text.contains(caller), "{scheme}: {text}");

@@ -100,7 +100,7 @@ impl SchedulerSelector {
     /// Sets the keepers according to gossip.
     pub fn keep(&mut self, members: &[Arc<Member>]) {
         let keeper = |member: &Arc<Member>| {
-            let scheduler = member.place.as_ref()?.scheduler();
+            let scheduler = member.details.as_ref()?.scheduler();
             let keeper = Keeper {
                 member: member.id.clone(),
                 url: format!("{}://{scheduler}", self.scheme),
@@ -116,7 +116,9 @@ impl SchedulerSelector {
     /// Chooses the highest ranked of the members and of the dropped keepers that are in their grace period.
     fn choose(&mut self) {
         let Self {
-            members, with_session, ..
+            members,
+            with_session,
+            ..
         } = self;
         let dropped = self.keepers.iter().filter(|(id, keeper)| {
             !members.contains_key(*id) && with_session.contains(*id) && keeper.grace_left > 0
@@ -205,7 +207,8 @@ impl SchedulerSelector {
 
     fn decide(&mut self) -> Option<SessionInput> {
         let alone = self.connected.is_empty();
-        let uses_keepers = alone && (self.named.is_empty() || self.uses_keepers || self.failover_in == 0);
+        let uses_keepers =
+            alone && (self.named.is_empty() || self.uses_keepers || self.failover_in == 0);
         if uses_keepers != self.uses_keepers {
             self.stale = true;
             self.unreported = Some(BTreeSet::new());
@@ -230,7 +233,10 @@ impl SchedulerSelector {
 
     fn is_ready_to_report(&self) -> bool {
         self.unreported.as_ref().is_some_and(|unreported| {
-            let all = self.keepers.keys().all(|keeper| unreported.contains(keeper));
+            let all = self
+                .keepers
+                .keys()
+                .all(|keeper| unreported.contains(keeper));
             !unreported.is_empty() && (all || self.connect_ticks_left == 0)
         })
     }
@@ -260,7 +266,7 @@ mod tests {
             Arc::new(Member {
                 id: id(name),
                 generation: 1,
-                place: Some(MemberDetails {
+                details: Some(MemberDetails {
                     address: format!("{name}:7421"),
                     scheduler_port: 7422,
                     role: Role::Mirror,
@@ -320,19 +326,31 @@ mod tests {
     }
 
     #[test]
-    fn fails_over_to_keepers_and_back_when_a_scheduler_returns()
-    {
+    fn fails_over_to_keepers_and_back_when_a_scheduler_returns() {
         let mut table = SchedulerSelector::new("https");
         table.name(vec![(id("s"), "u".to_owned()), (id("t"), "u".to_owned())]);
         table.keep(&keepers(&["s", "b"]));
-        assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), strings(&["s", "t"]));
+        assert_eq!(
+            announced_schedulers(table.apply(SessionInput::Turn)),
+            strings(&["s", "t"])
+        );
         assert_eq!(reported_up(table.apply(up("s"))), ["s"]);
         assert_eq!(reported_up(table.apply(up("t"))), ["t"]);
-        assert_eq!(announced_schedulers(table.apply(SessionInput::Down(id("s")))), None);
+        assert_eq!(
+            announced_schedulers(table.apply(SessionInput::Down(id("s")))),
+            None
+        );
         for _ in 0..100 {
-            assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None, "one is left");
+            assert_eq!(
+                announced_schedulers(table.apply(SessionInput::Turn)),
+                None,
+                "one is left"
+            );
         }
-        assert_eq!(announced_schedulers(table.apply(SessionInput::Down(id("t")))), None);
+        assert_eq!(
+            announced_schedulers(table.apply(SessionInput::Down(id("t")))),
+            None
+        );
         assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None);
         assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None);
         let all = announced_schedulers(table.apply(SessionInput::Turn));
@@ -344,7 +362,10 @@ mod tests {
             None,
             "a keeper is no scheduler"
         );
-        assert_eq!(announced_schedulers(table.apply(up("t"))), strings(&["s", "t"]));
+        assert_eq!(
+            announced_schedulers(table.apply(up("t"))),
+            strings(&["s", "t"])
+        );
     }
 
     #[test]
@@ -384,7 +405,10 @@ mod tests {
         for ends in [true, false] {
             let mut table = SchedulerSelector::new("https");
             table.keep(&keepers(&first));
-            assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), with_suffix(&first));
+            assert_eq!(
+                announced_schedulers(table.apply(SessionInput::Turn)),
+                with_suffix(&first)
+            );
             for name in &first {
                 table.apply(up(&format!("{name}.mirror")));
             }
@@ -413,7 +437,10 @@ mod tests {
             table.apply(up(&format!("{name}.mirror")));
         }
         table.keep(&keepers(&first));
-        assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), with_suffix(&first));
+        assert_eq!(
+            announced_schedulers(table.apply(SessionInput::Turn)),
+            with_suffix(&first)
+        );
     }
 
     #[test]
@@ -421,7 +448,10 @@ mod tests {
         let mut table = SchedulerSelector::new("https");
         table.name(vec![(id("s"), "u".to_owned())]);
         table.keep(&keepers(&["a"]));
-        assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), strings(&["s"]));
+        assert_eq!(
+            announced_schedulers(table.apply(SessionInput::Turn)),
+            strings(&["s"])
+        );
         for _ in 2..STARTUP_FAILOVER_TICKS {
             assert_eq!(announced_schedulers(table.apply(SessionInput::Turn)), None);
         }

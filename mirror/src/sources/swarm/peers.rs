@@ -144,7 +144,7 @@ impl Peers {
         (identity, roles): (&ProcessIdentity, &'static [PeerRole]),
         shutdown: &ProcessShutdown,
     ) -> Result<Self, PeerError> {
-        let connector = identity.connector(Protocol::Http1, roles).remembering();
+        let connector = identity.connector(Protocol::Http1, roles).with_backoff();
         let channels = PieceConnectionPool::new(connector.clone(), shutdown.clone());
         let me = HeaderValue::from_str(me.as_str());
         let client = Client::builder(TokioExecutor::new())
@@ -224,7 +224,7 @@ impl Peers {
     }
 
     /// Tells a peer that bytes it sent do not match their hash, so that it verifies its own copy.
-    pub async fn doubt(&self, host: &Host, task: &TaskId) {
+    pub async fn report_corrupt(&self, host: &Host, task: &TaskId) {
         let peer_request = PeerRequest::new(Method::POST, format!("/tasks/{task}/doubt"));
         // Best effort: the peer is free to ignore the report anyway.
         let _ = self.send_for_task(host, task, None, peer_request).await;
@@ -249,7 +249,11 @@ impl Peers {
         format!("{prefix}{path}")
     }
 
-    async fn send(&self, host: &Host, peer_request: PeerRequest) -> Result<Response<Incoming>, PeerError> {
+    async fn send(
+        &self,
+        host: &Host,
+        peer_request: PeerRequest,
+    ) -> Result<Response<Incoming>, PeerError> {
         let path = self.path(&peer_request.path);
         let uri = format!("{}://{}{path}", self.scheme, host.address);
         let mut request = http::Request::builder()

@@ -49,7 +49,7 @@ impl Seeds {
     }
 
     /// The seeds to fetch content of `source` from, in order. Empty if this node must read upstream itself.
-    pub fn before_me(&self, source: &Source) -> Vec<Host> {
+    pub fn preceding_seeds(&self, source: &Source) -> Vec<Host> {
         if (self.credential)(source).is_none() {
             return Vec::new();
         }
@@ -66,7 +66,7 @@ impl Seeds {
     /// The first events for a new task.
     fn begin(&self, join: &Join) -> Vec<TaskEvent> {
         let source = join.sources.first();
-        let mut seeds = source.map_or_else(Vec::new, |source| self.before_me(source));
+        let mut seeds = source.map_or_else(Vec::new, |source| self.preceding_seeds(source));
         if seeds.is_empty() {
             let pieces = Geometry::of(join.size).pieces();
             return vec![TaskEvent::Lease(Lease {
@@ -101,7 +101,7 @@ impl Seeds {
 
 impl SwarmHandle {
     /// The same node in a swarm of its own, with these seeds and no scheduler.
-    pub fn apart(&self, seeds: Seeds, shutdown: &ProcessShutdown) -> Self {
+    pub fn without_schedulers(&self, seeds: Seeds, shutdown: &ProcessShutdown) -> Self {
         let (inputs, incoming) = mpsc::channel(INPUTS);
         let swarm = Self {
             inputs,
@@ -140,7 +140,9 @@ async fn run(
 
 fn notify(swarm: &SwarmHandle, task: &TaskId, events: Vec<TaskEvent>) {
     let tasks = swarm.tasks.lock();
-    let Some(notified) = tasks.get(task) else { return };
+    let Some(notified) = tasks.get(task) else {
+        return;
+    };
     for event in events {
         if notified.try_send(event).is_err() {
             tracing::warn!(%task, "dropping an event: the private download's queue is full");
@@ -168,7 +170,9 @@ mod tests {
         Seeds {
             me: me.parse().unwrap(),
             owners: watch::channel(owners).1,
-            credential: Arc::new(move |_| may_forward_credential.then(|| HeaderValue::from_static("Bearer t"))),
+            credential: Arc::new(move |_| {
+                may_forward_credential.then(|| HeaderValue::from_static("Bearer t"))
+            }),
         }
     }
 
@@ -192,11 +196,11 @@ mod tests {
         let all: Vec<_> = (0..4)
             .map(|number| host(&format!("seed-{number}"), Role::Seed))
             .collect();
-        let order = seeds("mirror", all.clone(), true).before_me(&source());
+        let order = seeds("mirror", all.clone(), true).preceding_seeds(&source());
         assert_eq!(order.len(), 4);
         for (index, seed) in order.iter().enumerate() {
             let its = seeds(seed.id.as_str(), all.clone(), true);
-            assert_eq!(its.before_me(&source()), order[..index]);
+            assert_eq!(its.preceding_seeds(&source()), order[..index]);
             assert_eq!(reads(&its.begin(&join())), index == 0);
         }
         let notified = seeds("mirror", all, true).begin(&join());

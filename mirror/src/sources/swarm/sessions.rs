@@ -174,7 +174,7 @@ impl Sessions {
     }
 
     /// Uses the manager's list of owners until a scheduler, which knows which are alive, sends its own.
-    pub fn presume(&mut self, owners: &[Host]) {
+    pub fn set_initial_owners(&mut self, owners: &[Host]) {
         if self.owners.is_empty() {
             self.owners = owners.to_vec();
         }
@@ -455,7 +455,12 @@ impl Sessions {
 
 impl Registration {
     /// Joins the task at a further scheduler, so that its nodes find the pieces here.
-    fn join_secondary(&mut self, scheduler: HostId, claim: LeaseClaim, out: &mut Vec<SessionOutput>) {
+    fn join_secondary(
+        &mut self,
+        scheduler: HostId,
+        claim: LeaseClaim,
+        out: &mut Vec<SessionOutput>,
+    ) {
         let join = Join {
             lease: Some(claim.clone()),
             ..self.join.clone()

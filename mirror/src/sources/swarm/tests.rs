@@ -102,7 +102,7 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
             rates: Vec::new(),
             queued: false,
         };
-        swarm.tell(SessionInput::Gained(progress)).await;
+        swarm.send_input(SessionInput::Gained(progress)).await;
     }
     let all = async {
         let mut known = PieceSet::empty(pieces);

@@ -104,10 +104,34 @@ mod tests {
             (Anonymous, nothing, 403, false, RegistryAuthStep::Accept),
             (Anonymous, nothing, 404, false, RegistryAuthStep::Accept),
             // Expired: ECR Public says 400, others 401 or 403, with or without a challenge.
-            (Anonymous, cached, 400, false, RegistryAuthStep::RetryWithoutCredentials),
-            (Anonymous, cached, 401, false, RegistryAuthStep::RetryWithoutCredentials),
-            (Configured, cached, 401, true, RegistryAuthStep::RetryWithoutCredentials),
-            (Configured, cached, 403, false, RegistryAuthStep::RetryWithoutCredentials),
+            (
+                Anonymous,
+                cached,
+                400,
+                false,
+                RegistryAuthStep::RetryWithoutCredentials,
+            ),
+            (
+                Anonymous,
+                cached,
+                401,
+                false,
+                RegistryAuthStep::RetryWithoutCredentials,
+            ),
+            (
+                Configured,
+                cached,
+                401,
+                true,
+                RegistryAuthStep::RetryWithoutCredentials,
+            ),
+            (
+                Configured,
+                cached,
+                403,
+                false,
+                RegistryAuthStep::RetryWithoutCredentials,
+            ),
             (Anonymous, cached, 404, false, RegistryAuthStep::Accept),
             (
                 Configured,

@@ -11,12 +11,12 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::validate::{self, blob_range, content_length, content_range};
-use super::requester::{OutgoingRegistryRequest, RegistryRequester, UpstreamResponse};
 use super::error::UpstreamFault;
 use super::health::EndpointHealth;
 use super::metrics::UpstreamRequestKind;
+use super::requester::{OutgoingRegistryRequest, RegistryRequester, UpstreamResponse};
 use super::timeouts::UpstreamRetryPolicy;
+use super::validate::{self, blob_range, content_length, content_range};
 use super::{Access, FetchedManifest, ManifestHead};
 use crate::cache::LazyCache;
 
@@ -88,7 +88,9 @@ impl Endpoint {
     pub(super) fn record_result<T>(&self, result: &Result<T, UpstreamFault>) {
         match result {
             Ok(_) => self.record_health(false),
-            Err(UpstreamFault::Status(status)) if !status.is_server_error() => self.record_health(false),
+            Err(UpstreamFault::Status(status)) if !status.is_server_error() => {
+                self.record_health(false)
+            }
             Err(fault) if fault.is_unreachable() => self.record_health(true),
             Err(_) => {}
         }
@@ -116,7 +118,10 @@ impl Endpoint {
             if let Some(digest) = &from_headers.digest
                 && let Some(media_type) = self.types.get(digest).await
             {
-                return Ok(ManifestHead { media_type, ..from_headers });
+                return Ok(ManifestHead {
+                    media_type,
+                    ..from_headers
+                });
             }
         }
         let read = self.read((repository, reference), (access, retry_policy));

@@ -307,7 +307,7 @@ impl UpstreamError {
     }
 
     /// Whether a later retry from this node may succeed.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         let unavailable = self.kind() == UpstreamErrorKind::Unavailable;
         unavailable && !self.fault.is_timed_out() && !matches!(self.fault, UpstreamFault::Stopping)
     }

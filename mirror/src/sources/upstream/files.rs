@@ -29,7 +29,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use url::Url;
 
-use super::validate::blob_range;
 use super::body::{ByteStream, UpstreamBody};
 use super::dial::{Zone, zone};
 use super::error::{UpstreamError, UpstreamFault, was_hung_up};
@@ -38,6 +37,7 @@ use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::origin::redirected;
 use super::routes::FileRoutes;
 use super::setup::Authorities;
+use super::validate::blob_range;
 use super::{BlobBody, timeouts, version};
 use crate::sources::bandwidth::Bandwidth;
 use client::RouteClient;
@@ -156,7 +156,9 @@ impl Files {
     /// # Errors
     /// The reason.
     pub fn check(&self, url: &Url) -> Result<(), UpstreamError> {
-        self.inner().check(url).map_err(|fault| to_error(url, fault))
+        self.inner()
+            .check(url)
+            .map_err(|fault| to_error(url, fault))
     }
 
     /// Whether a read could begin at once.
@@ -271,7 +273,10 @@ fn to_error(url: &Url, fault: UpstreamFault) -> UpstreamError {
 
 impl RoutedFileClients {
     /// A copy with these routes. Unchanged routes keep their connections.
-    fn rerouted(&self, route_entries: &[(RouteSettings, Authorities)]) -> Result<Self, UpstreamError> {
+    fn rerouted(
+        &self,
+        route_entries: &[(RouteSettings, Authorities)],
+    ) -> Result<Self, UpstreamError> {
         let to = |route: Option<&RouteSettings>, authorities: &Authorities| {
             let same = |client: &&Arc<RouteClient>| {
                 client.route.as_ref() == route && client.authorities == *authorities
@@ -290,7 +295,10 @@ impl RoutedFileClients {
                 built.map_err(|fault| UpstreamError::of_host(&route.host.name, fault))?;
             }
         }
-        let routes: Vec<_> = route_entries.iter().map(|(route, _)| route.clone()).collect();
+        let routes: Vec<_> = route_entries
+            .iter()
+            .map(|(route, _)| route.clone())
+            .collect();
         Ok(Self {
             routes: FileRoutes::new(&routes),
             clients,
@@ -302,7 +310,11 @@ impl RoutedFileClients {
 
     fn client(&self, url: &Url) -> &RouteClient {
         let last = self.routes.len();
-        let index = self.routes.match_url(url).route.map_or(last, |(index, _)| index);
+        let index = self
+            .routes
+            .match_url(url)
+            .route
+            .map_or(last, |(index, _)| index);
         &self.clients[index]
     }
 
@@ -515,7 +527,7 @@ async fn with_headers_timeout<T>(
 }
 
 /// Whether a request carries credentials, which makes its response private to that client.
-pub fn shows_credentials(url: &Url, headers: &HeaderMap) -> bool {
+pub fn has_credentials(url: &Url, headers: &HeaderMap) -> bool {
     let in_url = !url.username().is_empty() || url.password().is_some();
     in_url || headers.contains_key(AUTHORIZATION) || headers.contains_key(COOKIE)
 }

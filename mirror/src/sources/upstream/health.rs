@@ -75,7 +75,10 @@ impl<'a> EndpointFailover<'a> {
         if let Some(mirror) = self.mirrors.pop_front() {
             return (mirror, UpstreamRetryPolicy::FIRST);
         }
-        let last = self.registry_fault.as_ref().and_then(|_| self.last.pop_front());
+        let last = self
+            .registry_fault
+            .as_ref()
+            .and_then(|_| self.last.pop_front());
         (
             last.unwrap_or(&self.inner.registry),
             UpstreamRetryPolicy::LAST,
@@ -112,7 +115,9 @@ impl<'a> EndpointFailover<'a> {
         }
         // No endpoint is left.
         let is_over = self.registry_fault.is_some() && self.last.is_empty();
-        is_over.then(|| self.registry_fault.take().map(Err)).flatten()
+        is_over
+            .then(|| self.registry_fault.take().map(Err))
+            .flatten()
     }
 
     fn record_health(&self, endpoint: &Endpoint, fault: &UpstreamFault) {
@@ -121,7 +126,10 @@ impl<'a> EndpointFailover<'a> {
             fault.kind(),
             UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid
         );
-        let (registry, mirror) = (&self.inner.name, endpoint.requester.transport.origin.host_and_port());
+        let (registry, mirror) = (
+            &self.inner.name,
+            endpoint.requester.transport.origin.host_and_port(),
+        );
         let fault = with_causes(fault);
         if failed {
             endpoint.record_health(true);
@@ -135,18 +143,18 @@ impl<'a> EndpointFailover<'a> {
 impl Upstream {
     /// Whether the registry failed recently and has not responded since. Callers with an alternative need not wait for
     /// it.
-    pub fn is_away(&self) -> bool {
+    pub fn is_unreachable(&self) -> bool {
         !self.inner.registry.is_up()
     }
 
     /// Whether the registry and all its mirrors are down.
-    pub fn is_out_of_reach(&self) -> bool {
+    pub fn all_endpoints_down(&self) -> bool {
         let mut mirrors = self.inner.mirrors.iter();
-        self.is_away() && mirrors.all(|mirror| !mirror.is_up())
+        self.is_unreachable() && mirrors.all(|mirror| !mirror.is_up())
     }
 
     /// Whether the registry itself, not a mirror, allows anonymous reads of a repository.
-    pub async fn lets_in(&self, repository: &RepositoryName) -> bool {
+    pub async fn allows_anonymous_reads(&self, repository: &RepositoryName) -> bool {
         let registry = &self.inner.registry;
         let repository = registry.requester.transport.origin.repository(repository);
         let probed = registry.requester.probe(&repository).await;
@@ -160,11 +168,15 @@ impl Upstream {
 
     /// Whether the first endpoint has a free slot for a download.
     pub(super) fn has_room(&self) -> bool {
-        EndpointFailover::new(&self.inner).next().0.requester.has_room()
+        EndpointFailover::new(&self.inner)
+            .next()
+            .0
+            .requester
+            .has_room()
     }
 
     /// Records that the request sent at `then` was abandoned.
-    pub fn given_up(&self, then: Instant) {
+    pub fn record_abandoned(&self, then: Instant) {
         if then.elapsed() >= ABANDONED_AFTER {
             self.inner.registry.given_up(then);
         }

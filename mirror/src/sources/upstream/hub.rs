@@ -32,8 +32,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use url::Url;
 
-use super::validate::CONTENT_DIGEST;
 use super::sign_in::RegistryAccount;
+use super::validate::CONTENT_DIGEST;
 use super::{MAX_MANIFEST, Upstream};
 use crate::cache::LazyCache;
 use listing::{HubListing, MANIFEST};

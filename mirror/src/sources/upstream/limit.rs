@@ -25,13 +25,17 @@ const MIN_WAIT: Duration = Duration::from_secs(1);
 impl Upstream {
     /// The remaining time of a rate limit that the registry sent to this node. Excludes reports from other nodes, so
     /// that they are not passed on.
-    pub fn quiet(&self) -> Duration {
+    pub fn rate_limit_left(&self) -> Duration {
         self.inner.registry.requester.transport.quiet()
     }
 
     /// Backs off briefly, because another node reports a rate limit.
-    pub fn hear_quiet(&self, wait: Duration) {
-        self.inner.registry.requester.transport.record_reported_limit(wait);
+    pub fn record_peer_rate_limit(&self, wait: Duration) {
+        self.inner
+            .registry
+            .requester
+            .transport
+            .record_reported_limit(wait);
     }
 }
 

@@ -17,8 +17,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-use super::quota::RateLimitQuota;
 use super::error::{UpstreamError, UpstreamErrorKind, UpstreamFault};
+use super::quota::RateLimitQuota;
 
 /// What a request is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

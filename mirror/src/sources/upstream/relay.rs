@@ -11,15 +11,15 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 
 use super::Access;
-use super::validate::{self, CONTENT_DIGEST};
-use super::requester::{
-    OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
-};
 use super::body::{ByteStream, UpstreamBody};
 use super::challenge::Challenge;
 use super::error::UpstreamFault;
 use super::metrics::UpstreamRequestKind;
+use super::requester::{
+    OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
+};
 use super::timeouts::UpstreamRetryPolicy;
+use super::validate::{self, CONTENT_DIGEST};
 
 /// A client's request.
 #[derive(Debug)]
@@ -179,9 +179,9 @@ fn ask(
         credential.set_sensitive(true);
     }
     let identity = match credential {
-        None if kind == UpstreamRequestKind::List => {
-            RequestCredentials::AnonymousClient(requester.tokens.key(&repository, Access::Anonymous))
-        }
+        None if kind == UpstreamRequestKind::List => RequestCredentials::AnonymousClient(
+            requester.tokens.key(&repository, Access::Anonymous),
+        ),
         credential => RequestCredentials::Client(credential),
     };
     let url = requester

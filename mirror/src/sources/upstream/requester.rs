@@ -185,7 +185,9 @@ impl RegistryRequester {
 
     async fn attempt(&self, ask: &OutgoingRegistryRequest) -> Result<FinalResponse, UpstreamFault> {
         match &ask.identity {
-            RequestCredentials::Own(key) => granted(Box::pin(self.with_own_credentials(ask, key)).await?),
+            RequestCredentials::Own(key) => {
+                granted(Box::pin(self.with_own_credentials(ask, key)).await?)
+            }
             RequestCredentials::Client(credential) => {
                 passable(self.as_client(ask, credential.clone()).await?)
             }
@@ -238,7 +240,9 @@ impl RegistryRequester {
         // Why the operator's credentials failed.
         let mut credentials_fault = None;
         loop {
-            let hop = Box::pin(self.follow_with_guest_token(ask, key, (&mut auth_headers, account))).await?;
+            let hop =
+                Box::pin(self.follow_with_guest_token(ask, key, (&mut auth_headers, account)))
+                    .await?;
             if !hop.home {
                 return Ok(hop);
             }
@@ -252,7 +256,9 @@ impl RegistryRequester {
                 has_challenge: challenge.is_some(),
             };
             let access = match auth_steps::next(key.access, credential, summary) {
-                RegistryAuthStep::Accept if is_denied(&hop) => return credentials_fault.map_or(Ok(hop), Err),
+                RegistryAuthStep::Accept if is_denied(&hop) => {
+                    return credentials_fault.map_or(Ok(hop), Err);
+                }
                 RegistryAuthStep::Accept => return Ok(hop),
                 RegistryAuthStep::RetryWithoutCredentials => {
                     if let Some(header) = auth_headers.home.take() {
@@ -275,12 +281,14 @@ impl RegistryRequester {
             let Some(asked) = &challenge else {
                 return Ok(hop);
             };
-            let (header, access, fault) = Box::pin(self.answer_challenge(key, access, asked)).await?;
+            let (header, access, fault) =
+                Box::pin(self.answer_challenge(key, access, asked)).await?;
             credentials_fault = fault.or(credentials_fault);
             let Some(header) = header else {
                 return credentials_fault.map_or(Ok(hop), Err);
             };
-            (auth_headers.home, credential, account) = (Some(header), SentCredential::Fresh(access), access);
+            (auth_headers.home, credential, account) =
+                (Some(header), SentCredential::Fresh(access), access);
         }
     }
 
@@ -295,7 +303,11 @@ impl RegistryRequester {
         let mut credentials_fault = None;
         if access == Access::Configured {
             let own = key.of(access);
-            match self.tokens.answer_challenge(&self.transport, &own, challenge).await {
+            match self
+                .tokens
+                .answer_challenge(&self.transport, &own, challenge)
+                .await
+            {
                 Ok(Some(header)) => return Ok((Some(header), access, None)),
                 Ok(None) => {}
                 Err(fault) if fault.is_transient() || fault.is_limit() => return Err(fault),
@@ -308,7 +320,9 @@ impl RegistryRequester {
             .answer_challenge(&self.transport, &anonymous_key, challenge)
             .await;
         match (met, credentials_fault) {
-            (Err(fault), credentials_fault) if fault.is_refusal() => Err(credentials_fault.unwrap_or(fault)),
+            (Err(fault), credentials_fault) if fault.is_refusal() => {
+                Err(credentials_fault.unwrap_or(fault))
+            }
             (met, credentials_fault) => Ok((met?, Access::Anonymous, credentials_fault)),
         }
     }
@@ -320,7 +334,10 @@ impl RegistryRequester {
         key: &TokenCacheKey,
         (auth_headers, account): (&mut HostAuthHeaders, Access),
     ) -> Result<FinalResponse, UpstreamFault> {
-        let hop = self.transport.follow(ask, auth_headers, Some(account)).await?;
+        let hop = self
+            .transport
+            .follow(ask, auth_headers, Some(account))
+            .await?;
         if hop.home || hop.response.status() != StatusCode::UNAUTHORIZED {
             return Ok(hop);
         }
@@ -334,7 +351,9 @@ impl RegistryRequester {
                 .fetch_guest_token(&self.transport, key, there)
                 .await?,
         );
-        self.transport.follow(ask, auth_headers, Some(account)).await
+        self.transport
+            .follow(ask, auth_headers, Some(account))
+            .await
     }
 
     /// Gets the challenge from `/v2/`: some registries send it nowhere else.

@@ -11,13 +11,13 @@ use darner_service::secret::Secret;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use url::Url;
 
-use super::requester::{
-    OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
-};
 use super::challenge::Challenge;
 use super::credentials::RegistryCredential;
 use super::error::{UpstreamError, UpstreamFault};
 use super::metrics::UpstreamRequestKind;
+use super::requester::{
+    OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
+};
 use super::timeouts::UpstreamRetryPolicy;
 use super::token::BASIC_LIFE;
 use super::{Access, Upstream};
@@ -118,7 +118,9 @@ impl RegistryRequester {
         // A registry that hides repositories from anonymous clients sends its challenge only at `/v2/`.
         if answer.status == StatusCode::NOT_FOUND && matches!(scope, SignInScope::Repository(_)) {
             drop(answer);
-            answer = self.ask(&self.sign_in_request(SignInScope::Nothing, None)).await?;
+            answer = self
+                .ask(&self.sign_in_request(SignInScope::Nothing, None))
+                .await?;
         }
         let challenge = Challenge::of(&self.transport.origin, &answer.headers)?;
         let refused = answer.status == StatusCode::UNAUTHORIZED;
@@ -169,16 +171,21 @@ impl RegistryRequester {
             return Ok(Some(known));
         }
         let request = self.sign_in_request(SignInScope::Repository(repository), None);
-        let Some(challenge) = Challenge::of(&self.transport.origin, &self.ask(&request).await?.headers)?
+        let Some(challenge) =
+            Challenge::of(&self.transport.origin, &self.ask(&request).await?.headers)?
         else {
             return Ok(None);
         };
-        self.tokens.answer_challenge(&self.transport, &key, &challenge).await
+        self.tokens
+            .answer_challenge(&self.transport, &key, &challenge)
+            .await
     }
 
     /// The status of an anonymous request to `/v2/`.
     pub(super) async fn ping(&self) -> Result<StatusCode, UpstreamFault> {
-        let answer = self.ask(&self.sign_in_request(SignInScope::Nothing, None)).await?;
+        let answer = self
+            .ask(&self.sign_in_request(SignInScope::Nothing, None))
+            .await?;
         Ok(answer.status)
     }
 

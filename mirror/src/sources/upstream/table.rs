@@ -9,11 +9,11 @@ use darner_proto::name::RegistryName;
 use darner_service::settings::RouteSettings;
 use darner_service::shutdown::ProcessShutdown;
 
-use super::requester::RegistryRequester;
 use super::clients::GuardedConnectionPool;
 use super::endpoint::Endpoint;
 use super::error::UpstreamError;
 use super::metrics::{PerRegistryMetrics, UpstreamMetrics};
+use super::requester::RegistryRequester;
 use super::setup::{Authorities, UpstreamSetup};
 use super::wildcard::Wildcard;
 use super::{MAX_PUBLIC, PUBLIC_CACHE_TTL, RegistryClient};
@@ -49,15 +49,15 @@ impl UpstreamTable {
         };
         let mut faults = Vec::new();
         for setup in setups {
-            let added = match setup.settings.name.one() {
+            let added = match setup.settings.name.single_registry() {
                 Some(name) => new.add(name, setup, (self, factory)),
                 None => new.cover(setup, self),
             };
             faults.extend(added.err());
         }
-        let closeness = |wildcard: &Arc<Wildcard>| wildcard.setup.settings.name.closeness();
+        let specificity = |wildcard: &Arc<Wildcard>| wildcard.setup.settings.name.specificity();
         new.wildcards
-            .sort_by_key(|wildcard| Reverse(closeness(wildcard)));
+            .sort_by_key(|wildcard| Reverse(specificity(wildcard)));
         (new, faults)
     }
 
@@ -145,7 +145,8 @@ impl RegistryClientFactory {
     ) -> Result<RegistryClient, UpstreamError> {
         let endpoint = |setup: &UpstreamSetup| {
             let (pool, counts) = (pool.cloned(), counts.clone());
-            let requester = RegistryRequester::new(setup, pool, counts, self.shutdown.cancellation());
+            let requester =
+                RegistryRequester::new(setup, pool, counts, self.shutdown.cancellation());
             let requester = requester.map_err(|fault| UpstreamError::new(name, fault));
             requester.map(Endpoint::new)
         };

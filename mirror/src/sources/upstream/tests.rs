@@ -61,7 +61,7 @@ fn file(text: &str) -> tempfile::TempPath {
 
 fn client(settings: settings::UpstreamSettings) -> Client {
     let metrics = MetricsRegistry::default();
-    let name = settings.name.one().unwrap();
+    let name = settings.name.single_registry().unwrap();
     let upstreams = Upstreams::new(&[settings], &metrics, &ProcessShutdown::default()).unwrap();
     let upstream = upstreams.get(&name).unwrap();
     Client {

@@ -19,12 +19,12 @@ use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use super::Access;
-use super::requester::RegistryRequester;
 use super::body::UpstreamBody;
 use super::challenge::{Challenge, TokenService};
 use super::credentials::{Keyring, RegistryCredential};
 use super::error::UpstreamFault;
 use super::metrics::UpstreamRequestKind;
+use super::requester::RegistryRequester;
 use super::sign_in::SignedIn;
 use super::transport::{RedirectTargetToken, RegistryTransport};
 use crate::cache::LazyCache;
@@ -150,7 +150,8 @@ impl Tokens {
         fault: &UpstreamFault,
     ) {
         if let Some(grant) = self.cache.remove(key).await {
-            self.note_refused(transport, key, (grant.login, fault)).await;
+            self.note_refused(transport, key, (grant.login, fault))
+                .await;
         }
     }
 
@@ -225,7 +226,8 @@ impl Tokens {
                     && is_own
                     && fault.is_refusal()
                 {
-                    self.note_refused(transport, key, (fingerprint, fault)).await;
+                    self.note_refused(transport, key, (fingerprint, fault))
+                        .await;
                 }
                 fetched?
             }
@@ -250,7 +252,9 @@ impl Tokens {
         (url, service): (&Url, TokenService),
     ) -> Result<RedirectTargetToken, UpstreamFault> {
         let (there, asked) = (repository_at(url), Some(Access::Anonymous));
-        let fetched = self.fetch(transport, (there, asked), (&service, None)).await;
+        let fetched = self
+            .fetch(transport, (there, asked), (&service, None))
+            .await;
         let (header, _) = fetched.map_err(|fault| UpstreamFault::Token(Arc::new(fault)))?;
         let guest = RedirectTargetToken {
             at: url.origin(),

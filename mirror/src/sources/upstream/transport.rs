@@ -14,8 +14,6 @@ use reqwest::{Request, Response};
 use url::Url;
 
 use super::Access;
-use super::quota::RateLimitQuota;
-use super::requester::OutgoingRegistryRequest;
 use super::clients::GuardedConnectionPool;
 use super::dial::DialGuard;
 use super::error::UpstreamFault;
@@ -24,6 +22,8 @@ use super::limit::{RateLimitClass, UpstreamRateLimits, wait};
 use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::origin::RegistryOrigin;
 use super::peer_limits::PeerReportedLimit;
+use super::quota::RateLimitQuota;
+use super::requester::OutgoingRegistryRequest;
 use super::routes::straight;
 use super::setup::{Authorities, UpstreamSetup};
 
@@ -175,9 +175,7 @@ impl RegistryTransport {
     fn check(&self, class: RateLimitClass) -> Result<(), UpstreamFault> {
         self.limits.check(class)?;
         match self.reported_limits.left() {
-            wait if wait > Duration::ZERO && class.is_shared() => {
-                Err(UpstreamFault::Limited(wait))
-            }
+            wait if wait > Duration::ZERO && class.is_shared() => Err(UpstreamFault::Limited(wait)),
             _ => Ok(()),
         }
     }

@@ -76,7 +76,11 @@ pub(super) fn header_manifest_type(headers: &HeaderMap) -> Option<String> {
 pub(super) fn head(reference: &Reference, headers: &HeaderMap) -> Option<ManifestHead> {
     let declared = content_digest(headers);
     let digest = match reference {
-        Reference::Digest(requested) if declared.is_some_and(|declared| differs(&declared, requested)) => None,
+        Reference::Digest(requested)
+            if declared.is_some_and(|declared| differs(&declared, requested)) =>
+        {
+            None
+        }
         Reference::Digest(requested) => Some(*requested),
         Reference::Tag(_) => declared,
     };
@@ -150,7 +154,7 @@ fn validate_manifest(
 }
 
 /// The media type that a manifest declares, or else the one inferred from its fields.
-pub(crate) fn written_type(manifest: &[u8]) -> Option<String> {
+pub(crate) fn declared_media_type(manifest: &[u8]) -> Option<String> {
     UpstreamManifestShape::of(manifest)?.media_type()
 }
 
@@ -328,7 +332,11 @@ mod tests {
         assert!(range(204, &[], 0..100).is_none());
     }
 
-    fn validated_type(reference: &str, list: &[(&'static str, &str)], body: &'static str) -> Option<String> {
+    fn validated_type(
+        reference: &str,
+        list: &[(&'static str, &str)],
+        body: &'static str,
+    ) -> Option<String> {
         let reference = reference.parse().unwrap();
         let manifest = validate_manifest(
             &reference,
@@ -474,7 +482,7 @@ mod tests {
             if let Some((range, Some(size))) = content_range(text) {
                 assert!(range.start <= range.end && range.end <= size, "{text}");
             }
-            if let Some(media_type) = written_type(text.as_bytes()) {
+            if let Some(media_type) = declared_media_type(text.as_bytes()) {
                 assert!(http::HeaderValue::from_str(&media_type).is_ok(), "{text}");
             }
         });

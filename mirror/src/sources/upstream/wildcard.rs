@@ -84,7 +84,7 @@ impl Wildcard {
     /// The route for direct requests to the pattern's hosts. `None` for the catch-all pattern: most hosts are not
     /// registries, and its route would override how they are handled.
     pub(super) fn route(&self) -> Option<(RouteSettings, Authorities)> {
-        if self.setup.settings.name.is_every() {
+        if self.setup.settings.name.matches_all() {
             return None;
         }
         let name = self.setup.settings.name.as_str();
@@ -115,10 +115,10 @@ mod tests {
                 ..settings::UpstreamSettings::new(name, "https://*", 4)
             };
             let wildcard = Wildcard::new(UpstreamSetup::from(&settings)).unwrap();
-            let is_every = settings.name.is_every();
+            let matches_all = settings.name.matches_all();
             assert_eq!(
                 wildcard.route().is_none(),
-                is_every,
+                matches_all,
                 "most hosts are no registries"
             );
             let leads = |url: &str| {

@@ -64,8 +64,12 @@ impl Participant {
     pub(in crate::swarm) fn set_parents(&mut self, parents: &[HostNumber]) {
         let parents = &parents[..parents.len().min(MAX_REMEMBERED_PARENTS)];
         let (current, past) = self.assigned.split_at(usize::from(self.parents));
-        let past = past.iter().chain(current).filter(|one| !parents.contains(one));
-        let too_many = (past.clone().count() + parents.len()).saturating_sub(MAX_REMEMBERED_PARENTS);
+        let past = past
+            .iter()
+            .chain(current)
+            .filter(|one| !parents.contains(one));
+        let too_many =
+            (past.clone().count() + parents.len()).saturating_sub(MAX_REMEMBERED_PARENTS);
         self.assigned = parents.iter().chain(past.skip(too_many)).copied().collect();
         self.parents = u8::try_from(parents.len()).unwrap_or(u8::MAX);
     }

@@ -255,7 +255,8 @@ fn no_source_is_repeated_to_remaining_participants() {
     }
     cluster.leave("m-1", Outcome::Failed);
     cluster.advance(3500);
-    let count_refusals = |received: Vec<SchedulerMessage>| received.iter().filter(|one| **one == refused()).count();
+    let count_refusals =
+        |received: Vec<SchedulerMessage>| received.iter().filter(|one| **one == refused()).count();
     assert_eq!(count_refusals(cluster.received("m-1")), 0);
     assert_eq!(count_refusals(cluster.received("m-2")), 3);
 }

@@ -52,10 +52,13 @@ fn a_reader_that_joins_becomes_a_parent_of_all_at_once() {
 fn seeds_are_trusted_signers_and_mere_holders_are_not() {
     let signers = |cluster: &mut Cluster, name: &str| {
         let received = cluster.received(name);
-        let signers = received.into_iter().rev().find_map(|message| match message {
-            SchedulerMessage::Parents { signers, .. } => Some(signers),
-            _ => None,
-        });
+        let signers = received
+            .into_iter()
+            .rev()
+            .find_map(|message| match message {
+                SchedulerMessage::Parents { signers, .. } => Some(signers),
+                _ => None,
+            });
         let signers = signers.expect("sent").into_iter();
         signers
             .map(|(host, _)| host.to_string())

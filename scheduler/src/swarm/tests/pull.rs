@@ -99,7 +99,12 @@ impl Nodes {
 
     /// Kills a reader. Returns how many pieces only it held.
     fn kill_reader(&mut self, cluster: &mut Cluster) -> u64 {
-        let reader = self.leases.keys().next().expect("a node holds a lease").clone();
+        let reader = self
+            .leases
+            .keys()
+            .next()
+            .expect("a node holds a lease")
+            .clone();
         let mut alone = self.held.remove(&reader).expect("takes part");
         for other in self.held.values() {
             alone.subtract(other);

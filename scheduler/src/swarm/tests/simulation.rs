@@ -286,7 +286,10 @@ impl World {
     }
 
     fn receive(&mut self, session: SessionId, message: SchedulerMessage) {
-        assert!(self.sessions.contains_key(&session), "a message to a closed session");
+        assert!(
+            self.sessions.contains_key(&session),
+            "a message to a closed session"
+        );
         match message {
             SchedulerMessage::Lease(lease) => {
                 let key = (session, lease.task);

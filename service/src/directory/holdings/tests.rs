@@ -62,7 +62,7 @@ fn everything_is_reported_in_parts_and_then_only_changes() {
     let reports = report_all(&mut reporter, &snapshot(0..many), &accepted);
     let parts: Vec<_> = reports
         .iter()
-        .map(|part| (part.sequence, part.anew, part.held.len()))
+        .map(|part| (part.sequence, part.is_full_report, part.held.len()))
         .collect();
     assert_eq!(parts, [(1, true, MAX_HELD), (2, false, 1)]);
     assert!(report_all(&mut reporter, &snapshot(0..many), &accepted).is_empty());
@@ -75,7 +75,7 @@ fn everything_is_reported_in_parts_and_then_only_changes() {
     };
     let changed: BTreeSet<_> = part.held.iter().map(|held| held.key).collect();
     assert_eq!(changed, [key(3), key(many)].into());
-    assert_eq!(part.gone, [key(0)]);
+    assert_eq!(part.removed, [key(0)]);
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn empty_holdings_are_reported_once() {
     let nothing = HoldingsSnapshot::default();
     let reports = report_all(&mut reporter, &nothing, &HoldingsReply::default());
     assert_eq!(reports.len(), 1);
-    assert!(reports[0].anew && reports[0].held.is_empty());
+    assert!(reports[0].is_full_report && reports[0].held.is_empty());
     let full = HoldingsSnapshot {
         left_off: 4,
         ..nothing
@@ -102,7 +102,7 @@ fn image_contents_are_reported_on_request_and_on_change() {
     let first = reporter.next(&now).unwrap();
     assert!(first.facts.is_empty());
     let asks = HoldingsReply {
-        again: false,
+        needs_full_report: false,
         unknown: vec![key(1).digest],
     };
     reporter.answered(first, &asks);
@@ -114,7 +114,7 @@ fn image_contents_are_reported_on_request_and_on_change() {
     assert_eq!(reports[0].facts, [facts(1, "linux/amd64")]);
     // Facts about images that are not held are not sent, however often the manager asks.
     let stranger = HoldingsReply {
-        again: false,
+        needs_full_report: false,
         unknown: vec![key(9).digest],
     };
     now.left_off = 1;
@@ -133,17 +133,24 @@ fn a_manager_that_lost_reports_gets_a_full_report() {
     assert!(!reporter.is_lost((0, 1)));
     let reports = report_all(&mut reporter, &now, &HoldingsReply::default());
     assert_eq!(
-        (reports[0].anew, reports[0].held.len(), reports[0].sequence),
+        (
+            reports[0].is_full_report,
+            reports[0].held.len(),
+            reports[0].sequence
+        ),
         (true, 2, 2)
     );
 
     let more = snapshot([1, 2, 3]);
     let part = reporter.next(&more).unwrap();
     let again = HoldingsReply {
-        again: true,
+        needs_full_report: true,
         unknown: Vec::new(),
     };
     reporter.answered(part, &again);
     let reports = report_all(&mut reporter, &more, &HoldingsReply::default());
-    assert_eq!((reports[0].anew, reports[0].held.len()), (true, 3));
+    assert_eq!(
+        (reports[0].is_full_report, reports[0].held.len()),
+        (true, 3)
+    );
 }

@@ -89,7 +89,7 @@ mod tests {
         darner_mutate::each("gossip-packets", &[&ping, &with_updates], |bytes| {
             let packet = Bytes::copy_from_slice(bytes);
             if let Some(read) = Packet::parse(packet.clone()) {
-                assert!(packet.starts_with(&read.head) && read.header.src.member.place.is_some());
+                assert!(packet.starts_with(&read.head) && read.header.src.member.details.is_some());
                 assert!(read.updates.len() <= bytes.len() / 2);
             }
         });

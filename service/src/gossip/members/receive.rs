@@ -106,8 +106,8 @@ impl SwimMembers {
             return self.apply_update_about_me(update, effects);
         }
         let known = self.state_of(node);
-        let is_known =
-            matches!(known, Some((State::Down, _))) || known == Some((reported_state, update.incarnation()));
+        let is_known = matches!(known, Some((State::Down, _)))
+            || known == Some((reported_state, update.incarnation()));
         if is_known {
             return;
         }
@@ -119,7 +119,7 @@ impl SwimMembers {
             // A member that was never known here need not be reported as down, and a suspect keeps its
             // time.
             (State::Down, _) => return,
-            (State::Alive | State::Suspect, None) if node.member.place.is_none() => return,
+            (State::Alive | State::Suspect, None) if node.member.details.is_none() => return,
             (State::Alive | State::Suspect, _) if !self.has_room_for(node) => return,
             (State::Alive | State::Suspect, _) => update,
         };
@@ -199,13 +199,13 @@ impl SwimMembers {
                 }
                 continue;
             }
-            let fits = node.member.place.is_some()
+            let fits = node.member.details.is_some()
                 && self.is_plausible_generation(now, node.member.generation);
             if fits && self.has_room_for(&node) {
                 self.feed_update(foca::Member::alive(node), false, effects);
             }
         }
-        if host.rank != self.me.rank && host.member.place.is_some() {
+        if host.rank != self.me.rank && host.member.details.is_some() {
             let _ = self.foca.announce(host, &mut *effects);
         }
     }

@@ -28,7 +28,7 @@ impl SwimMembers {
         let me = me.with_generation(now_ms.max(before.unwrap_or(0)));
         let others = self.foca.iter_membership_state().map(|one| one.id());
         let others = others.filter(|one| {
-            one.member.place.is_some() && self.is_plausible_generation(now, one.member.generation)
+            one.member.details.is_some() && self.is_plausible_generation(now, one.member.generation)
         });
         let others: Vec<_> = others.cloned().collect();
         self.timers.clear();

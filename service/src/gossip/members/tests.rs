@@ -345,7 +345,7 @@ mod hostile {
         let mut network = Network::settled(9, 12);
         let mut false_generation = network.record(3);
         false_generation.generation += 1000;
-        false_generation.place.as_mut().expect("has one").address = "10.9.9.9:1".to_owned();
+        false_generation.details.as_mut().expect("has one").address = "10.9.9.9:1".to_owned();
         let reported = [update(&false_generation, wire::GossipState::Alive)];
         for to in 0..11 {
             network.inject(11, to, packet(11, to, wire::GossipKind::Gossip, &reported));

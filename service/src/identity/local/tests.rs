@@ -60,7 +60,10 @@ async fn clients_that_trust_the_authority_accept_the_mirror_for_this_machine_onl
     LocalTlsServer::open(other.path(), LOOPBACK).unwrap();
     assert!(!accepts(&local, other.path(), "127.0.0.1").await);
     for file in [KEY, AUTHORITY] {
-        let mode = fs::metadata(tls_directory.join(file)).unwrap().permissions().mode();
+        let mode = fs::metadata(tls_directory.join(file))
+            .unwrap()
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o777, 0o600, "{file}");
     }
     let public = fs::read_to_string(tls_directory.join(AUTHORITY)).unwrap();

@@ -162,7 +162,11 @@ fn a_foreign_host_file_is_left_unless_it_is_adopted() {
         let (_root, host) = host(&[(FILE, "{}"), (HUB_FILE, text)]);
         let targets = planned(&host, "28.5.2", &options(&[]));
         assert!(!has(&targets, HUB_FILE), "{text}");
-        assert_eq!(targets.mirrored.contains(&HUB.to_owned()), is_mirrored, "{text}");
+        assert_eq!(
+            targets.mirrored.contains(&HUB.to_owned()),
+            is_mirrored,
+            "{text}"
+        );
         assert_eq!(
             targets.not_mirrored.contains(&HUB.to_owned()),
             !is_mirrored,

@@ -106,7 +106,7 @@ fn decide(grants: &mut Grants, world: &World, now: Duration, request: &Request) 
     let caller = match (request.client, request.credential) {
         (Client::Docker, _) | (_, None) => GrantCaller::Anonymous,
         (Client::Distant, Some(_)) => GrantCaller::Exposed,
-        (_, Some(credential)) => GrantCaller::Shown(key(request, credential)),
+        (_, Some(credential)) => GrantCaller::Authenticated(key(request, credential)),
     };
     let ask = AccessAttempt {
         caller,
@@ -124,7 +124,7 @@ fn decide(grants: &mut Grants, world: &World, now: Duration, request: &Request) 
         AccessStep::Serve { stale: false } => Outcome::Content,
         AccessStep::Serve { stale: true } => Outcome::StaleContent,
         AccessStep::Relay => Outcome::Upstreams,
-        AccessStep::StepAside => Outcome::Aside,
+        AccessStep::FallBackToRegistry => Outcome::Aside,
         AccessStep::Prove => panic!("asked twice"),
     }
 }
@@ -395,7 +395,7 @@ fn run(decisions: u64, seed: u64) -> ([u64; 4], [u64; 2]) {
                 let proved = model.last_yes(request.repository, credential);
                 let lasts = match found {
                     Outcome::Content => Some(left),
-                    Outcome::StaleContent => Some(super::super::tickets::TICKET_FOR),
+                    Outcome::StaleContent => Some(super::super::tickets::TICKET_LIFETIME),
                     Outcome::Upstreams | Outcome::Aside => None,
                 };
                 if let (Some(left), Some(proved)) = (lasts, proved) {

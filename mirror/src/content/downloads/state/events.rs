@@ -44,7 +44,7 @@ pub enum DownloadEvent {
         failure: Option<FailureKind>,
     },
     /// Part of a piece has arrived from a slow parent.
-    Coming,
+    PartialPiece,
     /// The upstream read of this node or a parent is waiting for a connection slot or a response.
     Waiting,
     /// A piece of a request has been verified and written.
@@ -72,7 +72,7 @@ pub enum DownloadEvent {
         index: u32,
     },
     /// Upstream has answered: by the range asked for, or with the whole content.
-    ReadBegun {
+    ReadAnswered {
         /// The read.
         read: u64,
         /// Whether the range was honoured.
@@ -117,7 +117,7 @@ pub enum DownloadEvent {
         piece: Option<u32>,
     },
     /// The number of running downloads on this node, this one included, has changed.
-    Beside {
+    RunningDownloads {
         /// How many.
         downloads: u32,
     },
@@ -168,7 +168,7 @@ pub enum DownloadAction {
         /// Where from, best first.
         sources: Vec<ContentOrigin>,
         /// Other reads of this content are running, so this one must not wait for a connection slot.
-        beside: bool,
+        is_additional: bool,
     },
     /// Stop a read.
     CancelRead(u64),
@@ -177,7 +177,7 @@ pub enum DownloadAction {
     /// Report to a parent that its copy may be corrupt.
     ReportCorrupt(Host),
     /// Withhold all bytes from readers until the whole digest has matched.
-    Unvouch,
+    MarkUntrusted,
     /// Every piece is held.
     Complete,
     /// The download has failed.

@@ -211,7 +211,7 @@ impl PeerExchange {
             return;
         }
         self.accepts_untrusted = true;
-        core.out.push(DownloadAction::Unvouch);
+        core.out.push(DownloadAction::MarkUntrusted);
         let mut links: Vec<_> = self.links.values_mut().collect();
         links.sort_by_key(|link| link.order);
         for link in links {

@@ -89,8 +89,11 @@ impl StallTimers {
     /// Whether it is time to read upstream without a scheduler's lease. If so, the wait for the next time begins.
     pub(super) fn take_fallback(&mut self, now: Duration) -> bool {
         // A stream of new parents that deliver nothing delays the fallback only once.
-        let new_parent = self.parent_added_at.min(self.last_progress + FALLBACK_AFTER);
-        let is_due = now >= self.last_progress.max(self.fell_back_at).max(new_parent) + FALLBACK_AFTER;
+        let new_parent = self
+            .parent_added_at
+            .min(self.last_progress + FALLBACK_AFTER);
+        let is_due =
+            now >= self.last_progress.max(self.fell_back_at).max(new_parent) + FALLBACK_AFTER;
         if is_due {
             self.fell_back_at = now;
         }

@@ -163,7 +163,7 @@ fn parents_are_asked_for_different_pieces_and_peers_before_seeds() {
 fn downloads_of_one_node_share_its_requests() {
     let asked = |downloads: u32| {
         let mut task = task(1000);
-        task.apply(at(0), DownloadEvent::Beside { downloads });
+        task.apply(at(0), DownloadEvent::RunningDownloads { downloads });
         let names: Vec<_> = (0..30).map(|n| format!("p-{n}")).collect();
         let named: Vec<_> = names
             .iter()
@@ -217,7 +217,10 @@ fn a_piece_is_not_asked_for_before_its_hash_is_trusted() {
         assert_eq!(fetches(&task.apply(at(0), offer("peer", 0..4, false))), []);
         assert_eq!(task.apply(at(timeout - 1), DownloadEvent::Tick), []);
         let actions = task.apply(at(timeout), DownloadEvent::Tick);
-        assert!(actions.contains(&DownloadAction::Unvouch), "{actions:?}");
+        assert!(
+            actions.contains(&DownloadAction::MarkUntrusted),
+            "{actions:?}"
+        );
         assert!(!fetches(&actions).is_empty());
     }
 }

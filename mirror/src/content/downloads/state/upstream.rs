@@ -305,7 +305,7 @@ impl UpstreamReader {
                     read,
                     pieces: start..end,
                     sources: self.sources.clone(),
-                    beside,
+                    is_additional: beside,
                 });
                 start = end;
             }
@@ -347,7 +347,9 @@ impl UpstreamReader {
             pieces.filter(|index| !core.held.contains(*index)).count()
         };
         let reads = self.reads.values();
-        let few = core.geometry.pieces_in(NEARLY_DONE_BYTES.max(self.bandwidth_delay_bytes));
+        let few = core
+            .geometry
+            .pieces_in(NEARLY_DONE_BYTES.max(self.bandwidth_delay_bytes));
         let few = few.max(NEARLY_DONE_PIECES);
         reads.filter(|read| missing(read) > few as usize).count()
     }
@@ -391,7 +393,10 @@ impl UpstreamReader {
         let share = left as usize / shares;
         let max_size = (2 * self.bandwidth_delay_bytes).clamp(READ_BYTES.0, READ_BYTES.1);
         let max_size = core.geometry.pieces_in(max_size).max(READ_PIECES);
-        let min_size = core.geometry.pieces_in(self.bandwidth_delay_bytes).clamp(MIN_READ_PIECES, max_size);
+        let min_size = core
+            .geometry
+            .pieces_in(self.bandwidth_delay_bytes)
+            .clamp(MIN_READ_PIECES, max_size);
         let share = share.clamp(min_size as usize, max_size as usize);
         run_end.min(start + share as u32)
     }

@@ -107,7 +107,9 @@ impl Fake {
     /// Serves other bytes of the same length under this digest.
     pub(crate) fn corrupt(&self, repository: &str, digest: &Digest) {
         let mut registry_state = self.registry_state();
-        let content = registry_state.content.get_mut(&format!("{repository}@{digest}"));
+        let content = registry_state
+            .content
+            .get_mut(&format!("{repository}@{digest}"));
         let (_, bytes) = content.expect("there is such content");
         let mut wrong = bytes.to_vec();
         wrong[0] ^= 1;
@@ -121,7 +123,9 @@ impl Fake {
     /// Makes the repository private, with these accepted `Authorization` values.
     pub(crate) fn allow(&self, repository: &str, shown: &[&str]) {
         let shown = shown.iter().map(|text| (*text).to_owned()).collect();
-        self.registry_state().private.insert(repository.to_owned(), shown);
+        self.registry_state()
+            .private
+            .insert(repository.to_owned(), shown);
     }
 
     /// Answers everything with this status from now on.
@@ -144,8 +148,12 @@ impl Fake {
         let mut registry_state = self.registry_state();
         let of_it =
             |key: &str, end: char| key.strip_prefix(repository)?.strip_prefix(end).map(drop);
-        registry_state.content.retain(|key, _| of_it(key, '@').is_none());
-        registry_state.tags.retain(|key, _| of_it(key, ':').is_none());
+        registry_state
+            .content
+            .retain(|key, _| of_it(key, '@').is_none());
+        registry_state
+            .tags
+            .retain(|key, _| of_it(key, ':').is_none());
     }
 
     pub(crate) fn hide_digests(&self) {
@@ -235,11 +243,16 @@ fn find(registry_state: &FakeRegistryState, rest: &str) -> Option<(String, Strin
     let (repository, reference) = rest
         .split_once("/manifests/")
         .or_else(|| rest.split_once("/blobs/"))?;
-    let digest = match registry_state.tags.get(&format!("{repository}:{reference}")) {
+    let digest = match registry_state
+        .tags
+        .get(&format!("{repository}:{reference}"))
+    {
         Some(digest) => digest.to_string(),
         None => reference.to_owned(),
     };
-    let (media_type, bytes) = registry_state.content.get(&format!("{repository}@{digest}"))?;
+    let (media_type, bytes) = registry_state
+        .content
+        .get(&format!("{repository}@{digest}"))?;
     Some((digest, media_type.clone(), bytes.clone()))
 }
 

@@ -49,9 +49,11 @@ async fn an_order_refreshes_the_tag_and_so_do_notified_mirrors() {
     assert_eq!(held(&owner).await, after);
     mirror
         .resolver
-        .doubt(&source("a"), &latest(), &before.manifest);
+        .mark_tag_stale(&source("a"), &latest(), &before.manifest);
     assert_eq!(held(&mirror).await, before.manifest);
-    mirror.resolver.doubt(&source("a"), &latest(), &after);
+    mirror
+        .resolver
+        .mark_tag_stale(&source("a"), &latest(), &after);
     assert_eq!(held(&mirror).await, after);
 }
 

@@ -27,7 +27,7 @@ fn everything(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 async fn vanished_store_directory_is_reported() {
     let fixture = fixture(1 << 30);
     let sample = Sample::new(5, 1);
-    assert!(fixture.store.trouble().is_none());
+    assert!(fixture.store.write_problem().is_none());
     std::fs::remove_dir_all(&fixture.path).unwrap();
     // This process holds no lock for the new directory.
     std::fs::create_dir(&fixture.path).unwrap();

@@ -100,7 +100,8 @@ impl UploadPace {
 
     /// The expected time until the next queued request is served.
     pub(super) fn expected_wait(&self) -> Duration {
-        (self.average_run_time / self.slots.max(1)).clamp(*EXPECTED_WAIT_RANGE.start(), *EXPECTED_WAIT_RANGE.end())
+        (self.average_run_time / self.slots.max(1))
+            .clamp(*EXPECTED_WAIT_RANGE.start(), *EXPECTED_WAIT_RANGE.end())
     }
 
     /// Records a finished run of `bytes`; `has_queue` says whether other requests were queued.

@@ -284,7 +284,11 @@ impl PieceSpread {
         }
         let (times, start) = first?;
         let mut end = start + 1;
-        while end - start < max_pieces && want.contains(&end) && may(end) && sent(end) == Some(times) {
+        while end - start < max_pieces
+            && want.contains(&end)
+            && may(end)
+            && sent(end) == Some(times)
+        {
             end += 1;
         }
         Some(ChosenRun {

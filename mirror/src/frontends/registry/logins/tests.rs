@@ -84,7 +84,9 @@ proptest! {
 #[tokio::test]
 async fn ping_without_a_token_gets_a_challenge() {
     let logins = logins();
-    let response = intercepted(&logins, &mut parts("/v2/", None)).await.unwrap();
+    let response = intercepted(&logins, &mut parts("/v2/", None))
+        .await
+        .unwrap();
     assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
     let asked = response.headers()[header::WWW_AUTHENTICATE]
         .to_str()
@@ -94,7 +96,7 @@ async fn ping_without_a_token_gets_a_challenge() {
         "Bearer realm=\"http://127.0.0.1:7420/token\",service=\"darner\""
     );
     let mut secured = parts("/v2/", None);
-    secured.extensions.insert(PeerCaller::Stranger);
+    secured.extensions.insert(PeerCaller::Anonymous);
     let response = intercepted(&logins, &mut secured).await.unwrap();
     let asked = response.headers()[header::WWW_AUTHENTICATE]
         .to_str()
@@ -105,7 +107,8 @@ async fn ping_without_a_token_gets_a_challenge() {
     );
     for host in ["a\"b", "evil.test/x", "a b"] {
         let mut bad_host = parts("/v2/", None);
-        bad_host.headers
+        bad_host
+            .headers
             .insert(header::HOST, HeaderValue::from_str(host).unwrap());
         let response = intercepted(&logins, &mut bad_host).await.unwrap();
         assert!(
@@ -142,7 +145,9 @@ async fn own_token_is_replaced_by_its_account_and_foreign_tokens_are_kept() {
     );
 
     let forged = bearer("darner-AAAA");
-    let refused = intercepted(&logins, &mut parts(path, Some(&forged))).await.unwrap();
+    let refused = intercepted(&logins, &mut parts(path, Some(&forged)))
+        .await
+        .unwrap();
     assert_eq!(refused.status(), StatusCode::UNAUTHORIZED);
     for theirs in ["Bearer eyJ.e30.x", BASIC] {
         let mut asked = parts(path, Some(theirs));
@@ -183,7 +188,11 @@ async fn tokens_contain_an_account_only_for_configured_registries() {
             .unwrap();
         let reply: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(reply["expires_in"], 300);
-        let token = reply["token"].as_str().unwrap().strip_prefix(TOKEN_PREFIX).unwrap();
+        let token = reply["token"]
+            .as_str()
+            .unwrap()
+            .strip_prefix(TOKEN_PREFIX)
+            .unwrap();
         assert_eq!(
             logins.open(token, Duration::ZERO),
             Some(expected),

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
 
 use super::head::{self, Head, MAX_HEAD};
-use super::{POOL_IDLE_TIMEOUT, IDLE_PER_PEER, PeerError};
+use super::{IDLE_PER_PEER, POOL_IDLE_TIMEOUT, PeerError};
 
 /// The limit on idle connections to all peers together.
 const MAX_IDLE: usize = 512;

@@ -9,8 +9,8 @@ use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Source;
 use darner_proto::peer::{
-    PrivateReply, PrivateRequest, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
-    SILENT_AFTER, TICKET,
+    PrivateReply, PrivateRequest, RESOLVE_TIMEOUT, ResolveMode, ResolveReply, ResolveRequest,
+    ResolveTarget, TICKET,
 };
 use darner_proto::wire;
 use http::{HeaderValue, Method, Response};
@@ -91,7 +91,7 @@ impl Peers {
             ..PeerRequest::new(Method::POST, "/resolve".to_owned())
         };
         let exchange = async { read_bounded(self.send(seed, peer_request).await?).await };
-        let bytes = tokio::time::timeout(SILENT_AFTER, exchange)
+        let bytes = tokio::time::timeout(RESOLVE_TIMEOUT, exchange)
             .await
             .map_err(|_| PeerError::Silent)??;
         let reply = wire::PrivateReply::decode(bytes)
@@ -159,13 +159,16 @@ impl Peers {
         (task, source): (&TaskId, Source),
     ) -> Result<CachedTicket, PeerError> {
         let client_credential = (permits.credential)(&source).ok_or(PeerError::NotHeld)?;
-        let authorization = client_credential.to_str().map_err(|_| PeerError::NotHeld)?.to_owned();
+        let authorization = client_credential
+            .to_str()
+            .map_err(|_| PeerError::NotHeld)?
+            .to_owned();
         let request = PrivateRequest {
             request: ResolveRequest {
                 source: source.clone(),
                 target: ResolveTarget::Blob(*task),
-                ask: ResolveMode::Owner,
-                quiet: Duration::ZERO,
+                mode: ResolveMode::Owner,
+                backoff: Duration::ZERO,
             },
             authorization,
         };

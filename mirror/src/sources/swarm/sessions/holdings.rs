@@ -157,7 +157,8 @@ impl KeyAnnouncer {
         keys: Vec<Digest>,
         out: &mut Vec<SessionOutput>,
     ) {
-        if self.unannounced.is_empty() && self.sent_this_tick < MAX_IMMEDIATE && keys.len() <= PART {
+        if self.unannounced.is_empty() && self.sent_this_tick < MAX_IMMEDIATE && keys.len() <= PART
+        {
             self.announce(connected, keys, out);
         } else {
             self.unannounced.extend(keys);

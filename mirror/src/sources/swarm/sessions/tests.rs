@@ -137,11 +137,11 @@ fn the_managers_seeds_are_used_until_a_scheduler_sends_its_list() {
             _ => panic!("{out:?}"),
         }
     };
-    sessions.presume(&[seed("a")]);
+    sessions.set_initial_owners(&[seed("a")]);
     assert_eq!(helpers(&mut sessions, b"1"), [seed("a")]);
     let spoken = SchedulerMessage::Members(vec![seed("b")]);
     sessions.apply(SessionInput::Received(id("s-1"), spoken));
-    sessions.presume(&[seed("a")]);
+    sessions.set_initial_owners(&[seed("a")]);
     assert_eq!(helpers(&mut sessions, b"2"), [seed("b")]);
 }
 

@@ -16,7 +16,11 @@ use crate::sources::upstream::{BlobBody, UpstreamError};
 
 impl Files {
     /// Gets the metadata of the file at `url`, with a client's headers.
-    pub async fn head_as(&self, url: &Url, credential: &HeaderMap) -> Result<FileHead, UpstreamError> {
+    pub async fn head_as(
+        &self,
+        url: &Url,
+        credential: &HeaderMap,
+    ) -> Result<FileHead, UpstreamError> {
         let head = self.inner().head_as(url, credential).await;
         head.map_err(|fault| self.count_error(url, fault))
     }

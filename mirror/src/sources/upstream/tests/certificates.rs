@@ -186,7 +186,11 @@ async fn redirect_targets_get_no_client_certificate() {
     assert_eq!(size(&upstream, b"here").await.unwrap(), 4);
     assert_eq!(size(&upstream, b"led").await.unwrap(), 5);
     assert_eq!(size(&upstream, b"led around").await.unwrap(), 6);
-    let credential: Vec<_> = registry.seen().iter().map(|(_, credential)| *credential).collect();
+    let credential: Vec<_> = registry
+        .seen()
+        .iter()
+        .map(|(_, credential)| *credential)
+        .collect();
     // The last came by way of the other host.
     assert_eq!(credential, [true, true, true, false]);
     let seen = storage.seen();
@@ -228,6 +232,10 @@ async fn a_missing_or_rejected_client_certificate_is_explained() {
     ] {
         let error = size(&upstream, b"here").await.unwrap_err();
         assert_eq!(error.kind(), UpstreamErrorKind::Unavailable);
-        assert!(error.to_string().contains(message), "{}", everything(&error));
+        assert!(
+            error.to_string().contains(message),
+            "{}",
+            everything(&error)
+        );
     }
 }

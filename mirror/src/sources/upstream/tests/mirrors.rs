@@ -62,7 +62,7 @@ async fn a_miss_at_a_mirror_falls_back_to_the_registry() {
     let upstream = with_mirrors(&registry, &[&limited]);
     let error = ask(&upstream).await.unwrap_err();
     assert_eq!(error.kind(), UpstreamErrorKind::NotFound);
-    assert_eq!(upstream.quiet(), Duration::ZERO);
+    assert_eq!(upstream.rate_limit_left(), Duration::ZERO);
 }
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn a_broken_mirror_download_fails_over_to_the_registry() {
     // The same holds for a mirror that has sent wrong content.
     let (registry, mirror) = tokio::join!(answering(200), answering(200));
     let upstream = with_mirrors(&registry, &[&mirror]);
-    upstream.doubt_mirrors();
+    upstream.back_off_from_mirrors();
     ask(&upstream).await.unwrap();
     assert_eq!((mirror.seen().len(), registry.seen().len()), (0, 1));
 }

@@ -134,7 +134,10 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
                 ("", &Method::HEAD) => answer(404, &[], ""),
                 _ => answer(
                     200,
-                    &[("content-type", declared), ("docker-content-digest", &digest)],
+                    &[
+                        ("content-type", declared),
+                        ("docker-content-digest", &digest),
+                    ],
                     MANIFEST,
                 ),
             }

@@ -18,7 +18,7 @@ async fn basic() -> ScriptedRegistry {
 }
 
 fn name() -> RegistryName {
-    settings(String::new()).name.one().unwrap()
+    settings(String::new()).name.single_registry().unwrap()
 }
 
 async fn ask(upstreams: &Upstreams) -> Result<FetchedManifest, UpstreamError> {
@@ -77,7 +77,7 @@ async fn an_unchanged_registry_keeps_its_rate_limit_state() {
     };
     transport.back_off(manifests, Duration::from_secs(30));
     upstreams.replace(vec![UpstreamSetup::from(&settings(registry.url()))]);
-    assert!(upstream().quiet() > Duration::from_secs(20));
+    assert!(upstream().rate_limit_left() > Duration::from_secs(20));
     let changed = settings::UpstreamSettings {
         tag_ttl: Duration::from_secs(7),
         ..settings(registry.url())

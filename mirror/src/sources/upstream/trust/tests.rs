@@ -17,7 +17,12 @@ fn self_signed() -> rcgen::Certificate {
     parameters.self_signed(&key).unwrap()
 }
 
-fn verify(listed: &rcgen::Certificate, credential: &rcgen::Certificate, name: &str, day: u64) -> bool {
+fn verify(
+    listed: &rcgen::Certificate,
+    credential: &rcgen::Certificate,
+    name: &str,
+    day: u64,
+) -> bool {
     let mut roots = RootCertStore::empty();
     roots.add(listed.der().clone()).unwrap();
     let provider = Arc::new(default_provider());

@@ -67,7 +67,7 @@ pub(super) fn member(name: u32, life: u64) -> Member {
     Member {
         id: format!("node-{name:04}.pool-a").parse().expect("valid"),
         generation: EPOCH + life,
-        place: Some(MemberDetails {
+        details: Some(MemberDetails {
             address: format!(
                 "10.{}.{}.{}:7421",
                 name >> 16,

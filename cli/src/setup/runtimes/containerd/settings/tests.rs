@@ -115,7 +115,11 @@ fn every_version_of_the_form_can_have_the_key() {
         assert!(edited.starts_with(text), "{edited}");
         assert_eq!(edited.matches("config_path").count(), tables, "{edited}");
         let found = settings("", &[(CONFIG, edited.as_str())]);
-        assert_eq!(found.directories().unwrap(), [Path::new(CERTS_DIR)], "{edited}");
+        assert_eq!(
+            found.directories().unwrap(),
+            [Path::new(CERTS_DIR)],
+            "{edited}"
+        );
     }
 }
 

@@ -7,7 +7,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use darner_proto::name::Source;
 
-use super::super::super::tickets::{TICKET_FOR, TicketError, Tickets};
+use super::super::super::tickets::{TICKET_LIFETIME, TicketError, Tickets};
 use super::Random;
 use super::{Duration, MINUTE};
 
@@ -117,7 +117,7 @@ impl Seed {
         let own = !changed && !given.foreign && (node, content) == (given.node, given.content);
         let expected = match own {
             false => Err(TicketError::Invalid),
-            true if now >= given.ends => Err(TicketError::Over),
+            true if now >= given.ends => Err(TicketError::Expired),
             true => Ok(given.source.clone()),
         };
         let found =
@@ -127,7 +127,7 @@ impl Seed {
         match found {
             Ok(_) => {
                 // An hour during an outage of upstream, and the lifetime of the ticket.
-                assert!(now - given.proved <= 60 * MINUTE + TICKET_FOR);
+                assert!(now - given.proved <= 60 * MINUTE + TICKET_LIFETIME);
                 self.honoured += 1;
             }
             Err(_) => self.refused += 1,

@@ -74,7 +74,7 @@ fn untrusted_hashes_are_never_used_for_a_file() {
     task.apply(at(10), offer("a", 0..4, false));
     for ms in [1000, 2000, 4000, 8000] {
         let actions = task.apply(at(ms), DownloadEvent::Tick);
-        assert!(!actions.contains(&DownloadAction::Unvouch));
+        assert!(!actions.contains(&DownloadAction::MarkUntrusted));
         assert!(fetches(&actions).is_empty());
     }
 }

@@ -37,7 +37,7 @@ fn one_range_of_upstream_is_read_at_a_time() {
         panic!("{begun:?}");
     };
     let ranged = true;
-    let begun = DownloadEvent::ReadBegun { read, ranged };
+    let begun = DownloadEvent::ReadAnswered { read, ranged };
     assert!(reads(&task.apply(at(1), begun)).is_empty());
     for index in 0..63 {
         assert!(reads(&task.apply(at(2), DownloadEvent::ReadPiece { index })).is_empty());

@@ -8,7 +8,7 @@ fn a_reader_waits_for_its_children_but_not_for_ever() {
     task.apply(at(0), lease(1, vec![0..200]));
     task.apply(at(0), DownloadEvent::Followed { children: 1 });
     let ranged = true;
-    task.apply(at(0), DownloadEvent::ReadBegun { read: 1, ranged });
+    task.apply(at(0), DownloadEvent::ReadAnswered { read: 1, ranged });
     for index in 0..128 {
         task.apply(at(2), DownloadEvent::ReadPiece { index });
         if index % 64 == 63 {
@@ -36,7 +36,7 @@ fn pieces_at_a_client_position_are_read_first() {
     let begun = reads(&task.apply(at(0), lease(1, vec![0..400])));
     assert_eq!(begun, [(1, 390..400)]);
     let ranged = true;
-    let begun = reads(&task.apply(at(1), DownloadEvent::ReadBegun { read: 1, ranged }));
+    let begun = reads(&task.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged }));
     assert_eq!(begun, [(2, 0..64)], "the rest in order");
     for index in 390..400 {
         task.apply(at(2), DownloadEvent::ReadPiece { index });
@@ -52,7 +52,7 @@ fn reads_a_second(task: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
     task.apply(at(0), lease(1, vec![0..200]));
     let mut begun = task.apply(
         at(1),
-        DownloadEvent::ReadBegun {
+        DownloadEvent::ReadAnswered {
             read: 1,
             ranged: true,
         },
@@ -84,7 +84,16 @@ fn a_second_read_that_finds_no_room_costs_nothing() {
         task.apply(at(1001), DownloadEvent::ReadPiece { index });
     }
     let next = task.apply(at(1002), ended(1));
-    let waits = matches!(&next[..], [DownloadAction::Read { beside: false, .. }, ..]);
+    let waits = matches!(
+        &next[..],
+        [
+            DownloadAction::Read {
+                is_additional: false,
+                ..
+            },
+            ..
+        ]
+    );
     assert!(waits, "the next read waits for room: {next:?}");
 }
 
@@ -199,7 +208,7 @@ fn read_all(pieces: u32, rate: impl Fn(usize) -> u64) -> Vec<(u64, Range<u32>)> 
             began.push((ms, pieces.clone()));
             open.insert(read, (pieces, 0));
             let ranged = true;
-            answered.extend(task.apply(at(ms), DownloadEvent::ReadBegun { read, ranged }));
+            answered.extend(task.apply(at(ms), DownloadEvent::ReadAnswered { read, ranged }));
         }
         actions = answered;
         assert!(open.len() <= 4, "{open:?}");
@@ -264,7 +273,7 @@ fn a_large_blob_is_read_by_one_request_until_ranges_are_known() {
         );
     }
     let ranged = true;
-    let begun = DownloadEvent::ReadBegun { read: 1, ranged };
+    let begun = DownloadEvent::ReadAnswered { read: 1, ranged };
     assert_eq!(reads(&task.apply(at(2), begun)), [(2, 64..128)]);
 }
 
@@ -274,7 +283,7 @@ fn an_upstream_without_ranges_is_read_in_one_stream() {
     task.apply(at(0), lease(1, vec![0..100]));
     let actions = task.apply(
         at(1),
-        DownloadEvent::ReadBegun {
+        DownloadEvent::ReadAnswered {
             read: 1,
             ranged: false,
         },
@@ -294,7 +303,7 @@ fn a_lease_that_shrinks_stops_what_is_outside_it() {
     let mut task = task(200);
     task.apply(at(0), lease(1, vec![0..200]));
     let ranged = true;
-    task.apply(at(1), DownloadEvent::ReadBegun { read: 1, ranged });
+    task.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged });
     for index in 0..60 {
         task.apply(at(2), DownloadEvent::ReadPiece { index });
     }

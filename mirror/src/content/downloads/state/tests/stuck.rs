@@ -75,7 +75,7 @@ fn a_stuck_task_that_can_never_read_upstream_fails_in_the_end() {
     let mut tries = 1;
     for tenth in 51..=300 {
         // It answers, and sends nothing.
-        let begun = DownloadEvent::ReadBegun {
+        let begun = DownloadEvent::ReadAnswered {
             read: tries,
             ranged: true,
         };
@@ -103,7 +103,7 @@ fn a_piece_that_comes_slowly_is_no_reason_to_read_upstream() {
     task.apply(at(0), reader);
     for second in 1..20 {
         assert_eq!(
-            reads(&task.apply(at(second * 1000), DownloadEvent::Coming)),
+            reads(&task.apply(at(second * 1000), DownloadEvent::PartialPiece)),
             []
         );
         assert_eq!(

@@ -29,7 +29,7 @@ fn misled() -> DownloadState {
     for ms in (100..=1700).step_by(100) {
         untrusted_hashes |= task
             .apply(at(ms), DownloadEvent::Tick)
-            .contains(&DownloadAction::Unvouch);
+            .contains(&DownloadAction::MarkUntrusted);
     }
     assert!(untrusted_hashes);
     task

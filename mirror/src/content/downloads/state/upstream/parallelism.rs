@@ -205,7 +205,10 @@ mod tests {
             ReadParallelism::new(),
         ];
         let limited = |open: usize| 5_000_000 * open as u64;
-        assert_eq!(run_all(&mut all, 0, 2500, limited).0, 3 * MAX_PARALLEL_READS);
+        assert_eq!(
+            run_all(&mut all, 0, 2500, limited).0,
+            3 * MAX_PARALLEL_READS
+        );
     }
 
     #[test]
@@ -220,7 +223,10 @@ mod tests {
         let mut streams = ReadParallelism::new();
         assert_eq!(run(&mut streams, 0, 3000, |_| 50_000_000).0, 1);
         let limited = |open: usize| 5_000_000 * open as u64;
-        assert_eq!(run(&mut streams, 3000, 12_000, limited).0, MAX_PARALLEL_READS);
+        assert_eq!(
+            run(&mut streams, 3000, 12_000, limited).0,
+            MAX_PARALLEL_READS
+        );
     }
 
     #[test]

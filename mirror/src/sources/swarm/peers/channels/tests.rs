@@ -197,7 +197,9 @@ async fn idle_connections_expire() {
     assert_eq!(fixture.idle(), 1);
     let kept = Instant::now();
     assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
-    assert!((POOL_IDLE_TIMEOUT..POOL_IDLE_TIMEOUT + 2 * CLEANUP_INTERVAL).contains(&kept.elapsed()));
+    assert!(
+        (POOL_IDLE_TIMEOUT..POOL_IDLE_TIMEOUT + 2 * CLEANUP_INTERVAL).contains(&kept.elapsed())
+    );
     assert_eq!(fixture.idle(), 0);
 
     let mut stream = fixture.used().await;
