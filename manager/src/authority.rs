@@ -7,6 +7,8 @@
 //! managers over one database, and an operator's commands, never overwrite each other's changes.
 //! Every manager reads it every few seconds and sends changes to its members with the
 //! configuration.
+//!
+//! In a rotation the old authority signs the new one, so that all processes trust it.
 
 use std::path::PathBuf;
 use std::sync::Arc;

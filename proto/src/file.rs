@@ -4,7 +4,7 @@
 //! agree on a key made of what its server says beforehand: the URL without the parts that differ
 //! between callers, the size and the validator. A changed file gets another key, so pieces of two
 //! versions never mix. The bytes are checked against piece hashes signed by the nodes that read
-//! them.
+//! them. Hashes signed by untrusted hosts are never used.
 
 use std::fmt;
 use std::str::FromStr;

@@ -7,6 +7,10 @@
 //! Names on the hub may have capital letters, which repository names cannot. They are written in
 //! lower case, followed by `--` (which no name on the hub contains) and a bit mask of the capitals:
 //! `Llama-3` is `llama-3--1`.
+//!
+//! A large file is known by its SHA-256, a small one by its git blob hash. That hash and the size are packed into the
+//! key of a file (`Digest::git_blob`), so the protocol and the store need no further kind of digest. Such a key is
+//! verified like a digest.
 
 use std::fmt;
 use std::str::FromStr;

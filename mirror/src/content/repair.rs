@@ -1,5 +1,7 @@
 //! Fetches corrupt or missing content again, from other nodes or upstream, before a client asks for it. The store
 //! reports the damage. Content that cannot be fetched now is fetched on demand.
+//!
+//! Private content is only quarantined; the next client that requests it fetches it again.
 
 use std::time::Duration;
 

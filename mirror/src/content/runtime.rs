@@ -4,6 +4,10 @@
 //! containerd hashes a blob before it moves it to a name that is its digest, and changes it no more. So names are
 //! trusted: receivers verify everything. A file is hashed only before it replaces a store's verified copy. Content that
 //! the stores do not hold is offered only if it is known to be public: see [`origins`].
+//!
+//! containerd may remove a file at any time, so the store keeps it open, and then copies it if it has served it and
+//! there is room. Hard links would need no copy, but the rights to make them would also let the mirror change
+//! containerd's files.
 
 pub(crate) mod images;
 mod origins;

@@ -15,6 +15,12 @@
 //! not stored. What was read with credentials stays on this node, see [`with_credentials`]. The key of a file is made
 //! of its URL, size and validator (see [`darner_proto::file`]), so that versions never mix. Files that were put into
 //! the cluster, and files for which a client gives the digest, are stored by digest, like blobs.
+//!
+//! A URL may contain a signature, so schedulers do not get it. A node that wants the file sends the URL to the nodes
+//! that it gets pieces from. A seed with a lease waits three seconds for the URL, then returns the lease.
+//!
+//! If the file changes during a download, the task fails. The addresses of files, redirects included, pass the same
+//! checks as those of registries.
 
 mod by_digest;
 mod conditions;

@@ -12,6 +12,9 @@
 //! ```
 //!
 //! So whatever cannot be shared gets the hub's own response, including refusals.
+//!
+//! If no source delivers a file with its hash, the client gets the hub's refusal, or 502. It is not sent on to the
+//! hub's unverified copy.
 
 mod answers;
 mod request;

@@ -25,6 +25,10 @@
 //! The *keepers* are the first [`KEEPERS`] members in rendezvous order; they act as schedulers. Every
 //! member connects to all keepers, so the cost per member does not grow with the cluster. All members
 //! choose the same keepers, because the order is the same everywhere.
+//!
+//! Up to 100 members, a suspect has 1.5 s to refute, and ten seconds more if its machine still accepts connections.
+//! Above 100, it has 6 s, and members ping every five seconds. A member that lies about others can force them to rejoin
+//! again and again.
 
 mod effects;
 mod heartbeat;

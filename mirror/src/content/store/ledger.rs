@@ -5,6 +5,8 @@
 //! count. Eviction starts with abandoned downloads, then takes unverified files, then blobs, each
 //! in the order of last use. Pinned contents stay. Blobs that are read from
 //! the container runtime's files take no space, and evicting them would free none.
+//!
+//! A full store evicts down to nine tenths of its capacity. Content that is in use is not evicted.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;

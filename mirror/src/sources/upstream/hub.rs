@@ -11,6 +11,9 @@
 //! ```
 //! Which repository stands for which revision is defined in [`darner_proto::hub`]. A manifest is made of the hub's own
 //! responses, see [`listing`].
+//!
+//! Any client may list the files of a gated model, and read its card and licence. So the manifest is given only to
+//! callers that may open the largest large file at the hub, or, without such a file, that pass its `auth-check`.
 
 pub(crate) mod listing;
 
