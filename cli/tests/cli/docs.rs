@@ -125,3 +125,29 @@ fn settings_in_the_readme_are_valid() {
     }
     assert_eq!(checked, ["manager", "mirror", "scheduler"]);
 }
+
+/// `cargo test FILTER` succeeds when it finds no test, so a renamed test would go unnoticed.
+#[test]
+fn tests_named_in_commands_exist() {
+    let mut filters = Vec::new();
+    for page in pages().into_iter().chain([workspace().join("e2e/bench")]) {
+        let text = fs::read_to_string(page).unwrap();
+        for command in text.split("cargo test ").skip(1) {
+            let command = command.split(['`', '\n']).next().unwrap();
+            let words: Vec<_> = command.split(" -- ").next().unwrap().split(' ').collect();
+            if let [.., before, filter] = words[..]
+                && !["--test", "-p"].contains(&before)
+            {
+                filters.push(filter.to_owned());
+            }
+        }
+    }
+    assert!(filters.len() > 5, "{filters:?}");
+    for filter in filters {
+        let mut search = std::process::Command::new("grep");
+        search.args(["-rqE", "--include=*.rs", &format!(r"(fn|mod) \w*{filter}")]);
+        let found = search.args(["e2e/tests", "cli/tests", "service/src"]);
+        let found = found.current_dir(workspace()).status().unwrap();
+        assert!(found.success(), "no test matches {filter}");
+    }
+}
