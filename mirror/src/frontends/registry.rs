@@ -21,6 +21,7 @@ mod metrics;
 mod multipart;
 mod outgoing;
 mod pass_through;
+mod prefetch;
 mod private;
 pub(crate) mod range;
 mod referrers;
@@ -202,6 +203,7 @@ impl RegistryListener {
             tls,
             not_public: LazyCache::expiring(MAX_NOT_PUBLIC, NOT_PUBLIC_TTL),
             models: ModelsFront::default(),
+            recent_manifests: prefetch::RecentManifests::default(),
         };
         Ok(Self {
             listener,

@@ -51,6 +51,9 @@ impl RegistryFront {
         if call.is_head() {
             return Ok(blob_head_reply(store, digest, size));
         }
+        if !call.headers.contains_key(header::RANGE) {
+            self.prefetch_after(&call.request.source, digest);
+        }
         let refusal = match self.blob_of(call, digest, size).await {
             Err(refusal) if store.size_of(digest).is_none() => refusal,
             reply => return reply,

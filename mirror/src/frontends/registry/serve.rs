@@ -26,6 +26,7 @@ use super::lists::PublicListCache;
 use super::logins::{self, Logins};
 use super::metrics::{RegistryMetrics, RequestFailure, RequestKind};
 use super::outgoing::{OutgoingBody, hold};
+use super::prefetch::RecentManifests;
 use super::private::PrivateImages;
 use super::refusal::{OciErrorCode, RegistryRefusal};
 use super::request::{self, ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
@@ -71,6 +72,7 @@ pub(super) struct RegistryFront {
     /// Repositories for which an anonymous request was recently refused.
     pub(super) not_public: LazyCache<Source, ()>,
     pub(super) models: ModelsFront,
+    pub(super) recent_manifests: RecentManifests,
 }
 
 #[derive(Debug)]
@@ -363,6 +365,9 @@ impl RegistryFront {
         found: PublicContent,
     ) -> Result<RegistryReply, RegistryRefusal> {
         self.check(call, &found.digest)?;
+        // A runtime that has the manifest sends only `HEAD`, and may still lack layers.
+        let (now, source) = (Instant::now().into_std(), &call.request.source);
+        self.recent_manifests.fetched(now, source, &found.content);
         let mut reply = call.manifest_reply(ManifestReply {
             digest: found.digest,
             media_type: &found.media_type,

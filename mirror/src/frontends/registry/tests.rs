@@ -20,6 +20,7 @@ mod connections;
 mod content;
 mod crowd;
 mod lists;
+mod prefetch;
 mod private;
 mod refusals;
 mod removed;

@@ -1,0 +1,186 @@
+//! Downloads an image's small layers before the client asks for them.
+//!
+//! Runtimes pull three layers at a time. A small layer spends most of its time in round trips to the scheduler, the seed
+//! and the registry, so the links are idle. A runtime that lacks a layer needs all later ones too, because each is
+//! unpacked on top of those before it. So once a client has requested two missing layers of a manifest, the later small
+//! ones are downloaded in the background. A client that wants a single layer, or ranges of layers, starts nothing.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use darner_proto::digest::Digest;
+use darner_proto::name::Source;
+use darner_proto::peer::ResolveReply;
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+
+use super::serve::RegistryFront;
+use crate::content::downloads::OpenedContent;
+use crate::content::names::links;
+
+/// Larger layers keep the links busy by themselves.
+const MAX_LAYER: u64 = 4 << 20;
+/// The most bytes that are wasted for a client that cancels its pull.
+const MAX_BYTES: u64 = 64 << 20;
+/// Prefetches of one image at a time. With fewer, nodes drift apart and take more layers from the seed; more cost memory.
+const CONCURRENCY: usize = 32;
+/// Manifests that are remembered; a node pulls a few images at a time.
+const MAX_MANIFESTS: usize = 16;
+/// Enough for the 127 layers that runtimes allow, with annotations.
+const MAX_MANIFEST_BYTES: usize = 128 << 10;
+/// A client requests its first layers within this time after the manifest.
+const MANIFEST_LIFETIME: Duration = Duration::from_secs(60);
+const LAYER_TYPES: [&str; 2] = [
+    "application/vnd.oci.image.layer.",
+    "application/vnd.docker.image.rootfs.",
+];
+
+/// The manifests that clients have fetched lately, the newest first.
+#[derive(Debug, Default)]
+pub(super) struct RecentManifests(Mutex<VecDeque<RecentManifest>>);
+
+#[derive(Debug)]
+struct RecentManifest {
+    source: Source,
+    /// Parsed only when a blob of the repository is missing, which keeps warm pulls cheap.
+    content: Bytes,
+    fetched_at: Instant,
+    /// The position of the first missing layer that was requested.
+    first_missing: Option<usize>,
+}
+
+impl RecentManifests {
+    pub(super) fn fetched(&self, now: Instant, source: &Source, content: &Bytes) {
+        if content.len() > MAX_MANIFEST_BYTES {
+            return;
+        }
+        let mut recent = self.0.lock();
+        recent.retain(|one| one.content != *content || one.source != *source);
+        recent.truncate(MAX_MANIFESTS - 1);
+        recent.push_front(RecentManifest {
+            source: source.clone(),
+            content: content.clone(),
+            fetched_at: now,
+            first_missing: None,
+        });
+    }
+
+    /// Records a request for a blob that the store lacks. Returns the layers to prefetch, once for each manifest.
+    fn missed(&self, now: Instant, source: &Source, digest: &Digest) -> Option<Vec<Digest>> {
+        let mut recent = self.0.lock();
+        recent.retain(|one| now < one.fetched_at + MANIFEST_LIFETIME);
+        let mut manifests = recent.iter().enumerate();
+        let (at, layers, position) = manifests.find_map(|(at, one)| {
+            let layers = (one.source == *source).then(|| layers(&one.content))?;
+            let position = layers.iter().position(|(layer, _)| layer == digest)?;
+            Some((at, layers, position))
+        })?;
+        let first = *recent[at].first_missing.get_or_insert(position);
+        if first == position {
+            return None;
+        }
+        recent.remove(at);
+        let mut left = MAX_BYTES;
+        let later = layers.into_iter().skip(first.min(position) + 1);
+        let small = later.filter(|(_, size)| *size <= MAX_LAYER);
+        let within_budget = small.map_while(|(layer, size)| {
+            left = left.checked_sub(size)?;
+            Some(layer)
+        });
+        Some(within_budget.collect())
+    }
+}
+
+/// The file system layers of an image's manifest, with their sizes.
+fn layers(manifest: &[u8]) -> Vec<(Digest, u64)> {
+    let is_layer = |media_type: &str| LAYER_TYPES.iter().any(|kind| media_type.starts_with(kind));
+    let links = links(manifest).into_iter();
+    links
+        .filter(|(_, link)| is_layer(&link.media_type))
+        .map(|(digest, link)| (digest, link.size))
+        .collect()
+}
+
+impl RegistryFront {
+    /// Called when a client requests all of a public blob.
+    pub(super) fn prefetch_after(&self, source: &Source, digest: &Digest) {
+        let parts = self.tasks.parts();
+        if parts.store.size_of(digest).is_some() {
+            return;
+        }
+        let Some(mut layers) = self.recent_manifests.missed(Instant::now(), source, digest) else {
+            return;
+        };
+        layers.retain(|layer| !self.blocked.digest(layer) && parts.store.size_of(layer).is_none());
+        let (resolver, downloads) = (self.resolver.clone(), self.tasks.clone());
+        let (source, shutdown) = (source.clone(), parts.shutdown.clone());
+        parts.shutdown.spawn(async move {
+            // Failures are ignored: the client's own request meets them again, and reports them.
+            let (resolver, downloads, source) = (&resolver, &downloads, &source);
+            let prefetch = |layer: Digest| async move {
+                if let ResolveReply::Found(found) = resolver.blob(source, &layer).await
+                    && let Ok(OpenedContent::Arriving(download)) =
+                        downloads.open(&layer, found.size, source).await
+                {
+                    let _ = download.stored().await;
+                }
+            };
+            let all = stream::iter(layers).for_each_concurrent(CONCURRENCY, prefetch);
+            tokio::select! {
+                () = all => {}
+                () = shutdown.draining() => {}
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layer(number: u8) -> Digest {
+        Digest::sha256(&[number])
+    }
+
+    /// Remembers a manifest of 100 layers of 1 MiB.
+    fn fetched(now: Instant) -> (RecentManifests, Source) {
+        let layers = (0..100).map(|number| {
+            let (media_type, digest) = (LAYER_TYPES[1], layer(number).to_string());
+            serde_json::json!({"mediaType": media_type, "digest": digest, "size": 1 << 20})
+        });
+        let manifest =
+            serde_json::json!({"schemaVersion": 2, "layers": layers.collect::<Vec<_>>()});
+        let source = Source {
+            registry: "reg.test".parse().unwrap(),
+            repository: "a".parse().unwrap(),
+        };
+        let recent = RecentManifests::default();
+        recent.fetched(now, &source, &manifest.to_string().into());
+        (recent, source)
+    }
+
+    #[test]
+    fn a_manifest_starts_one_prefetch_of_bounded_size() {
+        let now = Instant::now();
+        let (recent, source) = fetched(now);
+        assert_eq!(recent.missed(now, &source, &layer(0)), None);
+        let expected: Vec<_> = (1..=64).map(layer).collect();
+        assert_eq!(recent.missed(now, &source, &layer(1)), Some(expected));
+        assert_eq!(recent.missed(now, &source, &layer(2)), None);
+    }
+
+    #[test]
+    fn manifests_that_are_old_or_of_another_repository_start_none() {
+        let now = Instant::now();
+        let (recent, source) = fetched(now);
+        let other = Source {
+            repository: "b".parse().unwrap(),
+            ..source.clone()
+        };
+        for (now, source) in [(now, &other), (now + MANIFEST_LIFETIME, &source)] {
+            assert_eq!(recent.missed(now, source, &layer(0)), None);
+            assert_eq!(recent.missed(now, source, &layer(1)), None);
+        }
+    }
+}
