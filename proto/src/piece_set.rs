@@ -138,15 +138,11 @@ impl PieceSet {
         }
     }
 
-    /// How many indexes are in this set and not in `other`.
     #[inline]
-    pub fn len_beyond(&self, other: &Self) -> u32 {
+    pub fn is_subset(&self, other: &Self) -> bool {
         let mut others = other.words.iter();
-        let beyond = self.words.iter().map(|word| {
-            let known = others.next().copied().unwrap_or(0);
-            (word & !known).count_ones()
-        });
-        beyond.sum()
+        let mut words = self.words.iter();
+        self.is_empty() || words.all(|word| word & !others.next().unwrap_or(&0) == 0)
     }
 
     pub fn complement(&self) -> Self {
@@ -168,20 +164,6 @@ impl PieceSet {
             }
         }
         index
-    }
-
-    /// Increments the count of each of `indexes` that is in the set. Fast if neighbours in the list
-    /// are close together.
-    #[inline]
-    pub fn count(&self, indexes: &[u32], counts: &mut [u8]) {
-        let (mut at, mut word) = (usize::MAX, 0);
-        for (index, count) in indexes.iter().zip(counts) {
-            let word_index = (index / WORD) as usize;
-            if word_index != at {
-                (at, word) = (word_index, self.words.get(word_index).copied().unwrap_or(0));
-            }
-            *count = count.saturating_add((word >> (index % WORD) & 1) as u8);
-        }
     }
 
     /// At most `limit` indexes in ascending order, after skipping the first `rank`.
@@ -352,7 +334,7 @@ mod tests {
             let mut difference = a.clone();
             difference.subtract(&b);
             check(&difference, left.difference(&right).copied().collect());
-            prop_assert_eq!(a.len_beyond(&b) as usize, left.difference(&right).count());
+            prop_assert_eq!(a.is_subset(&b), left.is_subset(&right));
             let mut both = a.clone();
             both.intersect(&b);
             check(&both, left.intersection(&right).copied().collect());
@@ -371,10 +353,6 @@ mod tests {
             prop_assert_eq!(a.end_of_run(0), (0..pieces).find(|n| !left.contains(n)).unwrap_or(pieces));
             let from = pieces / 3;
             prop_assert_eq!(a.end_of_run(from), (from..pieces).find(|n| !left.contains(n)).unwrap_or(pieces));
-            let all: Vec<u32> = (0..pieces + 70).collect();
-            let mut counts = vec![1; all.len()];
-            a.count(&all, &mut counts);
-            prop_assert!(all.iter().zip(counts).all(|(n, count)| count == 1 + u8::from(left.contains(n))));
         }
 
         #[test]

@@ -310,19 +310,40 @@ impl PeerExchange {
     }
 
     fn next_request(&self, core: &DownloadCore, taken: &PieceSet) -> Option<(HostId, NextRequest)> {
-        let mut links: Vec<_> = self
-            .links
-            .values()
-            .filter(|link| link.can_be_asked(core.now))
-            .collect();
-        links.sort_by_key(|link| link.rank());
-        let idle = || links.iter().filter(|link| link.in_flight == 0);
-        let (link, next) = links
-            .iter()
-            .find_map(|link| Some((link, self.new_pieces(core, link, taken)?)))
-            .or_else(|| idle().find_map(|link| Some((link, self.moved_pieces(core.now, link)?))))
-            .or_else(|| idle().find_map(|link| Some((link, self.hedged_piece(core.now, link)?))))?;
+        let fresh = self.best_parents(core.now, |link| !link.has.is_subset(taken));
+        let new = fresh
+            .into_iter()
+            .find_map(|link| Some((link, self.new_pieces(core, link, taken)?)));
+        let (link, next) = new.or_else(|| self.late_pieces(core.now))?;
         Some((link.host.id.clone(), next))
+    }
+
+    /// The selected parents that can be asked now, the best first.
+    fn best_parents(
+        &self,
+        now: Duration,
+        select: impl Fn(&ParentLink) -> bool,
+    ) -> Vec<&ParentLink> {
+        let usable = self.links.values().filter(|link| link.can_be_asked(now));
+        let mut links: Vec<_> = usable.filter(|link| select(link)).collect();
+        links.sort_by_key(|link| link.rank());
+        links
+    }
+
+    /// An idle parent that has pieces which are late at another.
+    fn late_pieces(&self, now: Duration) -> Option<(&ParentLink, NextRequest)> {
+        let stages = [ParentRequestStage::Queued, ParentRequestStage::Receiving];
+        stages
+            .into_iter()
+            .find_map(|stage| self.late_requests(now, stage).next())?;
+        let idle = self.best_parents(now, |link| link.in_flight == 0);
+        let moved = idle
+            .iter()
+            .find_map(|link| Some((*link, self.moved_pieces(now, link)?)));
+        moved.or_else(|| {
+            idle.iter()
+                .find_map(|link| Some((*link, self.hedged_piece(now, link)?)))
+        })
     }
 
     /// Pieces of `link` that are not `taken`: first those that readers need next, then any.
@@ -332,9 +353,6 @@ impl PeerExchange {
         link: &ParentLink,
         taken: &PieceSet,
     ) -> Option<NextRequest> {
-        if link.has.len_beyond(taken) == 0 {
-            return None;
-        }
         let mut useful = link.has.clone();
         useful.subtract(taken);
         useful.intersect(self.expected.known());
