@@ -32,7 +32,7 @@ use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceParent, TraceSpan, orphans};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use prometheus_client::encoding::{EncodeLabelValue, LabelValueEncoder};
 use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
@@ -168,7 +168,7 @@ struct RunningDownload {
 
 type PreparedDownload = (
     RunningDownload,
-    DownloadContext,
+    Arc<DownloadContext>,
     mpsc::Receiver<DownloadEvent>,
     mpsc::Receiver<DownloadFailure>,
 );
@@ -502,14 +502,14 @@ impl Downloads {
             urgency,
             credentials: parts.credentials.clone(),
             signer: parts.signer.clone(),
-            signers: Arc::default(),
-            trusted_runs: Arc::default(),
+            signers: RwLock::default(),
+            trusted_runs: Mutex::default(),
             metrics: parts.metrics.clone(),
             precedence: self.inner.precedence.clone(),
             intake: self.inner.intake.clone(),
             shutdown: parts.shutdown.clone(),
         };
-        (live, context, incoming, stopped)
+        (live, Arc::new(context), incoming, stopped)
     }
 }
 

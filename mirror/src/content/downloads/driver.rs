@@ -46,7 +46,7 @@ const LEASE_GRACE: Duration = Duration::from_secs(2);
 pub(super) const EVENTS: usize = 512;
 
 /// The state and dependencies shared by the driver and the transfers of one download.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct DownloadContext {
     pub(super) shared: Arc<SharedDownload>,
     pub(super) events: mpsc::Sender<DownloadEvent>,
@@ -60,8 +60,8 @@ pub(super) struct DownloadContext {
     pub(super) urgency: Urgency,
     pub(super) credentials: Option<CredentialCache>,
     pub(super) signer: Arc<PieceSigner>,
-    pub(super) signers: Arc<RwLock<TrustedSigners>>,
-    pub(super) trusted_runs: Arc<Mutex<HashMap<u32, Arc<PieceRun>>>>,
+    pub(super) signers: RwLock<TrustedSigners>,
+    pub(super) trusted_runs: Mutex<HashMap<u32, Arc<PieceRun>>>,
     pub(super) metrics: TaskMetrics,
     pub(super) precedence: AwaitedDownloads,
     pub(super) intake: UpstreamIntake,
@@ -182,7 +182,7 @@ pub(super) struct DownloadStart {
 }
 
 struct DownloadDriver {
-    context: DownloadContext,
+    context: Arc<DownloadContext>,
     task: DownloadState,
     links: HashMap<HostId, CancellationToken>,
     fetches: HashMap<u64, CancellationToken>,
@@ -198,7 +198,7 @@ struct DownloadDriver {
 
 /// Runs the download to its end and returns its sources. The view's phase holds the outcome.
 pub(super) async fn run(
-    context: DownloadContext,
+    context: Arc<DownloadContext>,
     start_params: DownloadStart,
     events: mpsc::Receiver<DownloadEvent>,
     stops: mpsc::Receiver<DownloadFailure>,
@@ -278,7 +278,7 @@ async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
 }
 
 async fn download(
-    context: DownloadContext,
+    context: Arc<DownloadContext>,
     start_params: DownloadStart,
     mut events: mpsc::Receiver<DownloadEvent>,
     mut stops: mpsc::Receiver<DownloadFailure>,
@@ -344,7 +344,7 @@ async fn download(
 }
 
 impl DownloadDriver {
-    fn new(context: DownloadContext, held: PieceSet, sources: Vec<ContentOrigin>) -> Self {
+    fn new(context: Arc<DownloadContext>, held: PieceSet, sources: Vec<ContentOrigin>) -> Self {
         let me = context.swarm.me().id.clone();
         let (task, geometry) = (context.shared.task, context.shared.geometry);
         Self {

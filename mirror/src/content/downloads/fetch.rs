@@ -31,7 +31,11 @@ const WINDOW: Duration = Duration::from_secs(2);
 const VERIFY_BATCH: usize = 16;
 
 /// Follows the availability stream of `parent` until it completes or fails.
-pub(super) async fn subscribe(context: DownloadContext, parent: Host, sources: Vec<ContentOrigin>) {
+pub(super) async fn subscribe(
+    context: Arc<DownloadContext>,
+    parent: Host,
+    sources: Vec<ContentOrigin>,
+) {
     let failure = match follow(&context, &parent, &sources).await {
         Ok(()) => None,
         Err(error) => {
@@ -109,7 +113,7 @@ fn check_trust(context: &DownloadContext, run: PieceRun) -> (Arc<PieceRun>, bool
 
 /// Requests a run of pieces out of `want` from `parent`, and receives it.
 pub(super) async fn fetch(
-    context: DownloadContext,
+    context: Arc<DownloadContext>,
     request: u64,
     parent: Arc<Host>,
     want: Vec<(u32, Arc<PieceRun>)>,
@@ -181,7 +185,7 @@ fn failure_of(error: &PeerError) -> FailureKind {
 }
 
 async fn run_of_pieces(
-    context: &DownloadContext,
+    context: &Arc<DownloadContext>,
     request: u64,
     parent: &Host,
     want: &[(u32, Arc<PieceRun>)],
@@ -244,7 +248,7 @@ async fn receive_pieces(
 /// A response body, cut into pieces.
 struct IncomingPieces<'a> {
     body: PieceBody,
-    context: &'a DownloadContext,
+    context: &'a Arc<DownloadContext>,
 }
 
 impl IncomingPieces<'_> {

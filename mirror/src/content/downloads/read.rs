@@ -44,7 +44,7 @@ const MAX_EMPTY_RESUMES: u32 = 5;
 
 /// Reads `pieces`, trying each source in turn. An additional read (`beside`) does not wait for a connection slot.
 pub(super) async fn read(
-    context: DownloadContext,
+    context: Arc<DownloadContext>,
     read: u64,
     pieces: Range<u32>,
     (sources, beside): (Vec<ContentOrigin>, bool),
@@ -125,7 +125,7 @@ impl Default for ReadOutage {
 }
 
 struct UpstreamRangeReader {
-    context: DownloadContext,
+    context: Arc<DownloadContext>,
     read: u64,
     /// The next byte needed.
     offset: u64,
@@ -145,7 +145,7 @@ struct UpstreamRangeReader {
 }
 
 impl UpstreamRangeReader {
-    fn new(context: DownloadContext, read: u64, pieces: Range<u32>) -> Self {
+    fn new(context: Arc<DownloadContext>, read: u64, pieces: Range<u32>) -> Self {
         let bytes = context
             .shared
             .geometry
@@ -283,7 +283,7 @@ impl UpstreamRangeReader {
     async fn throttle(&self, bytes: u64) {
         let DownloadContext {
             bandwidth, shared, ..
-        } = &self.context;
+        } = &*self.context;
         let limits = async {
             bandwidth.upstream.take(bytes).await;
             bandwidth.download.take(bytes).await;
@@ -316,7 +316,7 @@ impl UpstreamRangeReader {
             shared,
             credentials,
             ..
-        } = &self.context;
+        } = &*self.context;
         let (range, size) = (self.offset..self.end, shared.geometry.size());
         let opened = match source {
             ContentOrigin::File(located) => match credentials {

@@ -34,7 +34,7 @@ pub(super) struct PieceWriteQueue {
 impl PieceWriteQueue {
     /// Starts the writer for pieces from one source. `signed_hash` returns the signed hash of each piece, or rejects it.
     pub(super) fn begin(
-        context: &DownloadContext,
+        context: &Arc<DownloadContext>,
         from: ServedFrom,
         signed_hash: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError>
         + Send
