@@ -164,8 +164,6 @@ impl World {
         fresh.sort_unstable();
         let children = std::mem::take(&mut offer.children);
         let full = offer.held.is_full();
-        // Only a source withholds pieces.
-        let source = offer.source;
         let common = Rc::new(SimAvailabilityFrame {
             complete: full,
             waited_at: self.waiting_report(host, content).filter(|_| heartbeat),
@@ -175,8 +173,7 @@ impl World {
         let mut next = Time::MAX;
         for mut follower in children {
             let child = follower.child;
-            let withheld = source.then(|| self.withheld(host, content, child));
-            let withheld = withheld.flatten();
+            let withheld = self.withheld(host, content, child);
             let plain = withheld.is_none() && follower.unannounced.is_empty();
             let frame = if plain {
                 common.clone()

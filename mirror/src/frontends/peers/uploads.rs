@@ -25,6 +25,7 @@
 //! the bottleneck, and starves children that lack common pieces (1,000 simulated nodes, starts over
 //! 3 s: p99 1.34).
 
+mod batches;
 mod event;
 mod pace;
 mod spread;
@@ -43,7 +44,7 @@ use spread::{ChosenRun, PieceSpread, RoundRobin};
 /// Requests that may wait in addition to one for each slot. Slots and these together are as many as a child has in
 /// progress in all. With less room, chance decides which child is served; with more, the queue holds requests that other
 /// parents could serve.
-const EXTRA_QUEUE_LENGTH: usize = 28;
+const EXTRA_QUEUE_LENGTH: usize = 24;
 /// Queued requests of one child for one content: the second is ready when the first is served.
 const WAITING_PER_CHILD: usize = 2;
 /// A request that has waited this long is answered "busy", well before the child's own timeout.
@@ -143,8 +144,8 @@ impl Uploads {
         Some(due.fold(first, Duration::min))
     }
 
-    /// The pieces that `child` must not be offered yet, because another child is getting them and
-    /// will pass them on; `None` if there are none.
+    /// The pieces that `child` must not be offered yet: another child is getting them and will pass them on, or their
+    /// batch is incomplete. `None` if there are none.
     pub fn withheld(&self, now: Duration, task: &TaskId, child: UploadChildId) -> Option<Withheld> {
         self.tasks.get(task)?.withheld(now, child)
     }

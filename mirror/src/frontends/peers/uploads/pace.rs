@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use crate::sources::swarm::peers::MAX_RUN;
 
-/// The initial number of slots, unless fewer are configured. With few slots, each piece is complete
-/// soon and can be passed on. Four slots with one piece each keep a link busy; three do not (8
-/// nodes on slow links take 1.15 times the limit).
-const INITIAL_SLOTS: u32 = 4;
+/// The initial number of slots, unless fewer are configured. With few slots, each piece is complete soon and can be
+/// passed on. Four do not keep a real link busy: a child's downlink gives each of its connections only a share.
+const INITIAL_SLOTS: u32 = 8;
 /// The minimum length of a measurement, in time and runs.
 const WINDOW: Duration = Duration::from_millis(500);
 const WINDOW_RUNS: u32 = 32;
@@ -90,7 +89,7 @@ impl UploadPace {
     /// How long it takes a child to get a piece and pass it on. Both steps need a request and an
     /// upload, and both nodes may have others to serve.
     pub(super) fn relay(&self) -> Duration {
-        ((self.average_run_time + self.reaction) * 4).clamp(MIN_RESERVATION, MAX_RELAY_TIME)
+        ((self.average_run_time + self.reaction) * 8).clamp(MIN_RESERVATION, MAX_RELAY_TIME)
     }
 
     /// Records the time from when a piece was assigned to a child until it was sent.

@@ -14,6 +14,7 @@ use std::time::Duration;
 use darner_proto::geometry::Geometry;
 use darner_proto::piece_set::PieceSet;
 
+use super::batches::AnnouncementBatches;
 use super::{Holding, UploadChildId, Withheld};
 
 #[derive(Debug)]
@@ -31,6 +32,8 @@ pub(super) struct PieceSpread {
     reserved: BTreeSet<u32>,
     /// The number of open availability streams, by child.
     watchers: BTreeMap<UploadChildId, u32>,
+    /// Empty at a source, whose children have no other parent for a new piece.
+    batches: AnnouncementBatches,
     used_at: Duration,
 }
 
@@ -89,6 +92,7 @@ impl PieceSpread {
             turns: Vec::new(),
             reserved: BTreeSet::new(),
             watchers: BTreeMap::new(),
+            batches: AnnouncementBatches::default(),
             used_at: Duration::ZERO,
         }
     }
@@ -175,8 +179,11 @@ impl PieceSpread {
         exclusive: Duration,
         order: &mut RoundRobin,
     ) {
-        if !self.held.insert(index) || !self.source {
+        if !self.held.insert(index) {
             return;
+        }
+        if !self.source {
+            return self.batches.gained(now, index);
         }
         if self.sent.get(index as usize) == Some(&0) {
             self.fresh.insert(index);
@@ -216,22 +223,21 @@ impl PieceSpread {
     }
 
     pub(super) fn withheld(&self, now: Duration, child: UploadChildId) -> Option<Withheld> {
-        if self.reserved.is_empty() {
-            return None;
-        }
         let reserved = self.reserved.iter().filter_map(|index| {
-            let turn = self.turn(*index)?;
-            let withheld = turn.open_at > now && turn.owner != Some(child);
-            withheld.then_some((*index, turn.open_at))
+            let turn = self.turn(*index).filter(|turn| turn.owner != Some(child))?;
+            Some((*index, turn.open_at))
         });
+        let position = self.watchers.range(..child).count();
+        let missing = self.held.pieces() - self.held.len();
+        let delayed = self.batches.incomplete(position, missing);
         let mut withheld: Option<Withheld> = None;
-        for (index, open_at) in reserved {
+        for (index, until) in reserved.chain(delayed).filter(|(_, until)| *until > now) {
             let withheld = withheld.get_or_insert_with(|| Withheld {
                 pieces: PieceSet::empty(self.held.pieces()),
-                until: open_at,
+                until,
             });
             withheld.pieces.insert(index);
-            withheld.until = withheld.until.min(open_at);
+            withheld.until = withheld.until.min(until);
         }
         withheld
     }
