@@ -39,16 +39,7 @@ pub(crate) struct Server {
 impl Server {
     /// User and system time of all its processes so far.
     pub(crate) fn processor_time(&self) -> Result<Duration> {
-        let mut sum = 0;
-        for pid in &self.pids {
-            let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-            // The command name may contain any character, and ends at the last parenthesis.
-            let (_, fields) = stat.rsplit_once(") ").context("/proc stat")?;
-            let fields: Vec<_> = fields.split(' ').collect();
-            let field = |number: usize| fields.get(number).context("/proc stat");
-            sum += field(11)?.parse::<u64>()? + field(12)?.parse::<u64>()?;
-        }
-        Ok(Duration::from_millis(sum * 1000 / TICKS_PER_SECOND))
+        processor_time(self.pids.iter().copied())
     }
 
     /// A line of `/proc/PID/status`, in bytes.
@@ -419,4 +410,18 @@ fn nginx(
         address,
         pids,
     })
+}
+
+/// The processor time that these processes have used, their own and the kernel's for them.
+pub(crate) fn processor_time(pids: impl Iterator<Item = u32>) -> Result<Duration> {
+    let mut sum = 0;
+    for pid in pids {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        // The command name may contain any character, and ends at the last parenthesis.
+        let (_, fields) = stat.rsplit_once(") ").context("/proc stat")?;
+        let fields: Vec<_> = fields.split(' ').collect();
+        let field = |number: usize| fields.get(number).context("/proc stat");
+        sum += field(11)?.parse::<u64>()? + field(12)?.parse::<u64>()?;
+    }
+    Ok(Duration::from_millis(sum * 1000 / TICKS_PER_SECOND))
 }

@@ -16,6 +16,7 @@ use serde_json::json;
 
 use crate::processors::Processors;
 use crate::report::{Figure, Report};
+use crate::servers::processor_time;
 use crate::{BUSY, scale, wait, write};
 
 const MIRRORS: u8 = 8;
@@ -37,6 +38,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const MIRROR_PORT: u16 = 16_500;
 const PIECES_PORT: u16 = 16_501;
 const REGISTRY_PORT: u16 = 16_600;
+const PROCESSOR_TIME: &str = "CPU s of all processes for each GB that reaches a node";
 const BRIDGE: &str = "swarm0";
 
 /// The URL paths of an image's manifest and blobs, and the total size of the blobs.
@@ -76,10 +78,12 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
     );
     let before = cluster.sent()?;
     let processors = Processors::now()?;
+    let used = cluster.processor_time()?;
     let took = cluster.pull_all(std::slice::from_ref(&large), MIRROR_PORT)?;
     let busy = processors.busy_since()?;
     let after = cluster.sent()?;
-    // The theoretical lower bound (design, section 6), with the seed next to the registry.
+    let cost = cluster.cost_since(used, large.bytes)?;
+    // The theoretical lower bound, with the seed next to the registry.
     let rate = link as f64 / 8.0 * GOODPUT;
     let nodes = f64::from(MIRRORS) + 1.0;
     let (whole, bound) = (large.bytes as f64 / rate, nodes / (nodes + 1.0));
@@ -94,15 +98,19 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
         report.add_figure(&name, Figure::new(what, times(after - before)));
     }
     report.add_figure(&name, Figure::new(BUSY, busy));
+    report.add_figure(&name, cost);
     let bytes: u64 = small.iter().map(|image| image.bytes).sum();
     let name = format!(
         "16 small images, {} MB in all, 8 mirrors at once",
         bytes / 1_000_000
     );
+    let used = cluster.processor_time()?;
     let mirrored = cluster.pull_all(&small, MIRROR_PORT)?;
+    let cost = cluster.cost_since(used, bytes)?;
     let direct = cluster.pull_all(&small, REGISTRY_PORT)?;
     let (direct, mirrored) = (direct.as_secs_f64(), mirrored.as_secs_f64());
     report.add_comparison(&name, "straight", "s", direct, mirrored);
+    report.add_figure(&name, cost);
     Ok(())
 }
 
@@ -110,7 +118,7 @@ struct Cluster {
     mirrors: Vec<Node>,
     registry: Node,
     seed: Node,
-    _others: Vec<Node>,
+    control_plane: Vec<Node>,
     directory: PathBuf,
 }
 
@@ -129,8 +137,8 @@ impl Cluster {
         ip(&["address", "add", "10.77.0.1/24", "dev", BRIDGE])?;
         ip(&["link", "set", BRIDGE, "up"])?;
         let registry = registry(directory, storage)?;
-        let mut others = vec![manager(directory)?];
-        others.push(scheduler(directory)?);
+        let mut control_plane = vec![manager(directory)?];
+        control_plane.push(scheduler(directory)?);
         let upstream = format!("http://{}:{REGISTRY_PORT}", registry.address);
         let seed = mirror(directory, 11, "seed", &upstream)?;
         let mirrors =
@@ -139,7 +147,7 @@ impl Cluster {
             mirrors: mirrors.collect::<Result<_>>()?,
             registry,
             seed,
-            _others: others,
+            control_plane,
             directory: directory.to_owned(),
         };
         // Give the nodes time to discover each other.
@@ -150,6 +158,18 @@ impl Cluster {
     /// The bytes that the registry and the seed have sent, from their link counters.
     fn sent(&self) -> Result<(u64, u64)> {
         Ok((sent_by(self.registry.address)?, sent_by(self.seed.address)?))
+    }
+
+    fn processor_time(&self) -> Result<Duration> {
+        let nodes = self.mirrors.iter().chain([&self.seed]);
+        processor_time(nodes.chain(&self.control_plane).map(|node| node.child.id()))
+    }
+
+    /// The processor time that it took to bring `bytes` to every mirror.
+    fn cost_since(&self, used: Duration, bytes: u64) -> Result<Figure> {
+        let gigabytes = bytes as f64 * f64::from(MIRRORS) / 1e9;
+        let seconds = (self.processor_time()? - used).as_secs_f64();
+        Ok(Figure::new(PROCESSOR_TIME, seconds / gigabytes))
     }
 
     /// The time until every node has pulled all `images` in sequence. `port` selects the source: the node's own mirror
