@@ -69,7 +69,7 @@ impl Port {
     fn greeting(&self) -> &'static [u8] {
         match self.protocol {
             Protocol::Http1 => HTTP1,
-            Protocol::Grpc => HTTP2,
+            Protocol::Grpc | Protocol::AnyHttp => HTTP2,
         }
     }
 
@@ -271,7 +271,7 @@ async fn connect_tls(
         .with_no_client_auth();
     config.alpn_protocols = vec![match protocol {
         Protocol::Http1 => b"http/1.1".to_vec(),
-        Protocol::Grpc => b"h2".to_vec(),
+        Protocol::Grpc | Protocol::AnyHttp => b"h2".to_vec(),
     }];
     let tcp = TcpStream::connect(address).await?;
     let name = ServerName::try_from("stranger")?;

@@ -1,8 +1,9 @@
-//! HTTP/1.1 listeners: accept connections, and limit their number and duration. A [`Front`] answers
+//! HTTP listeners: accept connections, and limit their number and duration. A [`Front`] answers
 //! the requests; [`sendfile`] sends the contents of files.
 
 mod copied;
 mod metrics;
+mod multiplexed;
 mod sendfile;
 #[cfg(test)]
 mod tests;
@@ -43,6 +44,7 @@ use timeouts::{ConnectionActivity, HEAD_TIMEOUT, HeldResource, ResponseInProgres
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Requests of clients and peers are far below these limits.
 const MAX_HEADERS: usize = 64;
+const MAX_HEAD_BYTES: usize = 16 << 10;
 /// The first byte of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Clients that try TLS first recognise a plain HTTP port by the bytes `HTTP/`.
@@ -175,20 +177,18 @@ async fn connection<F: Front>(
     }
     if let Some(identity) = front.members().filter(|identity| identity.is_secure()) {
         let accepted = tokio::select! {
-            accepted = identity.accept(stream, Protocol::Http1, AcceptedCallers::Known, PeerRole::NODES) => accepted,
+            accepted = identity.accept(stream, Protocol::AnyHttp, AcceptedCallers::Known, PeerRole::NODES) => accepted,
             () = shutdown.draining() => return,
         };
-        if let Ok(stream) = accepted {
-            let client = (stream.caller(), address);
-            serve(
-                stream,
-                (BodyOutlet::of_bytes(copies), client),
-                front,
-                shutdown,
-            )
-            .await;
+        let Ok(stream) = accepted else { return };
+        let outlet = BodyOutlet::of_bytes(copies);
+        if stream.is_http2() {
+            let serving = multiplexed::serve(stream, (outlet, address), front, shutdown);
+            // Boxed, so that other connections need no memory for its state.
+            return Box::pin(serving).await;
         }
-        return;
+        let client = (stream.caller(), address);
+        return serve(stream, (outlet, client), front, shutdown).await;
     }
     let mut first = [0];
     let peeked = tokio::select! {
@@ -252,30 +252,13 @@ async fn serve<F: Front>(
 ) {
     let activity = ConnectionActivity::default();
     let stream = TokioIo::new(TimedStream::new(stream, activity.clone(), F::STALL_TIMEOUT));
-    let service = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(caller.clone());
-        request.extensions_mut().insert(address);
-        let answering = Arc::new(activity.begin());
-        let kept_open = KeptOpen(answering.clone());
-        request.extensions_mut().insert(kept_open);
-        let (front, outlet, activity) = (front.clone(), outlet.for_request(), activity.clone());
-        async move {
-            let span = server_span(front.as_ref(), &request);
-            let mut response = span.scope(front.answer(request, outlet)).await;
-            span.status(response.status());
-            let until_sent = response.extensions_mut().remove::<UntilSent>();
-            Ok::<_, Infallible>(response.map(|body| TrackedBody {
-                _hold_until_sent:
-                    until_sent.map(|UntilSent(held)| HoldUntilSent { held, activity }),
-                body: Box::pin(body),
-                _answering: answering,
-                span,
-            }))
-        }
+    let service = service_fn(move |request| {
+        let client = (caller.clone(), address);
+        respond(front.clone(), request, &outlet, client, &activity)
     });
     let serving = http1::Builder::new()
         .max_headers(MAX_HEADERS)
-        .max_header_size(16 << 10)
+        .max_header_size(MAX_HEAD_BYTES)
         // `TimedStream` enforces it.
         .header_read_timeout(None)
         .serve_connection(stream, service)
@@ -294,6 +277,33 @@ async fn serve<F: Front>(
     };
     if let Err(error) = served {
         tracing::debug!(listener = F::NAME, %error, "a connection failed");
+    }
+}
+
+/// Has `front` answer one request of a connection.
+fn respond<F: Front>(
+    front: Arc<F>,
+    mut request: Request<Incoming>,
+    outlet: &BodyOutlet,
+    (caller, address): (PeerCaller, ClientAddress),
+    activity: &ConnectionActivity,
+) -> impl Future<Output = Result<Response<TrackedBody<F::Body>>, Infallible>> + Send + use<F> {
+    request.extensions_mut().insert(caller);
+    request.extensions_mut().insert(address);
+    let answering = Arc::new(activity.begin());
+    request.extensions_mut().insert(KeptOpen(answering.clone()));
+    let (outlet, activity) = (outlet.for_request(), activity.clone());
+    async move {
+        let span = server_span(front.as_ref(), &request);
+        let mut response = span.scope(front.answer(request, outlet)).await;
+        span.status(response.status());
+        let until_sent = response.extensions_mut().remove::<UntilSent>();
+        Ok(response.map(|body| TrackedBody {
+            _hold_until_sent: until_sent.map(|UntilSent(held)| HoldUntilSent { held, activity }),
+            body: Box::pin(body),
+            _answering: answering,
+            span,
+        }))
     }
 }
 

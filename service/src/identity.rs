@@ -97,8 +97,10 @@ struct ActiveCredentials {
     grpc: Arc<ServerConfig>,
     joining: Arc<ServerConfig>,
     http1: Arc<ServerConfig>,
+    any_http: Arc<ServerConfig>,
     client_grpc: Arc<ClientConfig>,
     client_http1: Arc<ClientConfig>,
+    client_any_http: Arc<ClientConfig>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -323,6 +325,8 @@ impl ActiveCredentials {
             grpc: server(Protocol::Grpc, AcceptedCallers::Known)?,
             joining: server(Protocol::Grpc, AcceptedCallers::Joining)?,
             http1: server(Protocol::Http1, AcceptedCallers::Known)?,
+            any_http: server(Protocol::AnyHttp, AcceptedCallers::Known)?,
+            client_any_http: client(Protocol::AnyHttp)?,
             client_grpc: client(Protocol::Grpc)?,
             client_http1: client(Protocol::Http1)?,
             material,
@@ -364,6 +368,7 @@ impl TlsIdentity {
             (Protocol::Grpc, AcceptedCallers::Known) => &current.grpc,
             (Protocol::Grpc, AcceptedCallers::Joining) => &current.joining,
             (Protocol::Http1, _) => &current.http1,
+            (Protocol::AnyHttp, _) => &current.any_http,
         };
         let handshake = TlsAcceptor::from(config.clone()).accept(ReadAhead::new(tcp));
         let tls = timeout(HANDSHAKE_TIMEOUT, handshake)

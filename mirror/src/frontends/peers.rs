@@ -23,7 +23,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, Path, RawQuery, State};
-use axum::http::{HeaderMap, Request, StatusCode, header};
+use axum::http::{HeaderMap, Request, StatusCode, Version, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use darner_proto::digest::Digest;
@@ -220,14 +220,13 @@ impl http_server::Front for PeersFront {
     type Body = Body;
 
     const NAME: &'static str = "pieces";
-    /// A peer has an availability stream and a few requests open for each content that it gets from
-    /// here.
+    /// A peer has a connection for each request for pieces. With HTTP/1.1 it has one for each availability stream too.
     const MAX_CONNECTIONS: usize = 8192;
     /// A child that reads nothing for this long blocks an upload slot.
     const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-    /// Bytes in the socket buffer count as sent: a megabyte for each child would hide how slow a
-    /// link is, and a piece that is chosen so early may reach the child from another node first.
-    const MAX_UNSENT_BYTES: Option<u32> = Some(256 << 10);
+    /// Bytes in the socket buffer count as sent. If whole pieces fit, a seed takes its busy uplink for idle, and sends a
+    /// tenth of all pieces twice.
+    const MAX_UNSENT_BYTES: Option<u32> = Some(64 << 10);
 
     fn members(&self) -> Option<&ProcessIdentity> {
         Some(&self.identity)
@@ -239,6 +238,10 @@ impl http_server::Front for PeersFront {
     }
 
     async fn answer(&self, request: Request<Incoming>, outlet: BodyOutlet) -> Response {
+        // With HTTP/2 a child could keep an upload slot for ever, by never opening its stream's window.
+        if request.version() == Version::HTTP_2 && request.uri().path().ends_with("/pieces") {
+            return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
+        }
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(outlet);
         let Ok(response) = self.routes.clone().oneshot(request).await;

@@ -5,7 +5,7 @@ use std::any::Any;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -17,6 +17,8 @@ use tokio::time::{Instant, Sleep};
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between requests. Peers close their idle connections before this.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// For the end of a response to reach the socket.
+const FLUSH_TIME: Duration = Duration::from_millis(100);
 
 /// Whether a request is being answered, and the resource to hold until the last response was sent.
 /// Clones share the state.
@@ -25,7 +27,8 @@ pub(super) struct ConnectionActivity(Arc<ActivityState>);
 
 #[derive(Debug, Default)]
 struct ActivityState {
-    answering: AtomicBool,
+    requests: AtomicU64,
+    responses: AtomicU64,
     held_until_sent: Mutex<Option<HeldResource>>,
 }
 
@@ -37,7 +40,7 @@ pub(super) struct ResponseInProgress(ConnectionActivity);
 
 impl ConnectionActivity {
     pub(super) fn begin(&self) -> ResponseInProgress {
-        self.0.answering.store(true, Ordering::Release);
+        self.0.requests.fetch_add(1, Ordering::AcqRel);
         ResponseInProgress(self.clone())
     }
 
@@ -54,13 +57,35 @@ impl ConnectionActivity {
     }
 
     fn is_responding(&self) -> bool {
-        self.0.answering.load(Ordering::Acquire)
+        self.0.responses.load(Ordering::Acquire) < self.0.requests.load(Ordering::Acquire)
+    }
+
+    /// Completes when no request was open for [`IDLE_TIMEOUT`], or up to twice as long.
+    pub(super) async fn idle(&self) {
+        loop {
+            let responses = self.0.responses.load(Ordering::Acquire);
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            if self.0.requests.load(Ordering::Acquire) == responses {
+                return;
+            }
+        }
+    }
+
+    /// Completes shortly after all requests are answered, when the last response has had time to leave.
+    pub(super) async fn answered(&self) {
+        loop {
+            let was_responding = self.is_responding();
+            tokio::time::sleep(FLUSH_TIME).await;
+            if !was_responding {
+                return;
+            }
+        }
     }
 }
 
 impl Drop for ResponseInProgress {
     fn drop(&mut self) {
-        self.0.0.answering.store(false, Ordering::Release);
+        self.0.0.responses.fetch_add(1, Ordering::AcqRel);
     }
 }
 

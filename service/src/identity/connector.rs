@@ -56,6 +56,9 @@ pub enum ConnectError {
     /// The certificate names another host.
     #[error("the peer at this address is {0}")]
     Another(HostId),
+    /// The peer is of a version that speaks only HTTP/1.1.
+    #[error("the peer does not speak HTTP/2")]
+    NoHttp2,
     /// The peer has another role, or is revoked.
     #[error("the peer was refused: {0}")]
     Refused(PeerRefusal),
@@ -101,6 +104,14 @@ impl Connector {
         }
     }
 
+    /// A connector that fails with [`ConnectError::NoHttp2`] unless the peer chooses HTTP/2; `None` in plain text.
+    pub fn multiplexed(&self) -> Option<Self> {
+        self.identity.is_secure().then(|| Self {
+            protocol: Protocol::AnyHttp,
+            ..self.clone()
+        })
+    }
+
     /// Connects to `address`, a host and port.
     ///
     /// # Errors
@@ -137,6 +148,7 @@ impl Connector {
         let config = match self.protocol {
             Protocol::Grpc => &current.client_grpc,
             Protocol::Http1 => &current.client_http1,
+            Protocol::AnyHttp => &current.client_any_http,
         };
         let name = session_name(authority.as_str());
         let handshake = TlsConnector::from(config.clone()).connect(name, ReadAhead::new(tcp));
@@ -155,7 +167,11 @@ impl Connector {
         if self.only.as_ref().is_some_and(|only| *only != peer.id) {
             return Err(ConnectError::Another(peer.id));
         }
-        Ok(PeerStream::secured(tls.into(), Some(peer), Some(entry)))
+        let stream = PeerStream::secured(tls.into(), Some(peer), Some(entry));
+        match self.protocol == Protocol::AnyHttp && !stream.is_http2() {
+            true => Err(ConnectError::NoHttp2),
+            false => Ok(stream),
+        }
     }
 }
 

@@ -29,6 +29,10 @@ impl ReadAhead {
         }
     }
 
+    pub(super) fn socket(&self) -> &TcpStream {
+        &self.tcp
+    }
+
     /// Whether bytes can be read without a system call.
     pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
@@ -43,8 +47,12 @@ impl AsyncRead for ReadAhead {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.waiting.is_empty() {
-            this.waiting.reserve(READ);
-            let read = poll_read_buf(Pin::new(&mut this.tcp), context, &mut this.waiting);
+            // Most polls find nothing, and must not allocate.
+            let mut read = this.tcp.poll_read_ready(context).map_ok(|()| 0);
+            if matches!(read, Poll::Ready(Ok(_))) {
+                this.waiting.reserve(READ);
+                read = poll_read_buf(Pin::new(&mut this.tcp), context, &mut this.waiting);
+            }
             if read.is_pending() {
                 this.waiting = BytesMut::new();
             }

@@ -5,9 +5,14 @@ use std::future::Future as _;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use bytes::BufMut;
+use futures_util::FutureExt as _;
 use hyper_util::client::legacy::connect;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use nix::sys::socket::setsockopt;
+use nix::{libc, setsockopt_impl, sockopt_impl};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -22,6 +27,15 @@ use super::read_ahead::ReadAhead;
 const WRITE: usize = 256 << 10;
 /// The most that one record carries (RFC 8446, section 5.1).
 const RECORD: usize = 16 << 10;
+/// The most bytes that a bulk read waits for. The kernel enlarges the socket's buffer to hold them.
+const BULK: usize = 256 << 10;
+/// How long a bulk read waits for them, so that a slow sender still shows progress.
+const BULK_TIMEOUT: Duration = Duration::from_millis(200);
+
+sockopt_impl!(
+    /// The kernel wakes a reader only when it has this many bytes, or the connection has ended.
+    ReceiveLowWater, SetOnly, libc::SOL_SOCKET, libc::SO_RCVLOWAT, usize
+);
 
 /// A connection to another process.
 #[derive(Debug)]
@@ -69,6 +83,43 @@ impl PeerStream {
             entry,
             closing,
         }))
+    }
+
+    /// Reads at least one byte, when the peer is known to send enough to fill `room`. The process sleeps until most of
+    /// that has arrived: on a link of 100 Mbit/s, waking for every packet costs more than decrypting and hashing.
+    /// A connection whose read was cancelled must not be used again.
+    ///
+    /// # Errors
+    /// The connection breaks.
+    pub async fn read_bulk(&mut self, room: &mut impl BufMut) -> io::Result<usize> {
+        // TLS may hold an incomplete record, whose bytes do not pass the socket again.
+        let expected = room.remaining_mut().saturating_sub(RECORD + 256).min(BULK);
+        if expected > RECORD {
+            if let Some(read) = self.read_buf(room).now_or_never() {
+                return read;
+            }
+            // Sandboxes that lack the option only wake more often.
+            if setsockopt(self.socket(), ReceiveLowWater, &expected).is_ok() {
+                let read = tokio::time::timeout(BULK_TIMEOUT, self.read_buf(room)).await;
+                setsockopt(self.socket(), ReceiveLowWater, &1)?;
+                if let Ok(read) = read {
+                    return read;
+                }
+            }
+        }
+        self.read_buf(room).await
+    }
+
+    fn socket(&self) -> &TcpStream {
+        match self {
+            Self::Plain(tcp) => tcp,
+            Self::Secured(secured) => secured.tls.get_ref().0.socket(),
+        }
+    }
+
+    /// Whether the TLS handshake chose HTTP/2.
+    pub fn is_http2(&self) -> bool {
+        matches!(self, Self::Secured(secured) if secured.tls.get_ref().1.alpn_protocol() == Some(b"h2"))
     }
 
     /// The peer, as far as it is authenticated.
@@ -197,5 +248,47 @@ impl Connected for PeerStream {
 impl connect::Connection for PeerStream {
     fn connected(&self) -> connect::Connected {
         connect::Connected::new().extra(self.caller())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// What one bulk read of 200 KB returns if the peer sends `parts` a few milliseconds apart.
+    async fn first_read(parts: &[usize]) -> (usize, TcpStream, PeerStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let connecting = TcpStream::connect(listener.local_addr().unwrap());
+        let (sender, receiver) = tokio::join!(connecting, listener.accept());
+        let (mut sender, mut stream) = (sender.unwrap(), PeerStream::Plain(receiver.unwrap().0));
+        sender.set_nodelay(true).unwrap();
+        let sending = async {
+            for part in parts {
+                std::thread::sleep(Duration::from_millis(1));
+                sender.write_all(&vec![7; *part]).await.unwrap();
+                tokio::task::yield_now().await;
+            }
+        };
+        let mut room = Vec::with_capacity(200_000).limit(200_000);
+        let (read, ()) = tokio::join!(biased; stream.read_bulk(&mut room), sending);
+        (read.unwrap(), sender, stream)
+    }
+
+    #[tokio::test]
+    async fn a_bulk_read_does_not_wake_for_each_packet() {
+        let (read, ..) = first_read(&[1000; 10]).await;
+        assert!(read > 1000, "{read}");
+    }
+
+    #[tokio::test]
+    async fn a_slow_sender_is_read_after_a_timeout_and_later_reads_do_not_wait() {
+        let (read, mut sender, mut stream) = first_read(&[5]).await;
+        assert_eq!(read, 5);
+        sender.write_u8(9).await.unwrap();
+        let next = tokio::time::timeout(Duration::from_secs(10), stream.read_u8());
+        assert_eq!(next.await.unwrap().unwrap(), 9);
     }
 }

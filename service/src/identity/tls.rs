@@ -22,6 +22,8 @@ pub enum Protocol {
     Grpc,
     /// HTTP/1.1, for pieces.
     Http1,
+    /// HTTP/2 between nodes. Nodes of earlier versions choose HTTP/1.1.
+    AnyHttp,
 }
 
 impl Protocol {
@@ -29,6 +31,7 @@ impl Protocol {
         match self {
             Self::Grpc => vec![b"h2".to_vec()],
             Self::Http1 => vec![b"http/1.1".to_vec()],
+            Self::AnyHttp => vec![b"h2".to_vec(), b"http/1.1".to_vec()],
         }
     }
 }

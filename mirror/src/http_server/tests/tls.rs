@@ -64,7 +64,7 @@ async fn start(
 #[tokio::test]
 async fn on_loopback_one_port_takes_both() {
     let (address, client, shutdown, _directory) = start(true).await;
-    for (scheme, caller) in [("https", "Stranger"), ("http", "PlainText")] {
+    for (scheme, caller) in [("https", "Anonymous"), ("http", "PlainText")] {
         let answer = client.get(format!("{scheme}://{address}/")).send().await;
         let text = answer.unwrap().text().await.unwrap();
         assert!(text.contains(caller), "{scheme}: {text}");

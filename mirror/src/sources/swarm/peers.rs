@@ -2,6 +2,7 @@
 //! repository's records. This module parses the responses; the caller verifies their content.
 
 mod channels;
+mod client;
 mod head;
 mod holds;
 mod permits;
@@ -20,18 +21,17 @@ use darner_proto::peer::{
     ResolveRequest,
 };
 use darner_proto::wire;
-use darner_service::identity::{Connector, Peer, PeerCaller, PeerRole, ProcessIdentity, Protocol};
+use darner_service::identity::{Peer, PeerCaller, PeerRole, ProcessIdentity, Protocol};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::TraceSpan;
 use futures_util::Stream;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use prost::Message as _;
 
 use channels::PieceConnectionPool;
+use client::PeerHttpClient;
 pub use permits::Credential;
 use permits::SeedTicketCache;
 pub use runs::{MAX_RUN, PieceBody};
@@ -50,7 +50,7 @@ const MAX_REPLY: usize = (4 << 20) + (64 << 10);
 /// HTTP client to other nodes. Clones share its connections.
 #[derive(Debug, Clone)]
 pub struct Peers {
-    client: Client<Connector, Full<Bytes>>,
+    client: PeerHttpClient,
     /// The connections for piece requests.
     channels: PieceConnectionPool,
     scheme: &'static str,
@@ -147,13 +147,8 @@ impl Peers {
         let connector = identity.connector(Protocol::Http1, roles).with_backoff();
         let channels = PieceConnectionPool::new(connector.clone(), shutdown.clone());
         let me = HeaderValue::from_str(me.as_str());
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_max_idle_per_host(IDLE_PER_PEER)
-            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .build(connector);
         Ok(Self {
-            client,
+            client: PeerHttpClient::new(connector),
             channels,
             scheme: identity.scheme(),
             me: me.map_err(|_| Invalid::new("host id", "is not a valid header value"))?,
@@ -260,13 +255,13 @@ impl Peers {
             .method(peer_request.method)
             .uri(uri)
             .header(CHILD, self.me.clone())
-            .body(Full::new(peer_request.body))
+            .body(peer_request.body)
             .map_err(|error| Invalid::new("peer's address", error.to_string()))?;
         request.headers_mut().extend(peer_request.headers);
         let method = request.method().clone();
         let span = TraceSpan::client(&method, operation(&path), request.headers_mut());
         span.text("darner.peer", &host.id);
-        let sent = self.client.request(request).await;
+        let sent = self.client.send(&host.address, request).await;
         let sent = sent.inspect_err(|_| span.fail("Unreachable"));
         let response = sent.map_err(|error| PeerError::Unreachable(error.into()))?;
         span.status(response.status());

@@ -240,7 +240,7 @@ impl PeerResponseBody {
             return Ok(0);
         };
         let read = match self.buffered.len().min(room.remaining_mut()) {
-            0 => stream.read_buf(&mut room).await,
+            0 => stream.read_bulk(&mut room).await,
             here => {
                 room.put(self.buffered.split_to(here));
                 Ok(here)
