@@ -31,7 +31,7 @@ mod upstreams;
 
 use crate::pull::PullImageName;
 use crate::run::{self, OutputFormat, RoleArgs};
-use crate::setup::prove::{self, MirrorProbeError};
+use crate::setup::test_pull::{self, MirrorProbeError};
 use crate::setup::{HostRoot, RuntimeFamily};
 use crate::up::reachable;
 use finding::{Finding, Level};
@@ -93,22 +93,25 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
 async fn ping(settings: &Settings, mirror: &str) -> Result<(), MirrorProbeError> {
     let registry = &settings.registry;
     if !registry.tls || registry.listen.ip().is_loopback() {
-        return prove::ping(prove::MirrorEndpoint::plain(mirror)).await;
+        return test_pull::ping(test_pull::MirrorEndpoint::plain(mirror)).await;
     }
     let directory = settings.data_dir.join(DIRECTORY);
     let ca = std::fs::read_to_string(directory.join(AUTHORITY)).ok();
     let url = mirror.replacen("http://", "https://", 1);
-    let mirror = prove::MirrorEndpoint {
+    let mirror = test_pull::MirrorEndpoint {
         url: &url,
         ca: ca.as_deref(),
     };
-    prove::ping(mirror).await
+    test_pull::ping(mirror).await
 }
 
 /// Whether the image's registry is not configured in the mirror.
 async fn is_unconfigured(mirror: &str, image: &PullImageName) -> bool {
-    let known =
-        prove::has_registry(prove::MirrorEndpoint::plain(mirror), &image.source.registry).await;
+    let known = test_pull::has_registry(
+        test_pull::MirrorEndpoint::plain(mirror),
+        &image.source.registry,
+    )
+    .await;
     matches!(known, Ok(false))
 }
 
@@ -159,12 +162,12 @@ impl Doctor {
     async fn round_trip(&self, mirror: &str) -> Vec<Finding> {
         let mut images = self.image.clone();
         if images.is_empty() {
-            images.extend(prove::image());
+            images.extend(test_pull::image());
         }
         let mut findings = Vec::new();
         for image in &images {
-            let probed = prove::ask(
-                prove::MirrorEndpoint::plain(mirror),
+            let probed = test_pull::ask(
+                test_pull::MirrorEndpoint::plain(mirror),
                 image,
                 &RuntimeFamily::ALL,
             )

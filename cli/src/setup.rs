@@ -41,13 +41,13 @@ mod images;
 mod journal;
 mod node;
 mod plan;
-pub(crate) mod prove;
 mod reload;
 mod report;
 mod runtimes;
 mod service;
 mod session;
 mod step;
+pub(crate) mod test_pull;
 #[cfg(test)]
 mod tests;
 pub(crate) mod watch;
@@ -182,9 +182,9 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
     };
     let probe = match (args.probe, args.no_proof) {
         (_, true) => None,
-        (Some(image), false) => Some(prove::Probe::Image(Box::new(image))),
+        (Some(image), false) => Some(test_pull::Probe::Image(Box::new(image))),
         (None, false) if !session.is_of_running_host() => None,
-        (None, false) => Some(prove::Probe::default_for(&options)),
+        (None, false) => Some(test_pull::Probe::default_for(&options)),
     };
     print_report(
         output,

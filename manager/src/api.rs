@@ -41,6 +41,7 @@ use crate::users::throttle::Throttle;
 
 pub mod access;
 pub(crate) mod body;
+pub(crate) mod client_address;
 pub(crate) mod clusters;
 mod etag;
 pub(crate) mod health;
@@ -63,13 +64,12 @@ pub(crate) mod tasks;
 pub(crate) mod tests;
 pub(crate) mod tls;
 pub(crate) mod tokens;
-pub(crate) mod visitor;
 pub(crate) mod webhooks;
 
 use access::{AccessRequirement, Security};
+use client_address::ApiClientAddress;
 use live::EventStreams;
 use problem::Problem;
-use visitor::ApiClientAddress;
 
 /// Maximum number of connections: the API is for operators and their tools, not for members.
 pub(crate) const MAX_CONNECTIONS: usize = 256;

@@ -1,7 +1,7 @@
 //! HTTP listeners: accept connections, and limit their number and duration. A [`Front`] answers
 //! the requests; [`sendfile`] sends the contents of files.
 
-mod copied;
+mod buffered_body;
 mod metrics;
 mod multiplexed;
 mod sendfile;
@@ -114,7 +114,7 @@ pub(crate) async fn accept<F: Front>(
 ) {
     let front = Arc::new(front);
     let permits = Arc::new(Semaphore::new(F::MAX_CONNECTIONS));
-    let copies = copied::BufferPool::default();
+    let copies = buffered_body::BufferPool::default();
     let mut failing = false;
     loop {
         let accepted = tokio::select! {
@@ -162,7 +162,7 @@ fn is_client_error(error: &io::Error) -> bool {
 async fn connection<F: Front>(
     stream: TcpStream,
     front: Arc<F>,
-    copies: copied::BufferPool,
+    copies: buffered_body::BufferPool,
     metrics: ListenMetrics,
     shutdown: ProcessShutdown,
 ) {
@@ -239,7 +239,7 @@ pub(crate) async fn serve_within<F: Front>(
     front: Arc<F>,
     shutdown: ProcessShutdown,
 ) {
-    let outlet = BodyOutlet::of_bytes(copied::BufferPool::default());
+    let outlet = BodyOutlet::of_bytes(buffered_body::BufferPool::default());
     let client = (PeerCaller::PlainText, ClientAddress(None));
     serve(stream, (outlet, client), front, shutdown).await;
 }

@@ -218,7 +218,7 @@ fn millis(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }
 
-fn quiet(ms: u32) -> Duration {
+fn capped_backoff(ms: u32) -> Duration {
     Duration::from_millis(ms.into()).min(MAX_BACKOFF)
 }
 
@@ -317,7 +317,7 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
                 (true, true, false) => ResolveMode::Removed,
                 (true, false, false) => ResolveMode::Held,
             },
-            backoff: quiet(request.quiet_ms),
+            backoff: capped_backoff(request.quiet_ms),
         })
     }
 }
@@ -341,12 +341,9 @@ impl From<&ResolveReply> for wire::ResolveReply {
             },
             ResolveReply::NotPublic => outcome(wire::ResolveOutcome::NotPublic),
             ResolveReply::NotFound => outcome(wire::ResolveOutcome::NotFound),
-            ResolveReply::Unavailable {
-                detail,
-                backoff: quiet,
-            } => Self {
+            ResolveReply::Unavailable { detail, backoff } => Self {
                 detail: detail.clone(),
-                quiet_ms: millis(*quiet),
+                quiet_ms: millis(*backoff),
                 ..outcome(wire::ResolveOutcome::Unavailable)
             },
             ResolveReply::Pending => Self {
@@ -390,7 +387,7 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
             wire::ResolveOutcome::Unavailable if reply.pending => Ok(Self::Pending),
             wire::ResolveOutcome::Unavailable => Ok(Self::Unavailable {
                 detail: reply.detail,
-                backoff: quiet(reply.quiet_ms),
+                backoff: capped_backoff(reply.quiet_ms),
             }),
             wire::ResolveOutcome::Unspecified => Err(Invalid::new("outcome", "is missing")),
         }

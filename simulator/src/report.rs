@@ -272,7 +272,7 @@ impl SimReport {
         line(
             f,
             "wrong pieces",
-            format_args!("{wrong} refused, {taken} taken in, {mismatches} downloads begun again"),
+            format_args!("{wrong} refused, {taken} taken in, {mismatches} downloads restarted"),
         )?;
         let (events, rate) = (self.scheduler_events, self.scheduler_events_per_s);
         line(

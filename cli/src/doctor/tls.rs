@@ -9,7 +9,7 @@ use darner_service::settings::Settings;
 
 use super::finding::Finding;
 use super::runtimes::address;
-use crate::setup::prove::{self, MirrorEndpoint};
+use crate::setup::test_pull::{self, MirrorEndpoint};
 use crate::setup::{CA_FILE, HostRoot, JOURNAL, JournalDirectory};
 
 const SETUP: &str = "`darner setup --tls`";
@@ -88,7 +88,7 @@ async fn check_certificate(mirror: &str, authority: &str) -> Finding {
         url: &url,
         ca: Some(authority),
     };
-    match prove::ping(endpoint).await {
+    match test_pull::ping(endpoint).await {
         Ok(()) => Finding::ok("tls", url, "answers, with a certificate of its authority"),
         Err(error) => Finding::failure("tls", url, error.to_string())
             .fix("what listens there is another mirror, or none; start this one again"),

@@ -3,7 +3,7 @@ use std::io;
 use super::apply::ApplyError;
 use super::authority::MirrorAuthorityError;
 use super::journal::JournalError;
-use super::prove::MirrorProbeError;
+use super::test_pull::MirrorProbeError;
 
 /// Why a run failed. All files are as before, unless the message says otherwise.
 #[derive(Debug, thiserror::Error)]

@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::host::FileState;
 use super::journal::RecordedChange;
 use super::plan::{FilePlan, PlanError, PlannedChange};
-use super::prove::ProbeReport;
 use super::runtimes::{FoundRuntime, RuntimeFamily};
+use super::test_pull::ProbeReport;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "kebab-case")]

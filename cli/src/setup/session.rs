@@ -11,11 +11,11 @@ use super::error::SetupError;
 use super::host::HostRoot;
 use super::journal::JournalDirectory;
 use super::plan::{FilePlan, HostView};
-use super::prove::{self, MirrorProbeError, Probe};
 use super::reload;
 use super::report::{RunStatus, SetupReport};
 use super::runtimes::{RuntimeFamily, SetupOptions};
 use super::service;
+use super::test_pull::{self, MirrorProbeError, Probe};
 
 /// The directory of the journal.
 pub(crate) const JOURNAL: &str = "/var/lib/darner-setup";
@@ -63,7 +63,7 @@ impl SetupRun {
         let interrupt = interruption()?;
         let mut editor = begin(editor, &plan)?;
         let proved = tokio::select! {
-            proved = prove::prove(options, probe, &report.runtimes) => proved,
+            proved = test_pull::prove(options, probe, &report.runtimes) => proved,
             () = interrupt => Err(MirrorProbeError::Interrupted),
         };
         match proved {

@@ -11,10 +11,10 @@ use tempfile::TempDir;
 use super::apply::{ApplyError, HostEditor};
 use super::error::SetupError;
 use super::host::HostRoot;
-use super::prove::MirrorProbeError;
 use super::report::SetupReport;
 use super::runtimes::{RuntimeFamily, SetupOptions};
 use super::session::{JOURNAL, SetupRun, plan_setup, plan_teardown};
+use super::test_pull::MirrorProbeError;
 
 mod containerd;
 mod disk;
@@ -407,7 +407,7 @@ async fn unreachable_mirror_rolls_back_all_changes() {
         ..options(&[])
     };
     drop(listener);
-    let probe = super::prove::Probe::Ping;
+    let probe = super::test_pull::Probe::Ping;
     let failed = sandbox
         .session(false)
         .set_up(&RuntimeFamily::ALL, &options, Some(&probe))

@@ -24,9 +24,9 @@ use super::file_kind::FileKind;
 use super::host::{HostRoot, ProgramVersion};
 use super::journal::{JournalDirectory, SetupJournal};
 use super::plan::HostView;
-use super::prove;
 use super::runtimes::{CA_FILE, containerd, docker, k3s};
 use super::session::JOURNAL;
+use super::test_pull;
 use crate::pull::PullImageName;
 use crate::up::reachable;
 
@@ -199,7 +199,8 @@ async fn unmirrored(mirror: &str, images: &[String]) -> Option<String> {
     let registries = registries.filter(|registry| !registry.as_str().starts_with("localhost"));
     let (url, mut unknown) = (format!("http://{mirror}"), Vec::new());
     for registry in registries.collect::<BTreeSet<_>>() {
-        let known = prove::has_registry(prove::MirrorEndpoint::plain(&url), &registry).await;
+        let known =
+            test_pull::has_registry(test_pull::MirrorEndpoint::plain(&url), &registry).await;
         if let Ok(false) = known {
             unknown.push(registry.to_string());
         }

@@ -13,9 +13,9 @@ use super::layout::{self, ConsolePage, PageVisit, see_other};
 use crate::api::Api;
 use crate::api::access;
 use crate::api::body::{Json, Query};
+use crate::api::client_address::ApiClientAddress;
 use crate::api::problem::Problem;
 use crate::api::session::{self, LogIn, NewPassword, SetupRequest};
-use crate::api::visitor::ApiClientAddress;
 use crate::users::credentials::ApiCaller;
 
 /// Parameters of the login page: the page to open afterwards, and whether a session was just

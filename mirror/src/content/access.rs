@@ -3,7 +3,7 @@
 //! The decision is upstream's alone: it gets a `HEAD` request with the client's own credentials. If
 //! it succeeds, the client has a *grant* for a few minutes. Grants are kept in memory under an HMAC
 //! of registry, repository and credentials, and never contain the credentials themselves.
-//! [`grants`] makes the decisions without I/O; [`proof`] asks upstream.
+//! [`grants`] makes the decisions without I/O; [`checker`] asks upstream.
 //!
 //! Private content has its own store and downloads, which schedulers do not know of. Content in
 //! that store is readable only with a grant for a repository to which upstream has linked it
@@ -11,12 +11,12 @@
 //! credentials with upstream themselves ([`tickets`]).
 
 pub mod challenges;
+pub mod checker;
 pub mod credentials;
 pub mod grants;
 pub mod links;
 pub mod manifests;
 mod possession_check;
-pub mod proof;
 mod shared_layers;
 pub mod tickets;
 
@@ -199,7 +199,7 @@ pub fn grant_lifetime(authorization: Option<&HeaderValue>) -> Duration {
 mod tests {
     use std::sync::Arc;
 
-    use super::proof::AccessChecker;
+    use super::checker::AccessChecker;
     use super::*;
     use crate::content::store::StoreOptions;
     use crate::sources::upstream::Upstreams;

@@ -8,15 +8,15 @@ pub mod buffers;
 mod driver;
 mod fetch;
 pub mod follower;
-mod intake;
 pub mod metrics;
-mod pace;
-pub(crate) mod passing;
-mod precedence;
+pub(crate) mod pass_through;
+mod priority;
 mod read;
-mod settle;
 pub mod shared;
 pub mod state;
+mod throttle;
+mod upstream_totals;
+mod write_queue;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -46,12 +46,12 @@ use crate::sources::upstream::Upstreams;
 use buffers::Buffers;
 use driver::{DownloadContext, DownloadStart};
 pub use follower::DownloadFollower;
-use intake::UpstreamIntake;
 use metrics::TaskMetrics;
-use precedence::AwaitedDownloads;
+use priority::AwaitedDownloads;
 pub use shared::DownloadFailure;
 use shared::{SharedDownload, SharedDownloadPhase};
 use state::DownloadEvent;
+use upstream_totals::UpstreamIntake;
 
 /// Where bytes came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -99,7 +99,7 @@ pub enum OpenedContent {
     Stored(StoredContent),
     /// It is being downloaded.
     Arriving(DownloadFollower),
-    /// The store cannot take it, so it can only be passed through: see [`passing`].
+    /// The store cannot take it, so it can only be passed through: see [`pass_through`].
     Bypass,
 }
 
@@ -183,7 +183,7 @@ impl Downloads {
                 tracker: TaskTracker::new(),
                 precedence: AwaitedDownloads::default(),
                 intake: UpstreamIntake::default(),
-                passing: Arc::new(Semaphore::new(passing::MAX_PASS_THROUGHS)),
+                passing: Arc::new(Semaphore::new(pass_through::MAX_PASS_THROUGHS)),
             }),
         }
     }

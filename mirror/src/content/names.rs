@@ -190,11 +190,11 @@ impl Resolver {
             source,
             target,
             mode: ask,
-            backoff: quiet,
+            backoff,
         } = request;
         let upstream = self.inner.upstreams.get(&source.registry);
         if let Some(upstream) = &upstream {
-            upstream.record_peer_rate_limit(quiet);
+            upstream.record_peer_rate_limit(backoff);
         }
         let answer = match ask {
             ResolveMode::Owner => {
@@ -216,10 +216,9 @@ impl Resolver {
             }
         };
         let mut reply = answer.into();
-        if let (ResolveReply::Unavailable { backoff: quiet, .. }, Some(upstream)) =
-            (&mut reply, upstream)
+        if let (ResolveReply::Unavailable { backoff, .. }, Some(upstream)) = (&mut reply, upstream)
         {
-            *quiet = upstream.rate_limit_left();
+            *backoff = upstream.rate_limit_left();
         }
         reply
     }

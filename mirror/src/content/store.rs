@@ -19,7 +19,7 @@ mod disk;
 mod encoding;
 mod error;
 mod failures;
-mod hot;
+mod hash_cache;
 mod index;
 mod inner;
 mod journal;
@@ -54,7 +54,7 @@ use tokio::sync::broadcast;
 pub use catalog::RepositoryRecords;
 pub use content::StoredContent;
 pub use error::StoreError;
-pub(crate) use hot::MAX_HOT;
+pub(crate) use hash_cache::MAX_HOT;
 use index::{IndexChange, IndexTable};
 use inner::StoreInner;
 pub use partial::{PartialContent, ReadablePiece, WrittenPieces};
@@ -153,13 +153,13 @@ impl ContentStore {
 
     /// Why the store cannot store anything at the moment, if so.
     pub fn write_problem(&self) -> Option<StoreError> {
-        self.inner.trouble()
+        self.inner.write_problem()
     }
 
     /// A function that returns the same later, without keeping the store open.
     pub fn watch(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
         let inner = Arc::downgrade(&self.inner);
-        move || Some(inner.upgrade()?.trouble()?.to_string())
+        move || Some(inner.upgrade()?.write_problem()?.to_string())
     }
 
     /// Opens content for reading, which counts as a use.

@@ -41,8 +41,8 @@ use tokio::time::{Instant, timeout_at};
 use url::Url;
 
 use crate::cache::LazyCache;
+use crate::content::access::checker;
 use crate::content::access::grants::AccessStep;
-use crate::content::access::proof;
 use crate::content::names::LookupAnswer;
 use crate::frontends::files::{FileRefusal, FileRequest, is_known};
 use crate::frontends::registry::{RegistryFrontHandle, RegistryListener};
@@ -338,7 +338,7 @@ impl ModelCall<'_> {
         let private = self.images.private()?;
         let target = ResolveTarget::Manifest(TAG.parse::<Reference>().ok()?);
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, authorization.clone())]);
-        let outgoing = proof::AccessRequest {
+        let outgoing = checker::AccessRequest {
             source,
             target: &target,
             headers: &headers,

@@ -40,7 +40,7 @@ use rustix::net::{SendAncillaryBuffer, SendFlags};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-use super::copied::BufferPool;
+use super::buffered_body::BufferPool;
 use crate::content::store::{FileSpan, MAX_SPAN};
 
 /// The size of all placeholders of one connection. The server takes a new frame only when most of the

@@ -51,7 +51,7 @@ impl Front for Files {
             length -= 1;
         }
         let outlet = if self.as_bytes {
-            BodyOutlet::of_bytes(copied::BufferPool::default())
+            BodyOutlet::of_bytes(buffered_body::BufferPool::default())
         } else {
             outlet
         };

@@ -9,7 +9,7 @@ use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 
 use crate::content::access::PrivateAccess;
-use crate::content::access::proof::AccessChecker;
+use crate::content::access::checker::AccessChecker;
 use crate::content::access::tickets::Tickets;
 use crate::content::downloads::{DownloadDependencies, Downloads};
 use crate::content::store::ContentStore;

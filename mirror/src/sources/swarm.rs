@@ -136,7 +136,7 @@ impl SwarmHandle {
     pub fn current_problem(&self) -> Option<String> {
         let duplicate_id = self.duplicate_id.lock().clone();
         if let Some((_, warning)) =
-            duplicate_id.filter(|(heard, _)| heard.elapsed() < DUPLICATE_ID_WARNING_FOR)
+            duplicate_id.filter(|(received, _)| received.elapsed() < DUPLICATE_ID_WARNING_FOR)
         {
             return Some(warning);
         }
@@ -216,7 +216,7 @@ struct SchedulerConnection {
 
 impl SwarmDriver {
     async fn run(mut self, schedulers: Schedulers, mut inputs: mpsc::Receiver<SessionInput>) {
-        let (events, mut heard) = mpsc::channel(INPUTS);
+        let (events, mut received) = mpsc::channel(INPUTS);
         let Schedulers { mut named, keepers } = schedulers;
         let known = named.borrow_and_update().clone();
         self.members_changed(&known);
@@ -251,7 +251,7 @@ impl SwarmDriver {
                     self.table.keep(&keepers.borrow_and_update());
                     continue;
                 }
-                Some(event) = heard.recv() => self.link_event(event),
+                Some(event) = received.recv() => self.link_event(event),
                 Some(input) = inputs.recv() => input,
                 _ = ticks.tick(), if waits => SessionInput::Turn,
             };

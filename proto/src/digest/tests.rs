@@ -80,10 +80,10 @@ proptest! {
                 hasher.clone().update(b"other");
                 hasher.update(part);
             }
-            let anew = hasher.fresh().finish();
+            let fresh = hasher.fresh().finish();
             prop_assert_eq!(hasher.finish(), digest);
-            prop_assert!(anew.matches(b""));
-            prop_assert_eq!(anew.algorithm(), digest.algorithm());
+            prop_assert!(fresh.matches(b""));
+            prop_assert_eq!(fresh.algorithm(), digest.algorithm());
         }
     }
 

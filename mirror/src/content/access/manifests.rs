@@ -5,11 +5,11 @@ use darner_proto::digest::Digest;
 use darner_proto::name::Source;
 use http::Method;
 
-use super::links::LinkEvidence;
-use super::log_store_failure;
-use super::proof::{
+use super::checker::{
     AccessChecker, AccessRequest, KnownContent, manifest_link, media_type, read_body,
 };
+use super::links::LinkEvidence;
+use super::log_store_failure;
 use crate::content::downloads::ServedFrom;
 use crate::sources::upstream::{MAX_MANIFEST, Relayed};
 

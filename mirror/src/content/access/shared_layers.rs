@@ -22,8 +22,8 @@ use prometheus_client::metrics::family::Family;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
+use super::checker::{AccessChecker, AccessRequest, MANIFESTS};
 use super::grants::AccessStep;
-use super::proof::{AccessChecker, AccessRequest, MANIFESTS};
 use crate::content::names::links;
 
 /// Manifests that wait. The layers of further ones are checked when they are pulled again.

@@ -19,11 +19,11 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::buffers::Buffers;
-use super::intake::UpstreamIntake;
 use super::metrics::TaskMetrics;
-use super::precedence::{AwaitedDownloads, DownloadPriority};
+use super::priority::{AwaitedDownloads, DownloadPriority};
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
 use super::state::{DownloadAction, DownloadEvent, DownloadState};
+use super::upstream_totals::UpstreamIntake;
 use super::{ServedFrom, fetch, read};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::store::StoreError;

@@ -17,8 +17,8 @@ use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
 use super::driver::{DownloadContext, HEARTBEAT_INTERVAL};
-use super::settle::{PieceWriteError, PieceWriteQueue};
 use super::state::{DownloadEvent, RequestEnd};
+use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use super::{DownloadFailure, ServedFrom};
 use crate::sources::swarm::PeerError;
 use crate::sources::swarm::peers::PieceBody;

@@ -19,8 +19,8 @@ use futures_util::stream::{Peekable, StreamExt as _};
 
 use super::buffers::Buffer;
 use super::driver::DownloadContext;
-use super::settle::{PieceWriteError, PieceWriteQueue};
 use super::state::DownloadEvent;
+use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use super::{DownloadFailure, ServedFrom};
 use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind};
 

@@ -15,8 +15,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::ServedFrom;
-use super::pace::DownloadThrottle;
 use super::state::SourceFailure;
+use super::throttle::DownloadThrottle;
 use crate::content::store::{PartialContent, StoredContent};
 
 /// The shared progress of one download.

@@ -115,12 +115,12 @@ impl Resolver {
                 return None;
             }
         };
-        if let ResolveReply::Unavailable { backoff: quiet, .. } = &reply
+        if let ResolveReply::Unavailable { backoff, .. } = &reply
             && host.role == Role::Seed
             && let Some(upstream) = self.inner.upstreams.get(&request.source.registry)
         {
             // The registry's rate limit applies to the whole cluster.
-            upstream.record_peer_rate_limit(*quiet);
+            upstream.record_peer_rate_limit(*backoff);
         }
         let refuses = matches!(reply, ResolveReply::NotPublic | ResolveReply::NotFound);
         if refuses && host.role != Role::Seed {

@@ -321,13 +321,13 @@ async fn forwarded_tag_keeps_its_age() {
     found(owner.tag("a", "v1").await);
     let node =
         ResolverTestNode::start("me", &fake, MINUTE, std::slice::from_ref(&owner.host)).await;
-    let told = found(node.tag("a", "v1").await);
+    let resolved = found(node.tag("a", "v1").await);
     let kept = found(node.held("a", v1()).await);
     let owners = found(owner.held("a", v1()).await);
-    assert!(kept.age_ms >= told.age_ms);
+    assert!(kept.age_ms >= resolved.age_ms);
     // The owner was asked last and still knows the shortest age.
     assert!(kept.age_ms + 5000 >= owners.age_ms);
-    assert!(kept.public_ms <= told.public_ms);
+    assert!(kept.public_ms <= resolved.public_ms);
 }
 
 #[tokio::test]
@@ -413,12 +413,12 @@ async fn a_rate_limit_on_one_node_applies_to_all() {
         mode: ResolveMode::Held,
         backoff: Duration::ZERO,
     });
-    let ResolveReply::Unavailable { backoff: quiet, .. } = reply.await else {
+    let ResolveReply::Unavailable { backoff, .. } = reply.await else {
         panic!("something is held");
     };
     assert!(
-        quiet > Duration::ZERO && quiet <= Duration::from_secs(5),
-        "{quiet:?}"
+        backoff > Duration::ZERO && backoff <= Duration::from_secs(5),
+        "{backoff:?}"
     );
 }
 

@@ -61,7 +61,7 @@ impl StoreInner {
     }
 
     /// Why nothing can be stored, if so.
-    pub(super) fn trouble(&self) -> Option<StoreError> {
+    pub(super) fn write_problem(&self) -> Option<StoreError> {
         if !self.layout.still_exists() {
             return Some(StoreError::Removed(self.layout.root().to_owned()));
         }
@@ -72,12 +72,12 @@ impl StoreInner {
 
     /// Logs once that nothing can be stored.
     pub(super) fn log_trouble(&self) {
-        let trouble = self.trouble();
+        let write_problem = self.write_problem();
         let logged = self
             .failures
             .logged
-            .swap(trouble.is_some(), Ordering::Relaxed);
-        if let Some(error) = trouble.filter(|_| !logged) {
+            .swap(write_problem.is_some(), Ordering::Relaxed);
+        if let Some(error) = write_problem.filter(|_| !logged) {
             tracing::error!(%error, "nothing can be stored");
         }
     }

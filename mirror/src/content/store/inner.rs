@@ -20,7 +20,7 @@ use tokio::sync::broadcast;
 use super::check::CorruptionChecks;
 use super::encoding::BlobRecord;
 use super::failures::DiskFailures;
-use super::hot::HotPieceBudget;
+use super::hash_cache::HotPieceBudget;
 use super::index::{IndexChange, IndexTable, StoreIndex, damaged_name};
 use super::layout::{self, StoreLayout};
 use super::ledger::{BlobFile, Ledger, SpaceReservation, Victim};
@@ -265,8 +265,8 @@ impl StoreInner {
     }
 
     fn reserve_room(&self, size: u64, relieve_rounds: u32) -> Result<(), StoreError> {
-        if let Some(trouble) = self.trouble() {
-            return Err(self.counted(trouble));
+        if let Some(write_problem) = self.write_problem() {
+            return Err(self.counted(write_problem));
         }
         for round in 0..=MAX_ROUNDS {
             let free = self.free()?;

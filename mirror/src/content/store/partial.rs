@@ -30,7 +30,7 @@ pub use write::WrittenPieces;
 
 use super::content::StoredContent;
 use super::error::StoreError;
-use super::hot::HotPieces;
+use super::hash_cache::HotPieces;
 use super::index::{IndexChange, IndexTable};
 use super::journal::{JournaledPieces, PieceJournal};
 use super::span::{self, FileSpan};

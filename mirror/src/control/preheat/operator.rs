@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 use super::failure::PreheatError;
 use super::wanted::FoundManifest;
+use crate::content::access::checker::{AccessRequest, KnownContent, MANIFESTS};
 use crate::content::access::grants::AccessStep;
 use crate::content::access::links::PrivateReadPermit;
-use crate::content::access::proof::{AccessRequest, KnownContent, MANIFESTS};
 use crate::content::downloads::Downloads;
 use crate::frontends::registry::PrivateImages;
 use crate::sources::upstream::Upstream;

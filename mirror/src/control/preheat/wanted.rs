@@ -219,7 +219,7 @@ impl PreheatContent {
 
     /// The verified bytes: complete blobs, and pieces of those in progress.
     pub(super) fn progress(&self, completed: &HashSet<Digest>) -> OrderProgress {
-        let mut coming = Vec::new();
+        let mut in_transfer = Vec::new();
         let mut bytes = 0;
         for (digest, size) in &self.blobs {
             if completed.contains(digest) {
@@ -227,7 +227,7 @@ impl PreheatContent {
             } else if let Some(shared) = self.tasks.running(digest) {
                 let held = shared.held_bytes();
                 bytes += held;
-                coming.push(BlobInTransfer {
+                in_transfer.push(BlobInTransfer {
                     digest: *digest,
                     bytes: held,
                     total_bytes: *size,
@@ -235,15 +235,15 @@ impl PreheatContent {
             }
         }
         // Some may also be downloaded for clients; the report lists those with the most bytes.
-        coming.sort_by_key(|coming| Reverse(coming.bytes));
-        coming.truncate(MAX_IN_TRANSFER);
+        in_transfer.sort_by_key(|in_transfer| Reverse(in_transfer.bytes));
+        in_transfer.truncate(MAX_IN_TRANSFER);
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         OrderProgress {
             bytes,
             total_bytes: self.blobs.values().sum(),
             blobs: count(completed.len()),
             total_blobs: count(self.blobs.len()),
-            in_transfer: coming,
+            in_transfer,
             manifest: self.branch.or(self.manifests.first().copied()),
         }
     }
@@ -264,6 +264,6 @@ fn commit(branch: &Revision, manifest: &[u8]) -> Option<RepositoryName> {
 
 /// Why content was not stored.
 pub(super) fn not_stored_error(store: &ContentStore, digest: &Digest) -> PreheatError {
-    let trouble = store.write_problem().map(PreheatError::Store);
-    trouble.unwrap_or(PreheatError::NoRoom(*digest))
+    let problem = store.write_problem().map(PreheatError::Store);
+    problem.unwrap_or(PreheatError::NoRoom(*digest))
 }

@@ -28,9 +28,9 @@ use tokio::time::Instant;
 
 use super::uploads::UploadChildId;
 use super::{PeerServerState, PieceRefusal, availability, doubt, message, send_run};
+use crate::content::access::checker::{AccessChecker, AccessDecision, AccessRequest, MANIFESTS};
 use crate::content::access::grants::AccessStep;
 use crate::content::access::links::PrivateReadPermit;
-use crate::content::access::proof::{AccessChecker, AccessDecision, AccessRequest, MANIFESTS};
 use crate::content::access::tickets::{TICKET_LIFETIME, Tickets};
 use crate::http_server::BodyOutlet;
 

@@ -17,7 +17,7 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use tokio::time::timeout;
 
 use crate::content::downloads::follower::HELD_BACK;
-use crate::content::downloads::passing::PeerPassThrough;
+use crate::content::downloads::pass_through::PeerPassThrough;
 use crate::content::downloads::{Downloads, ServedFrom};
 use crate::sources::upstream::Upstream;
 

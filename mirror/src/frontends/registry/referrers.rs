@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::serve::{RegistryCall, RegistryFront, RegistryReply};
-use crate::content::access::proof::read_body;
+use crate::content::access::checker::read_body;
 use crate::sources::upstream::MAX_MANIFEST;
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";

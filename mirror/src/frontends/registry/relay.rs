@@ -20,8 +20,8 @@ use super::refusal::{OciErrorCode, RegistryRefusal, is_oci_error_body, json_resp
 use super::request::RequestedObject;
 use super::serve::{CONTENT_DIGEST, RegistryCall, RegistryFront, RegistryReply};
 use super::{link, pass_through};
+use crate::content::access::checker::read_body;
 use crate::content::access::is_basic;
-use crate::content::access::proof::read_body;
 use crate::content::downloads::ServedFrom;
 use crate::sources::upstream::{Relay, Relayed, TOO_LARGE};
 

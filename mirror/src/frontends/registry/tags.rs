@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::serve::{RegistryCall, RegistryFront, RegistryReply};
-use crate::content::access::proof::read_body;
+use crate::content::access::checker::read_body;
 
 /// Some registries include a description of each image.
 const MAX_LIST: usize = 16 << 20;

@@ -1,12 +1,12 @@
 //! Requests to other nodes' pieces listeners: availability streams, runs of pieces, look-ups in a
 //! repository's records. This module parses the responses; the caller verifies their content.
 
-mod channels;
 mod client;
+mod connection_pool;
 mod head;
 mod holds;
-mod permits;
 mod runs;
+mod tickets;
 
 use std::io;
 use std::sync::Arc;
@@ -30,11 +30,11 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use prost::Message as _;
 
-use channels::PieceConnectionPool;
 use client::PeerHttpClient;
-pub use permits::Credential;
-use permits::SeedTicketCache;
+use connection_pool::PieceConnectionPool;
 pub use runs::{MAX_RUN, PieceBody};
+pub use tickets::Credential;
+use tickets::SeedTicketCache;
 
 /// From the request to the response headers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);

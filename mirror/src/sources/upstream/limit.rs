@@ -26,7 +26,7 @@ impl Upstream {
     /// The remaining time of a rate limit that the registry sent to this node. Excludes reports from other nodes, so
     /// that they are not passed on.
     pub fn rate_limit_left(&self) -> Duration {
-        self.inner.registry.requester.transport.quiet()
+        self.inner.registry.requester.transport.rate_limit_left()
     }
 
     /// Backs off briefly, because another node reports a rate limit.

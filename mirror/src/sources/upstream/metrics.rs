@@ -276,7 +276,7 @@ impl PerRegistryMetrics {
     }
 
     /// Records a rate limit that lasts for `left`.
-    pub(super) fn quiet(&self, left: Duration) {
+    pub(super) fn rate_limited_for(&self, left: Duration) {
         let until = (unix_time() + left).as_secs();
         self.report(|report| report.figures.quiet_until = until);
         let until = i64::try_from(until).unwrap_or(i64::MAX);

@@ -45,13 +45,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn repeated_reports_cannot_block_a_registry() {
         let reported_limits = PeerReportedLimit::default();
-        let mut quiet = 0;
+        let mut backed_off = 0;
         for _ in 0..650 {
             reported_limits.record_reported_limit(Duration::from_secs(60));
-            quiet += u32::from(reported_limits.left() > Duration::ZERO);
+            backed_off += u32::from(reported_limits.left() > Duration::ZERO);
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        assert_eq!(quiet, 50);
+        assert_eq!(backed_off, 50);
     }
 
     #[tokio::test(start_paused = true)]

@@ -158,7 +158,8 @@ impl RegistryTransport {
 
     /// Backs off from this class of requests.
     pub(super) fn back_off(&self, class: RateLimitClass, wait: Duration) {
-        self.counts.quiet(self.limits.back_off(class, wait));
+        self.counts
+            .rate_limited_for(self.limits.back_off(class, wait));
     }
 
     /// Records a rate limit that another node reports.
@@ -167,7 +168,7 @@ impl RegistryTransport {
     }
 
     /// The remaining time of a rate limit that the registry sent to this node and that applies to other nodes too.
-    pub(super) fn quiet(&self) -> Duration {
+    pub(super) fn rate_limit_left(&self) -> Duration {
         self.limits.left()
     }
 

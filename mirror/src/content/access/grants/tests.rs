@@ -230,7 +230,7 @@ enum Story {
 
 /// Applies a history to [`Grants`] and the model. Returns the credential for the next request, and
 /// the time.
-fn tell(
+fn play(
     story: Story,
     repository: usize,
     (grants, model, world): (&mut Grants, &mut Model, &mut World),
@@ -285,8 +285,8 @@ fn every_combination_matches_the_model() {
         for (repository, registry, down_lately) in places() {
             let (mut grants, mut model) = (Grants::default(), Model::default());
             let mut world = World::new();
-            let told = (&mut grants, &mut model, &mut world);
-            let (credential, now) = tell(story, repository, told);
+            let state = (&mut grants, &mut model, &mut world);
+            let (credential, now) = play(story, repository, state);
             (world.registry, world.down_lately) = (registry, down_lately);
             let request = Request {
                 client,

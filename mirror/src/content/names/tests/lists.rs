@@ -25,8 +25,8 @@ async fn an_index_does_not_decide_a_manifests_media_type() {
     found(node.tag("b", "v1").await);
     for digest in [image.manifest, plain] {
         let reference = Reference::Digest(digest);
-        let told = found(node.resolver.manifest(&source("b"), &reference).await);
-        assert_eq!(told.media_type, IMAGE);
+        let resolved = found(node.resolver.manifest(&source("b"), &reference).await);
+        assert_eq!(resolved.media_type, IMAGE);
     }
 }
 

@@ -41,11 +41,11 @@ async fn a_tag_from_a_mirror_is_stale_and_used_only_in_an_outage() {
     found(holder.tag("a", "v1").await);
     let node = ResolverTestNode::start_as(mirror("me"), &fake, MINUTE, &[]).await;
     let holders = std::slice::from_ref(&holder.host);
-    let told = node
+    let resolved = node
         .resolver
         .newest(holders, (&source("a"), &v1()), StalenessLimit::Stretched)
         .await;
-    assert!(told.unwrap().stale);
+    assert!(resolved.unwrap().stale);
     // This node passes it on as stale, too.
     assert!(found(node.held("a", v1()).await).stale);
     let asked = fake.asked("HEAD ");

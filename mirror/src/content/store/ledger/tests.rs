@@ -22,8 +22,8 @@ fn limits_suit_large_and_small_disks() {
     assert_eq!((laptop.capacity, laptop.reserve), (20 * GIB, 5 * GIB));
     let tiny = StoreLimits::new(None, space(64 * MIB, 64 * MIB), 0);
     assert_eq!((tiny.capacity, tiny.reserve), (32 * MIB, 16 * MIB));
-    let told = StoreLimits::new(Some(7 * GIB), space(40 * GIB, 100 * GIB), 0);
-    assert_eq!(told.capacity, 7 * GIB);
+    let configured = StoreLimits::new(Some(7 * GIB), space(40 * GIB, 100 * GIB), 0);
+    assert_eq!(configured.capacity, 7 * GIB);
     // A restart with a full store changes nothing.
     let restarted = StoreLimits::new(None, space(24 * GIB, 100 * GIB), 16 * GIB);
     assert_eq!(restarted, laptop);

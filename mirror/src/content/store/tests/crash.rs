@@ -32,13 +32,16 @@ async fn vanished_store_directory_is_reported() {
     // This process holds no lock for the new directory.
     std::fs::create_dir(&fixture.path).unwrap();
     let path = fixture.path.display().to_string();
-    let told = fixture.store.watch()().unwrap();
+    let problem = fixture.store.watch()().unwrap();
     assert!(
-        told.contains(&path) && told.contains("was removed"),
-        "{told}"
+        problem.contains(&path) && problem.contains("was removed"),
+        "{problem}"
     );
-    let begun = fixture.store.begin(&sample.digest, sample.size()).await;
-    assert!(matches!(begun, Err(StoreError::Removed(_))), "{begun:?}");
+    let started = fixture.store.begin(&sample.digest, sample.size()).await;
+    assert!(
+        matches!(started, Err(StoreError::Removed(_))),
+        "{started:?}"
+    );
 }
 
 #[tokio::test]
@@ -122,8 +125,8 @@ async fn requested_unindexed_file_is_verified_at_once() {
     let digest = Digest::sha256(&content);
     std::fs::write(blob(&crashed, &digest), &content).unwrap();
     let store = open(&crashed).unwrap();
-    let begun = store.begin(&digest, PIECE).await;
-    assert!(matches!(begun, Err(StoreError::Held(_))));
+    let started = store.begin(&digest, PIECE).await;
+    assert!(matches!(started, Err(StoreError::Held(_))));
     assert_eq!(read(&store.get(&digest).unwrap()).await, content);
 }
 

@@ -70,9 +70,9 @@ async fn oversized_content_fails_and_evicts_nothing() {
     let store = &fixture.store;
     let held = put(store, PIECE, 1).await;
     let sample = Sample::new(11 * PIECE, 2);
-    let begun = store.begin(&sample.digest, sample.size()).await;
+    let started = store.begin(&sample.digest, sample.size()).await;
     assert!(
-        matches!(begun, Err(StoreError::Full { needed, capacity }) if needed == 11 * PIECE && capacity == 10 * PIECE)
+        matches!(started, Err(StoreError::Full { needed, capacity }) if needed == 11 * PIECE && capacity == 10 * PIECE)
     );
     let put = store.put(&sample.digest, sample.content.clone()).await;
     assert!(matches!(put, Err(StoreError::Full { .. })));
@@ -99,12 +99,12 @@ async fn downloads_take_space_and_abandoned_ones_are_evicted_first() {
     let mut events = store.events();
     put(store, 2 * PIECE, 4).await;
     assert_eq!(withdrawn(&mut events), []);
-    let anew = store.begin(&left.digest, PIECE).await.unwrap();
-    assert!(anew.restored().0.is_empty());
+    let restarted = store.begin(&left.digest, PIECE).await.unwrap();
+    assert!(restarted.restored().0.is_empty());
     // Running downloads are never evicted.
     let big = Sample::new(6 * PIECE, 5);
-    let begun = store.begin(&big.digest, big.size()).await;
-    assert!(matches!(begun, Err(StoreError::Full { .. })));
+    let started = store.begin(&big.digest, big.size()).await;
+    assert!(matches!(started, Err(StoreError::Full { .. })));
     assert!(store.get(&held).is_some());
     running.write(&running_partial, 0..4).await;
     let content = running_partial.commit().await.unwrap();

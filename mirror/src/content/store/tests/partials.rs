@@ -78,14 +78,14 @@ async fn download_with_a_wrong_digest_is_discarded_and_restarted() {
     assert!(partial.clone().commit().await.is_err());
     assert!(store.get(&sample.digest).is_none());
     // Readers may still use the old one.
-    let anew = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert!(anew.restored().0.is_empty());
+    let restarted = store.begin(&sample.digest, sample.size()).await.unwrap();
+    assert!(restarted.restored().0.is_empty());
     let late = sample.write_one(&partial, 0, sample.piece(0), 0).await;
     assert!(late.is_ok() || matches!(late, Err(StoreError::Gone(_))));
     partial.discard().await;
     sample.content = right;
-    sample.write(&anew, 0..2).await;
-    let content = anew.commit().await.unwrap();
+    sample.write(&restarted, 0..2).await;
+    let content = restarted.commit().await.unwrap();
     assert_eq!(read(&content).await, sample.content);
 }
 
@@ -110,8 +110,8 @@ async fn pieces_of_the_wrong_length_or_place_are_refused() {
 async fn writing_ends_with_a_piece_that_is_refused() {
     let fixture = fixture(1 << 30);
     let sample = Sample::new(3 * PIECE, 1);
-    let begun = fixture.store.begin(&sample.digest, sample.size()).await;
-    let partial = begun.unwrap();
+    let started = fixture.store.begin(&sample.digest, sample.size()).await;
+    let partial = started.unwrap();
     let pieces = (0..3).map(|index| (index, sample.piece(index))).collect();
     let runs = sample.runs.clone();
     let state = move |index: u32, _: &[u8]| match index {

@@ -31,20 +31,20 @@ fn rot(path: &Path, at: u64) {
 }
 
 async fn until_damaged(events: &mut broadcast::Receiver<StoreEvent>) -> (Digest, u64) {
-    let heard = async {
+    let reported = async {
         loop {
             if let StoreEvent::Damaged(digest, size) = events.recv().await.unwrap() {
                 return (digest, size);
             }
         }
     };
-    tokio::time::timeout(TIMEOUT, heard).await.unwrap()
+    tokio::time::timeout(TIMEOUT, reported).await.unwrap()
 }
 
 async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while !is_so() {
-        assert!(begun.elapsed() < TIMEOUT, "{what}");
+        assert!(started.elapsed() < TIMEOUT, "{what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -138,12 +138,12 @@ async fn scrubbing_pauses_during_downloads() {
     let path = directory.path().join("store");
     let store = open(&path).unwrap();
     let digest = put(&store, 9000, 1).await;
-    let begun = ScrubPass {
+    let started = ScrubPass {
         began_ms: now_ms(),
         after: None,
         done: false,
     };
-    let change = IndexChange::set(IndexTable::State, b"scrub".to_vec(), begun.encode());
+    let change = IndexChange::set(IndexTable::State, b"scrub".to_vec(), started.encode());
     store.inner.index.commit(vec![change]).unwrap();
     rot(&blob(&path, &digest), 5);
     let sample = Sample::new(9000, 7);
@@ -159,8 +159,8 @@ async fn scrubbing_pauses_during_downloads() {
     };
     let mut events = inner.events.subscribe();
     crate::content::store::scrub::start(&inner, schedule, stop).unwrap();
-    let heard = tokio::time::timeout(Duration::from_secs(2), until_damaged(&mut events));
-    assert!(heard.await.is_err(), "it reads beside a download");
+    let reported = tokio::time::timeout(Duration::from_secs(2), until_damaged(&mut events));
+    assert!(reported.await.is_err(), "it reads beside a download");
     drop(partial);
     assert_eq!(until_damaged(&mut events).await.0, digest);
 }

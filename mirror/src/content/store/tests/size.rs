@@ -50,13 +50,13 @@ fn opens_within(path: &Path, bound: Duration, times: usize) -> ContentStore {
 }
 
 fn open_large(path: &Path) -> (Duration, ContentStore) {
-    let begun = Instant::now();
+    let started = Instant::now();
     let store = ContentStore::open(
         options(path, BLOBS * SIZE).leaving(0),
         &MetricsRegistry::default(),
     )
     .unwrap();
-    (begun.elapsed(), store)
+    (started.elapsed(), store)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,15 +76,15 @@ async fn two_tebibyte_store_opens_fast_and_evicts_without_blocking_readers() {
     std::fs::copy(path.join("index.redb"), &killed).unwrap();
 
     // Eviction runs in batches, and reservations do not wait for it.
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut making = JoinSet::new();
     let (new, its_store) = (digest(BLOBS), store.clone());
     making.spawn(async move { its_store.begin(&new, SIZE).await.map(drop) });
     let (mut slowest, mut looked, mut made) = (Duration::ZERO, 0u64, None);
     while made.is_none() || looked < 1000 {
-        let begun = Instant::now();
+        let started = Instant::now();
         assert!(store.get(&digest(BLOBS - 1 - looked % 1000)).is_some());
-        slowest = slowest.max(begun.elapsed());
+        slowest = slowest.max(started.elapsed());
         looked += 1;
         tokio::task::yield_now().await;
         made = made.or_else(|| making.try_join_next());
@@ -94,7 +94,7 @@ async fn two_tebibyte_store_opens_fast_and_evicts_without_blocking_readers() {
     eprintln!(
         "{} evicted in {:?}; {looked} look-ups beside, the slowest {slowest:?}",
         BLOBS - left,
-        begun.elapsed()
+        started.elapsed()
     );
     assert!((BLOBS / 10 * 8..BLOBS).contains(&left), "{left}");
     assert!(slowest <= bound, "{slowest:?}");

@@ -9,7 +9,7 @@ use darner_proto::peer::{CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, TICKET, 
 use http::{HeaderMap, HeaderValue, Response};
 use tokio::time::timeout;
 
-use super::channels::PeerResponseBody;
+use super::connection_pool::PeerResponseBody;
 use super::{ANSWER_TIMEOUT, PeerError, Peers, accepted, header};
 
 /// A run has at most this many pieces: 4 MiB of the smallest.

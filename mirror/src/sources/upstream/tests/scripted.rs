@@ -117,6 +117,6 @@ pub(super) fn chunked(bytes: Vec<u8>) -> Body {
 
 /// A body that begins and then says nothing more.
 pub(super) fn hanging(bytes: &'static [u8]) -> Body {
-    let begun = stream::iter([Ok::<_, Infallible>(Bytes::from_static(bytes))]);
-    Body::from_stream(begun.chain(stream::pending()))
+    let started = stream::iter([Ok::<_, Infallible>(Bytes::from_static(bytes))]);
+    Body::from_stream(started.chain(stream::pending()))
 }

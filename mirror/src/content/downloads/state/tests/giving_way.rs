@@ -32,13 +32,13 @@ fn one_range_of_upstream_is_read_at_a_time() {
     let mut task = task(256);
     task.give_way(true);
     let all = 0..256;
-    let begun = reads(&task.apply(at(0), lease(1, vec![all])));
-    let [(read, _)] = begun[..] else {
-        panic!("{begun:?}");
+    let started = reads(&task.apply(at(0), lease(1, vec![all])));
+    let [(read, _)] = started[..] else {
+        panic!("{started:?}");
     };
     let ranged = true;
-    let begun = DownloadEvent::ReadAnswered { read, ranged };
-    assert!(reads(&task.apply(at(1), begun)).is_empty());
+    let started = DownloadEvent::ReadAnswered { read, ranged };
+    assert!(reads(&task.apply(at(1), started)).is_empty());
     for index in 0..63 {
         assert!(reads(&task.apply(at(2), DownloadEvent::ReadPiece { index })).is_empty());
     }

@@ -33,24 +33,24 @@ fn pieces_at_a_client_position_are_read_first() {
     };
     let mut task = task(400);
     assert_eq!(reads(&task.apply(at(0), cursor(390))), []);
-    let begun = reads(&task.apply(at(0), lease(1, vec![0..400])));
-    assert_eq!(begun, [(1, 390..400)]);
+    let started = reads(&task.apply(at(0), lease(1, vec![0..400])));
+    assert_eq!(started, [(1, 390..400)]);
     let ranged = true;
-    let begun = reads(&task.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged }));
-    assert_eq!(begun, [(2, 0..64)], "the rest in order");
+    let started = reads(&task.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged }));
+    assert_eq!(started, [(2, 0..64)], "the rest in order");
     for index in 390..400 {
         task.apply(at(2), DownloadEvent::ReadPiece { index });
     }
-    let begun = reads(&task.apply(at(3), cursor(200)));
-    assert!(begun.contains(&(3, 200..264)), "{begun:?}");
-    let begun = reads(&task.apply(at(4), cursor(300)));
-    assert_eq!(begun, [], "one at a time");
+    let started = reads(&task.apply(at(3), cursor(200)));
+    assert!(started.contains(&(3, 200..264)), "{started:?}");
+    let started = reads(&task.apply(at(4), cursor(300)));
+    assert_eq!(started, [], "one at a time");
 }
 
 /// Leases everything, and delivers ranged bytes until a second read is tried.
 fn reads_a_second(task: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
     task.apply(at(0), lease(1, vec![0..200]));
-    let mut begun = task.apply(
+    let mut started = task.apply(
         at(1),
         DownloadEvent::ReadAnswered {
             read: 1,
@@ -63,9 +63,9 @@ fn reads_a_second(task: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
             reads: 1,
         };
         let bytes = 10 << 10;
-        begun.extend(task.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
+        started.extend(task.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
     }
-    reads(&begun)
+    reads(&started)
 }
 
 #[test]
@@ -162,19 +162,19 @@ fn repeated_new_parents_delay_the_fallback_only_once() {
 fn a_read_queued_at_the_registry_is_not_stalled() {
     let mut task = task(200);
     task.apply(at(0), lease(1, vec![0..200]));
-    let mut told = 0;
+    let mut reported = 0;
     for second in 1..120 {
         let now = at(second * 1000);
         let mut actions = task.apply(now, DownloadEvent::Waiting);
         actions.extend(task.apply(now + at(500), DownloadEvent::Tick));
-        let queued = |action: &DownloadAction| matches!(action, DownloadAction::Report(SessionInput::Gained(told)) if told.queued);
-        told += actions.iter().filter(|action| queued(action)).count();
+        let queued = |action: &DownloadAction| matches!(action, DownloadAction::Report(SessionInput::Gained(reported)) if reported.queued);
+        reported += actions.iter().filter(|action| queued(action)).count();
         let ended = actions
             .iter()
             .any(|action| matches!(action, DownloadAction::Fail(_)));
         assert!(!ended, "after {second} s");
     }
-    assert!(told >= 100, "the scheduler hears of it: {told}");
+    assert!(reported >= 100, "the scheduler hears of it: {reported}");
 }
 
 #[test]
@@ -264,8 +264,8 @@ fn several_are_read_at_once_where_each_connection_is_limited() {
 #[test]
 fn a_large_blob_is_read_by_one_request_until_ranges_are_known() {
     let mut task = task(200);
-    let begun = reads(&task.apply(at(0), lease(1, vec![0..200])));
-    assert_eq!(begun, [(1, 0..64)]);
+    let started = reads(&task.apply(at(0), lease(1, vec![0..200])));
+    assert_eq!(started, [(1, 0..64)]);
     for index in 0..63 {
         assert_eq!(
             reads(&task.apply(at(1), DownloadEvent::ReadPiece { index })),
@@ -273,8 +273,8 @@ fn a_large_blob_is_read_by_one_request_until_ranges_are_known() {
         );
     }
     let ranged = true;
-    let begun = DownloadEvent::ReadAnswered { read: 1, ranged };
-    assert_eq!(reads(&task.apply(at(2), begun)), [(2, 64..128)]);
+    let started = DownloadEvent::ReadAnswered { read: 1, ranged };
+    assert_eq!(reads(&task.apply(at(2), started)), [(2, 64..128)]);
 }
 
 #[test]

@@ -75,11 +75,11 @@ fn a_stuck_task_that_can_never_read_upstream_fails_in_the_end() {
     let mut tries = 1;
     for tenth in 51..=300 {
         // It answers, and sends nothing.
-        let begun = DownloadEvent::ReadAnswered {
+        let started = DownloadEvent::ReadAnswered {
             read: tries,
             ranged: true,
         };
-        task.apply(at(tenth * 100), begun);
+        task.apply(at(tenth * 100), started);
         let ended = DownloadEvent::ReadEnded {
             read: tries,
             result: Err(ReturnReason::Unavailable),

@@ -75,13 +75,13 @@ fn a_task_started_by_another_schedulers_lease_joins_both() {
     // Any number of leases whose tasks never start leave no state behind.
     for n in 0..2000u32 {
         let task = Digest::sha256(&n.to_le_bytes());
-        let begun = Lease {
+        let started = Lease {
             task,
             ..lease.clone()
         };
         sessions.apply(SessionInput::Received(
             id("s-1"),
-            SchedulerMessage::Lease(begun),
+            SchedulerMessage::Lease(started),
         ));
     }
     let leased = SessionInput::Received(id("s-1"), SchedulerMessage::Lease(lease.clone()));
