@@ -23,8 +23,9 @@ use super::{DownloadFailure, ServedFrom};
 use crate::sources::swarm::PeerError;
 use crate::sources::swarm::peers::PieceBody;
 
-/// A parent that sends less than this in a window is slow: one at 1 KiB/s must not hold a pull up.
-const MIN_BYTES: usize = 64 << 10;
+/// A parent that sends less than this in a window is slow: one at 1 KiB/s must not hold a pull up. A parent that
+/// is limited to 128 KiB/s still passes with eight uploads at once.
+const MIN_BYTES: usize = 32 << 10;
 const WINDOW: Duration = Duration::from_secs(2);
 
 /// Signatures verified per event, about 1 ms of work, so that the first requests need not wait for all of them.
