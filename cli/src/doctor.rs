@@ -194,7 +194,7 @@ impl Doctor {
                         .fix("name an image that this host can get with --image")
                 }
                 Err(error) => Finding::failure("round-trip", subject, error.to_string()).fix(
-                    "look for its registry among the lines on upstreams; the mirror's log says more",
+                    "see the upstream check for its registry, and the mirror's log",
                 ),
             });
         }

@@ -144,7 +144,7 @@ pub(crate) async fn run(args: PullArgs) -> ExitCode {
             say(format_args!("error: {}", error.full_message()));
             if layout::has_partials(&args.output) {
                 say(format_args!(
-                    "What has come so far is in {}: the same command goes on from there.",
+                    "The partial download is in {}: run the same command to resume.",
                     args.output.display()
                 ));
             }

@@ -275,11 +275,8 @@ impl fmt::Display for VerifyReport {
         let whole = Amount(self.bytes, self.seconds);
         writeln!(f, "{:SHORT$}  {whole}  from {}", "in all", sums.join(", "))?;
         match self.left_out.len() {
-            0 => writeln!(f, "every byte is what its digest says"),
-            count => writeln!(
-                f,
-                "every byte that was read is what its digest says; layers left out: {count}"
-            ),
+            0 => writeln!(f, "all digests match"),
+            count => writeln!(f, "all checked digests match; layers skipped: {count}"),
         }
     }
 }
@@ -352,17 +349,14 @@ mod tests {
         let json: serde_json::Value = serde_json::from_str(&report.json()).unwrap();
         assert_eq!(json["blobs"][0]["held_here"], true);
         assert_eq!(json["blobs"][0]["nodes"][0], "node-2");
-        assert!(
-            text.ends_with("every byte is what its digest says\n"),
-            "{text}"
-        );
+        assert!(text.ends_with("all digests match\n"), "{text}");
 
         report
             .left_out
             .insert("sha256:0123456789abcdef0123".to_owned());
         let text = report.to_string();
         assert!(text.contains("sha256:0123456789ab  left out"), "{text}");
-        assert!(text.ends_with("layers left out: 1\n"), "{text}");
+        assert!(text.ends_with("layers skipped: 1\n"), "{text}");
     }
 
     #[test]

@@ -96,7 +96,7 @@ fn why_unreachable(error: &reqwest::Error) -> String {
     let cause = causes.last().unwrap_or(error);
     match with_causes(error).contains("certificate") {
         true => format!(
-            "has a certificate that is not trusted here: {cause}; if it is right, name the file of its authority in SSL_CERT_FILE"
+            "has a certificate that is not trusted here: {cause}; to trust it, set SSL_CERT_FILE to its CA file"
         ),
         false => format!("cannot be reached: {cause}; is it running, and is that its API?"),
     }

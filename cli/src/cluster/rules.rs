@@ -183,7 +183,7 @@ impl ClusterRegistryArgs {
         upstreams.retain(|known| known["registry"] == *self.registry);
         if upstreams.is_empty() && api.output.is_text() {
             say(format_args!(
-                "nothing is set for {}: each node goes by its own settings",
+                "nothing is set for {}: each node uses its own settings",
                 self.registry
             ));
             return Ok(());
@@ -231,7 +231,7 @@ fn print_text(rules: &Value) {
         part.as_array().is_none_or(Vec::is_empty) && part.as_object().is_none_or(Map::is_empty)
     };
     if ["limits", "blocked", "upstreams"].into_iter().all(is_empty) {
-        print_line("nothing is set: each node goes by its own settings");
+        print_line("nothing is set: each node uses its own settings");
         return;
     }
     let limits = rules["limits"].as_object().into_iter().flatten();

@@ -215,7 +215,7 @@ fn registries_yaml(view: HostView<'_>, mirror: &str) -> FallbackCheck {
         let bypassing = k3s::bypassing(&text, mirror);
         if !bypassing.is_empty() {
             let found = format!(
-                "has credentials or TLS settings for {}, which do not go through the mirror therefore",
+                "has credentials or TLS settings for {}, so those pulls bypass the mirror",
                 bypassing.join(", ")
             );
             let subject = path.display().to_string();

@@ -60,7 +60,7 @@ pub(super) fn advertised(settings: &Settings) -> Option<Finding> {
     let subject = format!("pieces.advertise {advertised}");
     is_elsewhere.then(|| {
         Finding::warning("port", subject, "no address of this host")
-            .fix("set it to one, unless something else leads here from there: others get nothing from this node otherwise")
+            .fix("use a local address, or one that is forwarded here; otherwise peers cannot reach this node")
     })
 }
 
@@ -91,9 +91,9 @@ pub(super) fn closed_port(listen: SocketAddr, is_up: bool) -> Option<Finding> {
             let found = "connections to a closed port time out: while the mirror is stopped, \
                          runtimes wait 15 to 150 s in each pull before they go on to the registry";
             let finding = Finding::warning("fall-back", subject, found);
-            Some(
-                finding.fix("let the firewall reject what it keeps from this address, not drop it"),
-            )
+            Some(finding.fix(
+                "make the firewall reject connections to this address instead of dropping them",
+            ))
         }
         // The port is in use, or the result is inconclusive.
         _ => None,
@@ -117,7 +117,7 @@ pub(super) fn disk(settings: &Settings) -> Finding {
         }
     };
     let shown = format!("{} of {} free", ByteSize(free), ByteSize(size));
-    let fix = "make room, or set data_dir to a larger file system";
+    let fix = "free disk space, or set data_dir to a larger file system";
     if free < MIN_FREE_BYTES {
         return Finding::failure("disk", subject, shown).fix(fix);
     }

@@ -245,7 +245,7 @@ fn check_remote_mirrors(mirrors: &BTreeSet<&str>, runtime: &RuntimeFamily) -> Op
     };
     let remote = mirrors.iter().find(|url| !is_local(url))?;
     let found = format!(
-        "its mirror {remote} is not on loopback: when that machine is gone, each connection takes 15 \
+        "its mirror {remote} is not on loopback: when that machine is down, each connection takes 15 \
          (Docker) to 60 s (Podman) before the registry is asked"
     );
     let fix = "run a mirror on this host; or, for containerd 2.1 and later, set dial_timeout for it in \
@@ -265,7 +265,10 @@ fn stale(host: &HostRoot, path: &Path, entry: &JournalEntry, subject: &str) -> O
         .into_iter()
         .filter_map(|pid| host.started(pid));
     (since.max()? < written).then(|| {
-        let found = format!("has run since before {} was changed", path.display());
+        let found = format!(
+            "has not been restarted since {} was changed",
+            path.display()
+        );
         Finding::warning("runtime", subject, found).fix(command)
     })
 }

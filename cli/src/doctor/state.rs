@@ -48,7 +48,7 @@ fn findings(state: ReadyzResponse) -> Vec<Finding> {
     let degraded = degraded.map(|(part, why)| missing(&part, why));
     let found: Vec<_> = waiting.chain(degraded).collect();
     if found.is_empty() {
-        let found = "the mirror misses nothing that its settings name";
+        let found = "the mirror reports no degraded dependency";
         return vec![Finding::ok("state", "", found)];
     }
     found
@@ -58,16 +58,16 @@ fn missing(part: &str, why: String) -> Finding {
     let failure = |fix: &str| Finding::failure("state", part, why.clone()).fix(fix);
     match part {
         "schedulers" => failure(
-            "start them, or let this node through to them; meanwhile nodes share less, and upstream is \
+            "start them, or allow this node to reach them; meanwhile nodes share less, and upstream is \
              asked more",
         ),
         "gossip" => failure(
-            "check [gossip] join, that this node gets through to the others' pieces.listen, and that all \
+            "check [gossip] join, that this node can reach its peers' pieces.listen, and that all \
              have the same cluster key",
         ),
         "store" => Finding::failure("state", part, why),
         "membership" => Finding::warning("state", part, why).fix(
-            "start the manager, let this node through to it, or correct [manager] address; its last \
+            "start the manager, allow this node to reach it, or correct [manager] address; its last \
              settings stay in effect",
         ),
         _ => Finding::warning("state", part, why),

@@ -38,7 +38,7 @@ pub(super) async fn run_checks(
                 path.display()
             );
             let finding = Finding::warning("tls", "", found);
-            return vec![finding.fix("start the mirror, which makes it; or run this as root")];
+            return vec![finding.fix("start the mirror, which creates it; or run this as root")];
         }
     };
     let mut findings = Vec::new();

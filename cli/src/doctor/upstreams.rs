@@ -274,7 +274,7 @@ fn ping_finding(
     status: StatusCode,
 ) -> Option<Finding> {
     let subject = subject(given);
-    let found = format!("answers {status} at {api}, where registries say 200 or 401");
+    let found = format!("answers {status} at {api}, but a registry returns 200 or 401");
     let finding = match status {
         StatusCode::OK | StatusCode::UNAUTHORIZED => return None,
         // Some registries forbid anonymous requests, or serve only image paths.

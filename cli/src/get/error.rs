@@ -67,9 +67,7 @@ pub(crate) enum GetError {
         is_of_directory: bool,
     },
     /// The target of a recursive download is not a directory listing.
-    #[error(
-        "it is no directory whose server lists what is in it; leave --recursive out for one file"
-    )]
+    #[error("the server returns no directory listing; omit --recursive to download one file")]
     NoListing,
     /// The hub names none.
     #[error("the hub lists no files of {0}")]
@@ -78,7 +76,7 @@ pub(crate) enum GetError {
     #[error("the server lists no files there")]
     NoFiles,
     /// Some files of a recursive download failed.
-    #[error("{downloaded} files came; {failed} did not, for the reasons above")]
+    #[error("{downloaded} files downloaded; {failed} failed, see the errors above")]
     SomeFailed {
         /// Files downloaded.
         downloaded: usize,

@@ -369,17 +369,17 @@ impl PartialGetFile {
         let PartialFilePaths { path, from, .. } = &*paths;
         if let Some(modified) = modified {
             let dated = self.file.set_modified(modified);
-            dated.map_err(GetError::file(path, "given its date"))?;
+            dated.map_err(GetError::file(path, "given its modification time"))?;
         }
         inherit(&self.file, &self.output, 0);
         let synced = self.file.sync_all();
-        synced.map_err(GetError::file(path, "made durable"))?;
+        synced.map_err(GetError::file(path, "synced to disk"))?;
         let named =
             std::fs::rename(path, &self.output).or_else(|error| match self.output.is_file() {
                 true => overwrite(path, &self.output, modified),
                 false => Err(error),
             });
-        named.map_err(GetError::file(&self.output, "given its name"))?;
+        named.map_err(GetError::file(&self.output, "moved into place"))?;
         let _ = std::fs::remove_file(from);
         // Another run may use the name of the partial file by now.
         paths.keep = true;

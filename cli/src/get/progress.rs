@@ -88,7 +88,7 @@ impl FileProgress {
                 bar.reset_eta();
                 bar.set_message(from);
             }
-            None if at > 0 => say(format_args!("goes on at {}", BinaryBytes(at))),
+            None if at > 0 => say(format_args!("resuming at {}", BinaryBytes(at))),
             None => {}
         }
     }
@@ -112,7 +112,7 @@ impl FileProgress {
     }
 
     pub(crate) fn cut(&self, at: u64, error: &impl fmt::Display) {
-        let text = format!("cut at {}, asking again ({error})", BinaryBytes(at));
+        let text = format!("interrupted at {}, retrying ({error})", BinaryBytes(at));
         match &self.bar {
             Some(bar) => bar.set_message(text),
             None => say(format_args!("{text}")),
@@ -125,7 +125,7 @@ impl FileProgress {
         if self.change(|state| state.many.is_none()) {
             let (bytes, path) = (BinaryBytes(bytes), path.display());
             say(format_args!(
-                "{bytes} of it are kept in {path}: the same command goes on from there."
+                "{bytes} of it are kept in {path}: run the same command to resume."
             ));
         }
     }

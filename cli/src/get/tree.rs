@@ -126,7 +126,7 @@ impl Tree<'_> {
         let (downloaded, failed) = (self.downloaded, self.failed);
         match self.last {
             None => {
-                say(format_args!("{downloaded} files came: all there are"));
+                say(format_args!("{downloaded} files downloaded; none failed"));
                 Ok(())
             }
             Some(last) => Err(GetError::SomeFailed {

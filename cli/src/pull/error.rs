@@ -123,7 +123,7 @@ pub(crate) enum PullError {
     },
     /// The directory has other things in it.
     #[error(
-        "{} is no OCI image layout and not empty; give a new or empty directory with -o",
+        "{} is neither empty nor an OCI image layout; give a new or empty directory with -o",
         .0.display()
     )]
     NotLayout(PathBuf),

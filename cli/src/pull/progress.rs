@@ -231,7 +231,7 @@ impl Lines {
         });
         if at > 0 {
             say(format_args!(
-                "{}  goes on at {}",
+                "{}  resuming at {}",
                 short(&blob.digest),
                 BinaryBytes(at)
             ));
@@ -291,7 +291,7 @@ impl PullObserver for Lines {
             PullEvent::Opened { blob, at, source } => self.opened(blob, at, source),
             PullEvent::Received { blob, bytes } => self.received(blob, bytes),
             PullEvent::Cut { blob, at, error } => say(format_args!(
-                "{}  cut at {}, asking again ({error})",
+                "{}  interrupted at {}, retrying ({error})",
                 short(&blob.digest),
                 BinaryBytes(at)
             )),
@@ -323,7 +323,7 @@ fn left_out(blob: &PullBlob) -> String {
 fn done(pulled: &Pulled, started: Instant) -> String {
     let seconds = started.elapsed().as_secs_f64();
     let (fetched, bytes) = (BinaryBytes(pulled.fetched), BinaryBytes(pulled.bytes));
-    format!("{fetched} of {bytes} fetched in {seconds:.1} s; every digest is right")
+    format!("{fetched} of {bytes} fetched in {seconds:.1} s; all digests match")
 }
 
 #[cfg(test)]

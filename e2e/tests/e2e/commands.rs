@@ -112,7 +112,7 @@ fn pull_leaves_no_progress_bar_on_a_terminal() {
         ensure!(output.contains("] "), "no bar was drawn: {output}");
         let screen = screen_after(&output, 80).join("\n");
         ensure!(
-            screen.contains("every digest is right") && !screen.contains("] "),
+            screen.contains("all digests match") && !screen.contains("] "),
             "{screen}"
         );
         Ok(())

@@ -255,7 +255,7 @@ async fn check_table(browser: &mut Browser, site: &str) -> Result<()> {
     check(browser, "numbers are aligned to the right", right).await?;
     let time = format!(
         "/^(\\d+ s ago|in 0 s)$/.test({}) && document.querySelector('td time').getClientRects().length === 1",
-        cell("seed-1", "Last heard")
+        cell("seed-1", "Last seen")
     );
     check(browser, "times are relative and take one line", &time).await?;
     browser.fill("#id", "seed").await?;

@@ -117,7 +117,7 @@ fn unavailable_files_are_reported_and_the_rest_is_downloaded() {
         let finished = process::finish(command).await?;
         ensure!(finished.status.code() == Some(5), "{finished:?}");
         let stderr = String::from_utf8_lossy(&finished.stderr).into_owned();
-        for part in ["closed: ", "a%2fb: ", "6 files came; 2 did not"] {
+        for part in ["closed: ", "a%2fb: ", "6 files downloaded; 2 failed"] {
             ensure!(stderr.contains(part), "{stderr}");
         }
         let found: BTreeSet<_> = files_below(&output)?.into_keys().collect();

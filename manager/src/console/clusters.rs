@@ -66,7 +66,7 @@ fn row(name: &str, cluster: &ClusterSettings) -> [Markup; 5] {
     let labels = labels.map(|(key, value)| format!("{key}={value}"));
     let mut hosts: Vec<_> = texts.chain(labels).collect();
     if name == DEFAULT {
-        hosts.push("those that fit no other".to_owned());
+        hosts.push("hosts that match no other cluster".to_owned());
     }
     let registries = rules.upstreams.iter();
     let registries: Vec<_> = registries.map(|rule| rule.registry.as_str()).collect();

@@ -262,8 +262,8 @@ fn job_details(visit: &PageVisit, details: &ShownJob) -> Markup {
 /// The buttons for what can be done with the job now.
 fn action_buttons(visit: &PageVisit, details: &ShownJob) -> Markup {
     let (verb, label) = match details.phase {
-        JobPhase::Running => ("cancel", "Cancel what is not done"),
-        JobPhase::Failed | JobPhase::Cancelled => ("retry", "Retry what is not done"),
+        JobPhase::Running => ("cancel", "Cancel unfinished items"),
+        JobPhase::Failed | JobPhase::Cancelled => ("retry", "Retry unfinished items"),
         JobPhase::Done => return html! {},
     };
     html! {

@@ -98,7 +98,7 @@ const COLUMNS: [ConsoleColumn; 8] = [
     ConsoleColumn::Text("Address"),
     ConsoleColumn::Text("Labels"),
     ConsoleColumn::Text("Version"),
-    ConsoleColumn::Number("Last heard"),
+    ConsoleColumn::Number("Last seen"),
 ];
 
 /// The schedulers that match the search; none if the search is for mirrors or seeds.
@@ -248,7 +248,7 @@ fn node_details(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
             div { dt { "Labels" } dd { (labels(member)) } }
             div { dt { "Version" } dd { (member.version.as_deref().unwrap_or("–")) } }
             div { dt { "Upload slots" } dd { (member.upload_slots) } }
-            div { dt { "Last heard" } dd { (text::time(member.last_seen_ms)) } }
+            div { dt { "Last seen" } dd { (text::time(member.last_seen_ms)) } }
             div { dt { "Images" } dd { a href={ "/images?node=" (member.id) } { "Images on this node" } } }
         }
     }
@@ -278,7 +278,8 @@ fn former_node_details(api: &Api, node: &FormerMember, span: PastSpan) -> Markup
         .with_state(|board| board.node_history(&node.key, span.into()));
     html! {
         p { (badge(BadgeTone::Bad, "down")) " since " (text::time(node.since_ms.unsigned_abs())) }
-        p { "The manager hears nothing from it. Check that its machine runs, and the service: " code { "systemctl status darner@mirror" } }
+        p { "It does not report to the manager. Check its host and service: "
+            code { "systemctl status darner@mirror" } }
         (overview::spans(&format!("/nodes/{}", node.key.id), span))
         (overview::of_node(&history, span.into()))
     }

@@ -115,7 +115,7 @@ fn removal_details(removal: &ShownRemoval) -> Markup {
             }
         }
         @if !removal.waiting.is_empty() { p { "Waiting for: " (removal.waiting.join(", ")) } }
-        p { "Nodes that are away do so if they return within a week." }
+        p { "Offline nodes remove the image if they reconnect within a week." }
         p { a href="/removals" { "All removals" } }
     }
 }

@@ -30,10 +30,10 @@ pub(super) async fn show(
                 div { dt { "Configuration sent to members" } dd { (published.version) } }
                 div { dt { "Schedulers in it" } dd { (published.schedulers) } }
                 div { dt { "Seeds in it" } dd { (published.seeds) } }
-                div { dt { "Between processes" } dd { (between) } }
+                div { dt { "Transport security" } dd { (between) } }
                 div { dt { "Database" } dd { (database) } }
                 div { dt { "Version" } dd { (env!("CARGO_PKG_VERSION")) } }
-                div { dt { "API" } dd { a href="/api/openapi.json" { "Its description" } } }
+                div { dt { "API" } dd { a href="/api/openapi.json" { "OpenAPI document" } } }
             }
         },
         ..ConsolePage::default()

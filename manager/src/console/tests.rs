@@ -643,7 +643,7 @@ async fn a_node_that_vanished_stays_in_the_list_and_is_marked() {
     for (page, expected) in [
         ("/nodes", "/nodes/m"),
         ("/nodes", "badge bad"),
-        ("/nodes/m", "The manager hears nothing from it"),
+        ("/nodes/m", "It does not report to the manager"),
         ("/", "1 of 2"),
         ("/", "m is down"),
     ] {

@@ -55,7 +55,7 @@ pub(in crate::console) fn heat(name: &str, columns: &[String], rows: &[HeatRow])
                     path.part1 d=(full) {}
                 }
             }
-            p.legend { "A full square is there, an empty one with a dot is not. The number of a column is the number of a layer below." }
+            p.legend { "Full square: the node has the layer. Dot: it is missing. Columns are the layers listed below." }
             details {
                 summary { "Data" }
                 table {
