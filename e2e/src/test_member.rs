@@ -155,6 +155,20 @@ impl TestMember {
         Ok((status, body))
     }
 
+    /// The status with which `port` answers a `GET` of `path` over HTTP/2.
+    pub async fn status_over_http2(&self, port: &Port, path: &str) -> Result<u16> {
+        let url = format!("{}{path}", port.url("https"));
+        let stream = self.connector(Protocol::AnyHttp).call(url.parse()?).await?;
+        let executor = hyper_util::rt::TokioExecutor::new();
+        let (mut sender, connection) =
+            hyper::client::conn::http2::handshake(executor, stream).await?;
+        let connection_task = self.shutdown.spawn(connection);
+        let request = Request::get(url).body(Full::<Bytes>::default())?;
+        let status = sender.send_request(request).await?.status();
+        connection_task.abort();
+        Ok(status.as_u16())
+    }
+
     /// Opens a session with the scheduler at `port`, as a mirror with an unreachable address.
     pub async fn open_session(&self, port: &Port) -> Result<SimulatedNode> {
         let endpoint = Endpoint::from_shared(port.url("https"))?;

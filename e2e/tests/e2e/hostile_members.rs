@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::test_member::{Port, TestMember};
@@ -326,4 +327,24 @@ mod timed {
             members::settled(&members.iter().collect::<Vec<_>>()).await
         });
     }
+}
+
+/// Over HTTP/2 a member could hold an upload slot for ever, by never opening its window.
+#[test]
+fn http2_serves_availability_streams_and_no_pieces() {
+    scene::run("members_http2", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(1)).await?;
+        let image = &upstream.images.tiny;
+        cluster.pull_everywhere(image).await?;
+        let member = TestMember::join(scene, &cluster.manager, Role::Mirror, "guest").await?;
+        let port = Port::of(&cluster.mirrors[0], "pieces")?;
+        let task = format!("{PATH_PREFIX}/tasks/{}", image.largest()?.digest);
+        for (path, expected) in [("availability", 200), ("pieces?want=0-0", 505)] {
+            let path = format!("{task}/{path}");
+            let status = member.status_over_http2(&port, &path).await?;
+            ensure!(status == expected, "{path}: {status}");
+        }
+        Ok(())
+    });
 }

@@ -58,7 +58,7 @@ use crate::content::names::Resolver;
 use crate::content::store::{ContentStore, FileSpan, StoredContent};
 use crate::http_server::{self, BodyOutlet, ListenMetrics, UntilSent};
 use crate::sources::bandwidth::{Bandwidth, Urgency};
-use crate::sources::swarm::peers::operation;
+use crate::sources::swarm::peers::{is_multiplexed, operation};
 use crate::sources::upstream::files::Files;
 pub use complete_content::PieceMapRebuilds;
 use paced::paced;
@@ -238,8 +238,8 @@ impl http_server::Front for PeersFront {
     }
 
     async fn answer(&self, request: Request<Incoming>, outlet: BodyOutlet) -> Response {
-        // With HTTP/2 a child could keep an upload slot for ever, by never opening its stream's window.
-        if request.version() == Version::HTTP_2 && request.uri().path().ends_with("/pieces") {
+        // With HTTP/2 a child could keep an upload slot or a large reply for ever, by never opening its stream's window.
+        if request.version() == Version::HTTP_2 && !is_multiplexed(request.uri().path()) {
             return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
         }
         let mut request = request.map(Body::new);

@@ -1,18 +1,21 @@
-//! HTTP/2 connections of other nodes, which carry all their requests except those for pieces.
+//! HTTP/2 connections of other nodes, which carry their availability streams.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use darner_service::identity::PeerStream;
 use darner_service::shutdown::ProcessShutdown;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
 use super::timeouts::ConnectionActivity;
 use super::{BodyOutlet, ClientAddress, Front, MAX_HEAD_BYTES, respond};
 
 /// A child has one stream open for each content that it downloads, and may cancel them all at once.
-const MAX_STREAMS: u32 = 4096;
+const MAX_STREAMS: u32 = 1024;
+/// A graceful end waits for the peer to answer a ping, which a stopped peer never does.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve<F: Front>(
     stream: PeerStream,
@@ -26,6 +29,9 @@ pub(super) async fn serve<F: Front>(
         respond(front.clone(), request, &outlet, client, &activity)
     });
     let serving = http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .keep_alive_interval(F::STALL_TIMEOUT / 2)
+        .keep_alive_timeout(F::STALL_TIMEOUT / 2)
         .max_concurrent_streams(MAX_STREAMS)
         .max_pending_accept_reset_streams(MAX_STREAMS as usize)
         .max_header_list_size(MAX_HEAD_BYTES as u32)
@@ -36,12 +42,7 @@ pub(super) async fn serve<F: Front>(
         () = activity.idle() => return,
         () = shutdown.draining() => {
             serving.as_mut().graceful_shutdown();
-            // A graceful end waits for the peer to answer a ping, which a stopped peer never does.
-            tokio::select! {
-                served = serving => served,
-                () = activity.answered() => return,
-                () = shutdown.cancelled() => return,
-            }
+            tokio::time::timeout(CLOSE_TIMEOUT, serving).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = served {

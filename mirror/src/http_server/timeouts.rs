@@ -17,8 +17,6 @@ use tokio::time::{Instant, Sleep};
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between requests. Peers close their idle connections before this.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// For the end of a response to reach the socket.
-const FLUSH_TIME: Duration = Duration::from_millis(100);
 
 /// Whether a request is being answered, and the resource to hold until the last response was sent.
 /// Clones share the state.
@@ -66,17 +64,6 @@ impl ConnectionActivity {
             let responses = self.0.responses.load(Ordering::Acquire);
             tokio::time::sleep(IDLE_TIMEOUT).await;
             if self.0.requests.load(Ordering::Acquire) == responses {
-                return;
-            }
-        }
-    }
-
-    /// Completes shortly after all requests are answered, when the last response has had time to leave.
-    pub(super) async fn answered(&self) {
-        loop {
-            let was_responding = self.is_responding();
-            tokio::time::sleep(FLUSH_TIME).await;
-            if !was_responding {
                 return;
             }
         }

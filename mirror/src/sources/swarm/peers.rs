@@ -281,6 +281,11 @@ pub(crate) fn operation(path: &str) -> &'static str {
     known.find(|name| path.ends_with(name)).unwrap_or("peer")
 }
 
+/// Whether requests for this path may use HTTP/2.
+pub(crate) fn is_multiplexed(path: &str) -> bool {
+    path.ends_with("/availability")
+}
+
 /// Checks that the answering peer is the host we dialled, since addresses get reused. Seeds are trusted more, so a
 /// seed's certificate must also say that it is one.
 fn is_expected_peer(peer: &Peer, host: &Host) -> bool {

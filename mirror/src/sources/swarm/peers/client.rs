@@ -1,8 +1,8 @@
 //! Sends all requests to other nodes except those for pieces.
 //!
-//! They share one HTTP/2 connection to each node. With HTTP/1.1 every availability stream needs a connection of its
+//! Availability streams share one HTTP/2 connection to each node. With HTTP/1.1 each needs a connection of its
 //! own, and cancelling the stream closes it: an image of 60 small layers would cost each node 200 TLS handshakes.
-//! HTTP/1.1 remains for nodes of earlier versions and for clusters in plain text.
+//! HTTP/1.1 remains for other requests, for nodes of earlier versions and for clusters in plain text.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::{Client, Error};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
-use super::{IDLE_PER_PEER, POOL_IDLE_TIMEOUT, STREAM_TIMEOUT};
+use super::{IDLE_PER_PEER, POOL_IDLE_TIMEOUT, STREAM_TIMEOUT, is_multiplexed};
 use crate::cache::LazyCache;
 
 /// A connection with open requests is pinged after this much silence, so that a dead one leaves the pool.
 const PING_AFTER: Duration = Duration::from_secs(2);
 /// Cancelled streams whose late frames are ignored. For any others, the connection would count errors.
-const MAX_CANCELLED_STREAMS: usize = 4096;
+const MAX_CANCELLED_STREAMS: usize = 1024;
 /// How many addresses without HTTP/2 are remembered, and for how long: their nodes may be upgraded.
 const HTTP1_ONLY: (u64, Duration) = (10_000, Duration::from_secs(60));
 
@@ -59,11 +59,15 @@ impl PeerHttpClient {
         address: &String,
         request: Request<Bytes>,
     ) -> Result<Response<Incoming>, Error> {
+        let mut may_retry = true;
         while let Some(http2) = &self.http2
+            && is_multiplexed(request.uri().path())
             && !self.http1_only.contains_key(address)
         {
             let error = match http2.request(request.clone().map(Full::new)).await {
                 Err(error) if error.is_connect() => error,
+                // The peer may have closed the connection, or restarted, just as it was used.
+                Err(_) if std::mem::take(&mut may_retry) => continue,
                 response => return response,
             };
             match error.source().and_then(|cause| cause.downcast_ref()) {

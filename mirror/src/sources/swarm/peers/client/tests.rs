@@ -74,7 +74,7 @@ async fn stream_from_a_peer_with(protocol: Protocol) -> (Version, usize) {
     });
     let me = identity("me").await;
     let client = PeerHttpClient::new(me.connector(Protocol::Http1, PeerRole::NODES));
-    let request = Request::get(format!("https://{address}/"));
+    let request = Request::get(format!("https://{address}/availability"));
     let request = request.body(Bytes::new()).unwrap();
     let mut versions = Vec::new();
     for _ in 0..3 {
@@ -106,7 +106,7 @@ async fn a_request_survives_the_cancellation_of_the_one_that_was_connecting() {
     let address = listener.local_addr().unwrap().to_string();
     let (me, peer) = (identity("me").await, identity("peer").await);
     let client = PeerHttpClient::new(me.connector(Protocol::Http1, PeerRole::NODES));
-    let request = Request::get(format!("https://{address}/"));
+    let request = Request::get(format!("https://{address}/availability"));
     let request = request.body(Bytes::new()).unwrap();
     let cancelled = client.send(&address, request.clone());
     let cancelled = tokio::time::timeout(Duration::from_millis(100), cancelled);
