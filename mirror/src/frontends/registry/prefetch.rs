@@ -67,7 +67,7 @@ impl RecentManifests {
     }
 
     /// Records a request for a blob that the store lacks. Returns the layers to prefetch, once for each manifest.
-    fn missed(&self, now: Instant, source: &Source, digest: &Digest) -> Option<Vec<Digest>> {
+    fn missed(&self, now: Instant, source: &Source, digest: &Digest) -> Option<Vec<(Digest, u64)>> {
         let mut recent = self.0.lock();
         recent.retain(|one| now < one.fetched_at + MANIFEST_LIFETIME);
         let mut manifests = recent.iter().enumerate();
@@ -86,7 +86,7 @@ impl RecentManifests {
         let small = later.filter(|(_, size)| *size <= MAX_LAYER);
         let within_budget = small.map_while(|(layer, size)| {
             left = left.checked_sub(size)?;
-            Some(layer)
+            Some((layer, size))
         });
         Some(within_budget.collect())
     }
@@ -112,14 +112,17 @@ impl RegistryFront {
         let Some(mut layers) = self.recent_manifests.missed(Instant::now(), source, digest) else {
             return;
         };
-        layers.retain(|layer| !self.blocked.digest(layer) && parts.store.size_of(layer).is_none());
+        layers.retain(|(layer, _)| {
+            !self.blocked.digest(layer) && parts.store.size_of(layer).is_none()
+        });
         let (resolver, downloads) = (self.resolver.clone(), self.tasks.clone());
         let (source, shutdown) = (source.clone(), parts.shutdown.clone());
         parts.shutdown.spawn(async move {
             // Failures are ignored: the client's own request meets them again, and reports them.
             let (resolver, downloads, source) = (&resolver, &downloads, &source);
-            let prefetch = |layer: Digest| async move {
+            let prefetch = |(layer, size): (Digest, u64)| async move {
                 if let ResolveReply::Found(found) = resolver.blob(source, &layer).await
+                    && found.size == size
                     && let Ok(OpenedContent::Arriving(download)) =
                         downloads.open(&layer, found.size, source).await
                 {
@@ -165,7 +168,7 @@ mod tests {
         let now = Instant::now();
         let (recent, source) = fetched(now);
         assert_eq!(recent.missed(now, &source, &layer(0)), None);
-        let expected: Vec<_> = (1..=64).map(layer).collect();
+        let expected: Vec<_> = (1..=64).map(|number| (layer(number), 1 << 20)).collect();
         assert_eq!(recent.missed(now, &source, &layer(1)), Some(expected));
         assert_eq!(recent.missed(now, &source, &layer(2)), None);
     }
