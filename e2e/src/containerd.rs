@@ -16,21 +16,7 @@ use crate::scene::Scene;
 use crate::system::{Release, System, has_overlay};
 use crate::{machine, wait};
 
-/// The messages of the runtime interface.
-#[allow(
-    missing_docs,
-    missing_debug_implementations,
-    unreachable_pub,
-    clippy::all,
-    clippy::allow_attributes_without_reason,
-    clippy::excessive_nesting,
-    reason = "generated code"
-)]
-mod cri {
-    tonic::include_proto!("runtime.v1");
-}
-
-use cri::image_service_client::ImageServiceClient;
+mod cri;
 
 #[derive(Debug)]
 pub struct Containerd {
@@ -238,17 +224,7 @@ impl Containerd {
 
     /// As [`Containerd::pull`], with the credentials of a pull secret.
     pub async fn pull_as(&self, reference: &str, login: ContainerdLogin<'_>) -> Result<String> {
-        let auth = login.map(|(user, password)| cri::AuthConfig {
-            username: user.to_owned(),
-            password: password.to_owned(),
-        });
-        let request = cri::PullImageRequest {
-            image: spec(reference),
-            auth,
-        };
-        let pulled = self.images().pull_image(request).await;
-        let pulled = pulled.with_context(|| format!("PullImage {reference}"))?;
-        Ok(pulled.into_inner().image_ref)
+        cri::pull_image(&self.channel, reference, login).await
     }
 
     /// `crictl pull`. Returns `false` if crictl is missing and may be.
@@ -312,10 +288,7 @@ impl Containerd {
     /// Removes an image and waits until its blobs are gone, so that the next pull downloads it
     /// again.
     pub async fn remove(&self, image: &TestImage, reference: &str) -> Result<()> {
-        let request = cri::RemoveImageRequest {
-            image: spec(reference),
-        };
-        self.images().remove_image(request).await?;
+        cri::remove_image(&self.channel, reference).await?;
         wait::until_true("containerd drops what it removed", || {
             let mut files = image.blobs.iter().map(|blob| self.blob_file(blob));
             !files.any(|file| file.exists())
@@ -345,11 +318,7 @@ impl Containerd {
 
     /// Whether there is an image, unpacked for this platform.
     pub async fn has(&self, reference: &str) -> Result<bool> {
-        let request = cri::ImageStatusRequest {
-            image: spec(reference),
-        };
-        let status = self.images().image_status(request).await?;
-        Ok(status.into_inner().image.is_some())
+        cri::has_image(&self.channel, reference).await
     }
 
     /// Checks every byte of these blobs in containerd's store.
@@ -388,10 +357,6 @@ impl Containerd {
         Ok(count)
     }
 
-    fn images(&self) -> ImageServiceClient<Channel> {
-        ImageServiceClient::new(self.channel.clone())
-    }
-
     fn ctr(&self) -> Result<Command> {
         let mut command = self.system.command("ctr")?;
         trust(&mut command, self.authority.as_deref());
@@ -412,12 +377,6 @@ pub enum Platforms {
 async fn snapshotter(directory: &Path) -> Result<&'static str> {
     let overlay = has_overlay(directory).await?;
     Ok(if overlay { "overlayfs" } else { "native" })
-}
-
-fn spec(reference: &str) -> Option<cri::ImageSpec> {
-    Some(cri::ImageSpec {
-        image: reference.to_owned(),
-    })
 }
 
 async fn connect(socket: &Path) -> Result<Channel> {

@@ -32,7 +32,7 @@ pub mod shortcoming;
 pub mod swarms;
 pub mod trust;
 
-/// The generated messages and services.
+/// The messages and services that `tests/reference.rs` generates from `wire/*.proto`.
 #[allow(
     missing_debug_implementations,
     unreachable_pub,
@@ -44,7 +44,7 @@ pub mod trust;
     reason = "generated code; the .proto files carry the documentation"
 )]
 pub mod wire {
-    tonic::include_proto!("darner.v1");
+    include!("../wire/generated.rs");
 }
 
 /// The version of the wire protocol. A peer with another version is refused with a message that
