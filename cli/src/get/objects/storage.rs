@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::ObjectStore;
+use object_store::ObjectStore as _;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzure, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder};
 use object_store::path::Path;
-use object_store::signer::Signer;
+use object_store::signer::Signer as _;
 use reqwest::{Method, Url};
 
 use super::super::GetError;
@@ -22,45 +22,49 @@ const SIGNED_URL_LIFETIME: Duration = Duration::from_secs(6 * 3600);
 
 /// A bucket.
 pub(super) struct Storage {
-    objects: Arc<dyn ObjectStore>,
-    signer: Arc<dyn Signer>,
+    client: StorageClient,
     recorder: StorageResponseRecorder,
+}
+
+/// Not a `dyn ObjectStore`, which would link the library's code for uploads, copies and checksums into the program.
+enum StorageClient {
+    S3(AmazonS3),
+    Google(GoogleCloudStorage),
+    Azure(MicrosoftAzure),
 }
 
 impl Storage {
     /// The bucket of `url`, with the credentials of the environment.
     pub(super) fn of(url: &Url, profile: &str) -> Result<Self, GetError> {
         let recorder = StorageResponseRecorder::default();
-        let bucket = match url.scheme() {
-            "s3" => s3(url, profile, &recorder).map(|bucket| Self::from(bucket, recorder)),
-            "gs" => google(url, &recorder).map(|bucket| Self::from(bucket, recorder)),
-            _ => azure(url, &recorder).map(|bucket| Self::from(bucket, recorder)),
+        let client = match url.scheme() {
+            "s3" => s3(url, profile, &recorder).map(StorageClient::S3),
+            "gs" => google(url, &recorder).map(StorageClient::Google),
+            _ => azure(url, &recorder).map(StorageClient::Azure),
         };
-        bucket.map_err(|error| storage_error(&error))
-    }
-
-    fn from<S: ObjectStore + Signer>(storage: S, recorder: StorageResponseRecorder) -> Self {
-        let storage = Arc::new(storage);
-        Self {
-            objects: storage.clone(),
-            signer: storage,
-            recorder,
-        }
+        let client = client.map_err(|error| storage_error(&error))?;
+        Ok(Self { client, recorder })
     }
 
     pub(super) async fn signed(&self, url: &Url) -> Result<Url, GetError> {
-        let signed = self
-            .signer
-            .signed_url(Method::GET, &key(url)?, SIGNED_URL_LIFETIME)
-            .await;
-        signed.map_err(|error| self.failed(&error))
+        let (key, lifetime) = (key(url)?, SIGNED_URL_LIFETIME);
+        let signed = match &self.client {
+            StorageClient::S3(client) => client.signed_url(Method::GET, &key, lifetime),
+            StorageClient::Google(client) => client.signed_url(Method::GET, &key, lifetime),
+            StorageClient::Azure(client) => client.signed_url(Method::GET, &key, lifetime),
+        };
+        signed.await.map_err(|error| self.failed(&error))
     }
 
     /// Lists one directory.
     pub(super) async fn list(&self, directory: &Url) -> Result<Vec<ListingEntry>, GetError> {
         let prefix = key(directory)?;
-        let listed = self.objects.list_with_delimiter(Some(&prefix)).await;
-        let listed = listed.map_err(|error| self.failed(&error))?;
+        let listed = match &self.client {
+            StorageClient::S3(client) => client.list_with_delimiter(Some(&prefix)),
+            StorageClient::Google(client) => client.list_with_delimiter(Some(&prefix)),
+            StorageClient::Azure(client) => client.list_with_delimiter(Some(&prefix)),
+        };
+        let listed = listed.await.map_err(|error| self.failed(&error))?;
         let directories = listed.common_prefixes.into_iter();
         let directories = directories.map(|path| (path, true));
         let objects = listed.objects.into_iter();
