@@ -6,21 +6,16 @@
 //! ([`routes_by_access`]). Lists are paged: at most `limit` items, with `next` as the value of `after`
 //! for the following page, or null on the last.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::DefaultBodyLimit;
-use axum::extract::connect_info::Connected;
 use axum::http::{HeaderName, HeaderValue, Method, Uri, header};
-use axum::response::Response;
-use axum::routing::get;
-use axum::serve::IncomingStream;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, get};
 use axum::{Router, middleware};
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
-use utoipa::OpenApi;
-use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
-use utoipa_axum::routes;
 
 use crate::authority::Authority;
 use crate::clusters::Clusters;
@@ -48,6 +43,7 @@ pub(crate) mod health;
 pub(crate) mod images;
 pub(crate) mod jobs;
 pub(crate) mod join;
+pub(crate) mod listener;
 pub(crate) mod live;
 pub(crate) mod log;
 pub(crate) mod members;
@@ -66,8 +62,9 @@ pub(crate) mod tls;
 pub(crate) mod tokens;
 pub(crate) mod webhooks;
 
-use access::{AccessRequirement, Security};
+use access::AccessRequirement;
 use client_address::ApiClientAddress;
+use listener::ApiListener;
 use live::EventStreams;
 use problem::Problem;
 
@@ -77,6 +74,10 @@ pub(crate) const MAX_CONNECTIONS: usize = 256;
 pub(crate) const MAX_BODY: usize = 64 << 10;
 /// Timeout for open connections when the process drains.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The OpenAPI description. `tests::description` derives it from the handlers' `utoipa` attributes, which are compiled for
+/// tests only.
+const DESCRIPTION: &str = include_str!("../../docs/reference/openapi.json");
 
 /// The state of all handlers.
 #[derive(Debug, Clone)]
@@ -132,24 +133,6 @@ pub struct ApiParts {
     pub oidc: Option<OidcLogin>,
 }
 
-#[derive(OpenApi)]
-#[openapi(
-    info(
-        title = "Darner manager",
-        description = "The members of a cluster of mirrors, their downloads and images, and the people who manage them. Every response to a GET except event streams has an ETag, and If-None-Match is supported.",
-        license(name = "Apache-2.0", identifier = "Apache-2.0")
-    ),
-    modifiers(&Security),
-    tags(
-        (name = "cluster", description = "Members and their configuration"),
-        (name = "images", description = "Images that nodes hold"),
-        (name = "tasks", description = "Running downloads between nodes"),
-        (name = "jobs", description = "Loading images onto nodes ahead of time"),
-        (name = "people", description = "Accounts, sessions, tokens and the audit log")
-    )
-)]
-struct ApiDocument;
-
 impl Api {
     pub fn new(parts: ApiParts, shutdown: ProcessShutdown) -> Self {
         let ApiParts {
@@ -189,12 +172,7 @@ impl Api {
 }
 
 /// Serves the API until the process drains and running requests are done.
-pub(crate) async fn serve<L>(listener: L, api: Api)
-where
-    L: axum::serve::Listener,
-    L::Addr: std::fmt::Debug,
-    ApiClientAddress: for<'a> Connected<IncomingStream<'a, L>>,
-{
+pub(crate) async fn serve(listener: ApiListener, api: Api) {
     let shutdown = api.shutdown.clone();
     let draining = shutdown.clone();
     let routes = routes(api).into_make_service_with_connect_info::<ApiClientAddress>();
@@ -214,83 +192,97 @@ where
     }
 }
 
-/// The OpenAPI description, as served at `/api/openapi.json`.
-pub fn document() -> utoipa::openapi::OpenApi {
-    let routes = routes_by_access()
-        .into_iter()
-        .flat_map(|(_, routes)| routes);
-    let router = OpenApiRouter::with_openapi(ApiDocument::openapi());
-    routes.fold(router, OpenApiRouter::routes).into_openapi()
+/// A method of a path, and its handler.
+struct ApiRoute {
+    path: &'static str,
+    handler: MethodRouter<Api>,
+    /// What the handler's `utoipa::path` attribute says.
+    #[cfg(test)]
+    description: utoipa_axum::router::UtoipaMethodRouter<Api>,
+}
+
+macro_rules! route {
+    ($method:ident, $path:literal, $module:ident::$handler:ident) => {
+        ApiRoute {
+            path: concat!("/api/v1", $path),
+            handler: axum::routing::$method($module::$handler),
+            #[cfg(test)]
+            description: utoipa_axum::routes!($module::$handler),
+        }
+    };
 }
 
 /// All routes of the API, by what they require of the caller.
-fn routes_by_access() -> [(AccessRequirement, Vec<UtoipaMethodRouter<Api>>); 5] {
-    let public = vec![routes!(session::setup), routes!(session::log_in)];
-    let secret = vec![routes!(webhooks::receive)];
+fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
+    let public = vec![
+        route!(post, "/setup", session::setup),
+        route!(post, "/session", session::log_in),
+    ];
+    let secret = vec![route!(post, "/webhooks/{name}", webhooks::receive)];
     let viewer = vec![
-        routes!(members::nodes),
-        routes!(overview::node),
-        routes!(overview::overview),
-        routes!(overview::events),
-        routes!(overview::past),
-        routes!(overview::upstreams),
-        routes!(images::list),
-        routes!(images::show),
-        routes!(tasks::list),
-        routes!(tasks::all_events),
-        routes!(tasks::show),
-        routes!(tasks::events),
-        routes!(tasks::swarm),
-        routes!(images::nodes),
-        routes!(members::seeds),
-        routes!(members::schedulers),
-        routes!(members::configuration),
-        routes!(clusters::list),
-        routes!(clusters::show),
-        routes!(jobs::list),
-        routes!(jobs::show),
-        routes!(jobs::events),
-        routes!(schedules::list),
-        routes!(schedules::show),
-        routes!(webhooks::list),
-        routes!(webhooks::show),
-        routes!(session::log_out),
-        routes!(session::me),
-        routes!(session::set_password),
-        routes!(tokens::list),
-        routes!(tokens::create),
-        routes!(tokens::revoke),
+        route!(get, "/nodes", members::nodes),
+        route!(get, "/nodes/{id}", overview::node),
+        route!(get, "/overview", overview::overview),
+        route!(get, "/overview/events", overview::events),
+        route!(get, "/overview/past", overview::past),
+        route!(get, "/upstreams", overview::upstreams),
+        route!(get, "/images", images::list),
+        route!(get, "/images/{digest}", images::show),
+        route!(get, "/tasks", tasks::list),
+        route!(get, "/tasks/events", tasks::all_events),
+        route!(get, "/tasks/{id}", tasks::show),
+        route!(get, "/tasks/{id}/events", tasks::events),
+        route!(get, "/swarm", tasks::swarm),
+        route!(get, "/images/{digest}/nodes", images::nodes),
+        route!(get, "/seeds", members::seeds),
+        route!(get, "/schedulers", members::schedulers),
+        route!(get, "/configuration", members::configuration),
+        route!(get, "/clusters", clusters::list),
+        route!(get, "/clusters/{name}", clusters::show),
+        route!(get, "/jobs", jobs::list),
+        route!(get, "/jobs/{id}", jobs::show),
+        route!(get, "/jobs/{id}/events", jobs::events),
+        route!(get, "/schedules", schedules::list),
+        route!(get, "/schedules/{name}", schedules::show),
+        route!(get, "/webhooks", webhooks::list),
+        route!(get, "/webhooks/{name}", webhooks::show),
+        route!(delete, "/session", session::log_out),
+        route!(get, "/me", session::me),
+        route!(put, "/me/password", session::set_password),
+        route!(get, "/tokens", tokens::list),
+        route!(post, "/tokens", tokens::create),
+        route!(delete, "/tokens/{id}", tokens::revoke),
     ];
     let operator = vec![
-        routes!(removals::remove),
-        routes!(removals::list),
-        routes!(removals::show),
-        routes!(removals::events),
-        routes!(removals::remove_content),
-        routes!(jobs::create),
-        routes!(jobs::cancel),
-        routes!(jobs::retry),
-        routes!(schedules::create),
-        routes!(schedules::replace),
-        routes!(schedules::remove),
+        route!(delete, "/images/{digest}", removals::remove),
+        route!(get, "/removals", removals::list),
+        route!(get, "/removals/{number}", removals::show),
+        route!(get, "/removals/{number}/events", removals::events),
+        route!(delete, "/tasks/{id}", removals::remove_content),
+        route!(post, "/jobs", jobs::create),
+        route!(post, "/jobs/{id}/cancel", jobs::cancel),
+        route!(post, "/jobs/{id}/retry", jobs::retry),
+        route!(post, "/schedules", schedules::create),
+        route!(put, "/schedules/{name}", schedules::replace),
+        route!(delete, "/schedules/{name}", schedules::remove),
     ];
     let admin = vec![
-        routes!(join::revoke_node),
-        routes!(join::list),
-        routes!(join::create),
-        routes!(join::revoke),
-        routes!(clusters::create),
-        routes!(clusters::replace),
-        routes!(clusters::remove),
-        routes!(webhooks::create),
-        routes!(webhooks::replace),
-        routes!(webhooks::remove),
-        routes!(people::list),
-        routes!(people::create),
-        routes!(people::show),
-        routes!(people::change),
-        routes!(people::remove),
-        routes!(log::list),
+        route!(post, "/nodes/{id}/revoke", join::revoke_node),
+        route!(get, "/join-tokens", join::list),
+        route!(post, "/join-tokens", join::create),
+        route!(delete, "/join-tokens/{id}", join::revoke),
+        route!(post, "/clusters", clusters::create),
+        route!(put, "/clusters/{name}", clusters::replace),
+        route!(delete, "/clusters/{name}", clusters::remove),
+        route!(post, "/webhooks", webhooks::create),
+        route!(put, "/webhooks/{name}", webhooks::replace),
+        route!(delete, "/webhooks/{name}", webhooks::remove),
+        route!(get, "/users", people::list),
+        route!(post, "/users", people::create),
+        route!(get, "/users/{name}", people::show),
+        route!(patch, "/users/{name}", people::change),
+        route!(delete, "/users/{name}", people::remove),
+        route!(get, "/audit", log::list),
     ];
     [
         (AccessRequirement::Public, public),
@@ -302,14 +294,14 @@ fn routes_by_access() -> [(AccessRequirement, Vec<UtoipaMethodRouter<Api>>); 5] 
 }
 
 fn routes(api: Api) -> Router {
-    let mut router = OpenApiRouter::new();
+    let mut router = Router::new();
     for (requirement, routes) in routes_by_access() {
         let guard = middleware::from_fn_with_state((api.clone(), requirement), access::authorize);
-        for (schemas, paths, handler) in routes {
-            router = router.routes((schemas, paths, handler.route_layer(guard.clone())));
+        for route in routes {
+            router = router.route(route.path, route.handler.route_layer(guard.clone()));
         }
     }
-    Router::from(router)
+    router
         .route("/api/openapi.json", get(description))
         .route_layer(middleware::from_fn(etag::conditional))
         .merge(console::routes(&api))
@@ -320,9 +312,8 @@ fn routes(api: Api) -> Router {
         .with_state(api)
 }
 
-async fn description() -> axum::Json<&'static serde_json::Value> {
-    static DOCUMENT: LazyLock<serde_json::Value> = LazyLock::new(|| serde_json::json!(document()));
-    axum::Json(&DOCUMENT)
+async fn description() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "application/json")], DESCRIPTION)
 }
 
 /// Adds headers that forbid caching and embedding: API responses are not pages.

@@ -16,7 +16,6 @@ use darner_service::shutdown::ProcessShutdown;
 use serde::Serialize;
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
-use utoipa::ToSchema;
 
 use crate::authority::seal::{Seal, SealError};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
@@ -57,8 +56,8 @@ pub struct Clusters {
 }
 
 /// A cluster as stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
-#[schema(as = Kept)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Kept))]
 pub struct StoredCluster {
     /// Its name.
     pub name: String,

@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
-use utoipa::ToSchema;
 
 use crate::authority::seal::{Seal, SealError};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
@@ -56,16 +55,16 @@ pub struct Hooks {
 }
 
 /// The settings of a webhook.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schema(as = Wiring)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Wiring))]
 pub struct WebhookSettings {
     /// The kind of registry that sends notifications.
     pub kind: RegistryKind,
     /// The registry's name as nodes use it; its name in notifications is ignored.
     pub registry: String,
     /// Repositories: a name, `team/*` for all below, or `*` for all.
-    #[schema(min_items = 1, max_items = 256)]
+    #[cfg_attr(test, schema(min_items = 1, max_items = 256))]
     pub repositories: Vec<String>,
     /// The platform to pick from an index; without it each node's own.
     #[serde(default)]
@@ -73,17 +72,18 @@ pub struct WebhookSettings {
     /// The target nodes, as for a job.
     pub to: String,
     /// Mirrors that load at the same time; by default 64.
-    #[schema(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 1000))]
     #[serde(default)]
     pub at_once: Option<u32>,
     /// Bytes per second that each node downloads for it; by default unlimited.
-    #[schema(minimum = 1048576)]
+    #[cfg_attr(test, schema(minimum = 1048576))]
     #[serde(default)]
     pub bytes_per_second: Option<u64>,
 }
 
 /// A webhook.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Hook {
     /// Its name, the last part of the path that the registry calls.
     pub name: String,
@@ -98,8 +98,8 @@ pub struct Hook {
 }
 
 /// The result of a notification.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
-#[schema(as = Received)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Received))]
 pub struct NotificationResult {
     /// The jobs that it created, now or when it arrived before.
     pub jobs: Vec<String>,

@@ -22,6 +22,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
@@ -124,17 +125,15 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
         callers: AcceptedCallers::Joining,
         roles: MEMBERS,
     };
-    let serving = Server::builder()
+    let server = Server::builder()
         .timeout(REQUEST_TIMEOUT)
         .max_concurrent_streams(STREAMS_PER_CONNECTION)
         .http2_keepalive_interval(Some(PROBE_INTERVAL))
-        .http2_keepalive_timeout(Some(PROBE_INTERVAL))
-        .add_service(service)
+        .http2_keepalive_timeout(Some(PROBE_INTERVAL));
+    let routes = Routes::new(service)
         .add_service(authority)
-        .add_service(catalog.into_server())
-        .serve_with_incoming_shutdown(listener.into_stream(policy, &shutdown), async {
-            shutdown.draining().await;
-        });
+        .add_service(catalog.into_server());
+    let serving = listener.serve_grpc(server, routes, policy, &shutdown);
     let ended = shutdown.cancellation().run_until_cancelled_owned(serving);
     if let Some(Err(error)) = ended.await {
         tracing::error!(%error, "the manager's listener ended");

@@ -16,6 +16,7 @@ use darner_service::settings::{self, Settings};
 use darner_service::shutdown::ProcessShutdown;
 use tokio_util::sync::CancellationToken;
 
+use crate::api::listener::ApiListener;
 use crate::api::tls::{Tls, TlsError, TlsFiles};
 use crate::api::{Api, ApiParts};
 use crate::authority::seal::Seal;
@@ -260,13 +261,11 @@ impl ManagerInstance {
         });
         shutdown.spawn(served.schedules.clone().run(shutdown.clone()));
         shutdown.spawn(served.clusters.clone().run(shutdown.clone()));
-        match tls {
-            Some(tls) => {
-                let tls_listener = tls.listen(api, &shutdown);
-                shutdown.spawn(api::serve(tls_listener, served))
-            }
-            None => shutdown.spawn(api::serve(api, served)),
+        let api = match tls {
+            Some(tls) => ApiListener::Tls(tls.listen(api, &shutdown)),
+            None => ApiListener::Plain(api),
         };
+        shutdown.spawn(api::serve(api, served));
         shutdown.spawn(members.clone().run_ticks(shutdown.clone()));
         shutdown.spawn(jobs.run(shutdown.clone()));
         shutdown.spawn(counters.run(members.clone(), shutdown.clone()));

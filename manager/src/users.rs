@@ -13,7 +13,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use darner_proto::invalid::Invalid;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use utoipa::ToSchema;
 
 pub mod accounts;
 pub mod audit;
@@ -34,11 +33,9 @@ pub const TOKEN_PREFIX: &str = "darner_pat_";
 const MAX_NAME: usize = 64;
 
 /// The role of a user; each role includes those before it.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[schema(as = Role)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Role))]
 pub enum UserRole {
     /// Read-only access.
     Viewer,
@@ -49,9 +46,9 @@ pub enum UserRole {
 }
 
 /// The name of an account: letters, digits and `._@-`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-#[schema(value_type = String, pattern = "^[A-Za-z0-9._@-]{1,64}$")]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[A-Za-z0-9._@-]{1,64}$"))]
 pub struct Name(String);
 
 impl UserRole {

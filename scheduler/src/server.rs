@@ -16,6 +16,7 @@ use darner_service::listener::{AcceptPolicy, Listener};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::driver::SchedulerService;
@@ -144,21 +145,18 @@ impl BoundScheduler {
             .http2_keepalive_interval(Some(PROBE_INTERVAL))
             .http2_keepalive_timeout(Some(PROBE_INTERVAL))
             .http2_max_header_list_size(MAX_HEADER_LIST)
-            .max_concurrent_streams(MAX_STREAMS)
-            .add_service(service)
-            .add_service(swarms);
+            .max_concurrent_streams(MAX_STREAMS);
+        let routes = Routes::new(service).add_service(swarms);
         let address = listener.address();
         let policy = AcceptPolicy {
             identity,
             callers: AcceptedCallers::Known,
             roles: CALLERS,
         };
-        let connections = listener.into_stream(policy, &shutdown);
-        let task_shutdown = shutdown.clone();
+        let serving = listener.serve_grpc(server, routes, policy, &shutdown);
         shutdown.spawn(async move {
             part.ready();
-            let end = task_shutdown.draining();
-            if let Err(error) = server.serve_with_incoming_shutdown(connections, end).await {
+            if let Err(error) = serving.await {
                 tracing::error!(%address, %error, "the scheduler's listener has ended");
             }
             part.not_ready("stopping");

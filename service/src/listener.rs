@@ -10,12 +10,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rustix::net::{self, AddressFamily, SocketType};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::server::Connected;
+use tonic::service::Routes;
+use tonic::transport::server::{Connected, Server};
 
 use crate::identity::{AcceptedCallers, PeerRole, PeerStream, ProcessIdentity, Protocol};
 use crate::shutdown::ProcessShutdown;
@@ -140,9 +142,25 @@ impl Listener {
         }
     }
 
+    /// Serves gRPC to the peers that `policy` allows, until the process drains and running calls are done.
+    /// The future is boxed, so that the server is compiled here once instead of in each caller.
+    pub fn serve_grpc(
+        self,
+        mut server: Server,
+        routes: Routes,
+        policy: AcceptPolicy,
+        shutdown: &ProcessShutdown,
+    ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+        let connections = self.into_stream(policy, shutdown);
+        let shutdown = shutdown.clone();
+        let draining = async move { shutdown.draining().await };
+        let router = server.add_routes(routes);
+        Box::pin(router.serve_with_incoming_shutdown(connections, draining))
+    }
+
     /// Accepts connections that `policy` allows, until the process drains. Then the port is closed, so
     /// that new clients are refused at once.
-    pub fn into_stream(
+    fn into_stream(
         self,
         policy: AcceptPolicy,
         shutdown: &ProcessShutdown,
@@ -228,19 +246,6 @@ impl<S> ListenerConnection<S> {
             self.slot.sent();
         }
         self.unless_replaced(context, written)
-    }
-}
-
-impl axum::serve::Listener for Listener {
-    type Io = ListenerConnection;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (ListenerConnection, SocketAddr) {
-        self.next().await
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.address)
     }
 }
 

@@ -79,7 +79,6 @@ const OWNERS: [(&str, &[&str]); 8] = [
             "manager/src/api",
             "manager/src/console",
             "service/src/admin",
-            "service/src/listener",
         ],
     ),
     (

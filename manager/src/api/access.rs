@@ -11,11 +11,6 @@ use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use tokio::time::timeout;
-use utoipa::Modify;
-use utoipa::openapi::OpenApi;
-use utoipa::openapi::security::{
-    ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme,
-};
 
 use super::Api;
 use super::problem::Problem;
@@ -37,27 +32,6 @@ pub enum AccessRequirement {
     Role(UserRole),
     /// A secret that the handler checks itself.
     Secret,
-}
-
-/// Adds the authentication schemes to the OpenAPI description.
-pub(crate) struct Security;
-
-impl Modify for Security {
-    fn modify(&self, document: &mut OpenApi) {
-        let components = document.components.get_or_insert_default();
-        let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build();
-        components.add_security_scheme("token", SecurityScheme::Http(bearer));
-        let cookie = SecurityScheme::ApiKey(ApiKey::Cookie(ApiKeyValue::new(COOKIE)));
-        components.add_security_scheme("session", cookie);
-        // The secret or signature that a registry sends.
-        let secret = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build();
-        components.add_security_scheme("webhook", SecurityScheme::Http(secret));
-        let none: [String; 0] = [];
-        document.security = Some(vec![
-            SecurityRequirement::new("token", none.clone()),
-            SecurityRequirement::new("session", none),
-        ]);
-    }
 }
 
 /// The middleware before every route. Handlers find the [`ApiCaller`] in the request's extensions.

@@ -5,13 +5,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::Api;
 use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
 use super::page::{List, Page};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::clusters::passwords::{GivenPasswords, RegistryPasswords};
 use crate::clusters::settings::{ClusterSettings, MemberRule, NodeRules};
 use crate::clusters::{ClusterError, StoredCluster};
@@ -19,15 +18,16 @@ use crate::users::Name;
 use crate::users::credentials::ApiCaller;
 
 /// A new cluster.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewCluster {
     /// Its name.
     pub(crate) name: Name,
     /// Hosts are matched against clusters in this order, the lowest position first and then by
     /// name. A host belongs to the first cluster that it matches, or to `default`.
     #[serde(default)]
-    #[schema(maximum = 1000000)]
+    #[cfg_attr(test, schema(maximum = 1000000))]
     pub(crate) position: u32,
     /// Which hosts belong to it.
     #[serde(default)]
@@ -37,17 +37,18 @@ pub(crate) struct NewCluster {
     pub(crate) rules: NodeRules,
     /// The password of each registry's `username`, by registry.
     #[serde(default)]
-    #[schema(value_type = std::collections::BTreeMap<String, String>, write_only)]
+    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>, write_only))]
     pub(crate) passwords: GivenPasswords,
 }
 
 /// The new settings of a cluster.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ChangedCluster {
     /// As for a new cluster.
     #[serde(default)]
-    #[schema(maximum = 1000000)]
+    #[cfg_attr(test, schema(maximum = 1000000))]
     pub(crate) position: u32,
     /// Which hosts belong to it; empty for `default`.
     #[serde(default)]
@@ -58,13 +59,13 @@ pub(crate) struct ChangedCluster {
     /// The password of each registry's `username`, by registry. One that is left out stays the same
     /// as long as URL and username do.
     #[serde(default)]
-    #[schema(value_type = std::collections::BTreeMap<String, String>, write_only)]
+    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>, write_only))]
     pub(crate) passwords: GivenPasswords,
 }
 
 /// Clusters; hosts that match no other belong to `default`, which always exists
-#[utoipa::path(get, path = "/api/v1/clusters", tag = "cluster", params(Page),
-    responses((status = 200, body = List<StoredCluster>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/clusters", tag = "cluster", params(Page),
+    responses((status = 200, body = List<StoredCluster>))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(page): Query<Page>,
@@ -78,8 +79,8 @@ pub(crate) async fn list(
 }
 
 /// Create a cluster: from now on its hosts use only its own schedulers and seeds
-#[utoipa::path(post, path = "/api/v1/clusters", tag = "cluster", request_body = NewCluster,
-    responses((status = 201, body = StoredCluster), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/clusters", tag = "cluster", request_body = NewCluster,
+    responses((status = 201, body = StoredCluster))))]
 pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -103,9 +104,9 @@ pub(crate) async fn create(
 }
 
 /// A cluster
-#[utoipa::path(get, path = "/api/v1/clusters/{name}", tag = "cluster",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/clusters/{name}", tag = "cluster",
     params(("name" = String, Path, description = "The cluster's name")),
-    responses((status = 200, body = StoredCluster), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = StoredCluster))))]
 pub(crate) async fn show(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -114,10 +115,10 @@ pub(crate) async fn show(
 }
 
 /// Change a cluster
-#[utoipa::path(put, path = "/api/v1/clusters/{name}", tag = "cluster", request_body = ChangedCluster,
+#[cfg_attr(test, utoipa::path(put, path = "/api/v1/clusters/{name}", tag = "cluster", request_body = ChangedCluster,
     params(("name" = String, Path, description = "The cluster's name"),
         ("If-Match" = String, Header, description = "The cluster's ETag, or * for any")),
-    responses((status = 200, body = StoredCluster), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = StoredCluster))))]
 pub(crate) async fn replace(
     State(api): State<Api>,
     change: ResourceChange,
@@ -139,10 +140,10 @@ pub(crate) async fn replace(
 }
 
 /// Remove a cluster; its hosts join the next one that they match. `default` stays, without settings
-#[utoipa::path(delete, path = "/api/v1/clusters/{name}", tag = "cluster",
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/clusters/{name}", tag = "cluster",
     params(("name" = String, Path, description = "The cluster's name"),
         ("If-Match" = Option<String>, Header, description = "The cluster's ETag")),
-    responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 204))))]
 pub(crate) async fn remove(
     State(api): State<Api>,
     change: ResourceChange,

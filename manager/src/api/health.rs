@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use darner_proto::id::Role;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::Api;
 use crate::figures::{CounterBoard, FormerMember};
@@ -23,8 +22,9 @@ const ALARM_MS: i64 = 3_600_000;
 const REPORT_LAG_MS: u64 = 15_000;
 
 /// The state of the whole cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) enum ClusterHealth {
     /// Nothing needs attention.
     Ok,
@@ -35,8 +35,9 @@ pub(crate) enum ClusterHealth {
 }
 
 /// How much a problem matters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) enum Severity {
     /// Good to know.
     Note,
@@ -47,7 +48,8 @@ pub(crate) enum Severity {
 }
 
 /// Something that an operator should know.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct HealthProblem {
     /// How much it matters.
     pub(crate) severity: Severity,

@@ -8,12 +8,11 @@ use axum::{Extension, Json};
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use super::Api;
 use super::body::Query;
 use super::page::{List, Page};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::images::catalog::Catalog;
 use crate::images::{
     CatalogHolderView, CatalogImageView, ImageCursor, ImageFilter, ImageRow, Visibility,
@@ -25,18 +24,18 @@ use crate::users::credentials::ApiCaller;
 const MAX_NAME: usize = 512;
 
 /// Filters and paging of images.
-#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub(crate) struct ImageQuery {
     /// Maximum number of items.
-    #[param(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
     pub(crate) limit: Option<usize>,
     /// `next` of the previous page.
     pub(crate) after: Option<String>,
     /// Only images with this text in `registry/repository:tag`. If `@` and a digest follow, only
     /// the image of this digest, whatever the tag points to by now.
-    #[param(max_length = 512)]
+    #[cfg_attr(test, param(max_length = 512))]
     pub(crate) name: Option<String>,
     /// Only images with a manifest or blob of this digest, or in the index of this digest.
     pub(crate) digest: Option<String>,
@@ -45,7 +44,8 @@ pub(crate) struct ImageQuery {
 }
 
 /// An image in a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ImageSummary {
     /// `registry/repository`
     pub(crate) repository: String,
@@ -68,7 +68,8 @@ pub(crate) struct ImageSummary {
 }
 
 /// A list of images.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ImageList {
     /// The images by name.
     pub(crate) items: Vec<ImageSummary>,
@@ -81,7 +82,8 @@ pub(crate) struct ImageList {
 }
 
 /// The name of an image in a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ImageName {
     /// `registry/repository`
     pub(crate) repository: String,
@@ -92,7 +94,8 @@ pub(crate) struct ImageName {
 }
 
 /// A blob of an image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ImageBlob {
     /// Its digest.
     pub(crate) digest: String,
@@ -105,7 +108,8 @@ pub(crate) struct ImageBlob {
 }
 
 /// An image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ShownImage {
     /// The digest of its manifest.
     pub(crate) digest: String,
@@ -126,7 +130,8 @@ pub(crate) struct ShownImage {
 }
 
 /// A node that holds at least a part of an image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ImageHolder {
     /// The node.
     pub(crate) node: String,
@@ -141,8 +146,8 @@ pub(crate) struct ImageHolder {
 }
 
 /// Images that nodes hold
-#[utoipa::path(get, path = "/api/v1/images", tag = "images", params(ImageQuery),
-    responses((status = 200, body = ImageList), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/images", tag = "images", params(ImageQuery),
+    responses((status = 200, body = ImageList))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -172,9 +177,9 @@ pub(crate) async fn list(
 }
 
 /// An image with its layers, and how many nodes hold each
-#[utoipa::path(get, path = "/api/v1/images/{digest}", tag = "images",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/images/{digest}", tag = "images",
     params(("digest" = String, Path, description = "The digest of the image's manifest, or of an index of which nodes hold a single image")),
-    responses((status = 200, body = ShownImage), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = ShownImage))))]
 pub(crate) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -190,9 +195,9 @@ pub(crate) async fn show(
 }
 
 /// The nodes that hold at least a part of an image
-#[utoipa::path(get, path = "/api/v1/images/{digest}/nodes", tag = "images",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/images/{digest}/nodes", tag = "images",
     params(("digest" = String, Path, description = "The digest of the image's manifest, or of an index of which nodes hold a single image"), Page),
-    responses((status = 200, body = List<ImageHolder>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = List<ImageHolder>))))]
 pub(crate) async fn nodes(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,

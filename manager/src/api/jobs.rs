@@ -5,13 +5,12 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json as JsonResponse};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use super::Api;
 use super::body::{Json, Query};
 use super::live::LiveState;
 use super::page::{List, Page, text};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::jobs::job::{Job, JobPhase, JobSummary};
 use crate::jobs::plan::JobPlan;
 use crate::jobs::{CreatedJob, IdempotencyKey, JobError, JobFilter, Requester};
@@ -22,26 +21,27 @@ pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const MAX_KEY: usize = 255;
 
 /// Filters and paging of jobs.
-#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub(crate) struct JobQuery {
     /// Maximum number of items.
-    #[param(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
     pub(crate) limit: Option<usize>,
     /// `next` of the previous page.
     pub(crate) after: Option<String>,
     /// Only jobs in this phase.
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     pub(crate) phase: Option<JobPhase>,
     /// Only jobs created by this account, itself or with a token, or by another actor as shown in
     /// `by`.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) by: Option<String>,
 }
 
 /// A job with its phase.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ShownJob {
     /// Its phase.
     pub(crate) phase: JobPhase,
@@ -50,8 +50,8 @@ pub(crate) struct ShownJob {
 }
 
 /// Jobs, latest first
-#[utoipa::path(get, path = "/api/v1/jobs", tag = "jobs", params(JobQuery),
-    responses((status = 200, body = List<JobSummary>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/jobs", tag = "jobs", params(JobQuery),
+    responses((status = 200, body = List<JobSummary>))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(query): Query<JobQuery>,
@@ -71,12 +71,11 @@ pub(crate) async fn list(
 }
 
 /// Create a job that loads images and files onto nodes
-#[utoipa::path(post, path = "/api/v1/jobs", tag = "jobs", request_body = JobPlan,
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/jobs", tag = "jobs", request_body = JobPlan,
     params(("Idempotency-Key" = Option<String>, Header,
         description = "the client's name for this request: a retry with the same name returns the same job")),
     responses((status = 201, body = ShownJob),
-        (status = 200, body = ShownJob, description = "the job that the same request has created before"),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+        (status = 200, body = ShownJob, description = "the job that the same request has created before"))))]
 pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -124,9 +123,9 @@ fn request_key(headers: &HeaderMap, caller: &ApiCaller) -> Result<Option<Idempot
 }
 
 /// A job with its progress on every node
-#[utoipa::path(get, path = "/api/v1/jobs/{id}", tag = "jobs",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/jobs/{id}", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
-    responses((status = 200, body = ShownJob), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = ShownJob))))]
 pub(crate) async fn show(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -137,11 +136,10 @@ pub(crate) async fn show(
 }
 
 /// The summary of a job, sent again whenever it changes, until the job has ended
-#[utoipa::path(get, path = "/api/v1/jobs/{id}/events", tag = "jobs",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/jobs/{id}/events", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
     responses((status = 200, content_type = "text/event-stream", body = String,
-            description = "events `job`, each with a Summary, and `end` when it has ended; reconnect if it breaks off"),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+            description = "events `job`, each with a Summary, and `end` when it has ended; reconnect if it breaks off"))))]
 pub(crate) async fn events(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -161,9 +159,9 @@ pub(crate) async fn events(
 }
 
 /// Cancel a job; nodes keep what they have loaded
-#[utoipa::path(post, path = "/api/v1/jobs/{id}/cancel", tag = "jobs",
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/jobs/{id}/cancel", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
-    responses((status = 200, body = ShownJob), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = ShownJob))))]
 pub(crate) async fn cancel(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -174,9 +172,9 @@ pub(crate) async fn cancel(
 }
 
 /// Retry the failed and cancelled items of a job
-#[utoipa::path(post, path = "/api/v1/jobs/{id}/retry", tag = "jobs",
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/jobs/{id}/retry", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
-    responses((status = 200, body = ShownJob), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = ShownJob))))]
 pub(crate) async fn retry(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,

@@ -7,12 +7,11 @@ use axum::http::StatusCode;
 use axum::{Extension, Json as JsonResponse};
 use darner_proto::id::{HostId, Role};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::Api;
 use super::body::{Json, Query};
 use super::page::{List, Page};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::authority::state::{AuthorityRefusal, JoinTokenSummary, MAX_USES};
 use crate::authority::{Authority, ClusterAuthorityError, RevokeOutcome};
 use crate::users::credentials::ApiCaller;
@@ -21,9 +20,9 @@ use crate::users::credentials::ApiCaller;
 const MAX_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// The role that a process joins with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
-#[schema(as = Becomes)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Becomes))]
 pub(crate) enum JoiningRole {
     /// A node's mirror.
     Mirror,
@@ -34,21 +33,23 @@ pub(crate) enum JoiningRole {
 }
 
 /// A request to create a join token.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewJoinToken {
     /// The role that it is for.
     pub(crate) role: JoiningRole,
     /// How many processes may join with it.
-    #[schema(minimum = 1, maximum = 10000)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 10000))]
     pub(crate) uses: u32,
     /// Its lifetime.
-    #[schema(minimum = 60, maximum = 31622400)]
+    #[cfg_attr(test, schema(minimum = 60, maximum = 31622400))]
     pub(crate) expires_in_seconds: u64,
 }
 
 /// A join token without its secret.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct JoinTokenInfo {
     /// The id to revoke it by: its public part.
     pub(crate) id: String,
@@ -63,7 +64,8 @@ pub(crate) struct JoinTokenInfo {
 }
 
 /// A new join token.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct MadeJoinToken {
     #[serde(flatten)]
     pub(crate) info: JoinTokenInfo,
@@ -72,8 +74,8 @@ pub(crate) struct MadeJoinToken {
 }
 
 /// Join tokens that have not expired
-#[utoipa::path(get, path = "/api/v1/join-tokens", tag = "cluster", params(Page),
-    responses((status = 200, body = List<JoinTokenInfo>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/join-tokens", tag = "cluster", params(Page),
+    responses((status = 200, body = List<JoinTokenInfo>))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(page): Query<Page>,
@@ -89,8 +91,8 @@ pub(crate) async fn list(
 }
 
 /// Create a join token
-#[utoipa::path(post, path = "/api/v1/join-tokens", tag = "cluster", request_body = NewJoinToken,
-    responses((status = 201, body = MadeJoinToken), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/join-tokens", tag = "cluster", request_body = NewJoinToken,
+    responses((status = 201, body = MadeJoinToken))))]
 pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -126,9 +128,9 @@ pub(crate) async fn create(
 }
 
 /// Revoke a join token; processes that have joined with it stay
-#[utoipa::path(delete, path = "/api/v1/join-tokens/{id}", tag = "cluster",
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/join-tokens/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The token's id")),
-    responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 204))))]
 pub(crate) async fn revoke(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -141,7 +143,8 @@ pub(crate) async fn revoke(
 }
 
 /// A node whose certificates were revoked.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct RevokedNode {
     /// The node's id.
     pub(crate) id: String,
@@ -152,11 +155,10 @@ pub(crate) struct RevokedNode {
 }
 
 /// Revoke a node's certificates: within a minute every process refuses them
-#[utoipa::path(post, path = "/api/v1/nodes/{id}/revoke", tag = "cluster",
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/nodes/{id}/revoke", tag = "cluster",
     params(("id" = String, Path, description = "The node's id")),
     responses((status = 200, body = RevokedNode),
-        (status = 404, body = ProblemDocument, content_type = "application/problem+json", description = "no process of this id has ever joined"),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+        (status = 404, body = super::problem::ProblemDocument, content_type = "application/problem+json", description = "no process of this id has ever joined"))))]
 pub(crate) async fn revoke_node(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,

@@ -4,33 +4,32 @@ use axum::Json as JsonResponse;
 use axum::extract::State;
 use chrono::DateTime;
 use serde::Deserialize;
-use utoipa::IntoParams;
 
 use super::Api;
 use super::body::Query;
 use super::page::{List, Page, text};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::users::audit::{self, AuditFilter, AuditLine};
 
 /// Filters and paging of the audit log.
-#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub(crate) struct AuditQuery {
     /// Maximum number of items.
-    #[param(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
     pub(crate) limit: Option<usize>,
     /// `next` of the previous page.
     pub(crate) after: Option<String>,
     /// Only changes by this account, itself or with a token, or by another actor as it is written
     /// in the log.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) actor: Option<String>,
     /// Only this action, such as `user.create`.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) action: Option<String>,
     /// Only changes to this object.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) object: Option<String>,
     /// Only from this time on: RFC 3339 (UTC if there is no offset) or Unix time in ms.
     pub(crate) since: Option<String>,
@@ -39,8 +38,8 @@ pub(crate) struct AuditQuery {
 }
 
 /// The audit log, newest first
-#[utoipa::path(get, path = "/api/v1/audit", tag = "people", params(AuditQuery),
-    responses((status = 200, body = List<AuditLine>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/audit", tag = "people", params(AuditQuery),
+    responses((status = 200, body = List<AuditLine>))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(query): Query<AuditQuery>,

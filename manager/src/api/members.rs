@@ -7,12 +7,11 @@ use axum::extract::State;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::shortcoming::Shortcoming;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use super::Api;
 use super::body::Query;
 use super::page::{List, Page, text};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::clusters::assignment::ClusterSet;
 use crate::figures::CounterBoard;
 use crate::membership::{MemberKey, MemberRecord, MembershipState};
@@ -21,8 +20,9 @@ use crate::membership::{MemberKey, MemberRecord, MembershipState};
 const MAX_LABELS: usize = 32;
 
 /// The role of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) enum NodeRole {
     /// A node's mirror.
     Mirror,
@@ -31,47 +31,47 @@ pub(crate) enum NodeRole {
 }
 
 /// Filters and paging of nodes.
-#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub(crate) struct NodeQuery {
     /// Maximum number of items.
-    #[param(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
     pub(crate) limit: Option<usize>,
     /// `next` of the previous page.
     pub(crate) after: Option<String>,
     /// Only nodes of this role.
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     pub(crate) role: Option<NodeRole>,
     /// Only members of this cluster.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) cluster: Option<String>,
     /// Only members with this label, `key=value`, or with all of several, separated by commas.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) label: Option<String>,
     /// Only members whose id starts with this.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) id: Option<String>,
 }
 
 /// Filters and paging of members of one role.
-#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub(crate) struct MemberQuery {
     /// Maximum number of items.
-    #[param(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
     pub(crate) limit: Option<usize>,
     /// `next` of the previous page.
     pub(crate) after: Option<String>,
     /// Only members of this cluster.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) cluster: Option<String>,
     /// Only members with this label, `key=value`, or with all of several, separated by commas.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) label: Option<String>,
     /// Only members whose id starts with this.
-    #[param(min_length = 1, max_length = 512)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) id: Option<String>,
 }
 
@@ -84,8 +84,8 @@ struct MemberFilter<'a> {
 }
 
 /// A member of the cluster, as it describes itself.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Member)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Member))]
 pub(crate) struct MemberInfo {
     /// Its id; one id in two roles is two members.
     pub(crate) id: String,
@@ -111,7 +111,8 @@ pub(crate) struct MemberInfo {
 }
 
 /// A problem of a process that works nevertheless.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Degraded {
     /// The affected part, such as `runtime` or `store`.
     pub(crate) part: String,
@@ -120,8 +121,8 @@ pub(crate) struct Degraded {
 }
 
 /// The configuration that members receive.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Version)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Version))]
 pub(crate) struct ConfigurationInfo {
     /// Increases with every change.
     pub(crate) version: u64,
@@ -134,8 +135,8 @@ pub(crate) struct ConfigurationInfo {
 }
 
 /// Mirrors and seeds
-#[utoipa::path(get, path = "/api/v1/nodes", tag = "cluster", params(NodeQuery),
-    responses((status = 200, body = List<MemberInfo>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/nodes", tag = "cluster", params(NodeQuery),
+    responses((status = 200, body = List<MemberInfo>))))]
 pub(crate) async fn nodes(
     State(api): State<Api>,
     Query(query): Query<NodeQuery>,
@@ -149,8 +150,8 @@ pub(crate) async fn nodes(
 }
 
 /// Seeds: mirrors that read upstream for the others
-#[utoipa::path(get, path = "/api/v1/seeds", tag = "cluster", params(MemberQuery),
-    responses((status = 200, body = List<MemberInfo>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/seeds", tag = "cluster", params(MemberQuery),
+    responses((status = 200, body = List<MemberInfo>))))]
 pub(crate) async fn seeds(
     State(api): State<Api>,
     Query(query): Query<MemberQuery>,
@@ -159,8 +160,8 @@ pub(crate) async fn seeds(
 }
 
 /// Schedulers
-#[utoipa::path(get, path = "/api/v1/schedulers", tag = "cluster", params(MemberQuery),
-    responses((status = 200, body = List<MemberInfo>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/schedulers", tag = "cluster", params(MemberQuery),
+    responses((status = 200, body = List<MemberInfo>))))]
 pub(crate) async fn schedulers(
     State(api): State<Api>,
     Query(query): Query<MemberQuery>,
@@ -169,8 +170,8 @@ pub(crate) async fn schedulers(
 }
 
 /// The configuration of members
-#[utoipa::path(get, path = "/api/v1/configuration", tag = "cluster",
-    responses((status = 200, body = ConfigurationInfo), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/configuration", tag = "cluster",
+    responses((status = 200, body = ConfigurationInfo))))]
 pub(crate) async fn configuration(State(api): State<Api>) -> Json<ConfigurationInfo> {
     let reported = api
         .members

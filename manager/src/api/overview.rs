@@ -6,14 +6,13 @@ use axum::response::Response;
 use darner_proto::figures::{BytesBySource, Figures};
 use darner_proto::id::{HostId, Role};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use super::Api;
 use super::body::Query;
 use super::health::{ClusterHealth, HealthFacts, HealthProblem, NodeCount, problems, unscheduled};
 use super::live::LiveState;
 use super::members::MemberInfo;
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::figures::CounterBoard;
 use crate::figures::history::{ChartSpan, Point};
 use crate::membership::MemberKey;
@@ -22,7 +21,8 @@ use crate::membership::MemberKey;
 const MAX_FORMER_MEMBERS: usize = 100;
 
 /// Bytes sent to clients, by the source of the first byte of each response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ServedBytes {
     /// The node's store.
     pub(crate) store: u64,
@@ -35,7 +35,8 @@ pub(crate) struct ServedBytes {
 }
 
 /// An overview of the cluster. Sums are over the nodes that this manager hears, since its start.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Overview {
     /// Whether the cluster is well.
     pub(crate) health: ClusterHealth,
@@ -96,8 +97,8 @@ pub(crate) struct Overview {
 }
 
 /// A node that has left the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
-#[schema(as = Gone)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Gone))]
 pub(crate) struct FormerNode {
     /// Its id.
     pub(crate) id: String,
@@ -110,7 +111,8 @@ pub(crate) struct FormerNode {
 }
 
 /// A point of the history.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct PastPoint {
     /// Unix time in ms.
     pub(crate) at_ms: i64,
@@ -124,14 +126,16 @@ pub(crate) struct PastPoint {
 
 /// The history of a span of time. It leaves out what a node had counted before this manager first heard
 /// it. While nothing changes, there are two points.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Past {
     /// The points, oldest first.
     pub(crate) items: Vec<PastPoint>,
 }
 
 /// A span of time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) enum PastSpan {
     /// Half an hour, in steps of 5 s.
     #[default]
@@ -146,18 +150,19 @@ pub(crate) enum PastSpan {
 }
 
 /// Selects a part of the history.
-#[derive(Debug, Clone, Copy, Default, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub(crate) struct PastQuery {
     /// How far back.
     #[serde(default)]
-    #[param(inline, required = false)]
+    #[cfg_attr(test, param(inline, required = false))]
     pub(crate) span: PastSpan,
 }
 
 /// A registry with the nodes' counters.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct UpstreamInfo {
     /// Its id.
     pub(crate) registry: String,
@@ -186,7 +191,8 @@ pub(crate) struct UpstreamInfo {
 }
 
 /// A read from a registry that failed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct UpstreamLastError {
     /// What failed, and why.
     pub(crate) message: String,
@@ -197,7 +203,8 @@ pub(crate) struct UpstreamLastError {
 }
 
 /// Reads from a registry that failed, with none in between that succeeded.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct FailingReads {
     /// Their number.
     pub(crate) reads: u64,
@@ -206,16 +213,16 @@ pub(crate) struct FailingReads {
 }
 
 /// Registries that nodes have sent requests to.
-#[derive(Debug, Clone, Serialize, ToSchema)]
-#[schema(as = Upstreams)]
+#[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Upstreams))]
 pub(crate) struct UpstreamList {
     /// The registries by name.
     pub(crate) items: Vec<UpstreamInfo>,
 }
 
 /// A node with its counters.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Node)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Node))]
 pub(crate) struct NodeDetails {
     #[serde(flatten)]
     pub(crate) member: MemberInfo,
@@ -224,8 +231,8 @@ pub(crate) struct NodeDetails {
 }
 
 /// A node's counters since its process started.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Counted)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Counted))]
 pub(crate) struct NodeCounters {
     /// Bytes sent to clients.
     pub(crate) served_bytes: ServedBytes,
@@ -252,17 +259,16 @@ pub(crate) struct NodeCounters {
 }
 
 /// An overview of the cluster
-#[utoipa::path(get, path = "/api/v1/overview", tag = "cluster",
-    responses((status = 200, body = Overview), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/overview", tag = "cluster",
+    responses((status = 200, body = Overview))))]
 pub(crate) async fn overview(State(api): State<Api>) -> Json<Overview> {
     Json(build_overview(&api))
 }
 
 /// An overview of the cluster, sent again whenever it changes
-#[utoipa::path(get, path = "/api/v1/overview/events", tag = "cluster",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/overview/events", tag = "cluster",
     responses((status = 200, content_type = "text/event-stream", body = String,
-            description = "events `overview`, each with an Overview; reconnect when it ends"),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+            description = "events `overview`, each with an Overview; reconnect when it ends"))))]
 pub(crate) async fn events(State(api): State<Api>) -> Result<Response, Problem> {
     let streams = api.streams.clone();
     let follow = move || std::future::ready(Ok(LiveState::json("overview", &build_overview(&api))));
@@ -270,8 +276,8 @@ pub(crate) async fn events(State(api): State<Api>) -> Result<Response, Problem> 
 }
 
 /// The traffic of the last half hour, or of a longer time
-#[utoipa::path(get, path = "/api/v1/overview/past", tag = "cluster", params(PastQuery),
-    responses((status = 200, body = Past), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/overview/past", tag = "cluster", params(PastQuery),
+    responses((status = 200, body = Past))))]
 pub(crate) async fn past(
     State(api): State<Api>,
     Query(PastQuery { span }): Query<PastQuery>,
@@ -282,8 +288,8 @@ pub(crate) async fn past(
 }
 
 /// Registries with the nodes' counters
-#[utoipa::path(get, path = "/api/v1/upstreams", tag = "cluster",
-    responses((status = 200, body = UpstreamList), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/upstreams", tag = "cluster",
+    responses((status = 200, body = UpstreamList))))]
 pub(crate) async fn upstreams(State(api): State<Api>) -> Json<UpstreamList> {
     Json(UpstreamList {
         items: api.counters.with_state(upstream_infos),
@@ -291,9 +297,9 @@ pub(crate) async fn upstreams(State(api): State<Api>) -> Json<UpstreamList> {
 }
 
 /// A node with its counters
-#[utoipa::path(get, path = "/api/v1/nodes/{id}", tag = "cluster",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/nodes/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The node's id")),
-    responses((status = 200, body = NodeDetails), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = NodeDetails))))]
 pub(crate) async fn node(
     State(api): State<Api>,
     Path(id): Path<String>,

@@ -6,59 +6,60 @@ use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
 use darner_service::secret::Secret;
 use serde::Deserialize;
-use utoipa::{IntoParams, ToSchema};
 
 use super::Api;
 use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path, stale};
 use super::page::{List, Page};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::users::accounts::{self, Account, AccountChange, AccountOutcome};
 use crate::users::credentials::ApiCaller;
 use crate::users::{Name, UserRole};
 
 /// Filters and paging of accounts.
-#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub(crate) struct UserQuery {
     /// Maximum number of items.
-    #[param(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
     pub(crate) limit: Option<usize>,
     /// `next` of the previous page.
     pub(crate) after: Option<String>,
     /// Only accounts with this role.
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     pub(crate) role: Option<UserRole>,
 }
 
 /// A request to create an account.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewUser {
     /// The name to log in with.
     pub(crate) name: Name,
     /// Its role.
     pub(crate) role: UserRole,
     /// Its first password.
-    #[schema(min_length = 12, max_length = 256)]
+    #[cfg_attr(test, schema(min_length = 12, max_length = 256))]
     pub(crate) password: String,
 }
 
 /// Changes to an account.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ChangedUser {
     /// The new role.
     pub(crate) role: Option<UserRole>,
     /// The new password.
-    #[schema(min_length = 12, max_length = 256)]
+    #[cfg_attr(test, schema(min_length = 12, max_length = 256))]
     pub(crate) password: Option<String>,
 }
 
 /// Accounts
-#[utoipa::path(get, path = "/api/v1/users", tag = "people", params(UserQuery),
-    responses((status = 200, body = List<Account>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/users", tag = "people", params(UserQuery),
+    responses((status = 200, body = List<Account>))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(UserQuery { limit, after, role }): Query<UserQuery>,
@@ -70,9 +71,8 @@ pub(crate) async fn list(
 }
 
 /// Create an account
-#[utoipa::path(post, path = "/api/v1/users", tag = "people", request_body = NewUser,
-    responses((status = 201, body = Account), (status = 409, body = ProblemDocument, content_type = "application/problem+json"),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/users", tag = "people", request_body = NewUser,
+    responses((status = 201, body = Account), (status = 409, body = super::problem::ProblemDocument, content_type = "application/problem+json"))))]
 pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -98,9 +98,9 @@ pub(crate) async fn create(
 }
 
 /// An account
-#[utoipa::path(get, path = "/api/v1/users/{name}", tag = "people",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/users/{name}", tag = "people",
     params(("name" = String, Path, description = "The account")),
-    responses((status = 200, body = Account), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = Account))))]
 pub(crate) async fn show(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -109,10 +109,10 @@ pub(crate) async fn show(
 }
 
 /// Change an account; its sessions end
-#[utoipa::path(patch, path = "/api/v1/users/{name}", tag = "people", request_body = ChangedUser,
+#[cfg_attr(test, utoipa::path(patch, path = "/api/v1/users/{name}", tag = "people", request_body = ChangedUser,
     params(("name" = String, Path, description = "The account"),
         ("If-Match" = String, Header, description = "The account's ETag, or * for any")),
-    responses((status = 200, body = Account), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = Account))))]
 pub(crate) async fn change(
     State(api): State<Api>,
     change: ResourceChange,
@@ -137,10 +137,10 @@ pub(crate) async fn change(
 }
 
 /// Remove an account, with its tokens and sessions
-#[utoipa::path(delete, path = "/api/v1/users/{name}", tag = "people",
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/users/{name}", tag = "people",
     params(("name" = String, Path, description = "The account"),
         ("If-Match" = Option<String>, Header, description = "The account's ETag")),
-    responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 204))))]
 pub(crate) async fn remove(
     State(api): State<Api>,
     change: ResourceChange,

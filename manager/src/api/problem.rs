@@ -4,7 +4,6 @@ use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use darner_service::telemetry::with_causes;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::database::DatabaseError;
 use crate::users::password::PasswordError;
@@ -21,8 +20,8 @@ pub(crate) struct Problem {
 }
 
 /// An error (RFC 9457).
-#[derive(Serialize, ToSchema)]
-#[schema(as = Problem)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Problem))]
 pub(crate) struct ProblemDocument<'a> {
     /// `about:blank`
     r#type: &'static str,

@@ -7,14 +7,13 @@ use axum::{Extension, Json};
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::Api;
 use super::body::Query;
 use super::images::visibility_of;
 use super::live::LiveState;
 use super::page::{List, Page};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::images::CatalogImageView;
 use crate::removals::{RemovalError, RemovalProgress, RemovalRequest, RequestedRemoval};
 use crate::users::credentials::ApiCaller;
@@ -25,7 +24,8 @@ const LAYER_OR_FILE: &str = "a layer or a file";
 const MAX_WAITING: usize = 100;
 
 /// A removal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ShownRemoval {
     /// Increases with every removal.
     pub(crate) number: u64,
@@ -50,10 +50,9 @@ pub(crate) struct ShownRemoval {
 /// Each node removes the manifest and the blobs that no other image needs, and forgets the tags
 /// that led to it, so that the registry is asked again. A node that is away does so if it returns
 /// within a week. Images that are pulled after this request stay.
-#[utoipa::path(delete, path = "/api/v1/images/{digest}", tag = "images",
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/images/{digest}", tag = "images",
     params(("digest" = String, Path, description = "The digest of the image's manifest, or of an index to remove all its images")),
-    responses((status = 202, body = ShownRemoval),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 202, body = ShownRemoval))))]
 pub(crate) async fn remove(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -67,10 +66,9 @@ pub(crate) async fn remove(
 ///
 /// The content is removed even if an image needs it: it is downloaded again on the next pull.
 /// Running downloads, and content that arrives after this request, stay.
-#[utoipa::path(delete, path = "/api/v1/tasks/{id}", tag = "tasks",
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/tasks/{id}", tag = "tasks",
     params(("id" = String, Path, description = "The task's id: the digest of a layer, or the key of a file")),
-    responses((status = 202, body = ShownRemoval),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 202, body = ShownRemoval))))]
 pub(crate) async fn remove_content(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -128,8 +126,8 @@ fn name(image: &CatalogImageView) -> String {
 }
 
 /// The removals of the last week, latest first
-#[utoipa::path(get, path = "/api/v1/removals", tag = "images", params(Page),
-    responses((status = 200, body = List<ShownRemoval>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/removals", tag = "images", params(Page),
+    responses((status = 200, body = List<ShownRemoval>))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(page): Query<Page>,
@@ -146,9 +144,9 @@ pub(crate) async fn list(
 }
 
 /// A removal and its progress
-#[utoipa::path(get, path = "/api/v1/removals/{number}", tag = "images",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/removals/{number}", tag = "images",
     params(("number" = String, Path, description = "The removal's number")),
-    responses((status = 200, body = ShownRemoval), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = ShownRemoval))))]
 pub(crate) async fn show(
     State(api): State<Api>,
     Path(number): Path<String>,
@@ -157,11 +155,10 @@ pub(crate) async fn show(
 }
 
 /// A removal, sent again whenever it changes, until every node is done
-#[utoipa::path(get, path = "/api/v1/removals/{number}/events", tag = "images",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/removals/{number}/events", tag = "images",
     params(("number" = String, Path, description = "The removal's number")),
     responses((status = 200, content_type = "text/event-stream", body = String,
-            description = "events `removal`, each with a ShownRemoval, and `end` when all nodes are done; reconnect if it breaks off"),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+            description = "events `removal`, each with a ShownRemoval, and `end` when all nodes are done; reconnect if it breaks off"))))]
 pub(crate) async fn events(
     State(api): State<Api>,
     Path(number): Path<String>,

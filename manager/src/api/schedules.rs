@@ -5,45 +5,46 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::Api;
 use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
 use super::page::{List, Page};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::jobs::plan::JobPlan;
 use crate::jobs::schedules::{Schedule, ScheduleSettings};
 use crate::users::Name;
 use crate::users::credentials::ApiCaller;
 
 /// A new schedule.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewSchedule {
     /// Its name.
     pub(crate) name: Name,
     /// When it fires: minute, hour, day of the month, month and day of the week, in UTC.
-    #[schema(max_length = 256, examples("30 3 * * MON-FRI"))]
+    #[cfg_attr(test, schema(max_length = 256, examples("30 3 * * MON-FRI")))]
     pub(crate) cron: String,
     /// The job that it creates.
     pub(crate) job: JobPlan,
 }
 
 /// The new settings of a schedule.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ChangedSchedule {
     /// When it fires: minute, hour, day of the month, month and day of the week, in UTC.
-    #[schema(max_length = 256)]
+    #[cfg_attr(test, schema(max_length = 256))]
     pub(crate) cron: String,
     /// The job that it creates.
     pub(crate) job: JobPlan,
 }
 
 /// Schedules
-#[utoipa::path(get, path = "/api/v1/schedules", tag = "jobs", params(Page),
-    responses((status = 200, body = List<Schedule>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/schedules", tag = "jobs", params(Page),
+    responses((status = 200, body = List<Schedule>))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(page): Query<Page>,
@@ -57,8 +58,8 @@ pub(crate) async fn list(
 }
 
 /// Create a schedule. If no manager runs at the due time, the job is created once afterwards
-#[utoipa::path(post, path = "/api/v1/schedules", tag = "jobs", request_body = NewSchedule,
-    responses((status = 201, body = Schedule), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/schedules", tag = "jobs", request_body = NewSchedule,
+    responses((status = 201, body = Schedule))))]
 pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -72,9 +73,9 @@ pub(crate) async fn create(
 }
 
 /// A schedule and its last result
-#[utoipa::path(get, path = "/api/v1/schedules/{name}", tag = "jobs",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/schedules/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The schedule's name")),
-    responses((status = 200, body = Schedule), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = Schedule))))]
 pub(crate) async fn show(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -83,10 +84,10 @@ pub(crate) async fn show(
 }
 
 /// Change a schedule
-#[utoipa::path(put, path = "/api/v1/schedules/{name}", tag = "jobs", request_body = ChangedSchedule,
+#[cfg_attr(test, utoipa::path(put, path = "/api/v1/schedules/{name}", tag = "jobs", request_body = ChangedSchedule,
     params(("name" = String, Path, description = "The schedule's name"),
         ("If-Match" = String, Header, description = "The schedule's ETag, or * for any")),
-    responses((status = 200, body = Schedule), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = Schedule))))]
 pub(crate) async fn replace(
     State(api): State<Api>,
     change: ResourceChange,
@@ -99,10 +100,10 @@ pub(crate) async fn replace(
 }
 
 /// Remove a schedule; its jobs stay
-#[utoipa::path(delete, path = "/api/v1/schedules/{name}", tag = "jobs",
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/schedules/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The schedule's name"),
         ("If-Match" = Option<String>, Header, description = "The schedule's ETag")),
-    responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 204))))]
 pub(crate) async fn remove(
     State(api): State<Api>,
     change: ResourceChange,

@@ -6,34 +6,34 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json as JsonResponse};
 use darner_service::secret::Secret;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::Api;
 use super::access::{self, COOKIE};
 use super::body::Json;
 use super::client_address::ApiClientAddress;
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::users::accounts::{self, AccountChange, AccountOutcome};
 use crate::users::credentials::{self, ApiCaller, NewSession};
 use crate::users::{Name, SESSION, UserRole};
 
 /// A request to create the first administrator.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schema(as = Setup)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Setup))]
 pub(crate) struct SetupRequest {
     /// The secret from the setup link that the manager printed.
     pub(crate) token: String,
     /// The name of the new account.
     pub(crate) name: Name,
     /// The password of the new account.
-    #[schema(min_length = 12, max_length = 256)]
+    #[cfg_attr(test, schema(min_length = 12, max_length = 256))]
     pub(crate) password: String,
 }
 
 /// A login with name and password.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct LogIn {
     /// The account.
     pub(crate) name: Name,
@@ -42,8 +42,8 @@ pub(crate) struct LogIn {
 }
 
 /// A new session; its secret is in the cookie.
-#[derive(Serialize, ToSchema)]
-#[schema(as = Begun)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Begun))]
 pub(crate) struct StartedSession {
     /// The value for the header `X-CSRF-Token` of requests that change something.
     csrf: String,
@@ -54,7 +54,8 @@ pub(crate) struct StartedSession {
 }
 
 /// The authenticated caller.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Me {
     /// The account.
     user: String,
@@ -63,10 +64,10 @@ pub(crate) struct Me {
 }
 
 /// Create the first administrator, with the setup link that the manager printed
-#[utoipa::path(post, path = "/api/v1/setup", tag = "people", security(()),
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/setup", tag = "people", security(()),
     request_body = SetupRequest,
-    responses((status = 201, body = StartedSession), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json"),
-        (status = 503, body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 201, body = StartedSession),
+        (status = 503, body = super::problem::ProblemDocument, content_type = "application/problem+json"))))]
 pub(crate) async fn setup(
     State(api): State<Api>,
     visitor: ApiClientAddress,
@@ -90,10 +91,10 @@ pub(crate) async fn setup(
 }
 
 /// Log in
-#[utoipa::path(post, path = "/api/v1/session", tag = "people", security(()),
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/session", tag = "people", security(()),
     request_body = LogIn,
-    responses((status = 201, body = StartedSession), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json"),
-        (status = 503, body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 201, body = StartedSession),
+        (status = 503, body = super::problem::ProblemDocument, content_type = "application/problem+json"))))]
 pub(crate) async fn log_in(
     State(api): State<Api>,
     visitor: ApiClientAddress,
@@ -122,8 +123,8 @@ pub(crate) async fn log_in(
 }
 
 /// Log out
-#[utoipa::path(delete, path = "/api/v1/session", tag = "people",
-    responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/session", tag = "people",
+    responses((status = 204))))]
 pub(crate) async fn log_out(
     State(api): State<Api>,
     headers: HeaderMap,
@@ -139,8 +140,8 @@ pub(crate) async fn log_out(
 }
 
 /// The account that is logged in
-#[utoipa::path(get, path = "/api/v1/me", tag = "people",
-    responses((status = 200, body = Me), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/me", tag = "people",
+    responses((status = 200, body = Me))))]
 pub(crate) async fn me(Extension(caller): Extension<ApiCaller>) -> JsonResponse<Me> {
     JsonResponse(Me {
         user: caller.account.to_string(),
@@ -149,19 +150,20 @@ pub(crate) async fn me(Extension(caller): Extension<ApiCaller>) -> JsonResponse<
 }
 
 /// A new password for the caller's own account.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewPassword {
     /// The password until now.
     pub(crate) current: String,
     /// The new password.
-    #[schema(min_length = 12, max_length = 256)]
+    #[cfg_attr(test, schema(min_length = 12, max_length = 256))]
     pub(crate) new: String,
 }
 
 /// Change your own password; your sessions end, and a new one begins
-#[utoipa::path(put, path = "/api/v1/me/password", tag = "people", request_body = NewPassword,
-    responses((status = 201, body = StartedSession), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(put, path = "/api/v1/me/password", tag = "people", request_body = NewPassword,
+    responses((status = 201, body = StartedSession))))]
 pub(crate) async fn set_password(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,

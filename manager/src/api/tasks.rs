@@ -12,18 +12,18 @@ use darner_proto::name::{RegistryName, RepositoryName};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::swarms::{PartView, TaskView};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use super::Api;
 use super::body::Query;
 use super::live::LiveState;
 use super::page::Page;
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::swarms::view::{RunningTask, RunningTaskDetails, SwarmsView};
 
 /// The kind of content of a task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) enum TaskKind {
     /// A layer of an image.
     Layer,
@@ -32,23 +32,23 @@ pub(crate) enum TaskKind {
 }
 
 /// Filters and paging of tasks.
-#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub(crate) struct TaskQuery {
     /// Maximum number of items.
-    #[param(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
     pub(crate) limit: Option<usize>,
     /// `next` of the previous page.
     pub(crate) after: Option<String>,
     /// Only content of this kind.
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     pub(crate) kind: Option<TaskKind>,
     /// Only content of this registry, by the name that clients use.
-    #[param(min_length = 1, max_length = 253)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 253))]
     pub(crate) registry: Option<String>,
     /// Only content of this repository, in full and without the registry.
-    #[param(min_length = 1, max_length = 255)]
+    #[cfg_attr(test, param(min_length = 1, max_length = 255))]
     pub(crate) repository: Option<String>,
 }
 
@@ -61,7 +61,8 @@ pub(super) struct TaskFilter {
 }
 
 /// A download that is running on nodes.
-#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct TaskSummary {
     /// The digest of a layer, or the key of a file.
     pub(crate) id: String,
@@ -86,7 +87,8 @@ pub(crate) struct TaskSummary {
 }
 
 /// The running downloads.
-#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct TaskList {
     /// The downloads, those with the most participants first.
     pub(crate) items: Vec<TaskSummary>,
@@ -101,8 +103,8 @@ pub(crate) struct TaskList {
 }
 
 /// A range of pieces.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-#[schema(as = Run)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Run))]
 pub(crate) struct PieceRange {
     /// The first piece, from 0.
     pub(crate) first: u32,
@@ -111,7 +113,8 @@ pub(crate) struct PieceRange {
 }
 
 /// A participant of a task.
-#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct TaskNode {
     /// The node.
     pub(crate) node: String,
@@ -130,7 +133,8 @@ pub(crate) struct TaskNode {
 }
 
 /// A running download with its participants.
-#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ShownTask {
     #[serde(flatten)]
     pub(crate) task: TaskSummary,
@@ -143,7 +147,8 @@ pub(crate) struct ShownTask {
 }
 
 /// A node that exchanges pieces with others.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct SwarmNode {
     /// The node.
     pub(crate) node: String,
@@ -154,7 +159,8 @@ pub(crate) struct SwarmNode {
 }
 
 /// A link from a parent to a child.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct SwarmLink {
     /// The parent, which sends.
     pub(crate) from: String,
@@ -165,7 +171,8 @@ pub(crate) struct SwarmLink {
 }
 
 /// The links between parents and children.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Topology {
     /// The nodes that have links.
     pub(crate) nodes: Vec<SwarmNode>,
@@ -174,8 +181,8 @@ pub(crate) struct Topology {
 }
 
 /// Running downloads
-#[utoipa::path(get, path = "/api/v1/tasks", tag = "tasks", params(TaskQuery),
-    responses((status = 200, body = TaskList), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks", tag = "tasks", params(TaskQuery),
+    responses((status = 200, body = TaskList))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(query): Query<TaskQuery>,
@@ -194,10 +201,9 @@ pub(crate) async fn list(
 }
 
 /// The largest tasks, sent again whenever they change
-#[utoipa::path(get, path = "/api/v1/tasks/events", tag = "tasks",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks/events", tag = "tasks",
     responses((status = 200, content_type = "text/event-stream", body = String,
-            description = "events `tasks`, each with a TaskList; reconnect when it ends"),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+            description = "events `tasks`, each with a TaskList; reconnect when it ends"))))]
 pub(crate) async fn all_events(State(api): State<Api>) -> Result<Response, Problem> {
     let streams = api.streams.clone();
     let follow = move || {
@@ -215,9 +221,9 @@ pub(crate) async fn all_events(State(api): State<Api>) -> Result<Response, Probl
 const MAX_STREAMED_TASKS: usize = 100;
 
 /// A task with the pieces of each node, and the links between nodes
-#[utoipa::path(get, path = "/api/v1/tasks/{id}", tag = "tasks",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks/{id}", tag = "tasks",
     params(("id" = String, Path, description = "The task's id")),
-    responses((status = 200, body = ShownTask), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = ShownTask))))]
 pub(crate) async fn show(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -226,11 +232,10 @@ pub(crate) async fn show(
 }
 
 /// A task, sent again whenever it changes, until no node takes part any more
-#[utoipa::path(get, path = "/api/v1/tasks/{id}/events", tag = "tasks",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks/{id}/events", tag = "tasks",
     params(("id" = String, Path, description = "The task's id")),
     responses((status = 200, content_type = "text/event-stream", body = String,
-            description = "events `task`, each with a ShownTask; reconnect when it ends"),
-        (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+            description = "events `task`, each with a ShownTask; reconnect when it ends"))))]
 pub(crate) async fn events(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -247,8 +252,8 @@ pub(crate) async fn events(
 }
 
 /// The links between parents and children of all tasks
-#[utoipa::path(get, path = "/api/v1/swarm", tag = "tasks",
-    responses((status = 200, body = Topology), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/swarm", tag = "tasks",
+    responses((status = 200, body = Topology))))]
 pub(crate) async fn swarm(State(api): State<Api>) -> Json<Topology> {
     let snapshot = api.swarms.all().await;
     Json(topology(&api, &snapshot))

@@ -20,6 +20,7 @@ use crate::users::{Name, UserRole};
 
 mod cluster;
 mod connections;
+mod description;
 mod filters;
 mod images;
 mod people;

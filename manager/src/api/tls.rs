@@ -1,7 +1,6 @@
 //! TLS of the API: a certificate and a key from files, which are read again when they change. The
 //! certificates that members use are separate ([`darner_service::identity`]).
 
-use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -179,11 +178,9 @@ async fn accept(
     }
 }
 
-impl axum::serve::Listener for TlsListener {
-    type Io = TlsStream<ListenerConnection>;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Self::Io, SocketAddr) {
+impl TlsListener {
+    /// The next connection whose handshake is done.
+    pub(super) async fn next(&mut self) -> (TlsStream<ListenerConnection>, SocketAddr) {
         match self.taken.recv().await {
             Some(taken) => taken,
             // The process drains, and the server stops by itself.
@@ -191,8 +188,8 @@ impl axum::serve::Listener for TlsListener {
         }
     }
 
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.address)
+    pub(super) fn address(&self) -> SocketAddr {
+        self.address
     }
 }
 

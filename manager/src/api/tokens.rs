@@ -6,33 +6,34 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json as JsonResponse};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::Api;
 use super::body::{Json, Query};
 use super::page::{List, Page};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::users::credentials::{self, ApiCaller, ApiCredential, MAX_TOKENS, TokenInfo};
 use crate::users::{MAX_TOKEN_LIFE, UserRole};
 
 const MAX_LABEL: usize = 128;
 
 /// A request to create a token.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewToken {
     /// What it is for.
-    #[schema(min_length = 1, max_length = 128)]
+    #[cfg_attr(test, schema(min_length = 1, max_length = 128))]
     pub(crate) label: String,
     /// The highest role that it gives; no higher than its owner's.
     pub(crate) role: UserRole,
     /// Its lifetime.
-    #[schema(minimum = 60, maximum = 31622400)]
+    #[cfg_attr(test, schema(minimum = 60, maximum = 31622400))]
     pub(crate) expires_in_seconds: u64,
 }
 
 /// A new token.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct MadeToken {
     #[serde(flatten)]
     pub(crate) info: TokenInfo,
@@ -41,8 +42,8 @@ pub(crate) struct MadeToken {
 }
 
 /// The caller's tokens; for administrators those of all accounts
-#[utoipa::path(get, path = "/api/v1/tokens", tag = "people", params(Page),
-    responses((status = 200, body = List<TokenInfo>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/tokens", tag = "people", params(Page),
+    responses((status = 200, body = List<TokenInfo>))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -56,8 +57,8 @@ pub(crate) async fn list(
 }
 
 /// Create a token for the caller
-#[utoipa::path(post, path = "/api/v1/tokens", tag = "people", request_body = NewToken,
-    responses((status = 201, body = MadeToken), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/tokens", tag = "people", request_body = NewToken,
+    responses((status = 201, body = MadeToken))))]
 pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -94,9 +95,9 @@ pub(crate) async fn create(
 }
 
 /// Revoke a token; only administrators can revoke those of other accounts
-#[utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "people",
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "people",
     params(("id" = String, Path, description = "The token's id")),
-    responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 204))))]
 pub(crate) async fn revoke(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,

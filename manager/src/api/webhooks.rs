@@ -6,21 +6,21 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::Api;
 use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
 use super::page::{List, Page};
-use super::problem::{Problem, ProblemDocument};
+use super::problem::Problem;
 use crate::hooks::push::RegistryKind;
 use crate::hooks::{Hook, HookError, MAX_BODY, NotificationResult, WebhookSettings};
 use crate::users::Name;
 use crate::users::credentials::ApiCaller;
 
 /// A new webhook.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewHook {
     /// Its name, the last part of the path that the registry calls.
     pub(crate) name: Name,
@@ -29,7 +29,8 @@ pub(crate) struct NewHook {
 }
 
 /// A new webhook.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct MadeHook {
     #[serde(flatten)]
     pub(crate) hook: Hook,
@@ -40,8 +41,8 @@ pub(crate) struct MadeHook {
 }
 
 /// Webhooks
-#[utoipa::path(get, path = "/api/v1/webhooks", tag = "jobs", params(Page),
-    responses((status = 200, body = List<Hook>), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/webhooks", tag = "jobs", params(Page),
+    responses((status = 200, body = List<Hook>))))]
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(page): Query<Page>,
@@ -52,8 +53,8 @@ pub(crate) async fn list(
 }
 
 /// Create a webhook: pushes to a registry create jobs
-#[utoipa::path(post, path = "/api/v1/webhooks", tag = "jobs", request_body = NewHook,
-    responses((status = 201, body = MadeHook), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/webhooks", tag = "jobs", request_body = NewHook,
+    responses((status = 201, body = MadeHook))))]
 pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -79,9 +80,9 @@ pub(crate) async fn create_webhook(
 }
 
 /// A webhook
-#[utoipa::path(get, path = "/api/v1/webhooks/{name}", tag = "jobs",
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/webhooks/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The webhook's name")),
-    responses((status = 200, body = Hook), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = Hook))))]
 pub(crate) async fn show(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -90,10 +91,10 @@ pub(crate) async fn show(
 }
 
 /// Change a webhook; its kind and its secret stay
-#[utoipa::path(put, path = "/api/v1/webhooks/{name}", tag = "jobs", request_body = WebhookSettings,
+#[cfg_attr(test, utoipa::path(put, path = "/api/v1/webhooks/{name}", tag = "jobs", request_body = WebhookSettings,
     params(("name" = String, Path, description = "The webhook's name"),
         ("If-Match" = String, Header, description = "The webhook's ETag, or * for any")),
-    responses((status = 200, body = Hook), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = Hook))))]
 pub(crate) async fn replace(
     State(api): State<Api>,
     change: ResourceChange,
@@ -111,10 +112,10 @@ pub(crate) async fn replace(
 }
 
 /// Remove a webhook; its jobs stay
-#[utoipa::path(delete, path = "/api/v1/webhooks/{name}", tag = "jobs",
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/webhooks/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The webhook's name"),
         ("If-Match" = Option<String>, Header, description = "The webhook's ETag")),
-    responses((status = 204), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 204))))]
 pub(crate) async fn remove(
     State(api): State<Api>,
     change: ResourceChange,
@@ -125,11 +126,11 @@ pub(crate) async fn remove(
 }
 
 /// Receive a notification of Harbor, distribution or GitHub, depending on the webhook's kind
-#[utoipa::path(post, path = "/api/v1/webhooks/{name}", tag = "jobs",
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/webhooks/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The webhook's name")),
     request_body(content = inline(serde_json::Value), content_type = "application/json", description = "The notification as the registry sends it"),
     security(("webhook" = [])),
-    responses((status = 200, body = NotificationResult), (status = "4XX", body = ProblemDocument, content_type = "application/problem+json")))]
+    responses((status = 200, body = NotificationResult))))]
 pub(crate) async fn receive(
     State(api): State<Api>,
     Path(name): Path<String>,

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use darner_service::secret::Secret;
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::ClusterError;
 use super::settings::{NodeRules, RegistryRule};
@@ -19,8 +18,9 @@ use crate::random;
 pub struct RegistryPasswords(BTreeMap<String, Secret>);
 
 /// The passwords in a request.
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
 #[serde(transparent)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct GivenPasswords(BTreeMap<String, String>);
 
 impl std::fmt::Debug for GivenPasswords {

@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// The settings of a cluster: a group of hosts with schedulers and seeds of their own.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ClusterSettings {
     /// Hosts are matched against clusters in this order, the lowest position first and then by
     /// name. A host belongs to the first cluster that it matches, or to `default`.
     #[serde(default)]
-    #[schema(maximum = 1000000)]
+    #[cfg_attr(test, schema(maximum = 1000000))]
     pub position: u32,
     /// Which hosts belong to it; empty for `default`.
     #[serde(default)]
@@ -24,36 +24,39 @@ pub struct ClusterSettings {
 
 /// Which hosts belong to a cluster. A host must match one network, one id and all labels, as far as
 /// they are given.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct MemberRule {
     /// Networks such as `10.1.0.0/16` that the hosts' addresses are in.
-    #[schema(max_items = 64)]
+    #[cfg_attr(test, schema(max_items = 64))]
     pub networks: Vec<String>,
     /// Node ids; `*` matches any text.
-    #[schema(max_items = 64)]
+    #[cfg_attr(test, schema(max_items = 64))]
     pub hosts: Vec<String>,
     /// Labels such as `zone` with their values; `*` matches any text.
     pub labels: BTreeMap<String, String>,
 }
 
 /// Rules for the nodes of a cluster. A node's own settings take precedence.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NodeRules {
     /// Registries, each listed once.
-    #[schema(max_items = 64)]
+    #[cfg_attr(test, schema(max_items = 64))]
     pub upstreams: Vec<RegistryRule>,
     /// Bandwidth limits of each node.
     pub limits: NodeLimits,
     /// Blocked content: digests, and `registry/repository` in which `*` matches any text.
-    #[schema(max_items = 1024)]
+    #[cfg_attr(test, schema(max_items = 1024))]
     pub blocked: Vec<String>,
 }
 
 /// A registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct RegistryRule {
     /// The name that clients use, or a pattern such as `*.dkr.ecr.us-east-1.amazonaws.com`.
     pub registry: String,
@@ -63,7 +66,7 @@ pub struct RegistryRule {
     pub url: Option<String>,
     /// Registries with the same content, tried in this order before `url`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(max_items = 4)]
+    #[cfg_attr(test, schema(max_items = 4))]
     pub mirrors: Vec<String>,
     /// The address of its token service, if not at its own host; credentials are sent there too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -73,21 +76,21 @@ pub struct RegistryRule {
     pub ca: Option<String>,
     /// For how many seconds a resolved tag is fresh; 0 asks the registry every time. Default 60.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(maximum = 86400)]
+    #[cfg_attr(test, schema(maximum = 86400))]
     pub tag_ttl_seconds: Option<u32>,
     /// For how many seconds a stale tag is still served while the registry is unreachable. Default
     /// and maximum 86400.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(maximum = 86400)]
+    #[cfg_attr(test, schema(maximum = 86400))]
     pub tag_stale_seconds: Option<u32>,
     /// For how many seconds content that the registry has removed is still served from the nodes.
     /// Default 0: not at all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(maximum = 31622400)]
+    #[cfg_attr(test, schema(maximum = 31622400))]
     pub keep_removed_seconds: Option<u32>,
     /// Concurrent connections of one node. Default 16, for seeds 64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1, maximum = 1024)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 1024))]
     pub max_connections: Option<u32>,
     /// The user that seeds log in as; its password is given beside the document and is never shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -99,19 +102,20 @@ pub struct RegistryRule {
 }
 
 /// Bandwidth of one node in bytes per second; unlimited where left out.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NodeLimits {
     /// Uploads to other nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1)]
+    #[cfg_attr(test, schema(minimum = 1))]
     pub upload: Option<u64>,
     /// All downloads of the node.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1)]
+    #[cfg_attr(test, schema(minimum = 1))]
     pub download: Option<u64>,
     /// Downloads from registries.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1)]
+    #[cfg_attr(test, schema(minimum = 1))]
     pub upstream: Option<u64>,
 }

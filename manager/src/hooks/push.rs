@@ -9,15 +9,14 @@ use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::ToSchema;
 
 /// Maximum number of pushes in one notification; further ones are ignored.
 const MAX_PUSHES: usize = 256;
 
 /// The kind of registry that sends notifications.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[schema(as = Kind)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Kind))]
 pub enum RegistryKind {
     /// A webhook of a Harbor project.
     Harbor,

@@ -12,7 +12,6 @@ use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
 use darner_proto::preheat::{BlobInTransfer, Image, OrderProgress, OrderTarget};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// The highest setting for concurrent mirrors; more would load all of a large cluster.
 pub const MAX_AT_ONCE: u32 = 1000;
@@ -23,7 +22,8 @@ pub const MIN_RATE: u64 = 1 << 20;
 pub const ATTEMPTS: u32 = 3;
 
 /// A job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Job {
     /// Its id; later jobs have greater ones.
     pub id: String,
@@ -52,21 +52,21 @@ pub struct Job {
 }
 
 /// Limits on a job's load.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[schema(as = Limits)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Limits))]
 pub struct JobLimits {
     /// Mirrors that load at the same time; by default 64.
-    #[schema(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 1000))]
     pub at_once: Option<u32>,
     /// Bytes per second that each node downloads for it; by default unlimited.
-    #[schema(minimum = 1048576)]
+    #[cfg_attr(test, schema(minimum = 1048576))]
     pub bytes_per_second: Option<u64>,
 }
 
 /// An image or file on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Item)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Item))]
 pub struct JobItem {
     /// Index of the image in the job, from 0; its files come after the images.
     pub image: u32,
@@ -83,7 +83,7 @@ pub struct JobItem {
     pub held: HeldContent,
     /// The layers that are being downloaded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(max_items = 3)]
+    #[cfg_attr(test, schema(max_items = 3))]
     pub coming: Vec<LayerProgress>,
     /// Its state.
     #[serde(flatten)]
@@ -91,10 +91,8 @@ pub struct JobItem {
 }
 
 /// What a node holds of an image, verified.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, ToSchema,
-)]
-#[schema(as = Held)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Held))]
 pub struct HeldContent {
     /// Bytes held.
     pub bytes: u64,
@@ -107,8 +105,8 @@ pub struct HeldContent {
 }
 
 /// A layer that a node is downloading.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Layer)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Layer))]
 pub struct LayerProgress {
     /// The digest of the layer, or the task id of a file.
     pub digest: String,
@@ -119,9 +117,9 @@ pub struct LayerProgress {
 }
 
 /// The state of an item.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
-#[schema(as = State)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = State))]
 pub enum ItemState {
     /// Waiting for its first or next attempt.
     Waiting {
@@ -146,9 +144,9 @@ pub enum ItemState {
 }
 
 /// The phase of a job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[schema(as = Phase)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Phase))]
 pub enum JobPhase {
     /// Some items have not ended.
     Running,
@@ -161,8 +159,8 @@ pub enum JobPhase {
 }
 
 /// A summary of a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Summary)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Summary))]
 pub struct JobSummary {
     /// Its id; later jobs have greater ones.
     pub id: String,

@@ -3,24 +3,23 @@
 use darner_proto::file::without_query;
 use darner_proto::invalid::Invalid;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::JobRequest;
 use super::job::JobLimits;
 
 /// A job to create.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schema(as = Plan)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Plan))]
 pub struct JobPlan {
     /// Images by their full names: `registry/repository:tag` or `registry/repository@digest`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(max_items = 32)]
+    #[cfg_attr(test, schema(max_items = 32))]
     pub images: Vec<String>,
     /// Files by their `http://` or `https://` URLs. Queries may hold secrets and are not shown
     /// again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(max_items = 32)]
+    #[cfg_attr(test, schema(max_items = 32))]
     pub files: Vec<String>,
     /// The platform to pick from an index, as `os/architecture[/variant]`; without it each node's
     /// own.
@@ -30,11 +29,11 @@ pub struct JobPlan {
     /// every seed and the mirrors that have it.
     pub to: String,
     /// Mirrors that load at the same time; by default 64.
-    #[schema(minimum = 1, maximum = 1000)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 1000))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_once: Option<u32>,
     /// Bytes per second that each node downloads for it; by default unlimited.
-    #[schema(minimum = 1048576)]
+    #[cfg_attr(test, schema(minimum = 1048576))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
 }

@@ -13,7 +13,6 @@ use darner_service::shutdown::ProcessShutdown;
 use serde::Serialize;
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
-use utoipa::ToSchema;
 
 use super::cron::Cron;
 use super::plan::JobPlan;
@@ -53,7 +52,8 @@ pub struct ScheduleSettings {
 }
 
 /// A schedule and its last result.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Schedule {
     /// Its name.
     pub name: String,

@@ -7,7 +7,6 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use darner_service::listener::Listener;
 use darner_service::secret::Secret;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
@@ -37,10 +36,9 @@ struct MockOidcState {
 
 impl MockOidcProvider {
     async fn start(shutdown: &ProcessShutdown) -> Self {
-        let any_port = "127.0.0.1:0".parse().unwrap();
-        let listener = Listener::bind(any_port, 16).await.unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let fake = Self(Arc::new(MockOidcState {
-            issuer: format!("http://{}", listener.address()),
+            issuer: format!("http://{}", listener.local_addr().unwrap()),
             signer: Mutex::new(Arc::new(Signer::new())),
             token_claims: Mutex::default(),
             info: Mutex::default(),

@@ -2,14 +2,13 @@
 
 use serde::Serialize;
 use sqlx::{AnyConnection, Row as _};
-use utoipa::ToSchema;
 
 use crate::database::conditions::SqlConditions;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 
 /// A line of the log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
-#[schema(as = Line)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Line))]
 pub struct AuditLine {
     /// Increases with every line.
     pub seq: i64,

@@ -7,7 +7,6 @@ use darner_service::secret::Secret;
 use serde::Serialize;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
-use utoipa::ToSchema;
 
 use super::accounts::{self, decode};
 use super::{INVITATION, Name, SESSION, TOKEN_PREFIX, UserRole, audit, hash_of, milliseconds, now};
@@ -36,7 +35,8 @@ pub enum ApiCredential {
 }
 
 /// A token as shown in lists, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct TokenInfo {
     /// The id to revoke it by.
     pub id: String,

@@ -13,7 +13,7 @@ async fn listening(fixture: &ApiFixture) -> SocketAddr {
     let listener = Listener::bind(any_port, MAX_CONNECTIONS).await.unwrap();
     let address = listener.address();
     let shutdown = fixture.api.shutdown.clone();
-    shutdown.spawn(serve(listener, fixture.api.clone()));
+    shutdown.spawn(serve(ApiListener::Plain(listener), fixture.api.clone()));
     address
 }
 

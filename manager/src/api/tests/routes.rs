@@ -1,4 +1,4 @@
-//! What all routes have in common: paging, errors, authorisation, and the OpenAPI description.
+//! What all routes have in common: paging, errors and authorisation.
 
 use super::*;
 
@@ -115,9 +115,16 @@ async fn errors_are_problem_documents() {
 fn operations() -> Vec<(String, String, AccessRequirement, Value)> {
     let mut all = Vec::new();
     for (need, routes) in routes_by_access() {
-        for (path, item) in routes.into_iter().flat_map(|(_, paths, _)| paths.paths) {
+        for route in routes {
+            let (_, paths, _) = route.description;
+            let item = paths.get_path_item(route.path).expect(route.path);
             for (method, operation) in json!(item).as_object().unwrap() {
-                all.push((method.to_uppercase(), path.clone(), need, operation.clone()));
+                all.push((
+                    method.to_uppercase(),
+                    route.path.to_owned(),
+                    need,
+                    operation.clone(),
+                ));
             }
         }
     }
@@ -135,6 +142,7 @@ async fn every_route_refuses_unauthorised_callers() {
             .replace("{digest}", "none")
             .replace("{number}", "none");
         let (head, _) = fixture.request(method, &uri, &[], Value::Null).await;
+        assert_ne!(head.status(), 405, "{method} {uri} is only described");
         let anonymous = head.status() != StatusCode::UNAUTHORIZED;
         assert_eq!(
             anonymous,
@@ -177,34 +185,6 @@ fn public_routes_are_described_so_and_viewers_change_only_their_own_access() {
     }
     let own = ["me/password", "session", "tokens", "tokens/{id}"];
     assert_eq!(of_viewers, own.map(|path| format!("/api/v1/{path}")).into());
-}
-
-#[tokio::test]
-async fn the_description_is_public() {
-    let fixture = ApiFixture::with(&[]).await;
-    let (_, served) = fixture
-        .request("GET", "/api/openapi.json", &[], Value::Null)
-        .await;
-    assert_eq!(served, json!(document()));
-}
-
-/// To regenerate it: `DARNER_WRITE_REFERENCE=1 cargo test -p darner-manager the_description`.
-#[test]
-fn the_description_is_the_committed_one() {
-    let path = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../docs/reference/openapi.json"
-    );
-    let mut text = serde_json::to_string_pretty(&document()).unwrap();
-    text.push('\n');
-    if std::env::var_os("DARNER_WRITE_REFERENCE").is_some() {
-        std::fs::write(path, &text).unwrap();
-    }
-    let committed = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(
-        committed == text,
-        "docs/reference/openapi.json is out of date: see this test"
-    );
 }
 
 #[tokio::test]
