@@ -31,6 +31,7 @@ use tokio::runtime::Runtime;
 use crate::cluster::{self, ClusterShape, TestCluster, seeds};
 use crate::darner::{Darner, TestSettings};
 use crate::machine;
+use crate::noise::noise;
 use crate::scene::Scene;
 use crate::upstream::TestUpstream;
 
@@ -100,18 +101,6 @@ pub struct HubRequest {
     pub has_token: bool,
 }
 
-/// Bytes that do not compress. They depend on `seed`.
-fn noise(size: usize, seed: u64) -> Bytes {
-    let mut state = seed;
-    let words = (0..size.div_ceil(8)).flat_map(|_| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()
-    });
-    words.take(size).collect::<Vec<_>>().into()
-}
-
 impl ModelHub {
     pub fn start() -> Result<Self> {
         let files = BTreeMap::from([
@@ -122,10 +111,10 @@ impl ModelHub {
                 Bytes::from_static(b"{\"model_type\": \"none\"}\n"),
             ),
             ("empty.txt", Bytes::new()),
-            ("onnx/model.onnx", noise(2 << 20, 5)),
+            ("onnx/model.onnx", noise(5, 2 << 20).into()),
             ("tokenizer/words in use.txt", Bytes::from_static(b"a\nb\n")),
-            (VOCABULARY, noise(700 << 10, 3)),
-            (WEIGHTS, noise(24 << 20, 7)),
+            (VOCABULARY, noise(3, 700 << 10).into()),
+            (WEIGHTS, noise(7, 24 << 20).into()),
         ]);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)

@@ -16,7 +16,7 @@ use crate::registry::{DistributionRegistry, Pusher};
 use layer::GeneratedLayer;
 
 /// Part of the storage's path. Every machine generates the images again when it changes.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 const MIB: u64 = 1 << 20;
 
 /// An image in the upstream registry.

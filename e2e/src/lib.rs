@@ -27,6 +27,7 @@ pub mod machine;
 pub mod members;
 pub mod netns;
 pub mod nginx;
+pub mod noise;
 pub mod objects;
 pub mod operator;
 pub mod podman;

@@ -12,13 +12,13 @@ use anyhow::{Context as _, Result};
 use darner_proto::digest::Digest;
 
 use crate::machine;
+use crate::noise::noise;
 use crate::process::TestProcess;
 use crate::scene::Scene;
 use crate::wait;
 
 /// The name that clients use for the server, which is on this machine.
 pub const HOST: &str = "localhost";
-const BLOCK: usize = 1 << 20;
 
 #[derive(Debug)]
 pub struct Web {
@@ -88,26 +88,12 @@ impl Web {
             .context("the path has no parent directory")?;
         std::fs::create_dir_all(parent)?;
         let new = self.root.join("new");
-        let (mut file, mut hasher) = (File::create(&new)?, Digest::Sha256([0; 32]).hasher());
-        let mut left = usize::try_from(size)?;
-        let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-        let mut block = Vec::with_capacity(BLOCK + 8);
-        while left > 0 {
-            block.clear();
-            while block.len() < left.min(BLOCK) {
-                state ^= state << 13;
-                state ^= state >> 7;
-                state ^= state << 17;
-                block.extend_from_slice(&state.to_le_bytes());
-            }
-            block.truncate(left.min(BLOCK));
-            hasher.update(&block);
-            file.write_all(&block)?;
-            left -= block.len();
-        }
+        let bytes = noise(seed, usize::try_from(size)?);
+        let mut file = File::create(&new)?;
+        file.write_all(&bytes)?;
         file.set_modified(SystemTime::now() - Duration::from_secs(age))?;
         std::fs::rename(&new, &target)?;
-        Ok(hasher.finish())
+        Ok(Digest::sha256(&bytes))
     }
 
     /// Creates or replaces a file with this content.

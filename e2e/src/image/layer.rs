@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 
+use crate::noise::noise;
 use crate::process;
 
 /// Large files, so that runtimes spend little time on unpacking.
@@ -65,19 +66,6 @@ fn content(seed: u64, length: usize) -> Vec<u8> {
     for block in bytes.chunks_mut(BLOCK) {
         block.iter_mut().skip(NOISE).for_each(|byte| *byte = 0);
     }
-    bytes
-}
-
-fn noise(seed: u64, length: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut bytes = Vec::with_capacity(length + 8);
-    while bytes.len() < length {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        bytes.extend_from_slice(&state.to_le_bytes());
-    }
-    bytes.truncate(length);
     bytes
 }
 

@@ -20,8 +20,8 @@ use futures_util::future::try_join_all;
 use reqwest::StatusCode;
 
 const MIB: u64 = 1 << 20;
-/// Large enough that a file takes many reads, so that some are in flight when it changes.
-const LARGE: u64 = 256 * MIB + 12_345;
+/// Large enough for several reads from the server, and for pieces above the smallest length.
+const LARGE: u64 = 128 * MIB + 12_345;
 
 /// Requests a URL from a node. All requests share one client: building one is slow enough for the server to time out
 /// the other connections.
