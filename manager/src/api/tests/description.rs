@@ -84,7 +84,7 @@ async fn the_description_is_public() {
     let (_, served) = fixture
         .request("GET", "/api/openapi.json", &[], Value::Null)
         .await;
-    assert_eq!(served, json!(document()));
+    assert_eq!(served, serde_json::from_str::<Value>(DESCRIPTION).unwrap());
 }
 
 /// To regenerate it: `DARNER_WRITE_REFERENCE=1 cargo test -p darner-manager the_description`.
