@@ -45,8 +45,16 @@ def kubectl(*command, **options):
 
 def helm(command, *more, chart=CHART, values=VALUES, wait=True):
     """Runs a helm command that takes a chart and values, such as `install`."""
-    waits = ["--wait", "--timeout=60s"] if wait else []
-    return run("helm", command, "darner", chart, "--namespace=darner", *values, *more, *waits)
+    release = ["helm", command, "darner", chart, "--namespace=darner", *values, *more]
+    return run_and_roll_out(*release) if wait else run(*release)
+
+
+def run_and_roll_out(*command):
+    """Runs a helm command, and waits until all pods are ready."""
+    output = run(*command, "--wait", "--timeout=60s")
+    # Helm counts a DaemonSet as ready while `maxUnavailable` of its pods are still down.
+    rolled_out()
+    return output
 
 
 def pods():
@@ -220,8 +228,7 @@ def rollback(cluster):
             helm("upgrade", *values, wait=False)
             wait_for(f"failed manager after {what}", 60, lambda status=status: manager_is(status))
             start_time = time.monotonic()
-            run("helm", "rollback", "darner", "--namespace=darner", "--wait", "--timeout=60s")
-            rolled_out()
+            run_and_roll_out("helm", "rollback", "darner", "--namespace=darner")
             print(f"    ready {time.monotonic() - start_time:.0f} s after the rollback")
 
 
@@ -234,7 +241,6 @@ def change(cluster):
     """Only the pods whose settings changed restart; volumes grow."""
     # The release still has the defaults of the first version.
     helm("upgrade")
-    rolled_out()
     before = pods()
     helm("upgrade", "--set", "scheduler.settings.scheduler\\.settle=1s", "--set", "seed.persistence.size=120Gi")
     after = pods()
@@ -443,7 +449,6 @@ def install(cluster):
     with Pulls("helm install", cluster.nodes):
         own_registry = ("--set=upstreams[0].name=*", "--set=upstreams[0].private=true")
         helm("install", "--create-namespace", "--set=models.enabled=true", *own_registry)
-        rolled_out()
     pulls(cluster, "registry.example.com", "registry.example.com")
     models = kubectl("get", "service", "darner-models", "--output=jsonpath={.spec.clusterIP}")
     for node in cluster.nodes:
@@ -460,7 +465,6 @@ def without_servers(cluster):
     install_released(alone)
     key = kubectl("get", "secret", "darner-cluster-key", "--output=jsonpath={.data}")
     helm("upgrade", alone)
-    rolled_out()
     assert kubectl("get", "secret", "darner-cluster-key", "--output=jsonpath={.data}") == key
     pulls(cluster)
     run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
