@@ -1,7 +1,14 @@
 //! The servers for clients and peers.
+//!
+//! A front end parses a request, calls the [content service](crate::content::service) and formats the answer: [`registry`],
+//! [`models`], [`files`], and [`peers`] for other nodes. [`clients`] and [`proxy`] route requests to them. [`respond`] and
+//! [`accounting`] are what they share.
 
+pub(crate) mod accounting;
+pub(crate) mod clients;
 pub mod files;
-pub mod models;
+pub(crate) mod models;
 pub mod peers;
 pub mod proxy;
 pub mod registry;
+pub(crate) mod respond;

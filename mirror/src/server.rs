@@ -16,7 +16,7 @@ use darner_service::directory::{Directory, DirectoryError};
 use darner_service::gossip::GossipHandle;
 use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::ProcessIdentity;
-use darner_service::identity::local::{DIRECTORY, LocalError, LocalTlsServer};
+use darner_service::identity::local::LocalError;
 use darner_service::identity::signer::{SignerError, piece_signer};
 use darner_service::listener;
 use darner_service::metrics::MetricsRegistry;
@@ -26,7 +26,6 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::content::access::RandomKeyError;
-use crate::content::blocked::Blocklist;
 use crate::content::downloads::buffers::Buffers;
 use crate::content::downloads::metrics::TaskMetrics;
 use crate::content::downloads::{DownloadDependencies, Downloads};
@@ -36,16 +35,15 @@ use crate::content::removal::Remover;
 use crate::content::repair::Repair;
 use crate::content::runtime::RuntimeContent;
 use crate::content::runtime::images::RuntimeImageList;
+use crate::content::service::ContentService;
 use crate::content::store::{ContentStore, ScrubSchedule, StoreError, StoreOptions};
 use crate::control::preheat::Preheater;
 use crate::control::rules::AppliedRules;
-use crate::frontends::files::FileFront;
-use crate::frontends::models::ModelsListener;
 use crate::frontends::peers::hold_requests::MAX_HOLDS;
 use crate::frontends::peers::upload_queue::UploadQueue;
-use crate::frontends::peers::{PeerListener, PeerServerState, PieceMapRebuilds, PiecesMetrics};
-use crate::frontends::proxy::{ForwardProxyListener, ProxyError};
-use crate::frontends::registry::{self, RegistryError, RegistryListener};
+use crate::frontends::peers::{PeerListener, PeerServerState, PiecesMetrics};
+use crate::frontends::proxy::ProxyError;
+use crate::frontends::registry::RegistryError;
 use crate::http_server::ListenMetrics;
 use crate::sources::bandwidth::Bandwidth;
 use crate::sources::swarm::{PeerError, Peers, SwarmHandle};
@@ -53,18 +51,18 @@ use crate::sources::upstream::{UpstreamError, Upstreams};
 use private::PrivateServing;
 
 mod check;
+mod clients;
 mod cluster;
 mod private;
 
 pub use check::start_faults;
+use clients::ClientListeners;
 use cluster::{announce, directory, gossip, host, inventory, report_state, schedulers};
 
 /// A mirror or seed that is bound to its addresses.
 #[derive(Debug)]
 pub struct MirrorServer {
-    registry: RegistryListener,
-    proxy: Option<ForwardProxyListener>,
-    models: Option<ModelsListener>,
+    clients: ClientListeners,
     pieces: PeerListener,
     pieces_address: SocketAddr,
     tasks: Downloads,
@@ -167,24 +165,21 @@ impl MirrorServer {
         let private = PrivateServing::open(settings, &identity, &downloads, metrics).await?;
         let tasks = Downloads::new(downloads);
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
-        let repair = Repair::new(store.clone(), tasks.clone(), resolver.clone(), metrics);
-        let preheat = preheat(&resolver, &tasks, private.as_ref(), rules.blocked());
-        let parts = registry::RegistryParts {
-            files: FileFront::new(&tasks, private.as_ref().map(PrivateServing::tasks), metrics),
-            resolver: resolver.clone(),
-            tasks: tasks.clone(),
-            upstreams,
-            private: private.as_ref().map(PrivateServing::for_clients),
-            blocked: rules.blocked().clone(),
-            tls: local_tls(settings)?,
-        };
-        let registry = listen_for_clients(settings, metrics, shutdown, parts).await?;
+        let for_clients = private.as_ref().map(PrivateServing::for_clients);
+        let blocked = rules.blocked().clone();
+        let content = ContentService::new(
+            resolver.clone(),
+            tasks.clone(),
+            for_clients,
+            blocked,
+            metrics,
+        );
+        let repair = Repair::new(store.clone(), content.clone(), metrics);
+        let clients = ClientListeners::bind(settings, &content, &tasks, metrics).await?;
         let serving = serving(settings, &tasks, resolver.clone(), gossip, pieces_metrics);
         let for_nodes = PrivateServing::for_nodes(private.as_ref(), &serving)?;
         Ok(Self {
-            proxy: proxy(settings, &registry, &tasks).await?,
-            models: models(settings, &registry, shutdown).await?,
-            registry,
+            clients,
             pieces: PeerListener::new(listener, identity, serving, for_nodes),
             pieces_address,
             tasks,
@@ -196,7 +191,7 @@ impl MirrorServer {
             store,
             private,
             swarm,
-            preheat,
+            preheat: Preheater { content, upstreams },
             rules,
             repair,
             listening: ListenMetrics::new(metrics),
@@ -207,21 +202,14 @@ impl MirrorServer {
 
     /// The addresses by the names of their listeners.
     pub fn addresses(&self) -> Vec<(&'static str, SocketAddr)> {
-        let mut addresses = vec![
-            ("registry", self.registry.address()),
-            ("pieces", self.pieces_address),
-        ];
-        addresses.extend(self.proxy.as_ref().map(|proxy| ("proxy", proxy.address())));
-        let models = self.models.as_ref();
-        addresses.extend(models.map(|models| ("models", models.address())));
+        let mut addresses = self.clients.addresses();
+        addresses.insert(1, ("pieces", self.pieces_address));
         addresses
     }
 
     pub fn serve(self) {
         let Self {
-            registry,
-            proxy,
-            models,
+            clients,
             pieces,
             tasks,
             leases,
@@ -240,13 +228,7 @@ impl MirrorServer {
             shutdown,
             ..
         } = self;
-        shutdown.spawn(registry.serve(listening.clone()));
-        if let Some(proxy) = proxy {
-            shutdown.spawn(proxy.serve(listening.clone()));
-        }
-        if let Some(models) = models {
-            shutdown.spawn(models.serve(listening.clone()));
-        }
+        clients.serve(&listening, &shutdown);
         shutdown.spawn(pieces.serve(listening));
         let (leased, ending) = (tasks.clone(), shutdown.clone());
         shutdown.spawn(async move {
@@ -277,21 +259,6 @@ impl MirrorServer {
                 private.close().await;
             }
         });
-    }
-}
-
-fn preheat(
-    resolver: &Resolver,
-    tasks: &Downloads,
-    private: Option<&PrivateServing>,
-    blocked: &Blocklist,
-) -> Preheater {
-    Preheater {
-        resolver: resolver.clone(),
-        tasks: tasks.clone(),
-        private: private.map(PrivateServing::for_clients),
-        upstreams: tasks.parts().upstreams.clone(),
-        blocked: blocked.clone(),
     }
 }
 
@@ -345,27 +312,9 @@ fn upstreams(
     routed.map_err(MirrorStartError::Upstream)
 }
 
-/// The certificate for programs on this machine, if they use TLS.
-fn local_tls(settings: &Settings) -> Result<Option<LocalTlsServer>, MirrorStartError> {
-    let registry = &settings.registry;
-    let open = || LocalTlsServer::open(&settings.data_dir.join(DIRECTORY), registry.listen.ip());
-    let local = registry.tls.then(open).transpose();
-    local.map_err(MirrorStartError::Tls)
-}
-
 fn signer(settings: &Settings) -> Result<Arc<PieceSigner>, MirrorStartError> {
     let signer = piece_signer(&settings.data_dir, settings.node.id.clone());
     signer.map(Arc::new).map_err(MirrorStartError::Identity)
-}
-
-async fn listen_for_clients(
-    settings: &Settings,
-    metrics: &MetricsRegistry,
-    shutdown: &ProcessShutdown,
-    parts: registry::RegistryParts,
-) -> Result<RegistryListener, MirrorStartError> {
-    let registry = RegistryListener::bind(&settings.registry, metrics, shutdown, parts).await;
-    registry.map_err(MirrorStartError::Registry)
 }
 
 async fn listen_for_peers(
@@ -376,33 +325,6 @@ async fn listen_for_peers(
     let listener = listener::bind(listen).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     Ok((listener, address))
-}
-
-/// `None` unless it is configured.
-async fn proxy(
-    settings: &Settings,
-    registry: &RegistryListener,
-    tasks: &Downloads,
-) -> Result<Option<ForwardProxyListener>, MirrorStartError> {
-    let Some(listen) = settings.proxy.listen else {
-        return Ok(None);
-    };
-    let bound = ForwardProxyListener::bind(listen, &settings.proxy, registry, tasks).await;
-    bound.map(Some).map_err(MirrorStartError::Proxy)
-}
-
-/// The listener for models; `None` unless it is configured.
-async fn models(
-    settings: &Settings,
-    registry: &RegistryListener,
-    shutdown: &ProcessShutdown,
-) -> Result<Option<ModelsListener>, MirrorStartError> {
-    let Some(listen) = settings.models.listen else {
-        return Ok(None);
-    };
-    let bound = ModelsListener::bind(listen, registry, shutdown).await;
-    let bound = bound.map_err(|source| MirrorStartError::Models { listen, source });
-    bound.map(Some)
 }
 
 fn serving(
@@ -418,8 +340,6 @@ fn serving(
         tasks: tasks.clone(),
         resolver,
         files: parts.upstreams.files().clone(),
-        signer: parts.signer.clone(),
-        maps: PieceMapRebuilds::default(),
         role: settings.mirror.role,
         upload_queue: UploadQueue::open(settings.pieces.upload_slots, &parts.shutdown),
         holds: Arc::new(Semaphore::new(MAX_HOLDS)),

@@ -60,6 +60,30 @@ const LAYERS: [&str; 7] = [
     "cache",
 ];
 
+/// What each module of `frontends` may use of the others, besides [`SHARED_BY_FRONT_ENDS`]. Requests are handed on whole:
+/// by the two that route, and by the models for what only the hub can answer.
+const FRONT_ENDS: [(&str, &[&str]); 8] = [
+    ("clients", &["registry", "models", "files"]),
+    ("proxy", &["registry", "files"]),
+    ("models", &["files"]),
+    ("registry", &[]),
+    ("files", &[]),
+    ("peers", &[]),
+    ("accounting", &[]),
+    ("respond", &[]),
+];
+const SHARED_BY_FRONT_ENDS: [&str; 2] = ["accounting", "respond"];
+
+/// Decisions of the content service, and the only modules above it that may go past it: those that serve other nodes, or
+/// assemble the parts.
+const BEHIND_THE_SERVICE: [&str; 4] = [
+    "content::names::Resolver",
+    "content::access::grants",
+    "content::blocked",
+    "content::downloads::OpenedContent",
+];
+const PAST_THE_SERVICE: [&str; 2] = ["frontends::peers", "control::rules"];
+
 /// Modules of the mirror that only `content::downloads` and what is above it connects.
 const SEPARATE: [&str; 3] = ["content::store", "sources::upstream", "sources::swarm"];
 
@@ -70,11 +94,7 @@ const OWNERS: [(&str, &[&str]); 8] = [
     (
         "axum",
         &[
-            "mirror/src/frontends/registry",
-            "mirror/src/frontends/peers",
-            "mirror/src/frontends/files",
-            "mirror/src/frontends/models",
-            "mirror/src/frontends/proxy",
+            "mirror/src/frontends",
             "mirror/src/http_server",
             "manager/src/api",
             "manager/src/console",
@@ -204,6 +224,38 @@ fn a_layer_of_the_mirror_uses_only_those_below_it() -> Result<()> {
 }
 
 #[test]
+fn front_ends_and_control_reach_content_only_through_the_service() -> Result<()> {
+    let mut seen = BTreeSet::new();
+    for (path, text) in sources(&["mirror"])? {
+        if !is_in(&path, "frontends") && !is_in(&path, "control") {
+            continue;
+        }
+        let is_own = |name: &str| is_in(&path, &format!("frontends::{name}"));
+        let mut allowed = Vec::new();
+        if let Some((name, others)) = FRONT_ENDS.iter().find(|(name, _)| is_own(name)) {
+            seen.insert(name);
+            allowed = [&[*name][..], others, &SHARED_BY_FRONT_ENDS].concat();
+        }
+        let may_go_past = PAST_THE_SERVICE.iter().any(|module| is_in(&path, module));
+        for used in crate_paths(&text) {
+            let front_end = used.strip_prefix("frontends::");
+            let is_allowed =
+                front_end.is_none_or(|used| allowed.iter().any(|name| starts_with(used, name)));
+            let is_behind = BEHIND_THE_SERVICE
+                .iter()
+                .any(|module| starts_with(&used, module));
+            ensure!(
+                is_allowed && (may_go_past || !is_behind),
+                "{} uses crate::{used}",
+                path.display()
+            );
+        }
+    }
+    ensure!(seen.len() == FRONT_ENDS.len(), "only {seen:?} were found");
+    Ok(())
+}
+
+#[test]
 fn store_upstream_and_swarm_do_not_know_each_other() -> Result<()> {
     let mut seen = BTreeSet::new();
     for (path, text) in sources(&["mirror"])? {
@@ -272,9 +324,9 @@ fn decision_logic_has_no_io_and_no_clock() -> Result<()> {
 
 #[test]
 fn the_scanner_finds_crate_paths_and_library_names() {
-    let text = "use crate::{store::Store, task};\n// crate::upstream\nfn f() { crate::swarm::g() }";
+    let text = "use crate::{store::Store, task};\n// crate::upstream\nuse crate::a::{b, c};\nfn f() { crate::swarm::g() }";
     let found: Vec<_> = crate_paths(text).collect();
-    assert_eq!(found, ["store::Store", "task", "swarm::g"]);
+    assert_eq!(found, ["store::Store", "task", "a::b", "a::c", "swarm::g"]);
     assert!(names("use axum::Router;", "axum"));
     assert!(names("let x: axum::Body;", "axum"));
     assert!(!names("// axum::Body\nuse axum_extra::X;", "axum"));
@@ -352,12 +404,17 @@ fn crate_paths(text: &str) -> impl Iterator<Item = String> {
     let code: String = code_lines(text).collect::<Vec<_>>().join("\n");
     let mut paths = Vec::new();
     for rest in code.split("crate::").skip(1) {
+        let (start, rest) = rest.split_at(rest.find(|c| !is_path(c)).unwrap_or(rest.len()));
         match rest.strip_prefix('{') {
             Some(group) => {
                 let group = group.split('}').next().unwrap_or_default();
-                paths.extend(group.split(',').map(|part| part.trim().to_owned()));
+                let parts = group
+                    .split(',')
+                    .map(str::trim)
+                    .filter(|part| !part.is_empty());
+                paths.extend(parts.map(|part| format!("{start}{part}")));
             }
-            None => paths.push(rest.chars().take_while(|c| is_path(*c)).collect()),
+            None => paths.push(start.to_owned()),
         }
     }
     paths.into_iter().filter(|path| !path.is_empty())

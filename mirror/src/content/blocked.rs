@@ -9,16 +9,16 @@ use parking_lot::RwLock;
 
 /// What this node refuses to serve. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Blocklist(Arc<RwLock<Arc<Rules>>>);
+pub(crate) struct Blocklist(Arc<RwLock<Arc<Rules>>>);
 
 impl Blocklist {
     /// Whether a whole repository is blocked.
-    pub fn repository(&self, source: &Source) -> bool {
+    pub(crate) fn repository(&self, source: &Source) -> bool {
         self.rules().blocks_repository(source)
     }
 
     /// Whether a blob or manifest is blocked, in whatever repository.
-    pub fn digest(&self, digest: &Digest) -> bool {
+    pub(crate) fn digest(&self, digest: &Digest) -> bool {
         self.rules().blocks_digest(digest)
     }
 

@@ -1,6 +1,6 @@
 //! Downloads each blob to this node once, however many clients request it.
 //!
-//! [`Downloads::open`] finds the content in the store, joins a running download, or starts one. [`state`] (pure) makes the
+//! [`Downloads::find_or_start`] finds the content in the store, joins a running download, or starts one. [`state`] (pure) makes the
 //! decisions, `driver` carries them out, and [`shared`] exposes the progress; clients read through [`follower`]. This
 //! is the only module that connects the swarm, the upstream registries and the store.
 
@@ -8,10 +8,11 @@ pub mod buffers;
 mod driver;
 mod fetch;
 pub mod follower;
+pub(crate) mod integrity;
 pub mod metrics;
 pub(crate) mod pass_through;
 mod priority;
-mod read;
+pub(crate) mod read;
 pub mod shared;
 pub mod state;
 mod throttle;
@@ -27,7 +28,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId, Role};
-use darner_proto::name::Source;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
 use darner_service::shutdown::ProcessShutdown;
@@ -46,6 +46,7 @@ use crate::sources::upstream::Upstreams;
 use buffers::Buffers;
 use driver::{DownloadContext, DownloadStart};
 pub use follower::DownloadFollower;
+use integrity::IntegrityState;
 use metrics::TaskMetrics;
 use priority::AwaitedDownloads;
 pub use shared::DownloadFailure;
@@ -86,6 +87,15 @@ impl EncodeLabelValue for ServedFrom {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> Result<(), std::fmt::Error> {
         self.as_str().encode(encoder)
     }
+}
+
+/// Whether a client would notice wrong bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientKind {
+    /// It checks digests, as clients of registries do.
+    Verifying,
+    /// It may take what it gets, as clients of models and files do.
+    Trusting,
 }
 
 /// A way to read content.
@@ -143,6 +153,7 @@ struct DownloadsInner {
     intake: UpstreamIntake,
     /// Limits concurrent pass-through transfers.
     passing: Arc<Semaphore>,
+    integrity: IntegrityState,
 }
 
 #[derive(Debug, Clone)]
@@ -171,6 +182,7 @@ impl Downloads {
                 precedence: AwaitedDownloads::default(),
                 intake: UpstreamIntake::default(),
                 passing: Arc::new(Semaphore::new(pass_through::MAX_PASS_THROUGHS)),
+                integrity: IntegrityState::default(),
             }),
         }
     }
@@ -179,40 +191,9 @@ impl Downloads {
         &self.inner.parts
     }
 
-    /// Finds the content in the store or downloads it. Concurrent calls for one digest share one download.
-    pub async fn open(
-        &self,
-        digest: &Digest,
-        size: u64,
-        source: &Source,
-    ) -> Result<OpenedContent, TaskError> {
-        let sources = vec![source.clone().into()];
-        self.open_from(digest, size, sources).await
-    }
-
-    /// Like [`Downloads::open_from`], for background downloads: throttled to `limit` unless a client wants the same
-    /// content.
-    pub async fn open_throttled(
-        &self,
-        digest: &Digest,
-        size: u64,
-        sources: Vec<ContentOrigin>,
-        limit: BandwidthLimit,
-    ) -> Result<OpenedContent, TaskError> {
-        self.open_at(digest, size, sources, Some(limit)).await
-    }
-
-    /// Like [`Downloads::open`], with several possible `sources`. If there are none, only other nodes are asked.
-    pub async fn open_from(
-        &self,
-        digest: &Digest,
-        size: u64,
-        sources: Vec<ContentOrigin>,
-    ) -> Result<OpenedContent, TaskError> {
-        self.open_at(digest, size, sources, None).await
-    }
-
-    async fn open_at(
+    /// Finds the content in the store or downloads it. Concurrent calls for one digest share one download. Without
+    /// `sources`, only other nodes are asked. `limit` throttles the download unless a client wants the same content.
+    pub async fn find_or_start(
         &self,
         digest: &Digest,
         size: u64,
@@ -232,7 +213,7 @@ impl Downloads {
         };
         let joins = self.running(digest).is_some();
         self.join_trace(digest);
-        match self.live(digest, size, start).await {
+        match self.running_or_started(digest, size, start).await {
             Ok(live) => {
                 // The running download may have started with worse sources.
                 for source in sources.into_iter().filter(|_| joins) {
@@ -349,7 +330,7 @@ impl Downloads {
         };
         let fresh = !self.inner.live.lock().contains_key(&lease.task);
         let trace = fresh.then(|| orphans::await_request(&lease.task, shutdown));
-        let live = self.live(&lease.task, lease.size, start);
+        let live = self.running_or_started(&lease.task, lease.size, start);
         match trace.unwrap_or_default().scope(live).await {
             Ok(live) if !fresh && !lease.ranges.is_empty() => {
                 let _ = live
@@ -378,7 +359,7 @@ impl Downloads {
             .map_or(OpenedContent::Bypass, OpenedContent::Stored))
     }
 
-    async fn live(
+    async fn running_or_started(
         &self,
         digest: &Digest,
         size: u64,
@@ -386,7 +367,7 @@ impl Downloads {
     ) -> Result<RunningDownload, StoreError> {
         let cell = self.inner.live.lock().entry(*digest).or_default().clone();
         let live = cell
-            .get_or_try_init(|| self.begin(digest, size, start))
+            .get_or_try_init(|| self.start(digest, size, start))
             .await
             .cloned();
         if live.is_err() {
@@ -409,7 +390,7 @@ impl Downloads {
         }
     }
 
-    async fn begin(
+    async fn start(
         &self,
         digest: &Digest,
         size: u64,

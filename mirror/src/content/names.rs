@@ -142,7 +142,7 @@ impl Resolver {
 
     /// The manifest that a tag means right now, as the manager's orders need it: cached and stale answers are not used.
     /// A mirror asks the seeds if there are any, since it may be unable to reach upstream itself.
-    pub async fn manifest_now(&self, source: &Source, tag: &Tag) -> ResolveReply {
+    pub async fn manifest_now(&self, source: &Source, tag: &Tag) -> LookupAnswer {
         let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
         let swarm = &self.inner.swarm;
         let seeds = plan::trusted(&target, swarm.owners());
@@ -156,7 +156,6 @@ impl Resolver {
             },
             answer => answer,
         }
-        .into()
     }
 
     /// A blob: its size, and that it belongs to the public repository.

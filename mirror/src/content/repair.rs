@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source};
-use darner_proto::peer::ResolveReply;
+use darner_proto::peer::ResolveTarget;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -15,9 +15,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
-use crate::content::downloads::{Downloads, OpenedContent};
-use crate::content::names::Resolver;
+use crate::content::service::{Caller, ContentService, Descriptor};
 use crate::content::store::{ContentStore, LinkRecord, StoreEvent};
 
 /// The length of the repair queue; further damaged content is fetched on demand.
@@ -26,13 +26,14 @@ const QUEUE_LENGTH: usize = 1024;
 const MAX_SOURCES: usize = 4;
 /// Delays before each retry, to wait for restarting nodes and unreachable registries.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(120)];
+/// No client waits for a manifest, so its registry gets more time.
+const MANIFEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fetches damaged content again.
 #[derive(Debug)]
 pub(crate) struct Repair {
     store: ContentStore,
-    tasks: Downloads,
-    resolver: Resolver,
+    content: ContentService,
     repairs: Family<RepairOutcomeLabel, Counter>,
 }
 
@@ -42,11 +43,10 @@ struct RepairOutcomeLabel {
 }
 
 impl Repair {
-    /// Repairs `store`, fetching blobs through `tasks` and manifests through `resolver`.
+    /// Repairs `store`, the public store of `content`.
     pub(crate) fn new(
         store: ContentStore,
-        tasks: Downloads,
-        resolver: Resolver,
+        content: ContentService,
         metrics: &MetricsRegistry,
     ) -> Self {
         let repairs = Family::<RepairOutcomeLabel, Counter>::default();
@@ -63,8 +63,7 @@ impl Repair {
         });
         Self {
             store,
-            tasks,
-            resolver,
+            content,
             repairs,
         }
     }
@@ -126,19 +125,15 @@ impl Repair {
 
     async fn fetch(&self, digest: &Digest, size: u64, source: &Source, manifest: bool) {
         if manifest {
-            let reference = Reference::Digest(*digest);
-            let reply = self.resolver.manifest(source, &reference).await;
-            if !matches!(reply, ResolveReply::Found(_)) {
-                tracing::debug!(%digest, %source, "cannot fetch a lost manifest");
+            let target = ResolveTarget::Manifest(Reference::Digest(*digest));
+            let caller = Caller::anonymous(Instant::now() + MANIFEST_TIMEOUT);
+            if let Err(error) = self.content.resolve(source, &target, caller).await {
+                tracing::debug!(%digest, %source, ?error, "cannot fetch a lost manifest");
             }
             return;
         }
-        let result = match self.tasks.open(digest, size, source).await {
-            Ok(OpenedContent::Arriving(arriving)) => arriving.stored().await,
-            Ok(OpenedContent::Stored(_) | OpenedContent::Bypass) => Ok(()),
-            Err(error) => Err(error),
-        };
-        if let Err(error) = result {
+        let blob = Descriptor::public(*digest, size, Some(source.clone().into()));
+        if let Err(error) = self.content.fetch(&blob, None).await {
             tracing::debug!(%digest, %source, %error, "cannot fetch lost content");
         }
     }

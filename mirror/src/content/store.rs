@@ -37,7 +37,9 @@ mod retention;
 mod runtime;
 mod scrub;
 mod span;
+mod verify;
 mod write_back;
+mod wrong_bytes;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -59,6 +61,7 @@ use index::{IndexChange, IndexTable};
 use inner::StoreInner;
 pub use partial::{PartialContent, ReadablePiece, WrittenPieces};
 pub use removal::RecordsToRemove;
+pub(crate) use retention::MAX_TERM_SECONDS;
 pub use retention::RetentionTerm;
 pub(crate) use runtime::RuntimeFileOutcome;
 pub use scrub::ScrubSchedule;

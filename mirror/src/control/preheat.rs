@@ -26,14 +26,10 @@ use darner_service::telemetry::with_causes;
 use failure::PreheatError;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use resolve::not_stored_error;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::content::blocked::Blocklist;
-use crate::content::downloads::Downloads;
-use crate::content::names::Resolver;
-use crate::frontends::registry::PrivateImages;
+use crate::content::service::ContentService;
 use crate::sources::bandwidth::BandwidthLimit;
 use crate::sources::upstream::Upstreams;
 
@@ -47,12 +43,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Preheater {
-    pub resolver: Resolver,
-    pub tasks: Downloads,
-    /// Downloads private content; `None` if such content is not kept.
-    pub private: Option<PrivateImages>,
+    pub content: ContentService,
     pub upstreams: Upstreams,
-    pub blocked: Blocklist,
 }
 
 /// The reports on all orders, and the running ones.
@@ -159,15 +151,8 @@ impl Preheater {
             }
             OrderTarget::File(url) => self.file(url).await?,
         };
-        let wanted = Arc::new(wanted);
-        let blobs: Vec<_> = wanted.blobs.clone().into_iter().collect();
-        let blobs = blobs.into_iter().map(|(digest, size)| {
-            let (wanted, limit) = (wanted.clone(), limit.clone());
-            async move {
-                let result = wanted.blob(&digest, size, limit).await;
-                result.map(|()| digest)
-            }
-        });
+        let blobs = wanted.blobs.clone().into_values();
+        let blobs = blobs.map(|blob| self.fetch_blob(blob, limit.clone()));
         let mut in_flight = stream::iter(blobs).buffer_unordered(MAX_CONCURRENT_BLOBS);
         let mut completed = HashSet::new();
         let mut progress_timer = interval(PROGRESS_INTERVAL);
@@ -181,7 +166,7 @@ impl Preheater {
                 },
                 _ = progress_timer.tick() => {}
             }
-            let now = wanted.progress(&completed);
+            let now = wanted.progress(&self.content, &completed);
             if now != last {
                 (last, progressed_at) = (now.clone(), Instant::now());
                 record(now);
@@ -189,12 +174,10 @@ impl Preheater {
                 return Err(PreheatError::Stalled);
             }
         }
-        let mut all = wanted.manifests.iter().chain(wanted.blobs.keys());
-        let store = &wanted.tasks.parts().store;
-        match all.find(|digest| store.size_of(digest).is_none()) {
-            Some(missing) => Err(not_stored_error(store, missing)),
-            None => Ok(wanted.progress(&completed)),
+        for content in wanted.manifests.iter().chain(wanted.blobs.values()) {
+            self.content.require_stored(content)?;
         }
+        Ok(wanted.progress(&self.content, &completed))
     }
 }
 

@@ -19,52 +19,53 @@
 //! A URL may contain a signature, so schedulers do not get it. A node that wants the file sends the URL to the nodes
 //! that it gets pieces from. A seed with a lease waits three seconds for the URL, then returns the lease.
 //!
-//! If the file changes during a download, the task fails. The addresses of files, redirects included, pass the same
+//! If the file changes during a download, the task fails, and clients cannot resume with the new version. The addresses of files, redirects included, pass the same
 //! checks as those of registries.
 
 mod by_digest;
-mod conditions;
 mod forward;
 pub mod local;
 mod metrics;
 mod replicas;
-pub(crate) mod version;
 mod with_credentials;
 mod writer;
 
-use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use darner_proto::digest::Digest;
-use darner_proto::file::ContentOrigin;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::RouteTo;
 use darner_service::telemetry::with_causes;
-use futures_util::StreamExt as _;
+use futures_util::TryStreamExt as _;
 use tokio::time::{Instant, timeout_at};
 use url::Url;
 
-use crate::content::downloads::{Downloads, OpenedContent, ServedFrom};
-use crate::content::store::FileSpan;
-use crate::frontends::registry::range::{WantedRange, wanted};
+use crate::cache::LazyCache;
+use crate::content::downloads::{ClientKind, Downloads};
+use crate::content::file_version::FileVersion;
+use crate::content::service::{ContentService, OpenError};
+use crate::frontends::respond::conditions::wants_other_version;
+use crate::frontends::respond::{ContentCall, Reply, SOURCE, respond};
 use crate::http_server::BodyOutlet;
 use crate::sources::upstream::files::{Files, has_credentials};
-pub(crate) use conditions::is_known;
-use conditions::wants_other_version;
-use forward::file_response_headers;
+use forward::{file_response_headers, remove_body_digests};
 use metrics::{FileMetrics, FileOutcome};
-use version::FileVersion;
 
-/// The source of the first byte, as for blobs.
-const SOURCE: HeaderName = HeaderName::from_static("x-darner-source");
+/// How many responses that broke off are remembered, and for how long.
+const MAX_CUT_OFF: u64 = 10_000;
+const CUT_OFF_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Clones share the state.
 #[derive(Debug, Clone)]
-pub struct FileFront {
+pub(crate) struct FileFront {
+    content: ContentService,
+    /// The public downloads, for files that are put into the cluster.
     tasks: Downloads,
-    /// Downloads of files that need credentials; `None` if such files are not cached.
-    credentialed_tasks: Option<Downloads>,
+    /// By the hash of a URL, the version of which a response broke off.
+    cut_off: Arc<LazyCache<Digest, Digest>>,
     metrics: FileMetrics,
 }
 
@@ -105,16 +106,31 @@ impl FileRefusal {
     }
 }
 
+impl From<OpenError> for FileRefusal {
+    fn from(error: OpenError) -> Self {
+        let status = match error {
+            OpenError::Blocked => StatusCode::FORBIDDEN,
+            // Not 416, which curl and wget take for a complete file.
+            OpenError::CannotResume => StatusCode::CONFLICT,
+            OpenError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
+            OpenError::NoRoom | OpenError::Mismatch | OpenError::NoSource => {
+                StatusCode::BAD_GATEWAY
+            }
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
 impl FileFront {
-    /// Files that need credentials are downloaded with `credentialed_tasks`.
-    pub fn new(
+    pub(crate) fn new(
+        content: &ContentService,
         tasks: &Downloads,
-        credentialed_tasks: Option<Downloads>,
         metrics: &MetricsRegistry,
     ) -> Self {
         Self {
+            content: content.clone(),
             tasks: tasks.clone(),
-            credentialed_tasks,
+            cut_off: Arc::new(LazyCache::expiring(MAX_CUT_OFF, CUT_OFF_TTL)),
             metrics: FileMetrics::new(metrics),
         }
     }
@@ -174,14 +190,11 @@ impl FileFront {
             return self.pass(request, body).await;
         }
         let found = match has_credentials {
-            false => self
-                .version(request)
-                .await?
-                .map(|found| (found, &self.tasks)),
+            false => self.version(request).await?,
             true => self.version_with_credentials(request).await,
         };
         match found {
-            Some((version, tasks)) => self.shared(request, version, tasks, outlet).await,
+            Some(version) => self.shared(request, version, outlet).await,
             None => self.pass(request, None).await,
         }
     }
@@ -218,128 +231,90 @@ impl FileFront {
         &self,
         request: &FileRequest<'_>,
         version: FileVersion,
-        tasks: &Downloads,
         outlet: &BodyOutlet,
     ) -> Result<Response<Body>, FileRefusal> {
-        let FileVersion { key, size, .. } = version;
         // Let the host answer, in the form that its clients expect.
         if wants_other_version(request.headers, &version.headers) {
             return self.pass(request, None).await;
         }
-        if is_known(request.headers, &version.headers) {
-            self.metrics.answered(FileOutcome::Shared);
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-            *response.headers_mut() = file_response_headers(&version.headers, true);
-            return Ok(response);
+        let file = &version.content;
+        let url = Digest::sha256(self.hosts().canonical(request.url).as_str().as_bytes());
+        if self
+            .cut_off
+            .get(&url)
+            .await
+            .is_some_and(|earlier| earlier != file.digest)
+        {
+            self.content.forbid_resuming(file);
+            self.cut_off.invalidate(&url).await;
         }
-        let part = match wanted(request.headers, size, &version.tag) {
-            // The specification allows this; programs that request several ranges of a file can use
-            // the whole.
-            WantedRange::Whole | WantedRange::Parts(_) => None,
-            WantedRange::Part(part) => Some(part),
-            WantedRange::Outside => return Ok(range_not_satisfiable(size)),
+        let call = content_call(request.method, request.headers, request.deadline, outlet);
+        let described = file_response_headers(&version.headers);
+        let mut reply = match respond(&self.content, call, file, &described).await {
+            Ok(reply) => reply,
+            // The client can still get it from the host.
+            Err(OpenError::NoRoom | OpenError::Mismatch | OpenError::NoSource) => {
+                return self.pass(request, None).await;
+            }
+            Err(error) => return Err(error.into()),
         };
-        let range = part.clone().unwrap_or(0..size);
-        let opened = if *request.method == Method::HEAD {
-            Some((Body::empty(), None))
-        } else {
-            let sources = version.sources;
-            let opened = open(tasks, &key, size, sources, range.clone());
-            let opened = timeout_at(request.deadline, opened).await;
-            let timed_out = "it did not arrive in time";
-            let opened = opened
-                .map_err(|_| FileRefusal::new(StatusCode::GATEWAY_TIMEOUT, timed_out.to_owned()))?;
-            opened.map(|(from, spans)| (self.body(outlet, spans, from), Some(from)))
-        };
-        // The client can still get it from the host.
-        let Some((body, from)) = opened else {
-            return self.pass(request, None).await;
-        };
-        self.metrics.answered(FileOutcome::Shared);
-        let file_headers = file_response_headers(&version.headers, part.is_some());
-        let mut response = content_response(body, size, part, file_headers);
-        if let Some(from) = from {
-            let from = HeaderValue::from_static(from.as_str());
-            response.headers_mut().insert(SOURCE, from);
+        if reply.response.status() != StatusCode::OK {
+            remove_body_digests(reply.response.headers_mut());
         }
-        Ok(response)
+        if reply.source.is_some() && request.method == Method::GET {
+            reply.response = reply
+                .response
+                .map(|body| self.remember_if_cut_off(body, url, file.digest));
+        }
+        Ok(self.count(reply))
     }
 
-    fn body(&self, outlet: &BodyOutlet, spans: Spans, from: ServedFrom) -> Body {
-        let sent = self.metrics.bytes(from);
-        Body::from_stream(outlet.clone().body(spans).inspect(move |chunk| {
-            if let Ok(chunk) = chunk {
-                sent.inc_by(chunk.len() as u64);
+    /// A response breaks off if its file changes. The client would then resume with the rest of another version.
+    fn remember_if_cut_off(&self, body: Body, url: Digest, version: Digest) -> Body {
+        let cut_off = self.cut_off.clone();
+        Body::from_stream(body.into_data_stream().or_else(move |error| {
+            let cut_off = cut_off.clone();
+            async move {
+                cut_off.insert(url, version).await;
+                Err(error)
             }
         }))
     }
-}
 
-/// Opens content at its first byte; `None` if no source delivers it.
-async fn open(
-    tasks: &Downloads,
-    key: &Digest,
-    size: u64,
-    sources: Vec<ContentOrigin>,
-    range: Range<u64>,
-) -> Option<(ServedFrom, Spans)> {
-    match tasks.open_from(key, size, sources).await {
-        Ok(OpenedContent::Stored(content)) if content.size() == size => {
-            Some((ServedFrom::Store, content.spans(range).boxed()))
-        }
-        Ok(OpenedContent::Arriving(mut arriving)) if arriving.size() == size => {
-            match arriving.first_source(range.clone()).await {
-                Ok(from) => Some((from, arriving.spans(vec![range]).boxed())),
-                Err(error) => {
-                    tracing::warn!(task = %key, %error, "no source delivered a file");
-                    None
-                }
-            }
-        }
-        Ok(_) => None,
-        Err(error) => {
-            tracing::warn!(task = %key, %error, "cannot open a file");
-            None
-        }
+    /// Counts a response with shared content, and names its source.
+    fn count(
+        &self,
+        Reply {
+            mut response,
+            source,
+        }: Reply,
+    ) -> Response<Body> {
+        self.metrics.answered(FileOutcome::Shared);
+        let Some(source) = source else {
+            return response;
+        };
+        response
+            .headers_mut()
+            .insert(SOURCE, HeaderValue::from_static(source.as_str()));
+        let sent = self.metrics.bytes(source);
+        let count = move |chunk: &bytes::Bytes| _ = sent.inc_by(chunk.len() as u64);
+        response.map(|body| Body::from_stream(body.into_data_stream().inspect_ok(count)))
     }
 }
 
-type Spans = futures_util::stream::BoxStream<'static, std::io::Result<FileSpan>>;
-
-/// A response with all of the content, or a part of it. `file_headers` are its other headers.
-fn content_response(
-    body: Body,
-    size: u64,
-    part: Option<Range<u64>>,
-    file_headers: HeaderMap,
-) -> Response<Body> {
-    let mut response = Response::new(body);
-    *response.headers_mut() = file_headers;
-    let mut length = size;
-    if let Some(part) = part {
-        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-        length = part.end - part.start;
-        let range = format!("bytes {}-{}/{size}", part.start, part.end - 1);
-        insert(response.headers_mut(), header::CONTENT_RANGE, &range);
-    }
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length));
-    headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    response
-}
-
-fn range_not_satisfiable(size: u64) -> Response<Body> {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::RANGE_NOT_SATISFIABLE;
-    let range = format!("bytes */{size}");
-    insert(response.headers_mut(), header::CONTENT_RANGE, &range);
-    response
-}
-
-/// Only for values of digits and ASCII letters.
-fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {
-    if let Ok(value) = HeaderValue::try_from(value) {
-        headers.insert(name, value);
+fn content_call<'a>(
+    method: &'a Method,
+    headers: &'a HeaderMap,
+    deadline: Instant,
+    outlet: &'a BodyOutlet,
+) -> ContentCall<'a> {
+    ContentCall {
+        method,
+        headers,
+        client: ClientKind::Trusting,
+        multipart: false,
+        can_restart: false,
+        deadline,
+        outlet,
     }
 }

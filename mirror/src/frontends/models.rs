@@ -20,8 +20,6 @@ mod answers;
 mod request;
 
 use std::collections::HashMap;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,47 +28,56 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use darner_proto::digest::Digest;
 use darner_proto::hub::{REGISTRY, Revision};
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::Source;
 use darner_proto::peer::ResolveTarget;
-use darner_service::listener;
 use darner_service::settings::RouteTo;
-use darner_service::shutdown::ProcessShutdown;
+use darner_service::traces::TraceParent;
+use futures_util::FutureExt as _;
+use futures_util::future::ready;
 use hyper::body::Incoming;
-use tokio::net::TcpListener;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use url::Url;
 
 use crate::cache::LazyCache;
-use crate::content::access::checker;
-use crate::content::access::grants::AccessStep;
-use crate::content::names::LookupAnswer;
-use crate::frontends::files::{FileRefusal, FileRequest, is_known};
-use crate::frontends::registry::{RegistryFrontHandle, RegistryListener};
-use crate::http_server::{self, BodyOutlet, FrontOptions, ListenMetrics, PendingResponse};
-use crate::sources::upstream::Upstream;
+use crate::content::downloads::ClientKind;
+use crate::content::service::{
+    Caller, CallerKind, ContentService, Descriptor, OpenError, ResolveError,
+};
+use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
+use crate::frontends::accounting::{BUSY, RequestAccounting};
+use crate::frontends::files::{FileFront, FileRefusal, FileRequest};
+use crate::frontends::respond::{ContentCall, Reply, conditions, respond};
+use crate::http_server::BodyOutlet;
 use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
-use crate::sources::upstream::hub::listing::{HubFile, HubListing};
+use crate::sources::upstream::hub::listing::{HubFile, HubListing, TAG};
+use crate::sources::upstream::{Upstream, Upstreams};
 use request::{ModelObject, ModelRequest};
 
-const PATH: &str = "/hf";
-/// The only tag of a revision's manifest.
-pub(crate) const TAG: &str = "latest";
+pub(super) const PATH: &str = "/hf";
 
 /// Files of a commit never change, but access to them is checked again after this time.
 const MANIFEST_CACHE_TTL: Duration = Duration::from_secs(300);
 /// Limit on the memory of cached manifests.
 const MAX_CACHED_BYTES: u64 = 32 << 20;
-/// How long a revision is remembered as private, for clients that send a token.
-const NOT_PUBLIC_TTL: Duration = Duration::from_secs(60);
+/// How many downloads of the hub's Python client are remembered, and for how long.
+const MAX_ANNOUNCED: u64 = 10_000;
+const ANNOUNCED_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The longest request body with a list of files.
 const MAX_PATHS: usize = 1 << 20;
 
-/// The cached revisions.
 #[derive(Debug)]
 pub(crate) struct ModelsFront {
+    content: ContentService,
+    /// Takes the requests that are passed on to the hub.
+    files: FileFront,
+    upstreams: Upstreams,
+    accounting: Arc<RequestAccounting>,
+    /// Whether clients reach this node without TLS.
+    is_plain: bool,
     /// Manifests of commits; with a token if only its owner may read them.
     known: LazyCache<(Source, Option<HeaderValue>), KnownRevision>,
-    not_public: LazyCache<Source, ()>,
+    /// The files for which the hub's Python client has sent `HEAD`, with the hash of its `User-Agent`.
+    announced: LazyCache<(Digest, Digest), ()>,
 }
 
 /// The files of a revision, for clients that may read it.
@@ -85,7 +92,6 @@ struct KnownRevision {
 
 struct ModelCall<'a> {
     models: &'a ModelsFront,
-    images: &'a RegistryFrontHandle,
     hub: &'a Upstream,
     /// The request's URL at the hub.
     url: &'a Url,
@@ -94,99 +100,42 @@ struct ModelCall<'a> {
     deadline: Instant,
 }
 
-/// The listener for clients on other machines, which serves models and nothing else.
-#[derive(Debug)]
-pub struct ModelsListener {
-    listener: TcpListener,
-    address: SocketAddr,
-    front: ModelsOnlyFront,
-    shutdown: ProcessShutdown,
-}
-
-#[derive(Debug)]
-struct ModelsOnlyFront {
-    images: RegistryFrontHandle,
-    models: ModelsFront,
-}
-
-impl ModelsListener {
-    /// Binds the listener. Connections wait until [`ModelsListener::serve`].
-    pub(crate) async fn bind(
-        listen: SocketAddr,
-        registry: &RegistryListener,
-        shutdown: &ProcessShutdown,
-    ) -> io::Result<Self> {
-        let listener = listener::bind(listen).await?;
-        Ok(Self {
-            address: listener.local_addr()?,
-            listener,
-            front: ModelsOnlyFront {
-                images: registry.images(),
-                models: ModelsFront::default(),
-            },
-            shutdown: shutdown.clone(),
-        })
-    }
-
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    pub async fn serve(self, metrics: ListenMetrics) {
-        http_server::accept(self.listener, Arc::new(self.front), metrics, self.shutdown).await;
-    }
-}
-
-impl http_server::Front for ModelsOnlyFront {
-    fn options(&self) -> FrontOptions {
-        FrontOptions {
-            name: "models",
-            // More than the pods of one node open.
-            max_connections: 2048,
-            stall_timeout: Duration::from_secs(60),
-            max_unsent_bytes: None,
-        }
-    }
-
-    fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse {
-        Box::pin(async move {
-            if !is_ours(request.uri().path()) {
-                let message = format!("this address serves only models and datasets, below {PATH}");
-                return FileRefusal::new(StatusCode::NOT_FOUND, message).into_response();
-            }
-            self.models.answer(&self.images, request, &outlet).await
-        })
-    }
-}
-
 pub(crate) fn is_ours(path: &str) -> bool {
     let rest = path.strip_prefix(PATH);
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-impl Default for ModelsFront {
-    fn default() -> Self {
+impl ModelsFront {
+    pub(crate) fn new(
+        content: &ContentService,
+        files: &FileFront,
+        upstreams: &Upstreams,
+        accounting: Arc<RequestAccounting>,
+        is_plain: bool,
+    ) -> Self {
         Self {
+            content: content.clone(),
+            files: files.clone(),
+            upstreams: upstreams.clone(),
+            accounting,
+            is_plain,
             known: LazyCache::sized(
                 MAX_CACHED_BYTES,
                 |_, known: &KnownRevision| known.manifest.len(),
                 Some(MANIFEST_CACHE_TTL),
             ),
-            not_public: LazyCache::expiring(10_000, NOT_PUBLIC_TTL),
+            announced: LazyCache::expiring(MAX_ANNOUNCED, ANNOUNCED_TTL),
         }
     }
-}
 
-impl ModelsFront {
-    pub(crate) async fn answer(
+    pub(crate) async fn serve(
         &self,
-        images: &RegistryFrontHandle,
         request: Request<Incoming>,
         outlet: &BodyOutlet,
     ) -> Response<Body> {
         let (head, body) = request.into_parts();
         let hub = REGISTRY.parse().ok();
-        let hub = hub.and_then(|name| images.upstreams().get(&name));
+        let hub = hub.and_then(|name| self.upstreams.get(&name));
         let path = head.uri.path().strip_prefix(PATH).unwrap_or_default();
         let query = head.uri.query().unwrap_or_default();
         let rest = head.uri.path_and_query().map_or("", |text| text.as_str());
@@ -199,12 +148,11 @@ impl ModelsFront {
         };
         let call = ModelCall {
             models: self,
-            images,
             hub,
             url: &url,
             head: &head,
             outlet,
-            deadline: Instant::now() + images.first_byte_timeout(),
+            deadline: self.accounting.deadline(),
         };
         let has_body = !http_body::Body::is_end_stream(&body);
         let mut body = has_body.then(|| Body::new(body));
@@ -281,27 +229,35 @@ impl ModelCall<'_> {
             registry: self.hub.name().clone(),
             repository,
         };
-        if self.images.blocked().repository(&source) {
-            return Err(blocked());
+        let ModelsFront { content, known, .. } = self.models;
+        if content.is_repository_blocked(&source) {
+            return Err(OpenError::Blocked.into());
         }
-        let ModelsFront { known, not_public } = self.models;
         let authorization = self.authorization();
         for authorization in [None, authorization.cloned()] {
             if let Some(known) = known.get(&(source.clone(), authorization)).await {
                 return Ok(Some(known));
             }
         }
-        let mut found = None;
-        if authorization.is_none() || !not_public.contains_key(&source) {
-            found = self.public(&source).await;
-        }
-        let is_public = found.is_some();
-        if let (None, Some(authorization)) = (&found, authorization) {
-            found = self.private_manifest(&source, authorization).await;
-        }
-        let read = found.and_then(|manifest| KnownRevision::read(&source, manifest, is_public));
+        let Ok(tag) = TAG.parse() else {
+            return Ok(None);
+        };
+        let caller = caller(authorization, self.deadline);
+        let manifest = match content
+            .resolve(&source, &ResolveTarget::Manifest(tag), caller)
+            .await
+        {
+            Ok(manifest) => manifest,
+            Err(ResolveError::Removed(last)) => *last,
+            Err(ResolveError::Blocked) => return Err(OpenError::Blocked.into()),
+            Err(error) => {
+                tracing::debug!(%source, ?error, "cannot list the files of a revision");
+                return Ok(None);
+            }
+        };
+        let read = KnownRevision::read(&source, &manifest);
         if let Some(read) = read.as_ref().filter(|_| revision.is_commit()) {
-            let authorization = authorization.filter(|_| !is_public).cloned();
+            let authorization = authorization.filter(|_| !read.is_public).cloned();
             known.insert((source, authorization), read.clone()).await;
         }
         Ok(read)
@@ -311,91 +267,111 @@ impl ModelCall<'_> {
         self.head.headers.get(header::AUTHORIZATION)
     }
 
-    /// The manifest of a public revision.
-    async fn public(&self, source: &Source) -> Option<Bytes> {
-        let target = ResolveTarget::Manifest(TAG.parse().ok()?);
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        let until = match self.authorization() {
-            // Leaves time to ask again with the client's token.
-            Some(_) => self.deadline - left / 4,
-            None => self.deadline,
-        };
-        let answer = self.images.resolver().look_up(source, target);
-        match timeout_at(until, answer).await {
-            Ok(LookupAnswer::Found(found) | LookupAnswer::Removed(found)) => Some(found.content),
-            Ok(LookupAnswer::NotPublic) => {
-                self.models.not_public.insert(source.clone(), ()).await;
-                None
-            }
-            answer => {
-                tracing::debug!(%source, ?answer, "a revision could not be read without a token");
-                None
-            }
-        }
-    }
-
-    /// The manifest of a revision that the hub lets this client read.
-    async fn private_manifest(
-        &self,
-        source: &Source,
-        authorization: &HeaderValue,
-    ) -> Option<Bytes> {
-        let private = self.images.private()?;
-        let target = ResolveTarget::Manifest(TAG.parse::<Reference>().ok()?);
-        let headers = HeaderMap::from_iter([(header::AUTHORIZATION, authorization.clone())]);
-        let outgoing = checker::AccessRequest {
-            source,
-            target: &target,
-            headers: &headers,
-            passwords: false,
-            deadline: self.deadline,
-        };
-        let decision = private.checker.decide(&outgoing).await;
-        let may_read = matches!(decision.step, AccessStep::Serve { .. });
-        tracing::debug!(%source, step = ?decision.step, "checked whether a client may read a revision");
-        let known = decision.known.filter(|_| may_read)?;
-        match private.manifest(&outgoing, &known).await {
-            Ok(manifest) => Some(manifest.bytes),
-            Err(error) => {
-                tracing::warn!(%source, ?error, "cannot list the files of a revision");
-                None
-            }
-        }
-    }
-
     async fn file(
         &self,
         known: &KnownRevision,
         file: &HubFile,
     ) -> Result<Option<Response<Body>>, FileRefusal> {
-        let file_headers = answers::of_file(&known.commit, file);
-        if is_known(&self.head.headers, &file_headers) {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-            *response.headers_mut() = file_headers;
-            return Ok(Some(response));
+        let described = answers::of_file(&known.commit, file);
+        if conditions::is_known(&self.head.headers, &described) {
+            return Ok(Some(conditions::not_modified(answers::empty(described))));
         }
         if file.size == 0 {
-            return Ok(Some(answers::empty(file_headers)));
+            return Ok(Some(answers::empty(described)));
         }
         let Some(digest) = &file.digest else {
             return Ok(None);
         };
-        if self.images.blocked().digest(digest) {
-            return Err(blocked());
-        }
-        let deadline = Instant::now() + FILE_HEADERS_TIMEOUT;
+        let (accounting, source) = (&self.models.accounting, &known.source);
+        let object = format!("blobs/{digest}");
+        TraceParent::current().text("darner.repository", source);
+        TraceParent::current().text("darner.object", &object);
+        let last_attempt = Instant::now() + FILE_HEADERS_TIMEOUT;
         loop {
-            let timeout = Instant::now() + self.images.first_byte_timeout();
-            if let Some(response) = self.blob(known, digest, &file_headers).await {
-                return Ok(Some(response));
-            }
-            // A container runtime would now try the registry. These clients have no other source,
-            // so they keep waiting for a slow one.
-            if !(timeout..deadline).contains(&Instant::now()) {
-                return self.explain_failure().await.map(Some);
-            }
+            let mut accounted = accounting.begin(self.outlet);
+            let deadline = accounted.deadline();
+            let sent = match accounted.admit().await {
+                true => self.send(known, digest, &described, deadline).await,
+                false => Err(OpenError::TimedOut),
+            };
+            let reply = match sent {
+                Ok(reply) => reply,
+                Err(OpenError::Blocked) => {
+                    accounting.metrics.failed(RequestFailure::Blocked);
+                    FileRefusal::from(OpenError::Blocked).into_response().into()
+                }
+                // A container runtime would now try the registry. These clients have no other source,
+                // so they keep waiting for a slow one.
+                Err(_) if (deadline..last_attempt).contains(&Instant::now()) => continue,
+                Err(error) => {
+                    accounting.metrics.failed(RequestFailure::Source);
+                    let explained = match error {
+                        OpenError::CannotResume => Err(error.into()),
+                        _ => self.explain_failure().await,
+                    };
+                    explained.unwrap_or_else(FileRefusal::into_response).into()
+                }
+            };
+            let requested = format_args!("{source}/{object}");
+            return Ok(Some(accounted.finish(
+                self.head,
+                RequestKind::Blob,
+                &requested,
+                reply,
+            )));
         }
+    }
+
+    /// Serves a file as a blob of its revision's repository.
+    async fn send(
+        &self,
+        known: &KnownRevision,
+        digest: &Digest,
+        described: &HeaderMap,
+        deadline: Instant,
+    ) -> Result<Reply, OpenError> {
+        let content = &self.models.content;
+        let caller = caller(self.authorization().filter(|_| !known.is_public), deadline);
+        let blob = match content
+            .resolve(&known.source, &ResolveTarget::Blob(*digest), caller)
+            .await
+        {
+            Ok(blob) => blob,
+            Err(ResolveError::Blocked) => return Err(OpenError::Blocked),
+            Err(error) => {
+                tracing::warn!(source = %known.source, %digest, ?error, "cannot resolve a file of a model");
+                return Err(OpenError::NoSource);
+            }
+        };
+        let call = ContentCall {
+            method: &self.head.method,
+            headers: &self.head.headers,
+            client: ClientKind::Trusting,
+            multipart: true,
+            can_restart: self.can_restart(digest).await,
+            deadline,
+            outlet: self.outlet,
+        };
+        respond(content, call, &blob, described).await
+    }
+
+    /// Whether the request resumes a download of the hub's Python client, which starts anew when it gets a whole file
+    /// (older versions fail, since the size is wrong). The same library's file system takes any response for the range that
+    /// it asked for. Only a download begins with `HEAD`, so that is remembered.
+    async fn can_restart(&self, file: &Digest) -> bool {
+        let text = |name| self.head.headers.get(name)?.to_str().ok();
+        let Some(agent) = text(header::USER_AGENT).filter(|agent| agent.contains("hf_hub/")) else {
+            return false;
+        };
+        let (announced, key) = (
+            &self.models.announced,
+            (*file, Digest::sha256(agent.as_bytes())),
+        );
+        if self.head.method == Method::HEAD {
+            announced.insert(key, ()).await;
+        }
+        text(header::RANGE).is_some_and(|range| range.ends_with('-'))
+            && announced.contains_key(&key)
     }
 
     /// The hub's own refusal of a file, if it has one. The file's bytes are never passed on, since
@@ -405,7 +381,7 @@ impl ModelCall<'_> {
             method: &Method::HEAD,
             ..self.file_request()
         };
-        let mut response = self.images.files().forward(&head, None).await;
+        let mut response = self.models.files.forward(&head, None).await;
         if response.status().is_client_error() || response.status().is_server_error() {
             response.headers_mut().remove(header::CONTENT_LENGTH);
             return Ok(self.with_local_links(response));
@@ -415,57 +391,25 @@ impl ModelCall<'_> {
         Err(FileRefusal::new(StatusCode::BAD_GATEWAY, message))
     }
 
-    /// Serves a file like a layer of an image; `None` if that fails.
-    async fn blob(
-        &self,
-        known: &KnownRevision,
-        digest: &Digest,
-        file_headers: &HeaderMap,
-    ) -> Option<Response<Body>> {
-        let uri = format!("/v2/{}/blobs/{digest}", known.source);
-        let request = Request::builder().method(&self.head.method).uri(uri);
-        let (mut head, ()) = request.body(()).ok()?.into_parts();
-        let headers = &self.head.headers;
-        let is_same = headers
-            .get(header::IF_RANGE)
-            .is_none_or(|tag| file_headers.get(header::ETAG) == Some(tag));
-        if let Some(range) = headers.get(header::RANGE).filter(|_| is_same) {
-            head.headers.insert(header::RANGE, range.clone());
-        }
-        if let Some(authorization) = self.authorization().filter(|_| !known.is_public) {
-            head.headers
-                .insert(header::AUTHORIZATION, authorization.clone());
-        }
-        let mut answer = self.images.answer(head, self.outlet).await;
-        let served_statuses = [
-            StatusCode::OK,
-            StatusCode::PARTIAL_CONTENT,
-            StatusCode::RANGE_NOT_SATISFIABLE,
-        ];
-        if !served_statuses.contains(&answer.status()) {
-            return None;
-        }
-        answers::describe(answer.headers_mut(), file_headers.clone());
-        Some(answer)
-    }
-
     /// Passes the request on to the hub.
     async fn pass(&self, body: Option<Body>) -> Response<Body> {
         let outgoing = self.file_request();
-        let files = self.images.files();
+        let files = &self.models.files;
+        let mut accounted = self.models.accounting.begin(self.outlet);
+        if !accounted.admit().await {
+            return FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, BUSY).into_response();
+        }
         // A file of a revision without a manifest, or the target of a redirect to one.
         let is_file = self.head.method == Method::GET && self.url.path().contains("/resolve");
         let answer = match is_file && body.is_none() {
             true => {
-                let answer = files.answer(&outgoing, RouteTo::Swarm, None, self.outlet);
-                self.images.hold(answer, self.outlet).await
+                files
+                    .answer(&outgoing, RouteTo::Swarm, None, self.outlet)
+                    .await
             }
-            false => {
-                let answer = files.forward(&outgoing, body);
-                self.images.hold(answer, self.outlet).await
-            }
+            false => files.forward(&outgoing, body).await,
         };
-        answer.map_or_else(busy, |answer| self.with_local_links(answer))
+        accounted.finish_file(self.with_local_links(answer))
     }
 
     fn file_request(&self) -> FileRequest<'_> {
@@ -483,7 +427,7 @@ impl ModelCall<'_> {
     fn with_local_links(&self, mut answer: Response<Body>) -> Response<Body> {
         let host = self.head.headers.get(header::HOST);
         let host = host.and_then(|host| host.to_str().ok());
-        let here = host.filter(|_| self.images.is_plain());
+        let here = host.filter(|_| self.models.is_plain);
         let here = here.map(|host| format!("http://{host}{PATH}/"));
         if let Some(hub) = self.hub.at_hub("") {
             answers::rewrite_hub_links(answer.headers_mut(), &hub, here.as_deref());
@@ -493,24 +437,27 @@ impl ModelCall<'_> {
 }
 
 impl KnownRevision {
-    fn read(source: &Source, manifest: Bytes, is_public: bool) -> Option<Self> {
+    fn read(source: &Source, found: &Descriptor) -> Option<Self> {
+        let manifest = found.manifest_bytes();
         let listing: HubListing = serde_json::from_slice(&manifest).ok()?;
         Some(Self {
             source: source.clone(),
             commit: listing.commit()?.into(),
             files: Arc::new(listing.files()),
             manifest,
-            is_public,
+            is_public: !found.is_private(),
         })
     }
 }
 
-fn blocked() -> FileRefusal {
-    let message = "the rules of this cluster block this content";
-    FileRefusal::new(StatusCode::FORBIDDEN, message)
-}
-
-fn busy() -> Response<Body> {
-    let message = "too many requests are being served";
-    FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, message).into_response()
+/// A client with this token, if it has one.
+fn caller(authorization: Option<&HeaderValue>, deadline: Instant) -> Caller<'static> {
+    let token = authorization.map(|token| (header::AUTHORIZATION, token.clone()));
+    let headers = HeaderMap::from_iter(token);
+    Caller {
+        kind: CallerKind::of_client(&headers),
+        headers: ready(Ok(headers)).boxed(),
+        may_send_passwords: false,
+        deadline,
+    }
 }

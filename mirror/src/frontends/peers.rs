@@ -34,7 +34,6 @@ use darner_proto::invalid::Invalid;
 use darner_proto::peer::{
     BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, ResolveRequest, Wait,
 };
-use darner_proto::piece_map::PieceSigner;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
 use darner_service::gossip::GossipHandle;
@@ -62,7 +61,6 @@ use crate::http_server::{
 use crate::sources::bandwidth::{Bandwidth, Urgency};
 use crate::sources::swarm::peers::{is_multiplexed, operation};
 use crate::sources::upstream::files::Files;
-pub use complete_content::PieceMapRebuilds;
 use throttle::paced;
 use upload_queue::{NotSent, UploadQueue, UploadSlot};
 use uploads::{Holding, UploadChildId};
@@ -90,10 +88,6 @@ pub struct PeerServerState {
     pub resolver: Resolver,
     /// Decides which files may be read for other nodes.
     pub files: Files,
-    /// Signs new piece maps for content that has lost its own.
-    pub signer: Arc<PieceSigner>,
-    /// Piece maps that are being recreated.
-    pub maps: PieceMapRebuilds,
     /// A seed downloads content that it is asked for and does not have.
     pub role: Role,
     /// Queues requests for pieces.

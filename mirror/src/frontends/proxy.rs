@@ -36,7 +36,7 @@ use url::Url;
 
 use crate::content::downloads::Downloads;
 use crate::frontends::files::{FileFront, FileRefusal, FileRequest};
-use crate::frontends::registry::{RegistryFrontHandle, RegistryListener};
+use crate::frontends::registry::RegistryFront;
 use crate::http_server::{
     self, BodyOutlet, FrontOptions, KeptOpen, ListenMetrics, PendingResponse,
 };
@@ -58,7 +58,7 @@ pub struct ForwardProxyListener {
 #[derive(Debug)]
 struct ProxyFront {
     files: FileFront,
-    images: RegistryFrontHandle,
+    images: Arc<RegistryFront>,
     upstreams: Upstreams,
     tunnels: Arc<Semaphore>,
     interceptor: Option<Interceptor>,
@@ -92,7 +92,8 @@ impl ForwardProxyListener {
     pub(crate) async fn bind(
         listen: SocketAddr,
         settings: &settings::ProxySettings,
-        registry: &RegistryListener,
+        images: Arc<RegistryFront>,
+        files: FileFront,
         tasks: &Downloads,
     ) -> Result<Self, ProxyError> {
         let parts = tasks.parts();
@@ -104,8 +105,8 @@ impl ForwardProxyListener {
             listener,
             front: Arc::new(ProxyFront {
                 interceptor: authority.map(Interceptor::new).transpose()?,
-                files: registry.files(),
-                images: registry.images(),
+                files,
+                images,
                 upstreams: parts.upstreams.clone(),
                 tunnels: Arc::new(Semaphore::new(MAX_TUNNELS)),
                 shutdown: parts.shutdown.clone(),
@@ -188,7 +189,7 @@ impl ProxyFront {
         if let Some(registry) = registry.filter(|_| reads && target::is_image_content(&url)) {
             let (mut parts, _) = request.into_parts();
             parts.uri = target::registry_front_uri(&url, &registry)?;
-            return Ok(self.images.answer(parts, outlet).await);
+            return Ok(self.images.serve_api(parts, outlet).await);
         }
         let (parts, body) = request.into_parts();
         let has_body = !http_body::Body::is_end_stream(&body);

@@ -12,9 +12,9 @@ use crate::content::access::PrivateAccess;
 use crate::content::access::checker::AccessChecker;
 use crate::content::access::tickets::Tickets;
 use crate::content::downloads::{DownloadDependencies, Downloads};
+use crate::content::service::PrivateContent;
 use crate::content::store::ContentStore;
 use crate::frontends::peers::{self, PeerServerState};
-use crate::frontends::registry;
 use crate::server::{MirrorStartError, open_at, options};
 use crate::sources::swarm::{Credential, Peers, Seeds};
 
@@ -81,12 +81,8 @@ impl PrivateServing {
         }))
     }
 
-    pub(crate) fn tasks(&self) -> Downloads {
-        self.tasks.clone()
-    }
-
-    pub(crate) fn for_clients(&self) -> registry::PrivateImages {
-        registry::PrivateImages {
+    pub(crate) fn for_clients(&self) -> PrivateContent {
+        PrivateContent {
             checker: self.checker.clone(),
             tasks: self.tasks.clone(),
             seeds: self.seeds.clone(),

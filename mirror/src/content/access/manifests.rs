@@ -11,16 +11,8 @@ use super::checker::{
 use super::links::LinkEvidence;
 use super::log_store_failure;
 use crate::content::downloads::ServedFrom;
+use crate::content::service::ManifestBytes;
 use crate::sources::upstream::{MAX_MANIFEST, Relayed};
-
-#[derive(Debug)]
-pub struct PrivateManifest {
-    /// As upstream sent it.
-    pub media_type: String,
-    /// Checked against the digest.
-    pub bytes: Bytes,
-    pub from: ServedFrom,
-}
 
 #[derive(Debug)]
 pub enum ManifestError {
@@ -37,22 +29,22 @@ impl AccessChecker {
         let _permit = self.access().links().open(source, digest)?;
         let content = self.access().store().get(digest)?;
         match content.size() <= MAX_MANIFEST as u64 {
-            true => content.read(0..content.size()).await.ok(),
+            true => content.read_verified().await.ok(),
             false => None,
         }
     }
 
     /// Reads a manifest for a client that has access, from the store or from upstream.
-    pub async fn manifest(
+    pub(crate) async fn manifest(
         &self,
         access_request: &AccessRequest<'_>,
         known: &KnownContent,
-    ) -> Result<PrivateManifest, ManifestError> {
+    ) -> Result<ManifestBytes, ManifestError> {
         let digest = &known.digest;
         if let Some(bytes) = self.held_manifest(access_request.source, digest).await {
             self.shared().enqueue(access_request, digest);
             let media_type = known.link.media_type.clone();
-            return Ok(PrivateManifest {
+            return Ok(ManifestBytes {
                 media_type,
                 bytes,
                 from: ServedFrom::Store,
@@ -73,7 +65,7 @@ impl AccessChecker {
         let bytes = bytes.ok_or(ManifestError::Unavailable)?;
         self.keep_manifest(access_request, digest, &media_type, &bytes)
             .await;
-        Ok(PrivateManifest {
+        Ok(ManifestBytes {
             media_type,
             bytes,
             from: ServedFrom::Upstream,

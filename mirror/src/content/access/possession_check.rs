@@ -1,6 +1,6 @@
 //! Checks whether a registry really has a content that it claims to have, if that is held from
 //! another registry: reads it completely once, without storing it. Until then, the registry's own
-//! responses are passed on.
+//! bytes are passed through.
 
 use std::collections::HashSet;
 use std::sync::Arc;

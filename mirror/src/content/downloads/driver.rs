@@ -222,7 +222,7 @@ pub(super) async fn run(
             }
             tracing::warn!(task = %shared.task, ?ended, "download failed");
             span.fail(ended);
-            shared.change(|view| view.phase = SharedDownloadPhase::Failed(ended));
+            shared.fail(ended);
             Outcome::Failed
         }
     };

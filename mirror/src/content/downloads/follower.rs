@@ -2,7 +2,8 @@
 //!
 //! Invariants: a byte is sent only after its piece was verified, unless this node reads it from upstream itself and the
 //! client waits for its first byte. The last 64 KiB are sent only after the whole digest matched, unless the client
-//! starts within them (see [`HELD_BACK`]). A stream that ends early yields an error, which cuts the client's
+//! starts within them (see [`HELD_BACK`]). A trusting client gets nothing between the last piece and that check, so that
+//! its ranges never add up to a whole unverified content. A stream that ends early yields an error, which cuts the client's
 //! connection. Dropping a follower does not cancel the download.
 
 use std::io;
@@ -10,12 +11,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::Stream;
 use tokio::sync::{mpsc, watch};
 
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
 use super::state::DownloadEvent;
-use super::{ServedFrom, TaskError};
+use super::{ClientKind, ServedFrom, TaskError};
 use crate::content::store::{FileSpan, MAX_SPAN, ReadablePiece};
 
 /// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
@@ -32,6 +32,7 @@ pub struct DownloadFollower {
     shared: Arc<SharedDownload>,
     changes: watch::Receiver<u64>,
     cursor: Cursor,
+    client: ClientKind,
 }
 
 /// Tells the task where a reader is, and when it is gone.
@@ -86,7 +87,12 @@ impl DownloadFollower {
                 piece: None,
                 events,
             },
+            client: ClientKind::Verifying,
         }
+    }
+
+    pub fn for_client(self, client: ClientKind) -> Self {
+        Self { client, ..self }
     }
 
     /// The content's total size in bytes.
@@ -137,28 +143,8 @@ impl DownloadFollower {
         }
     }
 
-    /// The bytes of `ranges`, one after another, as parts of the open file. An error item ends the stream.
-    pub fn spans(
-        self,
-        ranges: Vec<Range<u64>>,
-    ) -> impl Stream<Item = io::Result<FileSpan>> + Send + 'static {
-        let state = Some((self, 0..0, ranges.into_iter()));
-        futures_util::stream::unfold(state, |state| async move {
-            let (mut arriving, mut range, mut ranges) = state?;
-            while range.is_empty() {
-                range = ranges.next()?;
-            }
-            match arriving.span(range.clone()).await {
-                Ok(span) => {
-                    let rest = range.start + span.len()..range.end;
-                    Some((Ok(span), Some((arriving, rest, ranges))))
-                }
-                Err(error) => Some((Err(error), None)),
-            }
-        })
-    }
-
-    async fn span(&mut self, range: Range<u64>) -> io::Result<FileSpan> {
+    /// Waits for the first bytes of `range`, which is not empty.
+    pub async fn span(&mut self, range: Range<u64>) -> io::Result<FileSpan> {
         self.cursor
             .move_to(self.shared.geometry.piece_at(range.start));
         loop {
@@ -181,16 +167,20 @@ impl DownloadFollower {
     }
 
     fn next(&self, range: Range<u64>) -> NextReadable {
-        let view = self.shared.view();
+        let mut view = self.shared.view();
         let size = self.shared.geometry.size();
         let piece = self.shared.geometry.piece_at(range.start);
         // Before `has_untrusted_hashes`, which is set before any untrusted piece is written.
         let readable = self.shared.partial.readable(piece);
+        let is_at_risk = self.client == ClientKind::Trusting
+            && self.shared.task.is_of_content()
+            && matches!(view.phase, SharedDownloadPhase::Arriving);
         let limit = match &view.phase {
             SharedDownloadPhase::Stored(content) => return NextReadable::Stored(content.clone()),
             SharedDownloadPhase::Failed(ended) => return NextReadable::Failed(*ended),
             SharedDownloadPhase::Verified => size,
             SharedDownloadPhase::Arriving if self.shared.partial.has_untrusted_hashes() => 0,
+            SharedDownloadPhase::Arriving if is_at_risk && self.shared.partial.holds_all() => 0,
             SharedDownloadPhase::Arriving => {
                 let held_back = size.saturating_sub(HELD_BACK);
                 match self.shared.task.is_of_content() && range.start <= held_back {
@@ -210,6 +200,7 @@ impl DownloadFollower {
                 moving: view.is_progressing,
             };
         }
+        view.has_sent_unverified |= is_at_risk;
         NextReadable::Written(first_span(range.start..end), from)
     }
 }

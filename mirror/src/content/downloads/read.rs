@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
+use darner_proto::name::Source;
 use darner_proto::peer::Waiting;
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::scheduler::ReturnReason;
@@ -22,6 +24,8 @@ use super::driver::DownloadContext;
 use super::state::DownloadEvent;
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use super::{DownloadFailure, ServedFrom};
+use crate::content::access::credentials::CredentialCache;
+use crate::sources::upstream::Upstreams;
 use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind};
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
@@ -91,6 +95,33 @@ pub(super) async fn read(
         .await;
 }
 
+/// Requests the bytes `range` of a blob of `size` bytes. With `credentials` it is private, and read with a client's
+/// credential that upstream recently accepted.
+pub(crate) async fn open_blob(
+    upstreams: &Upstreams,
+    credentials: Option<&CredentialCache>,
+    source: &Source,
+    digest: &Digest,
+    (range, size): (Range<u64>, u64),
+) -> Result<BlobBody, ReadError> {
+    let upstream = upstreams.get(&source.registry);
+    let upstream =
+        upstream.ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&source.registry)))?;
+    let opened = match credentials {
+        None => upstream.blob(&source.repository, digest, range, size).await,
+        Some(credentials) => {
+            let credential = credentials.get(source).ok_or(ReadError::NoCredential)?;
+            let caller = upstream.as_caller(credential.clone());
+            let opened = caller.blob(&source.repository, digest, range, size).await;
+            if matches!(&opened, Err(error) if error.kind() == UpstreamErrorKind::Denied) {
+                credentials.drop_refused(source, &credential);
+            }
+            opened
+        }
+    };
+    opened.map_err(ReadError::Upstream)
+}
+
 /// The span for reading `source` from `offset` on. It has no file's URL, which may be signed.
 fn read_span(source: &ContentOrigin, offset: u64) -> TraceSpan {
     let span = TraceSpan::start("read upstream");
@@ -101,12 +132,15 @@ fn read_span(source: &ContentOrigin, offset: u64) -> TraceSpan {
     span
 }
 
-enum ReadError {
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    #[error(transparent)]
     Upstream(UpstreamError),
-    /// No client has recently presented a valid credential.
+    #[error("no client has recently presented a valid credential")]
     NoCredential,
-    /// The connection keeps breaking without delivering a byte.
+    #[error("the connection keeps breaking without delivering a byte")]
     NoProgress,
+    #[error("the store cannot write the content")]
     Store,
 }
 
@@ -331,23 +365,9 @@ impl UpstreamRangeReader {
                 }
             },
             ContentOrigin::Repository(source) => {
-                let upstream = upstreams.get(&source.registry);
-                let upstream = upstream
-                    .ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&source.registry)))?;
-                let (repository, digest) = (&source.repository, &shared.task);
-                match credentials {
-                    None => upstream.blob(repository, digest, range, size).await,
-                    Some(credentials) => {
-                        let credential = credentials.get(source).ok_or(ReadError::NoCredential)?;
-                        let caller = upstream.as_caller(credential.clone());
-                        let opened = caller.blob(repository, digest, range, size).await;
-                        if matches!(&opened, Err(error) if error.kind() == UpstreamErrorKind::Denied)
-                        {
-                            credentials.drop_refused(source, &credential);
-                        }
-                        opened
-                    }
-                }
+                let part = (range, size);
+                return open_blob(upstreams, credentials.as_ref(), source, &shared.task, part)
+                    .await;
             }
         };
         opened.map_err(ReadError::Upstream)

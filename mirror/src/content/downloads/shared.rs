@@ -52,6 +52,8 @@ pub struct DownloadView {
     pub is_progressing: bool,
     /// The newest report that a read waits, here or at another node, and when it was made.
     pub waiting: Option<(Waiting, Instant)>,
+    /// Whether a trusting client may have bytes that the digest has not confirmed.
+    pub has_sent_unverified: bool,
     pub phase: SharedDownloadPhase,
 }
 
@@ -98,6 +100,8 @@ impl SharedDownload {
                 awaited: BTreeSet::new(),
                 reads: false,
                 read_at: Vec::new(),
+                // An earlier process may have sent them.
+                has_sent_unverified: !held.is_empty(),
                 phase: SharedDownloadPhase::Arriving,
             }),
             partial,
@@ -125,6 +129,17 @@ impl SharedDownload {
         let changed = change(&mut self.view());
         self.version.send_modify(|version| *version += 1);
         changed
+    }
+
+    /// Ends the download without the content.
+    pub(super) fn fail(&self, failure: DownloadFailure) {
+        self.change(|view| {
+            // Before clients learn of the failure and try to resume.
+            if failure == DownloadFailure::Mismatch && view.has_sent_unverified {
+                self.partial.record_wrong_bytes();
+            }
+            view.phase = SharedDownloadPhase::Failed(failure);
+        });
     }
 
     /// Wakes at every change.

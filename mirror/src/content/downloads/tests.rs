@@ -45,7 +45,7 @@ async fn a_failed_start_does_not_hide_the_next_download() {
     let directory = tempfile::tempdir().unwrap();
     let tasks = tasks(directory.path());
     let digest = Digest::sha256(b"x");
-    let open = |size| tasks.open_from(&digest, size, Vec::new());
+    let open = |size| tasks.find_or_start(&digest, size, Vec::new(), None);
     // One manifest claims a size larger than the store.
     let (too_large, first) = tokio::join!(open(2 << 30), open(1 << 20));
     assert!(matches!(too_large, Ok(OpenedContent::Bypass)));

@@ -126,7 +126,7 @@ impl Records {
         if content.size() > MAX_MANIFEST {
             return None;
         }
-        match content.read(0..content.size()).await {
+        match content.read_verified().await {
             Ok(bytes) => Some(bytes),
             Err(error) => {
                 tracing::warn!(%digest, %error, "cannot read a stored manifest; fetching it again");

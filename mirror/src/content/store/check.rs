@@ -2,6 +2,7 @@
 //! is right.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -56,6 +57,17 @@ impl CorruptionChecks {
     }
 }
 
+impl StoreInner {
+    /// Quarantines the content if `file` is still its file. It may have been evicted and downloaded again since it was
+    /// opened.
+    pub(super) fn quarantine_file(&self, digest: &Digest, file: &File) {
+        let is_current = |current: Arc<File>| disk::is_same(file, &current);
+        if self.blob_file(digest).is_ok_and(is_current) {
+            self.quarantine(digest);
+        }
+    }
+}
+
 pub(super) async fn check(store: &Arc<StoreInner>, digest: &Digest) {
     if store.ledger.lock().size_of(digest).is_none() || !store.checks.begin(digest) {
         return;
@@ -89,7 +101,7 @@ fn check_now(store: &Arc<StoreInner>, digest: &Digest, stop: &CancellationToken)
         }
         Ok(None) => {}
         Ok(Some(false)) | Err(_) => {
-            store.quarantine(digest);
+            store.quarantine_file(digest, content.file());
             // A new download must be checked again.
             store.checks.forget(digest);
         }

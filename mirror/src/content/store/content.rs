@@ -53,7 +53,7 @@ impl StoredContent {
         blocking(move || content.read_now(range)).await?
     }
 
-    fn read_now(&self, range: Range<u64>) -> Result<Bytes, StoreError> {
+    pub(super) fn read_now(&self, range: Range<u64>) -> Result<Bytes, StoreError> {
         self.check(&range)?;
         disk::read(&self.file, range)
             .map(Bytes::from)
@@ -78,8 +78,20 @@ impl StoredContent {
         let error = StoreError::io("read", &store.layout.blob(&self.digest), source);
         tracing::error!(digest = %self.digest, error = %error, "withdrawing unreadable content");
         store.metrics.failed(&error);
-        store.quarantine(&self.digest);
+        store.quarantine_file(&self.digest, &self.file);
         error
+    }
+
+    /// Quarantines the content, whose bytes do not have its digest.
+    pub(super) fn corrupt(&self) -> StoreError {
+        if let Some(store) = self.store.upgrade() {
+            store.quarantine_file(&self.digest, &self.file);
+        }
+        StoreError::Mismatch(self.digest)
+    }
+
+    pub(super) fn content_digest(&self) -> Option<Digest> {
+        self.store.upgrade()?.content_digest(&self.digest)
     }
 
     /// The bytes of `range` in spans of at most [`super::MAX_SPAN`], each of which is in the page

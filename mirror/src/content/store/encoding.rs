@@ -71,6 +71,22 @@ fn take_digest(value: &mut &[u8]) -> Option<Digest> {
     Digest::from_wire(take(value, usize::from(length))?).ok()
 }
 
+/// Contents, each with Unix milliseconds.
+pub(super) fn encode_times(times: &[(Digest, u64)]) -> Vec<u8> {
+    let mut value = versioned(42 * times.len());
+    for (digest, at_ms) in times {
+        put_digest(&mut value, digest);
+        value.put_u64(*at_ms);
+    }
+    value
+}
+
+pub(super) fn decode_times(value: &[u8]) -> Option<Vec<(Digest, u64)>> {
+    let mut rest = unversioned(value)?;
+    let next = || Some((take_digest(&mut rest)?, rest.try_get_u64().ok()?));
+    Some(std::iter::from_fn(next).collect())
+}
+
 impl BlobRecord {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut value = versioned(16);

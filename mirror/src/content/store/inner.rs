@@ -26,6 +26,7 @@ use super::layout::{self, StoreLayout};
 use super::ledger::{BlobFile, Ledger, SpaceReservation, Victim};
 use super::metrics::StoreMetrics;
 use super::records::StoreRecords;
+use super::wrong_bytes::WrongBytesRecords;
 use super::{
     StoreError, StoreEvent, StoreOptions, StoredContent, disk, maintenance, now_ms, recover, scrub,
 };
@@ -48,6 +49,7 @@ pub(super) struct StoreInner {
     pub(super) records: Mutex<StoreRecords>,
     pub(super) events: broadcast::Sender<StoreEvent>,
     pub(super) checks: CorruptionChecks,
+    pub(super) wrong_bytes: WrongBytesRecords,
     pub(super) metrics: StoreMetrics,
     pub(super) hot: HotPieceBudget,
     /// No capacity is configured, so it depends on the free space.
@@ -90,6 +92,7 @@ impl StoreInner {
         let (maintenance, stop) = sync_channel(1);
         let (scrub, scrub_stop) = sync_channel(1);
         let inner = Arc::new(Self {
+            wrong_bytes: WrongBytesRecords::load(&index),
             index,
             ledger: Mutex::new(recovered.ledger),
             partials_changed: Condvar::new(),

@@ -290,6 +290,15 @@ impl PartialContent {
         self.shared.state().held.clone()
     }
 
+    pub fn holds_all(&self) -> bool {
+        self.shared.state().held.is_full()
+    }
+
+    /// Records that clients may hold wrong bytes from this download.
+    pub fn record_wrong_bytes(&self) {
+        self.shared.store.record_wrong_bytes(&self.shared.digest);
+    }
+
     pub fn holds(&self, index: u32) -> bool {
         self.shared.state().held.contains(index)
     }

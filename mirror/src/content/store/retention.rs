@@ -11,6 +11,9 @@ use darner_proto::digest::Digest;
 use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::now_ms;
 
+/// The longest time for which content can be kept: a hundred years.
+pub(crate) const MAX_TERM_SECONDS: u64 = 100 * 365 * 24 * 3600;
+
 /// Terms are set for files and by jobs, not by pulls.
 pub(super) const MAX_TERMS: usize = 4096;
 

@@ -206,11 +206,7 @@ impl Scrub {
                 tracing::error!(%digest, %error, "scrubbing found unreadable content");
             }
         }
-        // The content may have been evicted and downloaded again meanwhile, as another file.
-        let is_current = |current: Arc<File>| disk::is_same(file, &current);
-        if store.blob_file(digest).is_ok_and(is_current) {
-            store.quarantine(digest);
-        }
+        store.quarantine_file(digest, file);
         Ok(())
     }
 

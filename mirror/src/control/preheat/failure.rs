@@ -2,12 +2,11 @@
 
 use std::time::SystemTime;
 
-use darner_proto::digest::Digest;
 use darner_proto::preheat::Platform;
 use http::StatusCode;
 use httpdate::fmt_http_date;
 
-use crate::content::store::StoreError;
+use crate::content::service::FetchError;
 use crate::sources::upstream::UpstreamError;
 
 #[derive(Debug, thiserror::Error)]
@@ -22,10 +21,6 @@ pub(super) enum PreheatError {
     NotPublic,
     #[error("the registry refuses this node's credentials, or has no such image")]
     Denied,
-    #[error(
-        "{0} is held from another registry already, and is read from this one when it is pulled"
-    )]
-    Elsewhere(Digest),
     #[error("the image is not available for {wanted}, only for: {available}")]
     Platform { wanted: Platform, available: String },
     #[error("the type of the manifest is not supported")]
@@ -44,12 +39,8 @@ pub(super) enum PreheatError {
     NoVersion,
     #[error("its host cannot be reached")]
     Host(#[from] UpstreamError),
-    #[error("the store has no room for {0}")]
-    NoRoom(Digest),
-    #[error("the store cannot store it")]
-    Store(#[source] StoreError),
-    #[error("{digest} could not be downloaded: {why}")]
-    Blob { digest: Digest, why: String },
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
     #[error("nothing was received for two minutes")]
     Stalled,
 }
@@ -61,6 +52,7 @@ impl PreheatError {
             self,
             Self::Unknown(_)
                 | Self::Blocked
+                | Self::Fetch(FetchError::Blocked)
                 | Self::NotFound(_)
                 | Self::NotPublic
                 | Self::Denied

@@ -1,127 +1,64 @@
-//! Downloads private images with the credentials that this node is configured with, to the store
-//! for private content. Clients get them from there only if they are allowed to read them.
+//! Resolves content as the operator: anonymously, or with the credentials that this node is configured with. Private
+//! images go to the store for private content, and clients get them only if they are allowed to read them.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Source};
-use darner_proto::peer::ResolveTarget;
+use darner_proto::name::Source;
 use darner_service::telemetry::with_causes;
+use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderValue, header};
 use tokio::time::Instant;
 
+use super::Preheater;
 use super::failure::PreheatError;
-use super::resolve::FoundManifest;
-use crate::content::access::checker::{AccessRequest, KnownContent, MANIFESTS};
-use crate::content::access::grants::AccessStep;
-use crate::content::access::links::PrivateReadPermit;
-use crate::content::downloads::Downloads;
-use crate::frontends::registry::PrivateImages;
-use crate::sources::upstream::Upstream;
+use crate::content::access::checker::MANIFESTS;
+use crate::content::service::{Caller, CallerKind, ResolveError};
 
 /// No client waits, so registries get more time.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads one repository with the node's credentials. Clones share the state.
-#[derive(Debug, Clone)]
-pub(super) struct PrivatePreheatReader {
-    private: PrivateImages,
-    upstream: Upstream,
-    source: Source,
-}
-
-impl PrivatePreheatReader {
-    pub(super) fn new(private: &PrivateImages, upstream: Upstream, source: &Source) -> Self {
-        Self {
-            private: private.clone(),
-            upstream,
-            source: source.clone(),
-        }
-    }
-
-    pub(super) fn tasks(&self) -> &Downloads {
-        &self.private.tasks
-    }
-
-    /// Reads a manifest and stores it.
-    pub(super) async fn manifest(
-        &self,
-        reference: &Reference,
-    ) -> Result<FoundManifest, PreheatError> {
-        let (target, headers) = (
-            ResolveTarget::Manifest(reference.clone()),
-            self.request_headers().await?,
-        );
-        let request = self.access_request(&target, &headers);
-        let known = self.allowed(&request).await?;
-        let manifest = self.private.manifest(&request, &known).await;
-        let manifest = manifest
-            .map_err(|_| PreheatError::Unavailable("the manifest was not received".to_owned()))?;
-        Ok(FoundManifest {
-            digest: known.digest,
-            content: manifest.bytes,
-        })
-    }
-
-    /// Checks that the repository has the blob, and gets its size. The blob can be downloaded while
-    /// the result exists.
-    pub(super) async fn blob(
-        &self,
-        digest: &Digest,
-    ) -> Result<(PrivateReadPermit, u64), PreheatError> {
-        let (target, headers) = (ResolveTarget::Blob(*digest), self.request_headers().await?);
-        let known = self
-            .allowed(&self.access_request(&target, &headers))
-            .await?;
-        let links = self.private.checker.access().links();
-        let permit = links.open(&self.source, digest);
-        Ok((
-            permit.ok_or(PreheatError::Elsewhere(*digest))?,
-            known.link.size,
-        ))
-    }
-
-    fn access_request<'a>(
-        &'a self,
-        target: &'a ResolveTarget,
-        headers: &'a HeaderMap,
-    ) -> AccessRequest<'a> {
-        AccessRequest {
-            source: &self.source,
-            target,
-            headers,
+impl Preheater {
+    pub(super) fn operator<'a>(&'a self, repository: &'a Source) -> Caller<'a> {
+        Caller {
+            kind: CallerKind::Operator,
+            headers: self.own_credentials(repository).boxed(),
             // They are stored on this machine already.
-            passwords: true,
+            may_send_passwords: true,
             deadline: Instant::now() + TIMEOUT,
         }
     }
 
-    async fn request_headers(&self) -> Result<HeaderMap, PreheatError> {
-        let credential = self.upstream.own_credential(&self.source.repository).await;
-        let credential =
-            credential.map_err(|error| PreheatError::Unavailable(with_causes(&error)))?;
-        let accept = HeaderValue::from_static(MANIFESTS);
-        let credential = credential.ok_or(PreheatError::NotPublic)?;
-        Ok([
-            (header::ACCEPT, accept),
-            (header::AUTHORIZATION, credential),
-        ]
-        .into_iter()
-        .collect())
+    async fn own_credentials(&self, repository: &Source) -> Result<HeaderMap, ResolveError> {
+        let upstream = self.upstreams.get(&repository.registry);
+        let upstream = upstream.ok_or(ResolveError::NotPublic)?;
+        let credential = upstream.own_credential(&repository.repository).await;
+        let credential = credential.map_err(|error| ResolveError::Unavailable {
+            detail: with_causes(&error),
+        })?;
+        Ok(HeaderMap::from_iter([
+            (header::ACCEPT, HeaderValue::from_static(MANIFESTS)),
+            (
+                header::AUTHORIZATION,
+                credential.ok_or(ResolveError::NotPublic)?,
+            ),
+        ]))
     }
+}
 
-    async fn allowed(&self, request: &AccessRequest<'_>) -> Result<KnownContent, PreheatError> {
-        let decision = self.private.checker.decide(request).await;
-        let is_tag = matches!(request.target, ResolveTarget::Manifest(Reference::Tag(_)));
-        match (decision.step, decision.known) {
-            // An old answer for a tag, from before upstream became unreachable, may be another
-            // image.
-            (AccessStep::Serve { stale }, Some(known)) if !(stale && is_tag) => Ok(known),
-            (AccessStep::Relay | AccessStep::Prove, _) => Err(PreheatError::Denied),
-            (AccessStep::Serve { .. } | AccessStep::FallBackToRegistry, _) => {
-                let detail = "the registry does not describe the image";
-                Err(PreheatError::Unavailable(detail.to_owned()))
+impl From<ResolveError> for PreheatError {
+    fn from(error: ResolveError) -> Self {
+        match error {
+            ResolveError::Blocked => Self::Blocked,
+            ResolveError::NotFound | ResolveError::Removed(_) => Self::NotFound(SystemTime::now()),
+            ResolveError::NotPublic => Self::NotPublic,
+            ResolveError::Denied => Self::Denied,
+            ResolveError::Undescribed | ResolveError::AccessUnknown => {
+                Self::Unavailable("the registry does not describe the image".to_owned())
             }
+            ResolveError::Manifest(_) => {
+                Self::Unavailable("the manifest was not received".to_owned())
+            }
+            ResolveError::Unavailable { detail } => Self::Unavailable(detail),
         }
     }
 }

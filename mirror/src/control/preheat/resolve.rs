@@ -2,46 +2,31 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
-use std::time::SystemTime;
 
-use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::file::{ContentOrigin, FileUrl};
+use darner_proto::file::FileUrl;
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_proto::name::{Reference, RepositoryName, Source, Tag};
-use darner_proto::peer::ResolveReply;
+use darner_proto::peer::ResolveTarget;
 use darner_proto::preheat::{BlobInTransfer, Image, MAX_IN_TRANSFER, OrderProgress, Platform};
 use darner_service::settings::RouteTo;
 use http::StatusCode;
 
 use super::Preheater;
 use super::failure::PreheatError;
-use super::operator::PrivatePreheatReader;
 use super::platform::{chosen, own_platform};
-use crate::content::downloads::{Downloads, OpenedContent, TaskError};
+use crate::content::file_version::FileVersion;
 use crate::content::names::links;
-use crate::content::store::ContentStore;
-use crate::frontends::files::version::FileVersion;
-use crate::frontends::models::TAG;
+use crate::content::service::{ContentService, Descriptor};
 use crate::sources::bandwidth::BandwidthLimit;
-use crate::sources::upstream::hub::listing::HubListing;
+use crate::sources::upstream::hub::listing::{HubListing, TAG};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct PreheatContent {
-    pub(super) sources: Vec<ContentOrigin>,
-    /// The manifest of a branch on the hub. It is public even if the model is gated, and so may be in another store.
+    /// The manifest of a branch on the hub.
     branch: Option<Digest>,
-    pub(super) manifests: Vec<Digest>,
-    pub(super) blobs: BTreeMap<Digest, u64>,
-    pub(super) tasks: Downloads,
-    /// Set if the image is private.
-    pub(super) operator: Option<PrivatePreheatReader>,
-}
-
-#[derive(Debug)]
-pub(super) struct FoundManifest {
-    pub(super) digest: Digest,
-    pub(super) content: Bytes,
+    pub(super) manifests: Vec<Descriptor>,
+    pub(super) blobs: BTreeMap<Digest, Descriptor>,
 }
 
 impl Preheater {
@@ -53,24 +38,19 @@ impl Preheater {
         tag: Option<&Tag>,
     ) -> Result<PreheatContent, PreheatError> {
         let registry = &image.source.registry;
-        let upstream = self.upstreams.get(registry);
-        let upstream = upstream.ok_or_else(|| PreheatError::Unknown(registry.to_string()))?;
-        if self.blocked.repository(&image.source) {
-            return Err(PreheatError::Blocked);
+        if !self.upstreams.has(registry) {
+            return Err(PreheatError::Unknown(registry.to_string()));
         }
-        let (source, mut operator) = (&image.source, None);
+        let source = &image.source;
         if let (Some(tag), Reference::Digest(digest)) = (tag, &image.reference) {
-            self.resolver.mark_tag_stale(source, tag, digest);
-            // Allows pulls by tag while the registry is unreachable.
-            self.resolver.learn(source, tag);
+            self.content.expect_tag(source, tag, digest);
         }
-        let mut found = self.manifest(source, &image.reference, None).await;
-        if let (Err(PreheatError::NotPublic), Some(private)) = (&found, &self.private) {
-            let own = operator.insert(PrivatePreheatReader::new(private, upstream, source));
-            found = self.manifest(source, &image.reference, Some(own)).await;
-        }
-        let mut found = found?;
-        if let Some(commit) = revision(source).and_then(|of| commit(&of, &found.content)) {
+        let target = ResolveTarget::Manifest(image.reference.clone());
+        let mut found = self
+            .content
+            .resolve(source, &target, self.operator(source))
+            .await?;
+        if let Some(commit) = revision(source).and_then(|of| commit(&of, &found.manifest_bytes())) {
             // A branch on the hub consists of the files of its latest commit.
             let commit = Image {
                 source: Source {
@@ -83,32 +63,35 @@ impl Preheater {
             wanted.branch = Some(found.digest);
             return Ok(wanted);
         }
-        let mut manifests = vec![found.digest];
-        if links(&found.content).iter().any(|(_, link)| link.manifest) {
+        let mut manifests = vec![found.clone()];
+        if links(&found.manifest_bytes())
+            .iter()
+            .any(|(_, link)| link.manifest)
+        {
             let wanted = platform.cloned().unwrap_or_else(own_platform);
-            let chosen = Reference::Digest(chosen(&found.content, wanted)?);
-            found = self.manifest(source, &chosen, operator.as_ref()).await?;
-            manifests.push(found.digest);
+            let chosen = Reference::Digest(chosen(&found.manifest_bytes(), wanted)?);
+            let chosen = ResolveTarget::Manifest(chosen);
+            found = self
+                .content
+                .resolve_listed(&found, &chosen, self.operator(source))
+                .await?;
+            manifests.push(found.clone());
         }
-        let links = links(&found.content).into_iter();
+        let links = links(&found.manifest_bytes()).into_iter();
         let blobs = links.filter(|(_, link)| !link.manifest);
-        let blobs: BTreeMap<_, _> = blobs.map(|(digest, link)| (digest, link.size)).collect();
+        let blobs: BTreeMap<_, _> = blobs
+            .map(|(digest, link)| (digest, found.listed_blob(digest, link.size)))
+            .collect();
         if blobs.is_empty() {
             return Err(PreheatError::Manifest);
         }
-        if blobs.keys().any(|digest| self.blocked.digest(digest)) {
+        if blobs.keys().any(|digest| self.content.is_blocked(digest)) {
             return Err(PreheatError::Blocked);
         }
-        let tasks = operator
-            .as_ref()
-            .map_or(&self.tasks, PrivatePreheatReader::tasks);
         Ok(PreheatContent {
-            sources: vec![source.clone().into()],
             branch: None,
             manifests,
             blobs,
-            tasks: tasks.clone(),
-            operator,
         })
     }
 
@@ -129,108 +112,52 @@ impl Preheater {
         };
         // An empty file needs no download.
         let is_empty = head.size == Some(0);
-        let version = FileVersion::of(head, hosts, url, None);
-        let (sources, blobs) = match version {
-            Some(version) => (
-                version.sources,
-                BTreeMap::from([(version.key, version.size)]),
-            ),
-            None if is_empty => Default::default(),
+        let mut wanted = PreheatContent::default();
+        match FileVersion::of(head, hosts, url, None) {
+            Some(FileVersion { content, .. }) => wanted.blobs.extend([(content.digest, content)]),
+            None if is_empty => {}
             None => return Err(why),
-        };
-        Ok(PreheatContent {
-            sources,
-            branch: None,
-            manifests: Vec::new(),
-            blobs,
-            tasks: self.tasks.clone(),
-            operator: None,
-        })
+        }
+        Ok(wanted)
     }
 
-    async fn manifest(
+    /// Returns the blob's digest when the store holds it.
+    pub(super) async fn fetch_blob(
         &self,
-        source: &Source,
-        reference: &Reference,
-        operator: Option<&PrivatePreheatReader>,
-    ) -> Result<FoundManifest, PreheatError> {
-        let found = match operator {
-            Some(operator) => operator.manifest(reference).await?,
-            None => self.public_manifest(source, reference).await?,
-        };
-        match self.blocked.digest(&found.digest) {
-            true => Err(PreheatError::Blocked),
-            false => Ok(found),
+        mut blob: Descriptor,
+        limit: Option<BandwidthLimit>,
+    ) -> Result<Digest, PreheatError> {
+        // Upstream confirms each private blob. That is asked only now, so that the node's token is fresh.
+        if let Some(repository) = blob.repository().filter(|_| blob.is_private()) {
+            let target = ResolveTarget::Blob(blob.digest);
+            blob = self
+                .content
+                .resolve_listed(&blob, &target, self.operator(repository))
+                .await?;
         }
-    }
-
-    async fn public_manifest(
-        &self,
-        source: &Source,
-        reference: &Reference,
-    ) -> Result<FoundManifest, PreheatError> {
-        let reply = match reference {
-            Reference::Tag(tag) => self.resolver.manifest_now(source, tag).await,
-            Reference::Digest(_) => self.resolver.manifest(source, reference).await,
-        };
-        match reply {
-            ResolveReply::Found(found) => Ok(FoundManifest {
-                digest: found.digest,
-                content: found.content.into(),
-            }),
-            ResolveReply::NotFound => Err(PreheatError::NotFound(SystemTime::now())),
-            ResolveReply::NotPublic => Err(PreheatError::NotPublic),
-            ResolveReply::Unavailable { detail, .. } => Err(PreheatError::Unavailable(detail)),
-            ResolveReply::Pending => Err(PreheatError::Unavailable(
-                "the registry has not answered yet".to_owned(),
-            )),
-        }
+        self.content.fetch(&blob, limit).await?;
+        Ok(blob.digest)
     }
 }
 
 impl PreheatContent {
-    pub(super) async fn blob(
-        &self,
-        digest: &Digest,
-        mut size: u64,
-        limit: Option<BandwidthLimit>,
-    ) -> Result<(), PreheatError> {
-        let failed = |error: TaskError| PreheatError::Blob {
-            digest: *digest,
-            why: error.to_string(),
-        };
-        let mut permit = None;
-        if let Some(operator) = &self.operator {
-            let (new_permit, found) = operator.blob(digest).await?;
-            (permit, size) = (Some(new_permit), found);
-        }
-        let (tasks, sources) = (&self.tasks, self.sources.clone());
-        let opened = match limit {
-            Some(limit) => tasks.open_throttled(digest, size, sources, limit).await,
-            None => tasks.open_from(digest, size, sources).await,
-        };
-        drop(permit);
-        match opened.map_err(failed)? {
-            OpenedContent::Stored(_) => Ok(()),
-            OpenedContent::Arriving(arriving) => arriving.stored().await.map_err(failed),
-            OpenedContent::Bypass => Err(not_stored_error(&tasks.parts().store, digest)),
-        }
-    }
-
     /// The verified bytes: complete blobs, and pieces of those in progress.
-    pub(super) fn progress(&self, completed: &HashSet<Digest>) -> OrderProgress {
+    pub(super) fn progress(
+        &self,
+        content: &ContentService,
+        completed: &HashSet<Digest>,
+    ) -> OrderProgress {
         let mut in_transfer = Vec::new();
         let mut bytes = 0;
-        for (digest, size) in &self.blobs {
+        for (digest, blob) in &self.blobs {
             if completed.contains(digest) {
-                bytes += size;
-            } else if let Some(shared) = self.tasks.running(digest) {
-                let held = shared.held_bytes();
+                bytes += blob.size;
+            } else if let Some(held) = content.downloaded_bytes(blob) {
                 bytes += held;
                 in_transfer.push(BlobInTransfer {
                     digest: *digest,
                     bytes: held,
-                    total_bytes: *size,
+                    total_bytes: blob.size,
                 });
             }
         }
@@ -240,11 +167,13 @@ impl PreheatContent {
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         OrderProgress {
             bytes,
-            total_bytes: self.blobs.values().sum(),
+            total_bytes: self.blobs.values().map(|blob| blob.size).sum(),
             blobs: count(completed.len()),
             total_blobs: count(self.blobs.len()),
             in_transfer,
-            manifest: self.branch.or(self.manifests.first().copied()),
+            manifest: self
+                .branch
+                .or(self.manifests.first().map(|manifest| manifest.digest)),
         }
     }
 }
@@ -260,10 +189,4 @@ fn commit(branch: &Revision, manifest: &[u8]) -> Option<RepositoryName> {
     let listing: HubListing = serde_json::from_slice(manifest).ok()?;
     let commit = branch.at(listing.commit()?);
     commit.name().filter(|_| !branch.is_commit())
-}
-
-/// Why content was not stored.
-pub(super) fn not_stored_error(store: &ContentStore, digest: &Digest) -> PreheatError {
-    let problem = store.write_problem().map(PreheatError::Store);
-    problem.unwrap_or(PreheatError::NoRoom(*digest))
 }

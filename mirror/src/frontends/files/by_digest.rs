@@ -3,19 +3,17 @@
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
-use axum::http::{HeaderMap, Method, Response, StatusCode};
+use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MAX_SIZE;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::metrics::FileOutcome;
 use super::writer::FileWriter;
-use super::{
-    FileFront, FileRefusal, SOURCE, content_response, insert, open, range_not_satisfiable,
-};
+use super::{FileFront, FileRefusal, content_call};
+use crate::content::service::{Descriptor, OpenError};
 use crate::content::store::{RetentionTerm, StoreError};
-use crate::frontends::registry::range::{WantedRange, wanted};
+use crate::frontends::respond::{insert, respond};
 use crate::http_server::BodyOutlet;
 
 /// Holders that are asked for the size of a file. The next is asked only if one does not answer.
@@ -57,38 +55,19 @@ impl FileFront {
             let message = format!("no node in the cluster holds {digest}");
             FileRefusal::new(StatusCode::NOT_FOUND, message)
         })?;
-        let tag = format!("\"{digest}\"");
-        let part = match wanted(request.headers, size, &tag) {
-            // The specification allows this; programs that request several ranges of a file can use
-            // the whole.
-            WantedRange::Whole | WantedRange::Parts(_) => None,
-            WantedRange::Part(part) => Some(part),
-            WantedRange::Outside => return Ok(range_not_satisfiable(size)),
-        };
-        let range = part.clone().unwrap_or(0..size);
-        let mut from = None;
-        let body = if *request.method == Method::HEAD || size == 0 {
-            Body::empty()
-        } else {
-            let opened = timeout_at(
-                request.deadline,
-                open(&self.tasks, digest, size, Vec::new(), range),
-            );
-            let opened = opened.await.map_err(|_| timed_out())?;
-            let (source, spans) = opened.ok_or_else(|| {
+        let mut described = HeaderMap::new();
+        insert(&mut described, header::ETAG, format!("\"{digest}\""));
+        let call = content_call(request.method, request.headers, request.deadline, outlet);
+        let file = Descriptor::public(*digest, size, None);
+        match respond(&self.content, call, &file, &described).await {
+            Ok(reply) => Ok(self.count(reply)),
+            Err(OpenError::TimedOut) => Err(timed_out()),
+            Err(error @ (OpenError::Blocked | OpenError::CannotResume)) => Err(error.into()),
+            Err(OpenError::NoRoom | OpenError::Mismatch | OpenError::NoSource) => {
                 let message = format!("the nodes that hold {digest} did not deliver it");
-                FileRefusal::new(StatusCode::BAD_GATEWAY, message)
-            })?;
-            from = Some(source);
-            self.body(outlet, spans, source)
-        };
-        self.metrics.answered(FileOutcome::Shared);
-        let mut response = content_response(body, size, part, HeaderMap::new());
-        insert(response.headers_mut(), axum::http::header::ETAG, &tag);
-        if let Some(from) = from {
-            insert(response.headers_mut(), SOURCE, from.as_str());
+                Err(FileRefusal::new(StatusCode::BAD_GATEWAY, message))
+            }
         }
-        Ok(response)
     }
 
     /// The size of the content according to its holders.

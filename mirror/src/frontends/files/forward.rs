@@ -93,17 +93,22 @@ pub(super) fn end_to_end(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// The host's headers for a file, for a response with the file or a part of it.
-pub(super) fn file_response_headers(file_headers: &HeaderMap, is_part: bool) -> HeaderMap {
+pub(super) fn file_response_headers(file_headers: &HeaderMap) -> HeaderMap {
     let mut headers = end_to_end(file_headers);
     // If a host does not support HEAD, these are from a request for a part.
     let of_part = headers.remove(header::CONTENT_RANGE).is_some();
     headers.remove(header::CONTENT_LENGTH);
-    if is_part || of_part {
-        for name in PER_RESPONSE_HEADERS {
-            headers.remove(name);
-        }
+    if of_part {
+        remove_body_digests(&mut headers);
     }
     headers
+}
+
+/// For a response that does not have the whole file.
+pub(super) fn remove_body_digests(headers: &mut HeaderMap) {
+    for name in PER_RESPONSE_HEADERS {
+        headers.remove(name);
+    }
 }
 
 #[cfg(test)]
@@ -144,7 +149,10 @@ mod tests {
             ("connection", "close"),
         ];
         let names = |file_headers: &HeaderMap, is_part| {
-            let headers = file_response_headers(file_headers, is_part);
+            let mut headers = file_response_headers(file_headers);
+            if is_part {
+                remove_body_digests(&mut headers);
+            }
             let mut names: Vec<_> = headers.iter().map(|(name, _)| name.to_string()).collect();
             names.sort_unstable();
             names.join(" ")

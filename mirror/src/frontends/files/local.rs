@@ -25,7 +25,7 @@ use url::{Host, Url};
 use super::by_digest::{ByDigest, PutOptions};
 use super::replicas::MAX_REPLICAS;
 use super::{FileFront, FileRefusal, FileRequest};
-use crate::frontends::peers::hold_requests::MAX_SECONDS;
+use crate::content::store::MAX_TERM_SECONDS;
 use crate::http_server::BodyOutlet;
 
 /// Header with the full URL of a file.
@@ -157,7 +157,7 @@ fn options(headers: &HeaderMap) -> Result<PutOptions, FileRefusal> {
     };
     let replicas = number(REPLICAS, MAX_REPLICAS as u64)?.unwrap_or(0);
     Ok(PutOptions {
-        term: number(TTL, MAX_SECONDS)?.map(Duration::from_secs),
+        term: number(TTL, MAX_TERM_SECONDS)?.map(Duration::from_secs),
         replicas: usize::try_from(replicas).unwrap_or(MAX_REPLICAS),
     })
 }

@@ -15,9 +15,8 @@ use tokio::time::timeout_at;
 use url::Url;
 
 use super::forward::end_to_end;
-use super::version::FileVersion;
 use super::{FileFront, FileRequest};
-use crate::content::downloads::Downloads;
+use crate::content::file_version::FileVersion;
 
 /// How long a download may use a client's credentials.
 const CREDENTIAL_LIFETIME: Duration = Duration::from_secs(300);
@@ -34,14 +33,13 @@ const BYTE_SELECTION_HEADERS: [header::HeaderName; 8] = [
 ];
 
 impl FileFront {
-    /// The version that the host has for this client, and the downloads to use; `None` if the
+    /// The version that the host has for this client; `None` if the
     /// request must be passed on.
     pub(super) async fn version_with_credentials(
         &self,
         request: &FileRequest<'_>,
-    ) -> Option<(FileVersion, &Downloads)> {
-        let credentialed_tasks = self.credentialed_tasks.as_ref()?;
-        let credentials = credentialed_tasks.parts().credentials.as_ref()?;
+    ) -> Option<FileVersion> {
+        let credentials = self.content.credentials()?;
         // User names in a URL would be stored with the file.
         if !has_no_userinfo(request.url) {
             return None;
@@ -57,8 +55,11 @@ impl FileFront {
             return None;
         }
         let version = FileVersion::of(head, self.hosts(), request.url, None)?;
-        credentials.put_file(version.key, client_headers, CREDENTIAL_LIFETIME);
-        Some((version, credentialed_tasks))
+        credentials.put_file(version.content.digest, client_headers, CREDENTIAL_LIFETIME);
+        Some(FileVersion {
+            content: version.content.into_private(),
+            ..version
+        })
     }
 }
 

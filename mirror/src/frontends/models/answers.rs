@@ -13,11 +13,6 @@ const ERROR: HeaderName = HeaderName::from_static("x-error-code");
 const MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
 /// Prefix of headers for the hub's own transfer protocol, whose downloads cannot be shared.
 const TRANSFER: &str = "x-xet-";
-/// A registry's headers for a blob.
-const REGISTRY_HEADERS: [HeaderName; 2] = [
-    HeaderName::from_static("docker-content-digest"),
-    HeaderName::from_static("docker-distribution-api-version"),
-];
 
 pub(super) fn json(value: &Value) -> Response<Body> {
     let mut response = Response::new(Body::from(value.to_string()));
@@ -49,6 +44,11 @@ pub(super) fn empty(file_headers: HeaderMap) -> Response<Body> {
 pub(super) fn of_file(commit: &str, file: &HubFile) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let tag = format!("\"{}\"", file.tag);
+    insert(
+        &mut headers,
+        header::CONTENT_TYPE,
+        "application/octet-stream",
+    );
     insert(&mut headers, header::ETAG, &tag);
     insert(&mut headers, COMMIT, commit);
     if file.is_large {
@@ -56,18 +56,6 @@ pub(super) fn of_file(commit: &str, file: &HubFile) -> HeaderMap {
         headers.insert("x-linked-size", HeaderValue::from(file.size));
     }
     headers
-}
-
-/// Replaces the headers of a blob by those of a file.
-pub(super) fn describe(headers: &mut HeaderMap, file_headers: HeaderMap) {
-    for name in REGISTRY_HEADERS {
-        headers.remove(name);
-    }
-    for (name, value) in file_headers {
-        if let Some(name) = name {
-            headers.insert(name, value);
-        }
-    }
 }
 
 fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {

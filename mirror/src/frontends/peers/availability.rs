@@ -138,7 +138,11 @@ async fn begin(
     size: u64,
     supply: ContentOrigin,
 ) -> Result<Arc<SharedDownload>, PieceRefusal> {
-    match serving.tasks.open_from(task, size, vec![supply]).await {
+    match serving
+        .tasks
+        .find_or_start(task, size, vec![supply], None)
+        .await
+    {
         Ok(OpenedContent::Arriving(_)) => serving.tasks.running(task).ok_or(PieceRefusal::NotHeld),
         _ => Err(PieceRefusal::NotHeld),
     }

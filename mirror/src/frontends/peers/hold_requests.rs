@@ -12,14 +12,12 @@ use darner_proto::peer::HELD_BYTES;
 use super::availability::{parse_size, value};
 use super::{PeerServerState, PieceRefusal};
 use crate::content::downloads::OpenedContent;
-use crate::content::store::{RetentionTerm, StoreError};
+use crate::content::store::{MAX_TERM_SECONDS, RetentionTerm, StoreError};
 
 /// Downloads for such requests at the same time, in addition to those for clients.
 pub const MAX_HOLDS: usize = 16;
 /// The delay that a node is told when no permit is free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The longest time for which content can be kept: a hundred years.
-pub const MAX_SECONDS: u64 = 100 * 365 * 24 * 3600;
 
 /// `POST /tasks/<digest>/hold?size=…[&seconds=…]`: returns how many bytes this node holds.
 pub(super) async fn hold(
@@ -58,7 +56,7 @@ pub(super) async fn hold(
 
 fn seconds(text: &str) -> Result<u64, Invalid> {
     let seconds = text.parse().ok();
-    let seconds = seconds.filter(|seconds| (1..=MAX_SECONDS).contains(seconds));
+    let seconds = seconds.filter(|seconds| (1..=MAX_TERM_SECONDS).contains(seconds));
     seconds.ok_or_else(|| Invalid::new("seconds", "is not a number of seconds up to 100 years"))
 }
 
@@ -76,7 +74,10 @@ async fn download_progress(
     let permit = serving.holds.clone().try_acquire_owned();
     let permit = permit.map_err(|_| PieceRefusal::Busy(RETRY_DELAY))?;
     // Without other sources, it is downloaded from nodes only.
-    let opened = serving.tasks.open_from(task, size, Vec::new()).await;
+    let opened = serving
+        .tasks
+        .find_or_start(task, size, Vec::new(), None)
+        .await;
     match opened.map_err(|_| PieceRefusal::NotHeld)? {
         OpenedContent::Stored(_) => Ok(size),
         OpenedContent::Bypass => Err(PieceRefusal::NoRoom),

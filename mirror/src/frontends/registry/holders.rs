@@ -13,8 +13,8 @@ use darner_proto::digest::Digest;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
+use super::RegistryFront;
 use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
-use super::serve::RegistryFront;
 
 /// The part of the path after the prefix, if it has this prefix.
 pub(super) fn digest_in_path(path: &str) -> Option<&str> {

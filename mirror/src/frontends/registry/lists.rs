@@ -8,10 +8,12 @@ use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use darner_proto::name::Source;
 use tokio::time::Instant;
 
+use super::RegistryFront;
 use super::refusal::RegistryRefusal;
 use super::request::RequestedObject;
-use super::serve::{RegistryCall, RegistryFront, RegistryReply, STALE};
+use super::serve::{RegistryCall, STALE};
 use crate::cache::LazyCache;
+use crate::frontends::respond::Reply;
 
 /// Memory for all lists together.
 const MAX_CACHED_BYTES: u64 = 32 << 20;
@@ -57,10 +59,7 @@ impl PublicListCache {
 
 impl RegistryFront {
     /// Upstream's list, or the cached one while upstream is unreachable.
-    pub(super) async fn list(
-        &self,
-        call: &RegistryCall<'_>,
-    ) -> Result<RegistryReply, RegistryRefusal> {
+    pub(super) async fn list(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
         let key = ListKey {
             source: call.request.source.clone(),
             path: call.path.to_owned(),
@@ -83,7 +82,7 @@ impl RegistryFront {
         }
     }
 
-    async fn cached_list(&self, call: &RegistryCall<'_>, key: &ListKey) -> Option<RegistryReply> {
+    async fn cached_list(&self, call: &RegistryCall<'_>, key: &ListKey) -> Option<Reply> {
         let max_age = self.upstreams.get(&key.source.registry)?.tag_stale();
         let cached = self.last_lists.0.get(key).await?;
         if cached.at.elapsed() >= max_age {
@@ -98,7 +97,7 @@ impl RegistryFront {
         *response.headers_mut() = cached.headers;
         let stale = HeaderValue::from_static(STALE);
         response.headers_mut().insert(header::WARNING, stale);
-        Some(RegistryReply {
+        Some(Reply {
             response,
             source: None,
         })
@@ -109,8 +108,8 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         key: ListKey,
-        reply: RegistryReply,
-    ) -> Result<RegistryReply, RegistryRefusal> {
+        reply: Reply,
+    ) -> Result<Reply, RegistryRefusal> {
         let (head, body) = reply.response.into_parts();
         // The whole list is in memory already.
         let list = to_bytes(body, usize::MAX).await;
@@ -131,7 +130,7 @@ impl RegistryFront {
             // Referrers may be cached under a tag, for which clients need a token.
             _ => self.last_lists.0.invalidate(&key).await,
         }
-        Ok(RegistryReply {
+        Ok(Reply {
             response: Response::from_parts(head, Body::from(list)),
             source: reply.source,
         })

@@ -10,10 +10,12 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCod
 use darner_proto::digest::Digest;
 use serde_json::Value;
 
+use super::RegistryFront;
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
-use super::serve::{RegistryCall, RegistryFront, RegistryReply};
+use super::serve::RegistryCall;
 use crate::content::access::checker::read_body;
+use crate::frontends::respond::Reply;
 use crate::sources::upstream::MAX_MANIFEST;
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -30,7 +32,7 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         digest: &Digest,
-    ) -> Result<RegistryReply, RegistryRefusal> {
+    ) -> Result<Reply, RegistryRefusal> {
         let request = UpstreamRequest {
             // Also for HEAD, since the length is known only after filtering.
             method: Method::GET,
@@ -57,7 +59,7 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         digest: &Digest,
-    ) -> Result<RegistryReply, RegistryRefusal> {
+    ) -> Result<Reply, RegistryRefusal> {
         let request = UpstreamRequest {
             method: Method::GET,
             path: format!("manifests/{}", tag(digest)),
@@ -82,7 +84,7 @@ impl RegistryFront {
 }
 
 impl RegistryCall<'_> {
-    fn list(&self, list: Bytes, wanted: Option<String>, mut headers: HeaderMap) -> RegistryReply {
+    fn list(&self, list: Bytes, wanted: Option<String>, mut headers: HeaderMap) -> Reply {
         let list = match &wanted {
             Some(wanted) => filtered(&list, wanted),
             None => list,
@@ -95,7 +97,7 @@ impl RegistryCall<'_> {
         let body = if self.is_head() { Bytes::new() } else { list };
         let mut response = Response::new(Body::from(body));
         *response.headers_mut() = headers;
-        RegistryReply {
+        Reply {
             response,
             source: None,
         }

@@ -1,5 +1,5 @@
 //! Passes requests on to upstream with the client's credentials, without storing the response: for
-//! private content, and for lists, which are cached only for times when upstream is unreachable.
+//! content that the registry refuses or does not describe, and for lists, which are cached only for times when upstream is unreachable.
 //!
 //! Refusals are passed on with upstream's challenge. Their body is passed on only if it has the
 //! form and the codes of the specification; anything else, such as a proxy's error page, is
@@ -14,15 +14,19 @@ use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
 use tokio::time::timeout_at;
 
-use super::metrics::RequestFailure;
-use super::range::{WantedRange, wanted};
+use super::RegistryFront;
+use super::link;
 use super::refusal::{OciErrorCode, RegistryRefusal, is_oci_error_body, json_response};
 use super::request::RequestedObject;
-use super::serve::{CONTENT_DIGEST, RegistryCall, RegistryFront, RegistryReply};
-use super::{link, pass_through};
+use super::serve::{CONTENT_DIGEST, RegistryCall};
 use crate::content::access::checker::read_body;
 use crate::content::access::is_basic;
 use crate::content::downloads::ServedFrom;
+use crate::content::service::pass_through;
+use crate::frontends::accounting::metrics::RequestFailure;
+use crate::frontends::respond::Reply;
+use crate::frontends::respond::describe_part;
+use crate::frontends::respond::range::{WantedRange, wanted};
 use crate::sources::upstream::{Relay, Relayed, TOO_LARGE};
 
 /// The headers that clients need from upstream's response.
@@ -52,14 +56,8 @@ pub(super) struct UpstreamRequest {
 }
 
 impl RegistryFront {
-    pub(super) async fn relay(
-        &self,
-        call: &RegistryCall<'_>,
-    ) -> Result<RegistryReply, RegistryRefusal> {
+    pub(super) async fn relay(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
         let object = &call.request.object;
-        if call.is_list() {
-            return self.list(call).await;
-        }
         let request = UpstreamRequest {
             method: call.method.clone(),
             path: object.to_string(),
@@ -75,23 +73,21 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         relayed: Relayed,
-    ) -> Result<RegistryReply, RegistryRefusal> {
+    ) -> Result<Reply, RegistryRefusal> {
         let status = relayed.status();
         if !call.passes(status) {
-            self.metrics.failed(RequestFailure::Relay);
+            self.failed(RequestFailure::Relay);
             return Err(call.unavailable("the registry cannot answer at the moment"));
         }
         if status.is_success() {
             return Ok(call.reply(status, relayed));
         }
-        if let Some(private) = &self.private {
-            private.record_challenge(&call.request.source.registry, &relayed);
-        }
-        Ok(call.refusal(status, relayed, self.is_confidential()).await)
+        self.record_challenge(&call.request.source.registry, &relayed);
+        Ok(call.refusal(status, relayed, self.is_confidential).await)
     }
 
     /// Adds the registry's warning to users of this repository, if it has one.
-    pub(super) async fn warn(&self, source: &Source, reply: &mut RegistryReply) {
+    pub(super) async fn warn(&self, source: &Source, reply: &mut Reply) {
         let Some(upstream) = self.upstreams.get(&source.registry) else {
             return;
         };
@@ -138,11 +134,11 @@ impl RegistryFront {
             Ok(Ok(relayed)) => Ok(relayed),
             Ok(Err(error)) => {
                 tracing::warn!(%source, error = %with_causes(&error), "cannot reach upstream on a client's behalf");
-                self.metrics.failed(RequestFailure::Relay);
+                self.failed(RequestFailure::Relay);
                 Err(call.unanswered("the registry cannot be reached", &error.to_string()))
             }
             Err(_) => {
-                self.metrics.failed(RequestFailure::Relay);
+                self.failed(RequestFailure::Relay);
                 Err(call.unavailable("the registry did not answer in time"))
             }
         }
@@ -220,12 +216,7 @@ impl RegistryCall<'_> {
 
     /// Upstream's refusal with its challenge, and with its body if that has the form of the
     /// specification.
-    async fn refusal(
-        &self,
-        status: StatusCode,
-        relayed: Relayed,
-        is_confidential: bool,
-    ) -> RegistryReply {
+    async fn refusal(&self, status: StatusCode, relayed: Relayed, is_confidential: bool) -> Reply {
         let passed_on: Vec<_> = [header::WWW_AUTHENTICATE, header::CONTENT_RANGE]
             .into_iter()
             .flat_map(|name| {
@@ -247,7 +238,7 @@ impl RegistryCall<'_> {
             None => self.plain_refusal(status).into_response(),
         };
         reply.headers_mut().extend(passed_on);
-        RegistryReply {
+        Reply {
             response: reply,
             source: None,
         }
@@ -291,7 +282,7 @@ impl RegistryCall<'_> {
         headers
     }
 
-    fn reply(&self, status: StatusCode, relayed: Relayed) -> RegistryReply {
+    fn reply(&self, status: StatusCode, relayed: Relayed) -> Reply {
         let headers = self.passed_headers(&relayed);
         let chunks = relayed.body.map(|chunk| chunk.map_err(io::Error::other));
         let mut response = Response::new(Body::empty());
@@ -300,19 +291,14 @@ impl RegistryCall<'_> {
         if !self.is_head() {
             match self.part_of_whole(&response) {
                 Some((part, size)) => {
-                    let length = part.end - part.start;
-                    *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-                    let headers = response.headers_mut();
-                    headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length));
-                    let range = format!("bytes {}-{}/{size}", part.start, part.end - 1);
-                    super::serve::insert(headers, header::CONTENT_RANGE, range);
+                    describe_part(&mut response, &part, size);
                     *response.body_mut() = Body::from_stream(pass_through::cut(chunks, 0, part));
                 }
                 None => *response.body_mut() = Body::from_stream(chunks),
             }
         }
         let content = status.is_success() && !self.is_list();
-        RegistryReply {
+        Reply {
             response,
             source: content.then_some(ServedFrom::Upstream),
         }

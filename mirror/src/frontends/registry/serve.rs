@@ -1,89 +1,35 @@
 //! Handles a request up to the headers of its response.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header,
-};
-use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, RegistryName, Source};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use darner_proto::name::RegistryName;
 use darner_proto::peer::ResolveTarget;
-use darner_service::identity::local::LocalTlsServer;
-use darner_service::traces::{TRACE_HEADERS, TraceParent};
-use hyper::body::Incoming;
-use tokio::time::{Instant, timeout_at};
+use darner_service::traces::TraceParent;
+use futures_util::FutureExt as _;
+use tokio::time::Instant;
 
-use super::RegistryFrontHandle;
-use super::access_log::AccessLogEntry;
-use super::admission::Admission;
-use super::blobs::etag;
-use super::conditional;
-use super::holders;
-use super::lists::PublicListCache;
-use super::logins::{self, Logins};
-use super::metrics::{RegistryMetrics, RequestFailure, RequestKind};
-use super::outgoing::{OutgoingBody, hold};
-use super::prefetch::RecentManifests;
-use super::private::PrivateImages;
-use super::refusal::{OciErrorCode, RegistryRefusal};
+use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
 use super::request::{self, ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
-use crate::cache::LazyCache;
-use crate::content::blocked::Blocklist;
-use crate::content::downloads::{Downloads, ServedFrom};
-use crate::content::names::{LookupAnswer, PublicContent, Resolver};
-use crate::frontends::files::{FileFront, FileRefusal, is_known, local};
-use crate::frontends::models::{self, ModelsFront};
-use crate::http_server::{self, BodyOutlet, FrontOptions, PendingResponse};
-use crate::sources::upstream::Upstreams;
-use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
+use super::{RegistryFront, holders, logins};
+use crate::content::access::manifests::ManifestError;
+use crate::content::downloads::ClientKind;
+use crate::content::service::{
+    Caller, CallerKind, Descriptor, Freshness, ManifestBytes, OpenError, ResolveError,
+};
+use crate::frontends::accounting::BUSY;
+use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
+use crate::frontends::respond::{self, ContentCall, Reply, conditions, insert};
+use crate::http_server::BodyOutlet;
+use crate::sources::upstream::TOO_LARGE;
 
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+const BYTES: &str = "application/octet-stream";
 const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
-const SERVER_TIMING: HeaderName = HeaderName::from_static("server-timing");
 /// The OCI distribution specification has clients ignore all codes but 299.
 pub(super) const STALE: &str =
     r#"299 - "the registry cannot be reached; this is its last known answer""#;
 const REMOVED: &str = r#"299 - "the registry has removed this; it is the last known version""#;
-
-#[derive(Debug)]
-pub(super) struct RegistryFront {
-    pub(super) resolver: Resolver,
-    pub(super) tasks: Downloads,
-    pub(super) upstreams: Upstreams,
-    pub(super) default_upstream: RegistryName,
-    pub(super) first_byte_timeout: Duration,
-    pub(super) admission: Admission,
-    /// A separate limit for lists of tags, which may be long.
-    pub(super) lists: Admission,
-    pub(super) last_lists: PublicListCache,
-    pub(super) metrics: RegistryMetrics,
-    /// Without it, private content is passed through and not cached.
-    pub(super) private: Option<PrivateImages>,
-    pub(super) blocked: Blocklist,
-    pub(super) files: FileFront,
-    /// Whether the listener is on the loopback interface.
-    pub(super) is_loopback_listener: bool,
-    pub(super) tls: Option<LocalTlsServer>,
-    /// Accepts credentials that clients store for this mirror's address.
-    pub(super) logins: Option<Logins>,
-    /// Repositories for which an anonymous request was recently refused.
-    pub(super) not_public: LazyCache<Source, ()>,
-    pub(super) models: ModelsFront,
-    pub(super) recent_manifests: RecentManifests,
-}
-
-#[derive(Debug)]
-pub(super) struct ManifestReply<'a> {
-    pub(super) digest: Digest,
-    pub(super) media_type: &'a str,
-    pub(super) content: Bytes,
-    pub(super) from: ServedFrom,
-    /// The tag may have changed, but upstream cannot be reached.
-    pub(super) stale: bool,
-}
 
 #[derive(Debug)]
 pub(super) struct RegistryCall<'a> {
@@ -96,206 +42,73 @@ pub(super) struct RegistryCall<'a> {
     pub(super) outlet: &'a BodyOutlet,
 }
 
-/// A response without the common headers.
-#[derive(Debug)]
-pub(super) struct RegistryReply {
-    pub(super) response: Response<Body>,
-    /// The source of its content, if it has any.
-    pub(super) source: Option<ServedFrom>,
-}
-
-/// How to serve a request, according to the resolver.
-#[derive(Debug)]
-enum ResolveVerdict {
-    /// It is public and its digest is known.
-    Serve(PublicContent),
-    /// It was public, but upstream has removed it.
-    Removed(PublicContent),
-    /// Upstream has to decide with the client's credentials.
-    Relay,
-}
-
-impl http_server::Front for RegistryFront {
-    fn options(&self) -> FrontOptions {
-        FrontOptions {
-            name: "registry",
-            // More than the runtimes of any node open: next to 8,192 idle connections there is room for
-            // all others. Each takes about 32 KB.
-            max_connections: 10_240,
-            stall_timeout: Duration::from_secs(60),
-            max_unsent_bytes: None,
-        }
-    }
-
-    fn tls(&self) -> Option<&LocalTlsServer> {
-        self.tls.as_ref()
-    }
-
-    fn accepts_plain_http(&self) -> bool {
-        self.tls.is_none() || self.is_loopback_listener
-    }
-
-    fn operation(&self, request: &Request<Incoming>) -> Option<&'static str> {
-        let path = request.uri().path();
-        Some(match path.rsplit('/').nth(1) {
-            _ if local::is_ours(path) => "file",
-            _ if models::is_ours(path) => "model",
-            Some("manifests") => "manifest",
-            Some("blobs") => "blob",
-            Some("tags") => "tags",
-            Some("referrers") => "referrers",
-            _ => self.options().name,
-        })
-    }
-
-    fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse {
-        Box::pin(async move { self.dispatch(request, outlet).await.map(Body::new) })
-    }
-}
-
 impl RegistryFront {
-    async fn dispatch(
-        self: &Arc<Self>,
-        mut request: Request<Incoming>,
-        outlet: BodyOutlet,
-    ) -> Response<OutgoingBody> {
-        // Some requests are passed on with their headers, and a trace must not leave the cluster.
-        for name in TRACE_HEADERS {
-            request.headers_mut().remove(name);
-        }
-        if local::is_ours(request.uri().path()) {
-            return self.file(request, &outlet).await;
-        }
-        if models::is_ours(request.uri().path()) {
-            let images = RegistryFrontHandle(self.clone());
-            let response = self.models.answer(&images, request, &outlet).await;
-            let metrics = self.metrics.clone();
-            return response.map(|body| OutgoingBody::new(body, None, metrics));
-        }
-        // No other request served here has a body.
-        let (mut parts, _body) = request.into_parts();
-        let deadline = Instant::now() + self.first_byte_timeout;
-        if let Some(digest) = holders::digest_in_path(parts.uri.path()) {
-            return self.finish_other_response(self.holders(&parts.method, digest, deadline).await);
-        }
-        if let Some(logins) = &self.logins
-            && let Some(response) = logins.intercept(&mut parts, deadline).await
-        {
-            return self.finish_other_response(response);
-        }
-        self.respond(parts, &outlet).await
-    }
-
-    /// Whether the connection cannot be read by other machines.
-    pub(super) fn is_confidential(&self) -> bool {
-        self.is_loopback_listener || self.tls.is_some()
-    }
-
-    /// Serves files, which are only for programs on this machine.
-    async fn file(
-        &self,
-        request: Request<Incoming>,
-        outlet: &BodyOutlet,
-    ) -> Response<OutgoingBody> {
-        let deadline = Instant::now() + self.first_byte_timeout;
-        let permit = self.admission.enter(deadline).await;
-        let mut response = match &permit {
-            _ if !self.is_loopback_listener => {
-                let message = "files are served only if [registry] listen is a loopback address";
-                FileRefusal::new(StatusCode::FORBIDDEN, message).into_response()
-            }
-            Some(_) => {
-                let deadline = Instant::now() + FILE_HEADERS_TIMEOUT;
-                self.files.local(request, deadline, outlet).await
-            }
-            None => {
-                let message = "too many requests are being served";
-                FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, message).into_response()
-            }
+    /// Answers a request at the mirror's own address.
+    pub(crate) async fn serve(&self, mut parts: Parts, outlet: &BodyOutlet) -> Response<Body> {
+        let deadline = self.accounting.deadline();
+        let other = match (holders::digest_in_path(parts.uri.path()), &self.logins) {
+            (Some(digest), _) => Some(self.holders(&parts.method, digest, deadline).await),
+            (None, Some(logins)) => logins.intercept(&mut parts, deadline).await,
+            (None, None) => None,
         };
-        hold(&mut response, outlet, permit);
-        let metrics = self.metrics.clone();
-        response.map(|body| OutgoingBody::new(body, None, metrics))
+        let Some(mut response) = other else {
+            return self.serve_api(parts, outlet).await;
+        };
+        add_common_headers(response.headers_mut(), None);
+        (self.accounting.metrics).answered(RequestKind::Other, response.status(), None);
+        response
     }
 
-    /// Completes a response that is not part of the distribution API.
-    fn finish_other_response(&self, mut response: Response<Body>) -> Response<OutgoingBody> {
-        add_common_headers(response.headers_mut(), None, None, Duration::ZERO);
-        self.metrics
-            .answered(RequestKind::Other, response.status(), None);
-        let metrics = self.metrics.clone();
-        response.map(|body| OutgoingBody::new(body, None, metrics))
-    }
-
-    pub(super) async fn respond(
-        &self,
-        mut parts: Parts,
-        outlet: &BodyOutlet,
-    ) -> Response<OutgoingBody> {
-        let started = Instant::now();
-        let deadline = started + self.first_byte_timeout;
+    /// Answers a request of the distribution API.
+    pub(crate) async fn serve_api(&self, mut parts: Parts, outlet: &BodyOutlet) -> Response<Body> {
+        let mut accounted = self.accounting.begin(outlet);
         let parsed = request::check_method(&parts.method, &parts.headers)
             .and_then(|()| request::parse(&parts.uri, self.registries()));
-        let (mut kind, mut permit, mut namespace) = (RequestKind::Other, None, None);
-        let mut client_has_it = false;
-        let span = TraceParent::current();
-        let reply = match &parsed {
-            Err(refusal) => {
-                self.metrics.failed(RequestFailure::Malformed);
-                Err(refusal.clone())
-            }
-            Ok(RegistryRequest::Ping) => {
-                kind = RequestKind::Ping;
-                Ok(ping())
-            }
-            Ok(RegistryRequest::Of(request)) => {
-                kind = request.kind();
-                span.text("darner.repository", &request.source);
-                span.text("darner.object", &request.object);
-                namespace = request.namespace.as_deref();
-                logins::drop_foreign_account(&mut parts, &request.source.registry);
-                client_has_it = conditional::has(&parts.headers, request);
-                let call = RegistryCall {
-                    request,
-                    // Avoids fetching content that the client has.
-                    method: if client_has_it {
-                        &Method::HEAD
-                    } else {
-                        &parts.method
-                    },
-                    path: parts.uri.path(),
-                    headers: &parts.headers,
-                    deadline,
-                    outlet,
-                };
-                permit = self.admission.enter(deadline).await;
-                match permit {
-                    Some(_) => self.serve(&call).await,
-                    None => {
-                        self.metrics.failed(RequestFailure::Queue);
-                        Err(call.unavailable("too many requests are being served"))
-                    }
-                }
+        let request = match parsed {
+            Ok(RegistryRequest::Of(request)) => request,
+            other => {
+                let (kind, mut reply) = self.without_content(other.err());
+                add_common_headers(reply.response.headers_mut(), None);
+                return accounted.finish(&parts, kind, &parts.uri.path(), reply);
             }
         };
-        let RegistryReply {
-            mut response,
-            source,
-        } = reply.unwrap_or_else(RegistryRefusal::into_reply);
-        if client_has_it || is_known(&parts.headers, response.headers()) {
-            response = conditional::not_modified(response);
+        let ContentRequest { source, object, .. } = &request;
+        let span = TraceParent::current();
+        span.text("darner.repository", source);
+        span.text("darner.object", object);
+        logins::drop_foreign_account(&mut parts, &source.registry);
+        let call = RegistryCall {
+            request: &request,
+            method: &parts.method,
+            path: parts.uri.path(),
+            headers: &parts.headers,
+            deadline: accounted.deadline(),
+            outlet,
+        };
+        let reply = match accounted.admit().await {
+            true => self.serve_content(&call).await,
+            false => Err(call.unavailable(BUSY)),
+        };
+        let mut reply = reply.unwrap_or_else(RegistryRefusal::into_reply);
+        // For manifests, and for what the registry has answered.
+        if conditions::is_known(&parts.headers, reply.response.headers()) {
+            reply.response = conditions::not_modified(reply.response);
         }
-        add_common_headers(response.headers_mut(), namespace, source, started.elapsed());
-        self.metrics.answered(kind, response.status(), source);
-        if let Some(source) = source {
-            self.metrics.first_byte(source, started.elapsed());
-            span.text("darner.source", source.as_str());
-        }
-        hold(&mut response, outlet, permit);
-        let line = AccessLogEntry::new(&parts, &parsed, started, response.status(), source);
-        let sent = source.map(|source| self.metrics.bytes(source));
-        let metrics = self.metrics.clone();
-        response.map(|body| OutgoingBody::new(body, sent, metrics).with_access_log(line))
+        add_common_headers(reply.response.headers_mut(), request.namespace.as_deref());
+        let requested = format_args!("{source}/{object}");
+        accounted.finish(&parts, request.kind(), &requested, reply)
+    }
+
+    /// The reply to a malformed request, or else to a ping.
+    fn without_content(&self, malformed: Option<RegistryRefusal>) -> (RequestKind, Reply) {
+        let Some(refusal) = malformed else {
+            return (
+                RequestKind::Ping,
+                json_response(StatusCode::OK, "{}".into()).into(),
+            );
+        };
+        self.failed(RequestFailure::Malformed);
+        (RequestKind::Other, refusal.into_reply())
     }
 
     fn registries(&self) -> KnownRegistries<'_, impl Fn(&RegistryName) -> bool> {
@@ -305,146 +118,169 @@ impl RegistryFront {
         }
     }
 
-    async fn serve(&self, call: &RegistryCall<'_>) -> Result<RegistryReply, RegistryRefusal> {
-        if self.blocked.repository(&call.request.source) {
-            return Err(self.block(call));
-        }
+    async fn serve_content(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
+        let source = &call.request.source;
         let target = match &call.request.object {
             RequestedObject::Manifest(reference) => ResolveTarget::Manifest(reference.clone()),
-            RequestedObject::Blob(digest) => {
-                self.check(call, digest)?;
-                ResolveTarget::Blob(*digest)
-            }
-            RequestedObject::Tags | RequestedObject::Referrers(_) => return self.relay(call).await,
+            RequestedObject::Blob(digest) => ResolveTarget::Blob(*digest),
+            _ if self.content.is_repository_blocked(source) => return Err(self.block(call)),
+            RequestedObject::Tags | RequestedObject::Referrers(_) => return self.list(call).await,
         };
-        let reply = match self.resolve(call, target).await {
-            Ok(ResolveVerdict::Serve(found)) => self.public(call, found).await,
-            Ok(ResolveVerdict::Removed(found)) => self.removed(call, found).await,
-            Ok(ResolveVerdict::Relay) => self.private(call).await,
-            Err(refusal) => Err(refusal),
+        let was_private = self.content.is_known_private(source);
+        let resolved = self
+            .content
+            .resolve(source, &target, self.caller(call))
+            .await;
+        if !was_private && self.content.is_known_private(source) {
+            self.last_lists.forget(source);
+        }
+        let reply = match resolved {
+            Ok(content) => self.send(call, &content).await,
+            Err(ResolveError::Blocked) => return Err(self.block(call)),
+            Err(error) => self.unresolved(call, error).await,
         };
         reply.or_else(|refusal| self.challenge(call).ok_or(refusal))
     }
 
-    async fn public(
-        &self,
-        call: &RegistryCall<'_>,
-        found: PublicContent,
-    ) -> Result<RegistryReply, RegistryRefusal> {
-        match &call.request.object {
-            RequestedObject::Manifest(reference) => {
-                let mut reply = self.manifest(call, reference, found)?;
-                self.warn(&call.request.source, &mut reply).await;
-                Ok(reply)
-            }
-            _ => self.blob(call, &found.digest, found.size).await,
+    fn caller<'a>(&'a self, call: &'a RegistryCall<'a>) -> Caller<'a> {
+        Caller {
+            kind: CallerKind::of_client(call.headers),
+            headers: self.upstream_headers(call).map(Ok).boxed(),
+            may_send_passwords: self.is_confidential,
+            deadline: call.deadline,
         }
     }
 
-    /// Upstream may still have it for this client, whose own access takes precedence over the last
-    /// public version.
-    async fn removed(
+    async fn send(
         &self,
         call: &RegistryCall<'_>,
-        found: PublicContent,
-    ) -> Result<RegistryReply, RegistryRefusal> {
-        if call.headers.contains_key(header::AUTHORIZATION) {
-            let own = self.private(call).await;
-            let is_missing =
-                |reply: &RegistryReply| reply.response.status() == StatusCode::NOT_FOUND;
-            if !own.as_ref().is_ok_and(is_missing) {
-                return own;
-            }
+        content: &Descriptor,
+    ) -> Result<Reply, RegistryRefusal> {
+        let mut reply = match &content.manifest {
+            Some(manifest) => self.send_manifest(call, content, manifest),
+            None => self.send_blob(call, content).await?,
+        };
+        let warning = match content.freshness {
+            Freshness::Current => None,
+            Freshness::Stale => Some(STALE),
+            Freshness::Removed => Some(REMOVED),
+        };
+        let warning = warning.map(|text| (header::WARNING, HeaderValue::from_static(text)));
+        reply.response.headers_mut().extend(warning);
+        if content.manifest.is_some() && !content.is_private() {
+            self.warn(&call.request.source, &mut reply).await;
         }
-        let mut reply = self.public(call, found).await?;
-        let removed = HeaderValue::from_static(REMOVED);
-        reply
-            .response
+        Ok(reply)
+    }
+
+    fn send_manifest(
+        &self,
+        call: &RegistryCall<'_>,
+        content: &Descriptor,
+        manifest: &ManifestBytes,
+    ) -> Reply {
+        self.prefetcher.manifest_served(content);
+        let mut response = Response::new(Body::empty());
+        *response.headers_mut() = describe(content, &manifest.media_type);
+        let length = HeaderValue::from(content.size);
+        response
             .headers_mut()
-            .insert(header::WARNING, removed);
-        Ok(reply)
+            .insert(header::CONTENT_LENGTH, length);
+        if !call.is_head() {
+            *response.body_mut() = respond::body(self.content.open_manifest(content), call.outlet);
+        }
+        Reply {
+            response,
+            source: Some(manifest.from),
+        }
     }
 
-    fn manifest(
+    async fn send_blob(
         &self,
         call: &RegistryCall<'_>,
-        reference: &Reference,
-        found: PublicContent,
-    ) -> Result<RegistryReply, RegistryRefusal> {
-        self.check(call, &found.digest)?;
-        // A runtime that has the manifest sends only `HEAD`, and may still lack layers.
-        let (now, source) = (Instant::now().into_std(), &call.request.source);
-        self.recent_manifests.fetched(now, source, &found.content);
-        let mut reply = call.manifest_reply(ManifestReply {
-            digest: found.digest,
-            media_type: &found.media_type,
-            content: found.content,
-            from: found.from,
-            // Content requested by digest cannot be outdated.
-            stale: found.stale && matches!(reference, Reference::Tag(_)),
-        });
-        call.send_held(&self.tasks.parts().store, &found.digest, &mut reply);
-        Ok(reply)
+        blob: &Descriptor,
+    ) -> Result<Reply, RegistryRefusal> {
+        let described = describe(blob, BYTES);
+        let wants_all = !call.is_head() && !call.headers.contains_key(header::RANGE);
+        if wants_all && !conditions::is_known(call.headers, &described) {
+            self.prefetcher.blob_requested(blob);
+        }
+        let content_call = ContentCall {
+            method: call.method,
+            headers: call.headers,
+            client: ClientKind::Verifying,
+            multipart: true,
+            can_restart: false,
+            deadline: call.deadline,
+            outlet: call.outlet,
+        };
+        match respond::respond(&self.content, content_call, blob, &described).await {
+            Ok(reply) if reply.response.status() == StatusCode::RANGE_NOT_SATISFIABLE => {
+                Err(RegistryRefusal::outside(blob.size))
+            }
+            Ok(reply) => Ok(reply),
+            Err(OpenError::Blocked) => Err(self.block(call)),
+            Err(error) => {
+                self.failed(RequestFailure::Source);
+                Err(call.unavailable(&error.to_string()))
+            }
+        }
+    }
+
+    /// The reply if the content service has no content for this client. Refusals are the registry's own where possible.
+    async fn unresolved(
+        &self,
+        call: &RegistryCall<'_>,
+        error: ResolveError,
+    ) -> Result<Reply, RegistryRefusal> {
+        match error {
+            ResolveError::Blocked => Err(self.block(call)),
+            ResolveError::NotFound => Err(call.not_found()),
+            ResolveError::NotPublic | ResolveError::Denied | ResolveError::Undescribed => {
+                // If the registry is unreachable, this needs no request to it.
+                match self.challenge(call) {
+                    Some(challenge) => Ok(challenge),
+                    None => self.relay(call).await,
+                }
+            }
+            ResolveError::Removed(last) => match self.relay(call).await? {
+                own if own.response.status() == StatusCode::NOT_FOUND => {
+                    self.send(call, &last).await
+                }
+                own => Ok(own),
+            },
+            ResolveError::AccessUnknown => {
+                self.failed(RequestFailure::Relay);
+                Err(call.unavailable("access to it cannot be checked now"))
+            }
+            ResolveError::Manifest(ManifestError::Refused(relayed)) => {
+                self.pass(call, *relayed).await
+            }
+            ResolveError::Manifest(ManifestError::TooLarge) => {
+                Err(call.unavailable(&format!("the registry has {TOO_LARGE}")))
+            }
+            ResolveError::Manifest(ManifestError::Unavailable) => {
+                Err(call.unavailable("the registry did not send the manifest"))
+            }
+            ResolveError::Unavailable { detail } => {
+                let ContentRequest { source, object, .. } = call.request;
+                tracing::warn!(%source, %object, detail, "cannot resolve a name");
+                self.failed(RequestFailure::Resolve);
+                let message = "the registry cannot be reached, and the content is not held here";
+                Err(call.unanswered(message, &detail))
+            }
+        }
     }
 
     fn block(&self, call: &RegistryCall<'_>) -> RegistryRefusal {
         let ContentRequest { source, object, .. } = call.request;
         tracing::info!(%source, %object, "blocked by the manager's rules");
-        self.metrics.failed(RequestFailure::Blocked);
+        self.failed(RequestFailure::Blocked);
         call.blocked()
     }
 
-    /// Refuses content that the rules block by digest.
-    pub(super) fn check(
-        &self,
-        call: &RegistryCall<'_>,
-        digest: &Digest,
-    ) -> Result<(), RegistryRefusal> {
-        match self.blocked.digest(digest) {
-            true => Err(self.block(call)),
-            false => Ok(()),
-        }
-    }
-
-    async fn resolve(
-        &self,
-        call: &RegistryCall<'_>,
-        target: ResolveTarget,
-    ) -> Result<ResolveVerdict, RegistryRefusal> {
-        let source = &call.request.source;
-        let has_credentials = call.headers.contains_key(header::AUTHORIZATION);
-        // Known to be private: skip the anonymous look-up.
-        if has_credentials && self.not_public.contains_key(source) {
-            return Ok(ResolveVerdict::Relay);
-        }
-        let looked_up = self.resolver.look_up(source, target);
-        let looked_up = timeout_at(call.lookup_deadline(has_credentials), looked_up).await;
-        let detail = match looked_up {
-            Ok(LookupAnswer::Found(found)) => return Ok(ResolveVerdict::Serve(found)),
-            Ok(LookupAnswer::Removed(found)) => return Ok(ResolveVerdict::Removed(found)),
-            Ok(LookupAnswer::NotPublic) => {
-                if !self.not_public.contains_key(source) {
-                    self.last_lists.forget(source);
-                }
-                self.not_public.insert(source.clone(), ()).await;
-                return Ok(ResolveVerdict::Relay);
-            }
-            // Content that is not public may exist for this client; and if upstream cannot be
-            // reached, the client may have an earlier grant.
-            Ok(
-                LookupAnswer::NotFound | LookupAnswer::Unavailable { .. } | LookupAnswer::Pending,
-            ) if has_credentials => {
-                return Ok(ResolveVerdict::Relay);
-            }
-            Err(_) if has_credentials => return Ok(ResolveVerdict::Relay),
-            Ok(LookupAnswer::NotFound) => return Err(call.not_found()),
-            Ok(LookupAnswer::Unavailable { detail }) => detail,
-            Ok(LookupAnswer::Pending) | Err(_) => "the registry has not answered yet".to_owned(),
-        };
-        tracing::warn!(%source, object = %call.request.object, detail, "cannot resolve a name");
-        self.metrics.failed(RequestFailure::Resolve);
-        let message = "the registry cannot be reached, and the content is not held here";
-        Err(call.unanswered(message, &detail))
+    pub(super) fn failed(&self, failure: RequestFailure) {
+        self.accounting.metrics.failed(failure);
     }
 }
 
@@ -462,16 +298,6 @@ impl ContentRequest {
 impl RegistryCall<'_> {
     pub(super) fn is_head(&self) -> bool {
         self.method == Method::HEAD
-    }
-
-    /// The deadline for the anonymous look-up. If the client sent credentials, this leaves time to
-    /// check them or an earlier grant.
-    fn lookup_deadline(&self, has_credentials: bool) -> Instant {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        match has_credentials {
-            true => self.deadline - left / 4,
-            false => self.deadline,
-        }
     }
 
     /// The refusal on which all clients fall back to the registry.
@@ -520,31 +346,13 @@ impl RegistryCall<'_> {
 }
 
 impl RegistryRefusal {
-    pub(super) fn into_reply(self) -> RegistryReply {
-        RegistryReply {
-            response: self.into_response(),
-            source: None,
-        }
+    pub(super) fn into_reply(self) -> Reply {
+        self.into_response().into()
     }
 }
 
-fn ping() -> RegistryReply {
-    let mut response = Response::new(Body::from("{}"));
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(header::CONTENT_TYPE, json);
-    RegistryReply {
-        response,
-        source: None,
-    }
-}
-
-/// Adds the headers that all responses have, and those for content.
-fn add_common_headers(
-    headers: &mut HeaderMap,
-    namespace: Option<&str>,
-    source: Option<ServedFrom>,
-    elapsed: Duration,
-) {
+/// Adds the headers that all responses have.
+fn add_common_headers(headers: &mut HeaderMap, namespace: Option<&str>) {
     headers.insert(
         "docker-distribution-api-version",
         HeaderValue::from_static("registry/2.0"),
@@ -552,43 +360,18 @@ fn add_common_headers(
     if let Some(namespace) = namespace {
         insert(headers, NAMESPACE, namespace.to_owned());
     }
-    if let Some(source) = source {
-        headers.insert("x-darner-source", HeaderValue::from_static(source.as_str()));
-        let milliseconds = elapsed.as_secs_f64() * 1000.0;
-        insert(
-            headers,
-            SERVER_TIMING,
-            format!("first;dur={milliseconds:.1}"),
-        );
-    }
 }
 
-/// Sets the headers of a manifest.
-pub(super) fn describe_manifest(
-    headers: &mut HeaderMap,
-    digest: &Digest,
-    media_type: &str,
-    size: u64,
-    stale: bool,
-) {
+/// The headers that identify a manifest or a blob.
+fn describe(content: &Descriptor, media_type: &str) -> HeaderMap {
     // Upstream's media type may contain characters that a header cannot.
-    let media_type = HeaderValue::try_from(media_type)
-        .unwrap_or(HeaderValue::from_static("application/octet-stream"));
-    headers.insert(header::CONTENT_TYPE, media_type);
-    headers.insert(header::CONTENT_LENGTH, HeaderValue::from(size));
-    insert(headers, CONTENT_DIGEST, digest.to_string());
-    insert(headers, header::ETAG, etag(digest));
-    if stale {
-        headers.insert(header::WARNING, HeaderValue::from_static(STALE));
-    }
-}
-
-/// Sets a header whose value should always be valid.
-pub(super) fn insert(headers: &mut HeaderMap, name: HeaderName, value: String) {
-    match HeaderValue::try_from(value) {
-        Ok(value) => {
-            headers.insert(name, value);
-        }
-        Err(_) => tracing::error!(%name, "a header's value is invalid"),
-    }
+    let media_type = HeaderValue::try_from(media_type).unwrap_or(HeaderValue::from_static(BYTES));
+    let mut headers = HeaderMap::from_iter([(header::CONTENT_TYPE, media_type)]);
+    insert(&mut headers, CONTENT_DIGEST, content.digest.to_string());
+    insert(
+        &mut headers,
+        header::ETAG,
+        format!("\"{}\"", content.digest),
+    );
+    headers
 }

@@ -13,10 +13,12 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::RegistryFront;
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
-use super::serve::{RegistryCall, RegistryFront, RegistryReply};
+use super::serve::RegistryCall;
 use crate::content::access::checker::read_body;
+use crate::frontends::respond::Reply;
 
 /// Some registries include a description of each image.
 const MAX_LIST: usize = 16 << 20;
@@ -86,10 +88,7 @@ impl AsRef<[u8]> for SentList {
 }
 
 impl RegistryFront {
-    pub(super) async fn tags(
-        &self,
-        call: &RegistryCall<'_>,
-    ) -> Result<RegistryReply, RegistryRefusal> {
+    pub(super) async fn tags(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
         let place = self.lists.enter(call.deadline).await;
         let place = place.ok_or_else(|| call.unavailable("too many lists are being served"))?;
         let request = UpstreamRequest {
@@ -121,7 +120,7 @@ impl RegistryFront {
             };
             *response.body_mut() = Body::from(Bytes::from_owner(sent));
         }
-        Ok(RegistryReply {
+        Ok(Reply {
             response,
             source: None,
         })

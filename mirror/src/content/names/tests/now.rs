@@ -7,7 +7,10 @@ fn latest() -> Tag {
 }
 
 async fn ordered(node: &ResolverTestNode) -> ResolveReply {
-    node.resolver.manifest_now(&source("a"), &latest()).await
+    node.resolver
+        .manifest_now(&source("a"), &latest())
+        .await
+        .into()
 }
 
 #[tokio::test]

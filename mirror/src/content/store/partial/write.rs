@@ -56,6 +56,7 @@ impl PartialShared {
             self.settled.notify_all();
             // A later download must not continue with these bytes.
             self.discard();
+            self.store.record_wrong_bytes(&self.digest);
             return Err(self.store.counted(StoreError::Changed(self.digest)));
         }
         let written = self.file.write_all_at(&piece, bytes.start);

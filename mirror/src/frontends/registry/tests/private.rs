@@ -412,9 +412,7 @@ async fn registry_that_confirms_everything_gives_access_only_to_its_own_content(
     others.corrupt("x", &image.layer);
     let path = format!("/v2/x/blobs/{}?ns=c.test", image.layer);
     for _ in 0..3 {
-        let answer = front.send(Method::GET, &path, &[MALLORY]).await;
-        assert_eq!(text(&answer, "x-darner-source"), "upstream");
-        assert_ne!(answer.bytes().await.unwrap(), image.layer_bytes);
+        assert!(front.fails_on_corrupt(&path, &[MALLORY]).await);
     }
     // After the registry has sent the content itself, the stored copy can be used.
     others.corrupt("x", &image.layer);

@@ -9,6 +9,9 @@ use darner_proto::digest::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+/// The only tag of a revision's manifest.
+pub(crate) const TAG: &str = "latest";
+
 pub(super) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const FILE: &str = "application/octet-stream";
 /// Volatile counters. They are zeroed and not removed, because old clients require them.

@@ -10,13 +10,13 @@ const MAX_QUEUED: usize = 4096;
 
 /// First come, first served.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     running: Arc<Semaphore>,
     waiting: Semaphore,
 }
 
 impl Admission {
-    pub(super) fn new(max_concurrent: usize) -> Self {
+    pub(crate) fn new(max_concurrent: usize) -> Self {
         Self {
             running: Arc::new(Semaphore::new(max_concurrent)),
             waiting: Semaphore::new(MAX_QUEUED),
@@ -25,7 +25,7 @@ impl Admission {
 
     /// A permit to hold until the response was sent, or can be sent from a file. `None` if too many
     /// requests wait, or none is available before `deadline`.
-    pub(super) async fn enter(&self, deadline: Instant) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn enter(&self, deadline: Instant) -> Option<OwnedSemaphorePermit> {
         if let Ok(permit) = self.running.clone().try_acquire_owned() {
             return Some(permit);
         }

@@ -3,14 +3,13 @@
 //!
 //! For complete content, the last bytes are held back until the digest is checked, as in a
 //! download: a client may see a broken connection, but never a complete corrupt blob. A range from
-//! upstream cannot be checked here, but by the client that joins the ranges.
+//! upstream cannot be checked here; only a client that joins the ranges can check them.
 
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
-use axum::body::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use darner_proto::digest::{Digest, Hasher};
 use darner_proto::name::Source;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
@@ -18,12 +17,11 @@ use tokio::time::timeout;
 
 use crate::content::downloads::follower::HELD_BACK;
 use crate::content::downloads::pass_through::PeerPassThrough;
-use crate::content::downloads::{Downloads, ServedFrom};
-use crate::sources::upstream::Upstream;
+use crate::content::downloads::{Downloads, ServedFrom, read};
 
 /// Streams ranges one after another.
 pub(super) struct PassThroughStream {
-    upstream: Upstream,
+    downloads: Downloads,
     source: Source,
     digest: Digest,
     size: u64,
@@ -37,14 +35,14 @@ pub(super) struct PassThroughStream {
 
 impl PassThroughStream {
     pub(super) fn new(
-        upstream: Upstream,
+        downloads: &Downloads,
         source: &Source,
         digest: Digest,
         size: u64,
         ranges: Vec<Range<u64>>,
     ) -> Self {
         Self {
-            upstream,
+            downloads: downloads.clone(),
             source: source.clone(),
             digest,
             size,
@@ -59,16 +57,19 @@ impl PassThroughStream {
     /// upstream.
     pub(super) async fn first(
         &mut self,
-        tasks: &Downloads,
         peer_timeout: Duration,
     ) -> io::Result<(Bytes, ServedFrom)> {
         let ends = self.ranges.as_slice().iter().map(|range| range.end);
         let starts = self.ranges.as_slice().iter().map(|range| range.start);
         let all = starts.min().unwrap_or(0)..ends.max().unwrap_or(0);
         self.left = self.ranges.next().unwrap_or_default();
-        let left = &self.left;
+        let (downloads, left) = (&self.downloads, &self.left);
         let peers = async {
-            let mut peers = tasks
+            // Schedulers do not know the holders of private content.
+            if downloads.parts().credentials.is_some() {
+                return None;
+            }
+            let mut peers = downloads
                 .passing(&self.digest, &self.source, self.size, all)
                 .await;
             let first = peers.next(left).await?;
@@ -119,10 +120,15 @@ impl PassThroughStream {
         let body = match &mut self.body {
             Some(body) => body,
             None => {
-                let (repository, range) = (&self.source.repository, self.left.clone());
-                let body = self
-                    .upstream
-                    .blob(repository, &self.digest, range.clone(), self.size);
+                let (parts, range) = (self.downloads.parts(), self.left.clone());
+                let (credentials, part) = (parts.credentials.as_ref(), (range.clone(), self.size));
+                let body = read::open_blob(
+                    &parts.upstreams,
+                    credentials,
+                    &self.source,
+                    &self.digest,
+                    part,
+                );
                 let body = body.await.map_err(io::Error::other)?;
                 let chunks = body.stream.map(|chunk| chunk.map_err(io::Error::other));
                 self.body
@@ -135,7 +141,7 @@ impl PassThroughStream {
 }
 
 /// Extracts `range` from `chunks`, which start at `offset`. Fails if they end early.
-pub(super) fn cut<S>(
+pub(crate) fn cut<S>(
     chunks: S,
     offset: u64,
     range: Range<u64>,
@@ -174,24 +180,36 @@ fn clip(mut chunk: Bytes, skip: &mut u64, left: &mut u64) -> Bytes {
     chunk.split_off(skipped).slice(..taken)
 }
 
-/// Passes `chunks` on, but the last bytes only if the digest of all matches.
-pub(super) fn checked<S>(chunks: S, digest: Digest) -> impl Stream<Item = io::Result<Bytes>> + Send
+/// Passes `chunks` on, but the last bytes only if the digest of all matches. Otherwise it calls `sent_wrong_bytes`,
+/// unless it has held back everything.
+pub(super) fn checked<S>(
+    chunks: S,
+    digest: Digest,
+    sent_wrong_bytes: impl FnOnce() + Send,
+) -> impl Stream<Item = io::Result<Bytes>> + Send
 where
     S: Stream<Item = io::Result<Bytes>> + Send + Unpin,
 {
-    let state = Some((chunks, HeldBackTail::new(digest)));
+    let state = Some((chunks, HeldBackTail::new(digest), sent_wrong_bytes));
     futures_util::stream::unfold(state, |state| async move {
-        let (mut chunks, mut tail) = state?;
+        let (mut chunks, mut tail, sent_wrong_bytes) = state?;
         loop {
             match chunks.next().await {
                 Some(Ok(chunk)) => {
                     let bytes = tail.push(&chunk);
                     if !bytes.is_empty() {
-                        return Some((Ok(bytes), Some((chunks, tail))));
+                        return Some((Ok(bytes), Some((chunks, tail, sent_wrong_bytes))));
                     }
                 }
                 Some(Err(error)) => return Some((Err(error), None)),
-                None => return Some((tail.finish(), None)),
+                None => {
+                    let has_sent = tail.has_sent;
+                    let rest = tail.finish();
+                    if rest.is_err() && has_sent {
+                        sent_wrong_bytes();
+                    }
+                    return Some((rest, None));
+                }
             }
         }
     })
@@ -201,6 +219,7 @@ struct HeldBackTail {
     digest: Digest,
     hasher: Hasher,
     held: BytesMut,
+    has_sent: bool,
 }
 
 impl HeldBackTail {
@@ -209,6 +228,7 @@ impl HeldBackTail {
             hasher: digest.hasher(),
             digest,
             held: BytesMut::new(),
+            has_sent: false,
         }
     }
 
@@ -217,6 +237,7 @@ impl HeldBackTail {
         self.hasher.update(chunk);
         self.held.extend_from_slice(chunk);
         let free = self.held.len().saturating_sub(HELD_BACK as usize);
+        self.has_sent |= free > 0;
         self.held.split_to(free).freeze()
     }
 
@@ -288,7 +309,7 @@ mod tests {
         #[test]
         fn right_bytes_come_through_whole(length in 0usize..200_000, size in 1usize..100_000) {
             let bytes = vec![7; length];
-            let checked = checked(chunks(&bytes, size), Digest::sha256(&bytes));
+            let checked = checked(chunks(&bytes, size), Digest::sha256(&bytes), || panic!("they are right"));
             prop_assert_eq!(run(drain(checked)), (bytes, None));
         }
     }
@@ -305,9 +326,13 @@ mod tests {
     #[test]
     fn wrong_bytes_never_come_through_whole() {
         let bytes = vec![7; 100_000];
-        let checked = checked(chunks(&bytes, 1000), Digest::sha256(b"other"));
+        let mut is_reported = false;
+        let checked = checked(chunks(&bytes, 1000), Digest::sha256(b"other"), || {
+            is_reported = true
+        });
         let (sent, error) = run(drain(checked));
         assert_eq!(sent.len(), 100_000 - HELD_BACK as usize);
         assert_eq!(error, Some(io::ErrorKind::InvalidData));
+        assert!(is_reported);
     }
 }

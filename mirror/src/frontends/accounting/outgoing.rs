@@ -7,15 +7,12 @@ use std::task::{Context, Poll};
 
 use axum::body::{Body, Bytes};
 use axum::http::Response;
-use darner_proto::digest::Digest;
 use http_body::{Body as _, Frame, SizeHint};
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::access_log::AccessLogEntry;
-use super::metrics::{RegistryMetrics, RequestFailure};
-use super::serve::{RegistryCall, RegistryReply};
-use crate::content::store::ContentStore;
+use super::metrics::{RequestFailure, RequestMetrics};
 use crate::http_server::{BodyOutlet, UntilSent};
 
 /// Smaller responses need no permit: even one for each connection takes little memory.
@@ -25,13 +22,13 @@ const SMALL: u64 = 16 << 10;
 pub(super) struct OutgoingBody {
     body: Body,
     sent: Option<Counter>,
-    metrics: RegistryMetrics,
+    metrics: RequestMetrics,
     line: Option<Box<AccessLogEntry>>,
 }
 
 impl OutgoingBody {
     /// `sent` counts the bytes if they are content.
-    pub(super) fn new(body: Body, sent: Option<Counter>, metrics: RegistryMetrics) -> Self {
+    pub(super) fn new(body: Body, sent: Option<Counter>, metrics: RequestMetrics) -> Self {
         Self {
             body,
             sent,
@@ -97,25 +94,5 @@ pub(super) fn hold(
     if let Some(permit) = permit.filter(|_| !is_small && !outlet.is_used()) {
         let until_sent = UntilSent::new(Arc::new(permit));
         response.extensions_mut().insert(until_sent);
-    }
-}
-
-impl RegistryCall<'_> {
-    /// Sends a large manifest from its file in `store` if it is held, so that slow clients keep
-    /// none in memory.
-    pub(super) fn send_held(
-        &self,
-        store: &ContentStore,
-        digest: &Digest,
-        reply: &mut RegistryReply,
-    ) {
-        let body = reply.response.body_mut();
-        let Some(size) = body.size_hint().exact().filter(|size| *size > SMALL) else {
-            return;
-        };
-        let held = store.get(digest).filter(|held| held.size() == size);
-        if let Some(held) = held {
-            *body = self.content(held.spans(0..size));
-        }
     }
 }

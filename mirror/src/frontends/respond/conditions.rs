@@ -1,8 +1,9 @@
-//! Conditional requests for files (RFC 9110, section 13.1).
+//! Conditional requests (RFC 9110, section 13.1).
 
 use std::time::SystemTime;
 
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::body::Body;
+use axum::http::{HeaderMap, HeaderName, Response, StatusCode, header};
 
 /// Whether the client already has the version that the headers in `file_headers` describe (sections 13.1.2
 /// and 13.1.3).
@@ -25,7 +26,7 @@ pub(crate) fn is_known(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
 
 /// Whether the client demands another version than the one that the headers in `file_headers` describe
 /// (sections 13.1.1 and 13.1.4). Clients that read a file in parts notice a change that way.
-pub(super) fn wants_other_version(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
+pub(crate) fn wants_other_version(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
     if request.contains_key(header::IF_MATCH) {
         let tag = file_headers
             .get(header::ETAG)
@@ -38,6 +39,25 @@ pub(super) fn wants_other_version(request: &HeaderMap, file_headers: &HeaderMap)
     since
         .zip(modified)
         .is_some_and(|(since, modified)| modified > since)
+}
+
+/// What `If-Range` must name (section 13.1.5): the strong entity tag, or else the date.
+pub(super) fn validator(file_headers: &HeaderMap) -> &str {
+    let text = |name| file_headers.get(name)?.to_str().ok();
+    let strong = text(header::ETAG).filter(|tag| !tag.starts_with("W/"));
+    strong.or(text(header::LAST_MODIFIED)).unwrap_or_default()
+}
+
+/// Replaces a successful response; refusals are kept.
+pub(crate) fn not_modified(mut response: Response<Body>) -> Response<Body> {
+    if !response.status().is_success() {
+        return response;
+    }
+    *response.status_mut() = StatusCode::NOT_MODIFIED;
+    for name in [header::CONTENT_LENGTH, header::CONTENT_RANGE] {
+        response.headers_mut().remove(name);
+    }
+    response.map(|_| Body::empty())
 }
 
 /// The entity tags in a list; a tag may contain commas.

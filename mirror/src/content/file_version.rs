@@ -2,20 +2,18 @@
 
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, StatusCode};
 use darner_proto::digest::Digest;
-use darner_proto::file::{ContentOrigin, FileLocation, Validator};
+use darner_proto::file::{ContentOrigin, FileLocation};
+use http::{HeaderMap, StatusCode};
 use url::Url;
 
+use crate::content::service::Descriptor;
 use crate::sources::upstream::files::{FileHead, Files};
 
 /// A version that may be shared.
 #[derive(Debug)]
 pub(crate) struct FileVersion {
-    pub(crate) key: Digest,
-    pub(crate) size: u64,
-    pub(crate) tag: String,
-    pub(crate) sources: Vec<ContentOrigin>,
+    pub(crate) content: Descriptor,
     pub(crate) headers: HeaderMap,
 }
 
@@ -41,19 +39,12 @@ impl FileVersion {
             (_, Some(validator)) => validator.key(canonical.as_str(), size),
             (_, None) => return None,
         };
-        let tag = match &head.validator {
-            Some(Validator::Tag(text) | Validator::Modified(text)) => text.clone(),
-            None => String::new(),
-        };
         let located = FileLocation {
             url: without_fragment(url).to_owned(),
             validator: head.validator,
         };
         Some(Self {
-            key,
-            size,
-            tag,
-            sources: vec![ContentOrigin::File(Arc::new(located))],
+            content: Descriptor::public(key, size, Some(ContentOrigin::File(Arc::new(located)))),
             headers: head.headers,
         })
     }

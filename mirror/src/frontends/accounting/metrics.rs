@@ -8,7 +8,6 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::content::access::grants::AccessStep;
 use crate::content::downloads::ServedFrom;
 
 /// The buckets range from a response served from memory to the first-byte timeout.
@@ -17,7 +16,7 @@ const FIRST_BYTE_BUCKETS: [f64; 12] = [
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RequestKind {
+pub(crate) enum RequestKind {
     Ping,
     Manifest,
     Blob,
@@ -28,7 +27,7 @@ pub(super) enum RequestKind {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RequestFailure {
+pub(crate) enum RequestFailure {
     Malformed,
     /// Too many requests were waiting.
     Queue,
@@ -89,29 +88,22 @@ struct RequestFailureLabel {
 
 /// Clones share the counters.
 #[derive(Debug, Clone)]
-pub(super) struct RegistryMetrics {
+pub(crate) struct RequestMetrics {
     served_bytes: Family<SourceLabel, Counter>,
     served_requests: Family<RequestLabels, Counter>,
     errors: Family<RequestFailureLabel, Counter>,
     first_byte: Family<SourceLabel, Histogram>,
-    decisions: Family<StepLabel, Counter>,
     /// The sums of `served_requests` and `errors`: a family's series cannot be listed.
     all_requests: Counter,
     all_errors: Counter,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StepLabel {
-    decision: &'static str,
-}
-
-impl RegistryMetrics {
-    pub(super) fn new(metrics: &MetricsRegistry) -> Self {
+impl RequestMetrics {
+    pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self {
             served_bytes: Family::default(),
             served_requests: Family::default(),
             errors: Family::default(),
-            decisions: Family::default(),
             all_requests: Counter::default(),
             all_errors: Counter::default(),
             first_byte: Family::new_with_constructor(|| Histogram::new(FIRST_BYTE_BUCKETS)),
@@ -137,11 +129,6 @@ impl RegistryMetrics {
                 "Time from a client's request to its first byte of content, by source of that byte",
                 new.first_byte.clone(),
             );
-            registry.register(
-                "private_decisions",
-                "Requests for private content, by decision: served, served under an earlier permission, answered by the registry, or sent to it",
-                new.decisions.clone(),
-            );
         });
         metrics.add_figures(&new, Self::read);
         new
@@ -163,18 +150,7 @@ impl RegistryMetrics {
         figures.errors = self.all_errors.get();
     }
 
-    pub(super) fn decided(&self, step: AccessStep) {
-        let decision = match step {
-            AccessStep::Serve { stale: false } => "served",
-            AccessStep::Serve { stale: true } => "served_stale",
-            AccessStep::Relay | AccessStep::Prove => "upstream",
-            AccessStep::FallBackToRegistry => "aside",
-        };
-        let label = StepLabel { decision };
-        self.decisions.get_or_create(&label).inc();
-    }
-
-    pub(super) fn answered(
+    pub(crate) fn answered(
         &self,
         kind: RequestKind,
         status: StatusCode,
@@ -197,7 +173,7 @@ impl RegistryMetrics {
         self.all_requests.inc();
     }
 
-    pub(super) fn first_byte(&self, source: ServedFrom, after: Duration) {
+    pub(crate) fn first_byte(&self, source: ServedFrom, after: Duration) {
         let source = source.as_str();
         self.first_byte
             .get_or_create(&SourceLabel { source })
@@ -205,14 +181,14 @@ impl RegistryMetrics {
     }
 
     /// The byte counter of one source, which the response increments while it is sent.
-    pub(super) fn bytes(&self, source: ServedFrom) -> Counter {
+    pub(crate) fn bytes(&self, source: ServedFrom) -> Counter {
         let source = source.as_str();
         self.served_bytes
             .get_or_create(&SourceLabel { source })
             .clone()
     }
 
-    pub(super) fn failed(&self, failed: RequestFailure) {
+    pub(crate) fn failed(&self, failed: RequestFailure) {
         let kind = failed.as_str();
         self.errors
             .get_or_create(&RequestFailureLabel { kind })
@@ -228,7 +204,7 @@ mod tests {
     #[test]
     fn counts_served_requests() {
         let metrics = MetricsRegistry::default();
-        let counted = RegistryMetrics::new(&metrics);
+        let counted = RequestMetrics::new(&metrics);
         counted.answered(
             RequestKind::Blob,
             StatusCode::PARTIAL_CONTENT,

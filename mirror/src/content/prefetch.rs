@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
-use darner_proto::peer::ResolveReply;
+use darner_proto::peer::ResolveTarget;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 
-use super::serve::RegistryFront;
-use crate::content::downloads::OpenedContent;
 use crate::content::names::links;
+use crate::content::service::{Caller, ContentService, Descriptor};
 
 /// Larger layers keep the links busy by themselves.
 const MAX_LAYER: u64 = 4 << 20;
@@ -36,9 +36,16 @@ const LAYER_TYPES: [&str; 2] = [
     "application/vnd.docker.image.rootfs.",
 ];
 
+#[derive(Debug)]
+pub(crate) struct Prefetcher {
+    content: ContentService,
+    recent: RecentManifests,
+    shutdown: ProcessShutdown,
+}
+
 /// The manifests that clients have fetched lately, the newest first.
 #[derive(Debug, Default)]
-pub(super) struct RecentManifests(Mutex<VecDeque<RecentManifest>>);
+struct RecentManifests(Mutex<VecDeque<RecentManifest>>);
 
 #[derive(Debug)]
 struct RecentManifest {
@@ -51,7 +58,7 @@ struct RecentManifest {
 }
 
 impl RecentManifests {
-    pub(super) fn fetched(&self, now: Instant, source: &Source, content: &Bytes) {
+    fn fetched(&self, now: Instant, source: &Source, content: &Bytes) {
         if content.len() > MAX_MANIFEST_BYTES {
             return;
         }
@@ -102,39 +109,60 @@ fn layers(manifest: &[u8]) -> Vec<(Digest, u64)> {
         .collect()
 }
 
-impl RegistryFront {
-    /// Called when a client requests all of a public blob.
-    pub(super) fn prefetch_after(&self, source: &Source, digest: &Digest) {
-        let parts = self.tasks.parts();
-        if parts.store.size_of(digest).is_some() {
-            return;
+impl Prefetcher {
+    pub(crate) fn new(content: ContentService, shutdown: ProcessShutdown) -> Self {
+        Self {
+            content,
+            recent: RecentManifests::default(),
+            shutdown,
         }
-        let Some(mut layers) = self.recent_manifests.missed(Instant::now(), source, digest) else {
+    }
+
+    /// Called when a client gets a manifest, or only its headers: a runtime that has the manifest may still lack layers.
+    pub(crate) fn manifest_served(&self, manifest: &Descriptor) {
+        if let Some(repository) = manifest.repository().filter(|_| !manifest.is_private()) {
+            self.recent
+                .fetched(Instant::now(), repository, &manifest.manifest_bytes());
+        }
+    }
+
+    /// Called when a client requests all of a blob.
+    pub(crate) fn blob_requested(&self, blob: &Descriptor) {
+        let is_missing = !blob.is_private() && !self.content.is_stored(blob);
+        let Some(repository) = blob.repository().filter(|_| is_missing).cloned() else {
             return;
         };
-        layers.retain(|(layer, _)| {
-            !self.blocked.digest(layer) && parts.store.size_of(layer).is_none()
-        });
-        let (resolver, downloads) = (self.resolver.clone(), self.tasks.clone());
-        let (source, shutdown) = (source.clone(), parts.shutdown.clone());
-        parts.shutdown.spawn(async move {
-            // Failures are ignored: the client's own request meets them again, and reports them.
-            let (resolver, downloads, source) = (&resolver, &downloads, &source);
-            let prefetch = |(layer, size): (Digest, u64)| async move {
-                if let ResolveReply::Found(found) = resolver.blob(source, &layer).await
-                    && found.size == size
-                    && let Ok(OpenedContent::Arriving(download)) =
-                        downloads.open(&layer, found.size, source).await
-                {
-                    let _ = download.stored().await;
-                }
-            };
-            let all = stream::iter(layers).for_each_concurrent(CONCURRENCY, prefetch);
+        let Some(layers) = self
+            .recent
+            .missed(Instant::now(), &repository, &blob.digest)
+        else {
+            return;
+        };
+        let layers = layers
+            .into_iter()
+            .map(|(digest, size)| blob.listed_blob(digest, size));
+        let layers: Vec<_> = layers
+            .filter(|layer| !self.content.is_stored(layer))
+            .collect();
+        let (content, shutdown) = (self.content.clone(), self.shutdown.clone());
+        self.shutdown.spawn(async move {
+            let prefetch = |layer| prefetch(&content, &repository, layer);
             tokio::select! {
-                () = all => {}
+                () = stream::iter(layers).for_each_concurrent(CONCURRENCY, prefetch) => {}
                 () = shutdown.draining() => {}
             }
         });
+    }
+}
+
+/// Failures are ignored: the client's own request meets them again, and reports them.
+async fn prefetch(content: &ContentService, repository: &Source, layer: Descriptor) {
+    let caller = Caller::anonymous((Instant::now() + MANIFEST_LIFETIME).into());
+    let target = ResolveTarget::Blob(layer.digest);
+    if let Ok(found) = content.resolve(repository, &target, caller).await
+        && found.size == layer.size
+    {
+        let _ = content.fetch(&found, None).await;
     }
 }
 

@@ -1,6 +1,7 @@
 //! Writes a log line for each response if the log filter has `access=debug`: the client, the
 //! request, the source of the content and the bytes sent. It contains no credentials.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 
 use axum::http::header::USER_AGENT;
@@ -8,8 +9,6 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use tokio::time::Instant;
 
-use super::refusal::RegistryRefusal;
-use super::request::{ContentRequest, RegistryRequest};
 use crate::content::downloads::ServedFrom;
 use crate::http_server::ClientAddress;
 
@@ -34,7 +33,7 @@ impl AccessLogEntry {
     /// `None` if the log filter does not include it.
     pub(super) fn new(
         parts: &Parts,
-        requested: &Result<RegistryRequest, RegistryRefusal>,
+        requested: &dyn Display,
         started_at: Instant,
         status: StatusCode,
         from: Option<ServedFrom>,
@@ -48,12 +47,7 @@ impl AccessLogEntry {
             client: address.and_then(|ClientAddress(client)| *client),
             agent: agent.map(|agent| String::from_utf8_lossy(agent.as_bytes()).into_owned()),
             method: parts.method.clone(),
-            requested: match requested {
-                Ok(RegistryRequest::Of(ContentRequest { source, object, .. })) => {
-                    format!("{source}/{object}")
-                }
-                Ok(RegistryRequest::Ping) | Err(_) => parts.uri.path().to_owned(),
-            },
+            requested: requested.to_string(),
             status,
             from,
             started_at,

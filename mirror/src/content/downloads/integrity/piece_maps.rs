@@ -1,0 +1,102 @@
+//! The piece maps of stored content. A map that is missing or wrong, as with a damaged index or a file of the container
+//! runtime, is computed again, once for all clients and children that need it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use darner_proto::digest::Digest;
+use darner_proto::geometry::Geometry;
+use darner_proto::piece_map::{PieceHash, PieceRun};
+use darner_proto::piece_set::PieceSet;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+
+use crate::content::downloads::Downloads;
+use crate::content::store::StoredContent;
+
+/// Each rebuild reads a whole content. With two, a large one does not hold up the small ones.
+const MAX_CONCURRENT_REBUILDS: usize = 2;
+
+/// The channel closes when the rebuild ends; it has the hashes unless the content is corrupt.
+type RebuildResult = watch::Receiver<Option<Arc<[PieceHash]>>>;
+
+#[derive(Debug)]
+pub(super) struct PieceMapRebuilds {
+    in_progress: Mutex<HashMap<Digest, RebuildResult>>,
+    permits: Semaphore,
+}
+
+impl Default for PieceMapRebuilds {
+    fn default() -> Self {
+        Self {
+            in_progress: Mutex::default(),
+            permits: Semaphore::new(MAX_CONCURRENT_REBUILDS),
+        }
+    }
+}
+
+impl Downloads {
+    /// The stored map, if it covers all pieces.
+    pub(crate) fn piece_map(&self, content: &StoredContent) -> Option<Vec<PieceRun>> {
+        let runs = self.parts().store.piece_map(&content.digest());
+        let runs = runs.unwrap_or_default();
+        let mut covered = PieceSet::empty(Geometry::of(content.size()).pieces());
+        for run in &runs {
+            covered.insert_range(run.indexes());
+        }
+        covered.is_full().then_some(runs)
+    }
+
+    /// The hash of each piece according to the stored map.
+    pub(super) fn piece_hashes(&self, content: &StoredContent) -> Option<Arc<[PieceHash]>> {
+        let mut hashes = vec![PieceHash::default(); Geometry::of(content.size()).pieces() as usize];
+        for run in self.piece_map(content)? {
+            let slots = hashes.iter_mut().skip(run.first as usize);
+            slots.zip(run.hashes).for_each(|(slot, hash)| *slot = hash);
+        }
+        Some(hashes.into())
+    }
+
+    /// Checks the digest of the whole content, then signs and stores its piece map. Returns the hashes; `None` if the
+    /// content is corrupt, which quarantines it. The work goes on if the caller leaves.
+    pub(crate) fn rebuild_piece_map(
+        &self,
+        content: &StoredContent,
+    ) -> impl Future<Output = Option<Arc<[PieceHash]>>> + Send + use<> {
+        let mut in_progress = self.inner.integrity.rebuilds.in_progress.lock();
+        let running = in_progress.entry(content.digest());
+        let mut result = running
+            .or_insert_with(|| self.spawn_rebuild(content.clone()))
+            .clone();
+        async move { result.wait_for(Option::is_some).await.ok()?.clone() }
+    }
+
+    fn spawn_rebuild(&self, content: StoredContent) -> RebuildResult {
+        let (done, result) = watch::channel(None);
+        let downloads = self.clone();
+        self.parts().shutdown.spawn(async move {
+            let hashes = tokio::select! {
+                hashes = downloads.verify_and_sign(&content) => hashes,
+                () = downloads.parts().shutdown.cancelled() => None,
+            };
+            let rebuilds = &downloads.inner.integrity.rebuilds;
+            rebuilds.in_progress.lock().remove(&content.digest());
+            done.send_replace(hashes);
+        });
+        result
+    }
+
+    async fn verify_and_sign(&self, content: &StoredContent) -> Option<Arc<[PieceHash]>> {
+        let _permit = self.inner.integrity.rebuilds.permits.acquire().await;
+        // The store logs why it fails.
+        let hashes = content.verified_hashes().await.ok()?;
+        let (parts, digest) = (self.parts(), content.digest());
+        let run = parts
+            .signer
+            .sign(&digest, content.size(), 0, hashes.clone());
+        if let Err(error) = parts.store.set_piece_map(&digest, &[run]) {
+            tracing::debug!(%digest, %error, "cannot store a piece map");
+        }
+        Some(hashes.into())
+    }
+}

@@ -1,0 +1,274 @@
+//! The one way to content, for front ends, preheating, repair and prefetch. It alone knows what is blocked, which caller may
+//! read what, which store holds it, and what happens when that store has no room.
+//!
+//! | call | does |
+//! |---|---|
+//! | [`ContentService::resolve`] | turns a name into a [`Descriptor`], if the caller may read it |
+//! | [`ContentService::open`] | reads ranges of it for a client |
+//! | [`ContentService::fetch`] | brings it to the store |
+
+mod open;
+pub(crate) mod pass_through;
+mod private;
+mod resolve;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use darner_proto::digest::Digest;
+use darner_proto::file::ContentOrigin;
+use darner_proto::name::Source;
+use darner_service::metrics::MetricsRegistry;
+
+use crate::cache::LazyCache;
+use crate::content::access::challenges::Challenges;
+use crate::content::access::credentials::CredentialCache;
+use crate::content::blocked::Blocklist;
+use crate::content::downloads::{Downloads, OpenedContent, ServedFrom, TaskError};
+use crate::content::names::Resolver;
+use crate::content::store::{ContentStore, StoreError};
+use crate::sources::bandwidth::BandwidthLimit;
+pub(crate) use open::{ContentBody, OpenError};
+pub(crate) use private::PrivateContent;
+use resolve::DecisionMetrics;
+pub(crate) use resolve::{Caller, CallerKind, ResolveError};
+
+/// How long a repository is remembered as private, for clients that send credentials.
+const NOT_PUBLIC_TTL: Duration = Duration::from_secs(60);
+/// The limit on remembered private repositories.
+const MAX_NOT_PUBLIC: u64 = 10_000;
+
+/// Clones share the state.
+#[derive(Debug, Clone)]
+pub(crate) struct ContentService(Arc<ContentServiceInner>);
+
+#[derive(Debug)]
+struct ContentServiceInner {
+    resolver: Resolver,
+    public: Downloads,
+    /// `None` if this node keeps no private content.
+    private: Option<PrivateContent>,
+    blocked: Blocklist,
+    /// Repositories for which an anonymous request was recently refused.
+    not_public: LazyCache<Source, ()>,
+    decisions: DecisionMetrics,
+}
+
+/// Content that its holder may read.
+#[derive(Debug, Clone)]
+pub(crate) struct Descriptor {
+    pub(crate) digest: Digest,
+    pub(crate) size: u64,
+    /// `None` for blobs and files.
+    pub(crate) manifest: Option<ManifestBytes>,
+    pub(crate) freshness: Freshness,
+    /// Where upstream has it; `None` for a file that was put into the cluster.
+    origin: Option<ContentOrigin>,
+    is_private: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct ManifestBytes {
+    pub(crate) media_type: String,
+    /// Checked against the digest.
+    pub(crate) bytes: Bytes,
+    pub(crate) from: ServedFrom,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    Current,
+    /// The tag may have moved, but upstream cannot be reached.
+    Stale,
+    /// Upstream has removed it; this is the last public version.
+    Removed,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error("the rules of this cluster block it")]
+    Blocked,
+    #[error("the store has no room for {0}")]
+    NoRoom(Digest),
+    #[error("the store cannot store it")]
+    Store(#[source] StoreError),
+    #[error(
+        "{0} is held from another registry already, and is read from this one when it is pulled"
+    )]
+    OtherRegistry(Digest),
+    #[error("{digest} could not be downloaded: {error}")]
+    Download {
+        digest: Digest,
+        error: Box<TaskError>,
+    },
+}
+
+impl Descriptor {
+    /// Content that needs no permission: a file that its host has just described to the client, one that was put into
+    /// the cluster, or a blob that the public store has held.
+    pub(crate) fn public(digest: Digest, size: u64, origin: Option<ContentOrigin>) -> Self {
+        Self {
+            digest,
+            size,
+            manifest: None,
+            freshness: Freshness::Current,
+            origin,
+            is_private: false,
+        }
+    }
+
+    /// A file that its host has just described for the client's credentials.
+    pub(crate) fn into_private(self) -> Self {
+        Self {
+            is_private: true,
+            ..self
+        }
+    }
+
+    /// A blob that this manifest lists. A private one must be resolved before it can be read.
+    pub(crate) fn listed_blob(&self, digest: Digest, size: u64) -> Self {
+        Self {
+            is_private: self.is_private,
+            ..Self::public(digest, size, self.origin.clone())
+        }
+    }
+
+    pub(crate) fn is_private(&self) -> bool {
+        self.is_private
+    }
+
+    /// The bytes of a manifest; empty for other content.
+    pub(crate) fn manifest_bytes(&self) -> Bytes {
+        let manifest = self.manifest.as_ref();
+        manifest.map(|one| one.bytes.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn repository(&self) -> Option<&Source> {
+        self.origin.as_ref()?.repository()
+    }
+}
+
+impl ContentService {
+    pub(crate) fn new(
+        resolver: Resolver,
+        public: Downloads,
+        private: Option<PrivateContent>,
+        blocked: Blocklist,
+        metrics: &MetricsRegistry,
+    ) -> Self {
+        Self(Arc::new(ContentServiceInner {
+            resolver,
+            public,
+            private,
+            blocked,
+            not_public: LazyCache::expiring(MAX_NOT_PUBLIC, NOT_PUBLIC_TTL),
+            decisions: DecisionMetrics::new(metrics),
+        }))
+    }
+
+    /// Returns when the store holds the content. `limit` throttles the download while no client waits for it.
+    pub(crate) async fn fetch(
+        &self,
+        content: &Descriptor,
+        limit: Option<BandwidthLimit>,
+    ) -> Result<(), FetchError> {
+        let digest = content.digest;
+        let failed = |error| FetchError::Download {
+            digest,
+            error: Box::new(error),
+        };
+        match self.find_or_download(content, limit).await? {
+            OpenedContent::Stored(_) => Ok(()),
+            OpenedContent::Arriving(download) => download.stored().await.map_err(failed),
+            OpenedContent::Bypass => self.require_stored(content),
+        }
+    }
+
+    /// Fails with the reason why the store lacks content that was fetched.
+    pub(crate) fn require_stored(&self, content: &Descriptor) -> Result<(), FetchError> {
+        if self.is_stored(content) {
+            return Ok(());
+        }
+        let problem = self.store_of(content).write_problem();
+        Err(problem.map_or(FetchError::NoRoom(content.digest), FetchError::Store))
+    }
+
+    pub(crate) fn is_stored(&self, content: &Descriptor) -> bool {
+        self.store_of(content).size_of(&content.digest).is_some()
+    }
+
+    /// The verified bytes of a download in progress.
+    pub(crate) fn downloaded_bytes(&self, content: &Descriptor) -> Option<u64> {
+        let download = self.downloads_of(content).running(&content.digest)?;
+        Some(download.held_bytes())
+    }
+
+    /// Whether the rules block this content, wherever it comes from.
+    pub(crate) fn is_blocked(&self, digest: &Digest) -> bool {
+        self.0.blocked.digest(digest)
+    }
+
+    pub(crate) fn is_repository_blocked(&self, repository: &Source) -> bool {
+        self.0.blocked.repository(repository)
+    }
+
+    /// Whether an anonymous request for the repository was refused a moment ago.
+    pub(crate) fn is_known_private(&self, repository: &Source) -> bool {
+        self.0.not_public.contains_key(repository)
+    }
+
+    /// How registries have demanded credentials; `None` if this node keeps no private content.
+    pub(crate) fn challenges(&self) -> Option<&Challenges> {
+        Some(self.0.private.as_ref()?.checker.access().challenges())
+    }
+
+    /// The credentials with which private files are read; `None` if this node keeps no private content.
+    pub(crate) fn credentials(&self) -> Option<&CredentialCache> {
+        Some(self.0.private.as_ref()?.checker.access().credentials())
+    }
+
+    async fn find_or_download(
+        &self,
+        content: &Descriptor,
+        limit: Option<BandwidthLimit>,
+    ) -> Result<OpenedContent, FetchError> {
+        let digest = content.digest;
+        if self.is_blocked(&digest) {
+            return Err(FetchError::Blocked);
+        }
+        let _permit = match self.private_of(content).zip(content.repository()) {
+            Some((private, repository)) => {
+                let permit = private.checker.access().links().open(repository, &digest);
+                Some(permit.ok_or(FetchError::OtherRegistry(digest))?)
+            }
+            None => None,
+        };
+        let origins = content.origin.iter().cloned().collect();
+        let downloads = self.downloads_of(content);
+        let found = downloads.find_or_start(&digest, content.size, origins, limit);
+        let found = found.await;
+        found.map_err(|error| FetchError::Download {
+            digest,
+            error: Box::new(error),
+        })
+    }
+
+    fn private_of(&self, content: &Descriptor) -> Option<&PrivateContent> {
+        let private = self.0.private.as_ref();
+        assert!(
+            private.is_some() || !content.is_private,
+            "private content is described only if there is a store for it"
+        );
+        private.filter(|_| content.is_private)
+    }
+
+    fn downloads_of(&self, content: &Descriptor) -> &Downloads {
+        let private = self.private_of(content);
+        private.map_or(&self.0.public, |private| &private.tasks)
+    }
+
+    fn store_of(&self, content: &Descriptor) -> &ContentStore {
+        &self.downloads_of(content).parts().store
+    }
+}

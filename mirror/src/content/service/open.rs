@@ -1,0 +1,273 @@
+//! Reads ranges of a content for a client: from the store, from a download in progress, or past the store if that has no
+//! room.
+//!
+//! A client ends with the right bytes or with an error, however many requests it makes:
+//!
+//! - Stored content is [checked](crate::content::downloads::integrity). If it is corrupt, the response continues from a
+//!   new download.
+//! - The bytes that clients get from a download never add up to the whole content before its digest has matched.
+//! - If it does not match, clients hold wrong bytes. Those that [trust the mirror](ClientKind::Trusting) are then refused
+//!   ranges, which they would join with these bytes.
+
+use std::io;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use darner_service::telemetry::with_causes;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use tokio::time::{Instant, timeout_at};
+
+use super::pass_through::{self, PassThroughStream};
+use super::{ContentService, Descriptor, FetchError};
+use crate::content::downloads::integrity::StoredReader;
+use crate::content::downloads::{
+    ClientKind, DownloadFailure, DownloadFollower, OpenedContent, ServedFrom, TaskError,
+};
+use crate::content::store::FileSpan;
+
+/// How long ranges are refused after wrong bytes. Programs that download in parts retry within minutes.
+const REFUSE_PARTS_FOR: Duration = Duration::from_secs(10 * 60);
+/// The same for ranges that reach the end of the content: a user may resume a download days later.
+const REFUSE_REST_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Smaller manifests are sent from memory.
+const SMALL_MANIFEST: u64 = 16 << 10;
+
+/// The bytes of the requested ranges, one range after another. An error ends them.
+pub(crate) enum ContentBody {
+    Spans(BoxStream<'static, io::Result<FileSpan>>),
+    Chunks(BoxStream<'static, io::Result<Bytes>>),
+    Manifest(Bytes),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OpenError {
+    #[error("the rules of this cluster block this content")]
+    Blocked,
+    /// Only for files: blobs are passed through.
+    #[error("the store has no room for the content")]
+    NoRoom,
+    #[error("the registry sent wrong bytes")]
+    Mismatch,
+    #[error(
+        "bytes of this file that were sent earlier turned out wrong, so a download cannot be resumed; remove the partial file and download all of it"
+    )]
+    CannotResume,
+    #[error("no source could deliver the content")]
+    NoSource,
+    #[error("no source delivers the content in time")]
+    TimedOut,
+}
+
+/// Reads the spans of one response.
+struct SpanReader {
+    service: ContentService,
+    content: Descriptor,
+    client: ClientKind,
+    from: SpanSource,
+}
+
+enum SpanSource {
+    Stored(StoredReader),
+    Arriving(DownloadFollower),
+}
+
+impl ContentService {
+    /// Returns once the first byte is available, with its source.
+    pub(crate) async fn open(
+        &self,
+        content: &Descriptor,
+        ranges: Vec<Range<u64>>,
+        client: ClientKind,
+        deadline: Instant,
+    ) -> Result<(ContentBody, ServedFrom), OpenError> {
+        let is_whole = ranges == [0..content.size];
+        let is_rest = ranges.iter().any(|range| range.end == content.size);
+        let opened = timeout_at(deadline, async {
+            match self.open_spans(content, ranges.clone(), client).await {
+                // Only complete content can be checked while it is passed through.
+                Err(OpenError::Mismatch) if !is_whole => Err(OpenError::Mismatch),
+                Err(OpenError::NoRoom | OpenError::Mismatch) => {
+                    self.pass_through(content, ranges, client, deadline).await
+                }
+                opened => opened,
+            }
+        });
+        let opened = opened.await.unwrap_or_else(|_| {
+            tracing::warn!(digest = %content.digest, "no source delivered content in time");
+            Err(OpenError::TimedOut)
+        });
+        // Last, since the download that the client has joined may have replaced one with wrong bytes.
+        let refuse_for = if is_rest {
+            REFUSE_REST_FOR
+        } else {
+            REFUSE_PARTS_FOR
+        };
+        let since = self.store_of(content).since_wrong_bytes(&content.digest);
+        match since.filter(|_| client == ClientKind::Trusting && !is_whole) {
+            Some(since) if since < refuse_for => Err(OpenError::CannotResume),
+            _ => opened,
+        }
+    }
+
+    /// The body of a manifest. A large one is sent from its file if it is held, so that slow clients keep none in memory.
+    pub(crate) fn open_manifest(&self, manifest: &Descriptor) -> ContentBody {
+        let size = manifest.size;
+        let held = (size > SMALL_MANIFEST).then(|| self.store_of(manifest).get(&manifest.digest));
+        match held.flatten().filter(|held| held.size() == size) {
+            Some(held) => ContentBody::Spans(held.spans(0..size).boxed()),
+            None => ContentBody::Manifest(manifest.manifest_bytes()),
+        }
+    }
+
+    /// Records that clients may hold bytes that do not belong to this content, and must not resume it.
+    pub(crate) fn forbid_resuming(&self, content: &Descriptor) {
+        self.store_of(content).record_wrong_bytes(&content.digest);
+    }
+
+    async fn open_spans(
+        &self,
+        content: &Descriptor,
+        mut ranges: Vec<Range<u64>>,
+        client: ClientKind,
+    ) -> Result<(ContentBody, ServedFrom), OpenError> {
+        let mut reader = SpanReader {
+            from: self.span_source(content, client).await?,
+            service: self.clone(),
+            content: content.clone(),
+            client,
+        };
+        ranges.retain(|range| !range.is_empty());
+        let from = match ranges.first() {
+            Some(first) => reader.first_source(first.clone()).await?,
+            None => ServedFrom::Store,
+        };
+        Ok((ContentBody::Spans(reader.into_spans(ranges)), from))
+    }
+
+    async fn span_source(
+        &self,
+        content: &Descriptor,
+        client: ClientKind,
+    ) -> Result<SpanSource, OpenError> {
+        match self.find_or_download(content, None).await {
+            Ok(OpenedContent::Stored(stored)) if stored.size() == content.size => {
+                let reader = StoredReader::new(self.downloads_of(content), stored, client);
+                Ok(SpanSource::Stored(reader))
+            }
+            Ok(OpenedContent::Arriving(download)) if download.size() == content.size => {
+                Ok(SpanSource::Arriving(download.for_client(client)))
+            }
+            // The store is full, one of two manifests states a wrong size, or this registry must send its own bytes.
+            Ok(_) | Err(FetchError::OtherRegistry(_)) => Err(OpenError::NoRoom),
+            Err(FetchError::Blocked) => Err(OpenError::Blocked),
+            Err(error) => {
+                tracing::error!(digest = %content.digest, error = %with_causes(&error), "cannot open content");
+                Err(OpenError::NoRoom)
+            }
+        }
+    }
+
+    /// Reads a blob from other nodes or from upstream, without storing it.
+    async fn pass_through(
+        &self,
+        content: &Descriptor,
+        ranges: Vec<Range<u64>>,
+        client: ClientKind,
+        deadline: Instant,
+    ) -> Result<(ContentBody, ServedFrom), OpenError> {
+        let (repository, digest) = (
+            content.repository().ok_or(OpenError::NoRoom)?,
+            content.digest,
+        );
+        let is_whole = ranges == [0..content.size];
+        let downloads = self.downloads_of(content);
+        let mut stream =
+            PassThroughStream::new(downloads, repository, digest, content.size, ranges);
+        let (service, content) = (self.clone(), content.clone());
+        let sent_wrong_bytes = move || {
+            if client == ClientKind::Trusting {
+                service.forbid_resuming(&content);
+            }
+        };
+        let first = async {
+            // Leaves half of the time for upstream.
+            let left = deadline.saturating_duration_since(Instant::now());
+            let (first, from) = stream.first(left / 2).await?;
+            let bytes = stream::iter([Ok(first)]).chain(stream.bytes());
+            let mut bytes = match is_whole {
+                true => pass_through::checked(bytes, digest, sent_wrong_bytes).boxed(),
+                false => bytes.boxed(),
+            };
+            let first = bytes.next().await.transpose()?;
+            Ok::<_, io::Error>((stream::iter(first.map(Ok)).chain(bytes), from))
+        };
+        match first.await {
+            Ok((bytes, from)) => {
+                tracing::info!(source = %repository, %digest, from = from.as_str(), "passing content through that the store has no room for");
+                Ok((ContentBody::Chunks(bytes.boxed()), from))
+            }
+            Err(error) => {
+                tracing::warn!(source = %repository, %digest, error = %with_causes(&error), "cannot pass a blob through");
+                Err(OpenError::NoSource)
+            }
+        }
+    }
+}
+
+impl SpanReader {
+    /// Waits until the first byte of `range` can be sent.
+    async fn first_source(&mut self, range: Range<u64>) -> Result<ServedFrom, OpenError> {
+        if let SpanSource::Stored(stored) = &mut self.from
+            && stored.span(range.clone()).await.is_err()
+        {
+            self.replace_corrupt().await?;
+        }
+        let SpanSource::Arriving(download) = &mut self.from else {
+            return Ok(ServedFrom::Store);
+        };
+        download.first_source(range).await.map_err(|error| match error {
+            TaskError::Ended(DownloadFailure::Store) => OpenError::NoRoom,
+            TaskError::Ended(DownloadFailure::Mismatch) => OpenError::Mismatch,
+            error => {
+                tracing::warn!(digest = %self.content.digest, %error, "no source delivered content");
+                OpenError::NoSource
+            }
+        })
+    }
+
+    fn into_spans(self, ranges: Vec<Range<u64>>) -> BoxStream<'static, io::Result<FileSpan>> {
+        let state = (self, 0..0, ranges.into_iter());
+        let spans = stream::try_unfold(state, |(mut reader, left, mut ranges)| async move {
+            let Some(left) = Some(left)
+                .filter(|left| !left.is_empty())
+                .or_else(|| ranges.next())
+            else {
+                return Ok(None);
+            };
+            let span = reader.span(left.clone()).await?;
+            let left = left.start + span.len()..left.end;
+            Ok(Some((span, (reader, left, ranges))))
+        });
+        spans.boxed()
+    }
+
+    async fn span(&mut self, range: Range<u64>) -> io::Result<FileSpan> {
+        if let SpanSource::Stored(stored) = &mut self.from {
+            match stored.span(range.clone()).await {
+                Ok(span) => return Ok(span),
+                Err(_) => self.replace_corrupt().await.map_err(io::Error::other)?,
+            }
+        }
+        match &mut self.from {
+            SpanSource::Stored(stored) => stored.span(range).await.map_err(io::Error::other),
+            SpanSource::Arriving(download) => download.span(range).await,
+        }
+    }
+
+    /// Continues with a new download. The store has quarantined the corrupt content.
+    async fn replace_corrupt(&mut self) -> Result<(), OpenError> {
+        self.from = self.service.span_source(&self.content, self.client).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,42 @@
+//! Demands a password on behalf of an unreachable registry, so that clients with an earlier grant can continue.
+
+use axum::http::{StatusCode, header};
+use darner_proto::name::RegistryName;
+
+use super::RegistryFront;
+use super::refusal::{OciErrorCode, RegistryRefusal};
+use super::serve::RegistryCall;
+use crate::frontends::respond::Reply;
+use crate::sources::upstream::Relayed;
+
+impl RegistryFront {
+    /// Remembers how a registry demands credentials.
+    pub(super) fn record_challenge(&self, registry: &RegistryName, refusal: &Relayed) {
+        let Some(challenges) = self.content.challenges() else {
+            return;
+        };
+        for challenge in refusal.headers.get_all(header::WWW_AUTHENTICATE) {
+            challenges.record(registry, challenge);
+        }
+    }
+
+    /// The registry's usual challenge, if it is unreachable and the client has sent no credentials.
+    pub(super) fn challenge(&self, call: &RegistryCall<'_>) -> Option<Reply> {
+        let registry = &call.request.source.registry;
+        let may_ask = self.is_confidential && !call.headers.contains_key(header::AUTHORIZATION);
+        if !may_ask || !self.upstreams.get(registry)?.is_unreachable() {
+            return None;
+        }
+        let challenge = self.content.challenges()?.of(registry)?;
+        let message = "the registry is unreachable, and usually demands a password";
+        let refusal = RegistryRefusal::new(
+            StatusCode::UNAUTHORIZED,
+            OciErrorCode::Unauthorized,
+            message,
+        );
+        let mut reply = refusal.into_reply();
+        let headers = reply.response.headers_mut();
+        headers.insert(header::WWW_AUTHENTICATE, challenge);
+        Some(reply)
+    }
+}

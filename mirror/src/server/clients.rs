@@ -1,0 +1,107 @@
+//! Assembles the front ends for clients, and binds their listeners.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
+use darner_service::metrics::MetricsRegistry;
+use darner_service::settings::Settings;
+use darner_service::shutdown::ProcessShutdown;
+
+use super::MirrorStartError;
+use crate::content::downloads::Downloads;
+use crate::content::service::ContentService;
+use crate::frontends::accounting::RequestAccounting;
+use crate::frontends::clients::{AllRoutes, ClientListener, ModelRoutes};
+use crate::frontends::files::FileFront;
+use crate::frontends::models::ModelsFront;
+use crate::frontends::proxy::ForwardProxyListener;
+use crate::frontends::registry::{RegistryError, RegistryFront};
+use crate::http_server::ListenMetrics;
+
+#[derive(Debug)]
+pub(super) struct ClientListeners {
+    registry: ClientListener<AllRoutes>,
+    proxy: Option<ForwardProxyListener>,
+    models: Option<ClientListener<ModelRoutes>>,
+}
+
+impl ClientListeners {
+    /// `tasks` are the public downloads.
+    pub(super) async fn bind(
+        settings: &Settings,
+        content: &ContentService,
+        tasks: &Downloads,
+        metrics: &MetricsRegistry,
+    ) -> Result<Self, MirrorStartError> {
+        let (listen, is_plain) = (settings.registry.listen, !settings.registry.tls);
+        let accounting = Arc::new(RequestAccounting::new(&settings.registry, metrics));
+        let images = RegistryFront::new(&settings.registry, content, tasks, accounting.clone());
+        let images = Arc::new(images.map_err(MirrorStartError::Registry)?);
+        let files = FileFront::new(content, tasks, metrics);
+        let upstreams = &tasks.parts().upstreams;
+        let models = Arc::new(ModelsFront::new(
+            content,
+            &files,
+            upstreams,
+            accounting.clone(),
+            is_plain,
+        ));
+        let routes = AllRoutes {
+            registry: images.clone(),
+            models: models.clone(),
+            files: files.clone(),
+            accounting,
+            tls: local_tls(settings)?,
+            is_loopback: listen.ip().is_loopback(),
+        };
+        let registry = ClientListener::bind(listen, routes).await;
+        let failed = |source| MirrorStartError::Registry(RegistryError::Bind { listen, source });
+        let mut listeners = Self {
+            registry: registry.map_err(failed)?,
+            proxy: None,
+            models: None,
+        };
+        if let Some(listen) = settings.proxy.listen {
+            let bound =
+                ForwardProxyListener::bind(listen, &settings.proxy, images, files, tasks).await;
+            listeners.proxy = Some(bound.map_err(MirrorStartError::Proxy)?);
+        }
+        if let Some(listen) = settings.models.listen {
+            let bound = ClientListener::bind(listen, ModelRoutes(models)).await;
+            listeners.models =
+                Some(bound.map_err(|source| MirrorStartError::Models { listen, source })?);
+        }
+        Ok(listeners)
+    }
+
+    /// The addresses by the names of their listeners.
+    pub(super) fn addresses(&self) -> Vec<(&'static str, SocketAddr)> {
+        let mut addresses = vec![("registry", self.registry.address())];
+        addresses.extend(self.proxy.as_ref().map(|proxy| ("proxy", proxy.address())));
+        addresses.extend(
+            self.models
+                .as_ref()
+                .map(|models| ("models", models.address())),
+        );
+        addresses
+    }
+
+    pub(super) fn serve(self, metrics: &ListenMetrics, shutdown: &ProcessShutdown) {
+        shutdown.spawn(self.registry.serve(metrics.clone(), shutdown.clone()));
+        if let Some(proxy) = self.proxy {
+            shutdown.spawn(proxy.serve(metrics.clone()));
+        }
+        if let Some(models) = self.models {
+            shutdown.spawn(models.serve(metrics.clone(), shutdown.clone()));
+        }
+    }
+}
+
+/// The certificate for programs on this machine, if they use TLS.
+fn local_tls(settings: &Settings) -> Result<Option<LocalTlsServer>, MirrorStartError> {
+    let registry = &settings.registry;
+    let open = || LocalTlsServer::open(&settings.data_dir.join(DIRECTORY), registry.listen.ip());
+    let local = registry.tls.then(open).transpose();
+    local.map_err(MirrorStartError::Tls)
+}
