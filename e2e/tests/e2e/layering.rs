@@ -9,9 +9,10 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::machine;
 
 /// What each member may use of the others, other than for its own tests.
-const CRATES: [(&str, &[&str]); 9] = [
+const CRATES: [(&str, &[&str]); 10] = [
     // For tests of the others.
     ("mutate", &[]),
+    ("e2e/mock", &["darner-proto"]),
     ("proto", &[]),
     ("service", &["darner-proto"]),
     ("mirror", &["darner-proto", "darner-service"]),
@@ -40,6 +41,7 @@ const CRATES: [(&str, &[&str]); 9] = [
     (
         "e2e",
         &[
+            "darner-mock",
             "darner-proto",
             "darner-service",
             "darner-mirror",

@@ -1,0 +1,115 @@
+//! A response, and how it is sent.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::MockRequest;
+
+#[derive(Debug, Clone)]
+pub struct MockResponse {
+    pub status: u16,
+    /// `Content-Length` is added, unless it is set or the response is chunked.
+    pub headers: HeaderMap,
+    pub body: Bytes,
+    pub is_chunked: bool,
+    /// The time before anything is sent.
+    pub after: Duration,
+    /// The time without data in the middle of the body.
+    pub pause: Duration,
+    pub(crate) end: BodyEnd,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum BodyEnd {
+    Complete,
+    Cut(usize),
+    Stall(usize),
+}
+
+impl MockResponse {
+    pub fn new(status: u16, body: impl Into<Bytes>) -> Self {
+        Self {
+            status,
+            headers: HeaderMap::new(),
+            body: body.into(),
+            is_chunked: false,
+            after: Duration::ZERO,
+            pause: Duration::ZERO,
+            end: BodyEnd::Complete,
+        }
+    }
+
+    pub fn typed(status: u16, media_type: &str, body: impl Into<Bytes>) -> Self {
+        Self::new(status, body).with("content-type", media_type)
+    }
+
+    /// An error in the format of the distribution specification.
+    pub fn refusal(status: u16) -> Self {
+        let code = match status {
+            401 => "UNAUTHORIZED",
+            403 => "DENIED",
+            404 => "NAME_UNKNOWN",
+            429 => "TOOMANYREQUESTS",
+            _ => "UNKNOWN",
+        };
+        let body =
+            format!(r#"{{"errors":[{{"code":"{code}","message":"as the test wants it"}}]}}"#);
+        Self::typed(status, "application/json", body)
+    }
+
+    /// Adds or replaces a header.
+    pub fn with(mut self, name: &'static str, value: impl AsRef<[u8]>) -> Self {
+        let value = HeaderValue::from_bytes(value.as_ref()).expect("the header's value is valid");
+        self.headers.insert(HeaderName::from_static(name), value);
+        self
+    }
+
+    pub fn without(mut self, name: &str) -> Self {
+        self.headers.remove(name);
+        self
+    }
+
+    /// Without `Content-Length`.
+    pub fn chunked(mut self) -> Self {
+        self.is_chunked = true;
+        self
+    }
+
+    /// Closes the connection after exactly this many bytes of the body.
+    pub fn cut_after(mut self, bytes: usize) -> Self {
+        self.end = BodyEnd::Cut(bytes);
+        self
+    }
+
+    /// Sends this many bytes of the body, then nothing, without closing the connection.
+    pub fn stall_after(mut self, bytes: usize) -> Self {
+        self.end = BodyEnd::Stall(bytes);
+        self
+    }
+
+    /// Changes the first byte of the body.
+    pub fn corrupted(mut self) -> Self {
+        let mut body = self.body.to_vec();
+        body.iter_mut().take(1).for_each(|byte| *byte ^= 1);
+        self.body = body.into();
+        self
+    }
+
+    /// The part of the body that `request` asks for. `If-Range` is not evaluated.
+    pub fn ranged(mut self, request: &MockRequest) -> Self {
+        let size = self.body.len();
+        match request.range() {
+            None => self.with("accept-ranges", "bytes"),
+            Some((first, last)) if first >= size || first > last => {
+                Self::new(416, "").with("content-range", format!("bytes */{size}"))
+            }
+            Some((first, last)) => {
+                let last = last.min(size - 1);
+                (self.status, self.body) = (206, self.body.slice(first..=last));
+                self.with("content-range", format!("bytes {first}-{last}/{size}"))
+            }
+        }
+    }
+}
